@@ -24,6 +24,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/mvcc",
     "crates/multiraft",
     "crates/etcd",
+    "crates/control",
     "crates/storage",
     "crates/testkit",
     "lab/engine",
@@ -34,6 +35,11 @@ const DETERMINISTIC: &[&str] = &[
 /// Paths whose code has no compressed idioms. Add each module that is new or rewritten.
 const PLAIN: &[&str] = &[
     "crates/api/",
+    "crates/control/",
+    "crates/multiraft/src/siblings.rs",
+    "crates/node/src/core/peers/",
+    "crates/node/src/core/shards/",
+    "crates/node/src/core/timers.rs",
     "crates/etcd/src/split/",
     "crates/etcd/src/watch/ranges/",
     "crates/node/src/core/split/",

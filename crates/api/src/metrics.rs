@@ -391,10 +391,10 @@ pub fn text(keyspace: &Keyspace) -> String {
     let jobs = keyspace.node.catalog().view().running_jobs().unwrap_or_default();
     let alarms = maintenance::alarms(keyspace).unwrap_or_default();
     let state = StateNumbers {
-        checks: node.hashes_computed,
+        checks: node.counts.hashes_computed,
         damaged_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
             as u64,
-        has_corrupt_alarm: node.ranges_unclear > 0
+        has_corrupt_alarm: node.counts.ranges_unclear > 0
             || alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
         revision: view.revision().0,
         compacted: view.compacted().0,

@@ -103,7 +103,7 @@ mod tests {
     fn zero_and_empty_values_mean_the_same_as_in_etcd() {
         let empty = start(&["--metrics=", "--log-format=", "--compaction-batch-limit=0"]);
         assert_eq!(format!("{empty:?}"), format!("{:?}", start(&[])));
-        assert_eq!(start(&["--max-learners=0"]).node.catalog_limits.learners_max, 0);
+        assert_eq!(start(&["--max-learners=0"]).node.core.catalog_limits.learners_max, 0);
     }
 
     #[test]
@@ -111,7 +111,9 @@ mod tests {
         assert!(start(&["--force-new-cluster"]).node.force_new_cluster);
         assert!(!start(&["--force-new-cluster=false"]).node.force_new_cluster);
         assert!(!start(&["-pre-vote=f", "--name=x"]).node.pre_vote);
-        assert!(start(&["--strict-reconfig-check=1"]).node.catalog_limits.strict_reconfig_check);
+        assert!(
+            start(&["--strict-reconfig-check=1"]).node.core.catalog_limits.strict_reconfig_check
+        );
     }
 
     #[test]

@@ -132,10 +132,10 @@ impl StartConfig {
                 $(shown.push(format!("{}: {:?}", stringify!($field), $config.$field));)*
             };
         }
-        show!(self.node => name, data_dir, log_dir, dead_after, move_bytes_per_s, peer_handshakes_max);
-        show!(self.node => pre_vote, heartbeat_interval, election_timeout, reads, checks, auto_compaction);
-        show!(self.node => limits, catalog_limits, memory, requests_in_flight_max);
-        show!(self.node => snapshot_catchup_entries, compaction_batch, background_percent);
+        show!(self.node => name, data_dir, log_dir, peer_handshakes_max);
+        show!(self.node => pre_vote, heartbeat_interval, election_timeout, core);
+        show!(self.node => limits, memory, requests_in_flight_max);
+        show!(self.node => snapshot_catchup_entries, compaction_batch);
         show!(self.server => cert_expiry_warning, json_gateway, read_bytes_per_s_min);
         show!(self.server.http2 => streams_max, ping_interval_min, keepalive_interval, keepalive_timeout);
         show!(self.server.api => snapshot_dir, keyspace_domain, watch_limits, pools, slow_request);
@@ -189,7 +189,7 @@ impl StartConfig {
         let gates = FeatureGates::parse(flags.feature_gates.as_deref().unwrap_or_default())?;
         warnings.extend(gates.warning());
         let checks = corrupt_check(flags, &gates)?;
-        node.checks = checks.schedule;
+        node.core.checks = checks.schedule;
         server.api.feature_gates = feature_gates::effective(checks);
         server_options::follow_node(&mut server, &node);
 
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(config.node.limits.max_txn_ops, 128);
         assert_eq!(config.node.limits.max_request_bytes, 1_572_864);
         assert_eq!(config.node.limits.quota_bytes, None);
-        assert_eq!(config.node.auto_compaction, AutoCompaction::Off);
+        assert_eq!(config.node.core.auto_compaction, AutoCompaction::Off);
         assert_eq!(config.warnings, [""; 0]);
         let etcd = StartConfig::build(&Flags::default(), Defaults::Etcd).unwrap();
         assert_eq!(etcd.node.data_dir, PathBuf::from("default.etcd"));
@@ -525,7 +525,7 @@ mod tests {
                 flags.auto_compaction_mode = some(mode);
                 flags.auto_compaction_retention = some(retention);
             })
-            .map(|config| config.node.auto_compaction)
+            .map(|config| config.node.core.auto_compaction)
         };
         let minutes = |minutes: u64| AutoCompaction::Periodic(Duration::from_secs(60 * minutes));
         assert_eq!(compaction("periodic", "5m"), Ok(minutes(5)));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::core::{AutoCompaction, CheckSchedule, Reads};
+use crate::core::{CoreSettings, ShardCount};
 use crate::memory::Memory;
 
 /// With a lower speed, the receiver of a replica would give up between two of its parts.
@@ -51,11 +51,6 @@ pub struct Config {
     pub join_urls: Vec<String>,
     /// The token that permits this.
     pub join_token: String,
-    /// The time after which the cluster replaces all replicas of an unreachable node.
-    pub dead_after: Duration,
-    /// The maximum speed at which this member sends a replica of a keyspace to another node, at least 1. A node receives
-    /// one replica at a time.
-    pub move_bytes_per_s: u64,
     /// The number of connections to the peer ports whose peers are not identified yet. A low limit for open files
     /// reduces it.
     pub peer_handshakes_max: usize,
@@ -67,27 +62,17 @@ pub struct Config {
     /// How long a follower waits for a leader before it campaigns. The actual time is random, between one and two times
     /// this value.
     pub election_timeout: Duration,
-    /// How a leader confirms its leadership for linearizable reads.
-    pub reads: Reads,
     /// Hold a pre-vote before each election, so that a member that cannot win does not disturb the cluster.
     pub pre_vote: bool,
-    /// How long a request may wait for a leader and for its entry to be applied.
-    pub request_timeout: Duration,
     /// The maximum number of pending requests. Further ones fail with "too many requests". A large one counts several
     /// times, so that all together have at most half of [`Memory::client_bytes`].
     pub requests_in_flight_max: usize,
     /// The maximum number of these requests that wait in one keyspace other than `default`.
     pub range_requests_max: usize,
-    /// The maximum number of requests of one keyspace that the member processes before it continues with others.
-    pub requests_at_once: u64,
-    /// While other keyspaces have clients, the writes of a keyspace wait if it has this many bytes in flight.
-    pub bytes_at_once: usize,
-    /// A keyspace frees most of its memory when it has not been used for this time, and has had a checkpoint.
-    pub range_sleep_after: Duration,
-    /// The maximum number of entries and changes that a range applies before other ranges continue.
-    pub apply_at_once: usize,
     /// The maximum size of uncommitted proposals. Further ones fail with "too many requests".
     pub uncommitted_bytes_max: usize,
+    /// The settings that the core uses as they are.
+    pub core: CoreSettings,
     /// The sizes of caches and memtables.
     pub memory: Memory,
     /// The maximum time between a change and the checkpoint that includes it.
@@ -97,26 +82,10 @@ pub struct Config {
     /// The same number for each keyspace other than `default`, if it is lower. There may be many of them, and each entry uses 16
     /// bytes of memory in addition to its space in the log.
     pub range_catchup_entries: u64,
-    /// The amount of log that is kept in addition while snapshots are being sent, for all ranges together. A follower
-    /// needs these entries after it has installed the snapshot. If they exceed this limit, it may need another
-    /// snapshot.
-    pub snapshot_pinned_bytes_max: usize,
     /// The maximum number of changes that one step of garbage collection after a compaction examines.
     pub compaction_batch: usize,
-    /// The free space that must remain on the file system, in addition to what the next checkpoint needs. With less,
-    /// the member refuses writes that make the state grow, but still serves reads and deletions. The default has space
-    /// for a segment of the log, an interrupted checkpoint, and some deletions.
-    pub disk_reserve_bytes: u64,
-    /// The share of the time that background work may take while clients are active, from 1 to 100 (no limit).
-    pub background_percent: u32,
     /// Limits of the API.
     pub limits: etcd::Limits,
-    /// Limits of the cluster. Those of the node that leads the catalog apply.
-    pub catalog_limits: catalog::Limits,
-    /// Which history the leaders of keyspaces compact on their own.
-    pub auto_compaction: AutoCompaction,
-    /// When the leaders of ranges begin corruption checks.
-    pub checks: CheckSchedule,
 }
 
 impl Config {
@@ -138,34 +107,26 @@ impl Config {
             initial_state: InitialState::New,
             join_urls: Vec::new(),
             join_token: String::new(),
-            dead_after: Duration::from_secs(300),
-            move_bytes_per_s: 32 << 20,
             peer_handshakes_max: 256,
             force_new_cluster: false,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
-            reads: Reads::default(),
             pre_vote: true,
-            request_timeout: Duration::from_secs(7),
             requests_in_flight_max: 65_536,
             range_requests_max: 4_096,
-            requests_at_once: 32,
-            bytes_at_once: 1 << 20,
-            range_sleep_after: Duration::from_secs(10),
             uncommitted_bytes_max: 512 << 20,
+            core: CoreSettings {
+                shards: ShardCount::for_cores(
+                    std::thread::available_parallelism().map_or(1, usize::from),
+                ),
+                ..CoreSettings::default()
+            },
             memory: Memory::of_this_process(),
             checkpoint_interval: Duration::from_secs(30),
             snapshot_catchup_entries: 5_000,
             range_catchup_entries: 500,
-            snapshot_pinned_bytes_max: 512 << 20,
-            apply_at_once: 4096,
             compaction_batch: mvcc::Limits::default().collect_changes,
-            disk_reserve_bytes: 96 << 20,
-            background_percent: 50,
             limits: etcd::Limits::default(),
-            catalog_limits: catalog::Limits::default(),
-            auto_compaction: AutoCompaction::Off,
-            checks: CheckSchedule::default(),
         }
     }
 
@@ -222,13 +183,13 @@ impl Config {
         if self.memory.checkpoint_bytes > self.memory.memtable_bytes_max / 4 {
             return Err("memtable_bytes_max must be at least 4 times checkpoint_bytes".to_owned());
         }
-        if !(1..=100).contains(&self.background_percent) {
+        if !(1..=100).contains(&self.core.control.background_percent) {
             return Err("--background-percent must be between 1 and 100".to_owned());
         }
-        if self.move_bytes_per_s < MOVE_BYTES_PER_S_MIN {
+        if self.core.move_bytes_per_s < MOVE_BYTES_PER_S_MIN {
             return Err(format!("--move-bytes-per-second must be at least {MOVE_BYTES_PER_S_MIN}"));
         }
-        if self.apply_at_once == 0 {
+        if self.core.apply_at_once == 0 {
             return Err("apply_at_once must not be 0, because no entry would be applied".to_owned());
         }
         let request_bytes_max = self.limits.request_bytes_max();

@@ -31,11 +31,26 @@ fn same_again<M: prost::Message + Default + PartialEq + Debug>(message: &M) {
 /// Decodes the payload of a frame from a peer.
 #[must_use]
 pub fn peer_frame(data: &[u8]) -> bool {
-    let Ok(frame) = pb::Frame::decode(Bytes::copy_from_slice(data)) else { return false };
+    let bytes = Bytes::copy_from_slice(data);
+    let shards = crate::ShardCount::new(3).expect("a node can have three shards");
+    let recipients: Vec<_> = shards.recipients(&bytes).collect();
+    assert!(!recipients.is_empty(), "a shard gets the frame");
+    let Ok(frame) = pb::Frame::decode(bytes.clone()) else { return false };
+    let sections_of = |shard| {
+        crate::wire::sections::decode(bytes.clone(), |address| shards.at(address) == shard)
+            .expect("the frame is valid")
+            .sections
+            .len()
+    };
+    assert_eq!(
+        recipients.into_iter().map(sections_of).sum::<usize>(),
+        frame.sections.len(),
+        "one shard gets each section"
+    );
     same_again(&frame);
     let mut all = true;
-    for received in frame.messages {
-        all &= envelope(received);
+    for received in frame.sections {
+        all &= section(received);
     }
     for received in frame.liveness {
         let Ok(message) = liveness::decode(received) else {
@@ -45,10 +60,18 @@ pub fn peer_frame(data: &[u8]) -> bool {
         let again = liveness::decode(liveness::encode(message));
         assert_eq!(again, Ok(message), "encoding and decoding changes the liveness message");
     }
-    for forward in frame.forwards {
+    all
+}
+
+fn section(section: pb::Section) -> bool {
+    let mut all = true;
+    for received in section.messages {
+        all &= envelope(received);
+    }
+    for forward in section.forwards {
         all &= forwarded(forward.kind, forward.request);
     }
-    for reply in frame.forward_replies {
+    for reply in section.forward_replies {
         if let Some(response) = reply.response {
             all &= answered(reply.kind, response);
         }
@@ -95,7 +118,8 @@ fn answered(kind: u32, bytes: Bytes) -> bool {
 /// One frame for each type of message and request, and one frame that contains all of them.
 #[must_use]
 pub fn peer_frame_samples() -> Vec<Vec<u8>> {
-    let mut all = pb::Frame {
+    let mut all = pb::Section {
+        address: 5,
         forward_replies: vec![
             pb::ForwardReply {
                 id: 3,
@@ -112,14 +136,14 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
         ],
         read_indexes: vec![pb::ReadIndex { id: 1, term: Some(2), range: 2 }],
         read_index_replies: vec![pb::ReadIndexReply { id: 1, index: Some(7), range: 2 }],
-        liveness: samples::between_stores().into_iter().map(liveness::encode).collect(),
+
         ..Default::default()
     };
-    let mut frames = Vec::new();
+    let mut sections = Vec::new();
     for envelope in samples::envelopes() {
         let message = message::encode(envelope);
         all.messages.push(message.clone());
-        frames.push(pb::Frame { messages: vec![message], ..Default::default() });
+        sections.push(pb::Section { messages: vec![message], ..Default::default() });
     }
     for (id, asked) in (1..).zip(samples::requests()) {
         let (kind, request) = request::encode_request(&asked);
@@ -128,9 +152,14 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
         let forward =
             pb::Forward { id, kind, request, range, caller, term: u64::MAX, ..Default::default() };
         all.forwards.push(forward.clone());
-        frames.push(pb::Frame { forwards: vec![forward], ..Default::default() });
+        sections.push(pb::Section { forwards: vec![forward], ..Default::default() });
     }
-    frames.push(all);
+    let frame = |section| pb::Frame { sections: vec![section], ..Default::default() };
+    let mut frames: Vec<_> = sections.into_iter().map(frame).collect();
+    frames.push(pb::Frame {
+        liveness: samples::between_stores().map(liveness::encode).into(),
+        ..frame(all)
+    });
     frames.iter().map(prost::Message::encode_to_vec).collect()
 }
 

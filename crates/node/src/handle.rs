@@ -28,6 +28,7 @@ pub(crate) use served::Served;
 
 use crate::Engine;
 use crate::core::{Input, MemberStatus, RangeStatus, Token};
+use crate::core::{NodeInput, ShardId};
 use crate::metrics::Metrics;
 use crate::runtime::{Inbox, Limit, Reply};
 use crate::transport::{Identity, Links};
@@ -56,13 +57,14 @@ pub(crate) struct NodeResources {
     pub(crate) status: ArcSwap<MemberStatus>,
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
+    pub(crate) shard_loads: ArcSwap<Vec<crate::ShardLoad>>,
     pub(crate) in_flight: Arc<Limit>,
     /// A pending request counts once more for each of these numbers of bytes.
     pub(crate) request_unit_bytes: usize,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) nodes: ArcSwap<Vec<placement::Node>>,
     pub(crate) problems: ArcSwap<Vec<crate::core::Problem>>,
-    /// See [`CoreConfig::dead_after`](crate::core::CoreConfig::dead_after).
+    /// See [`control::Settings::dead_after`].
     pub(crate) dead_after: Duration,
     /// What a frontend needs to connect to another one, and where such connections arrive.
     pub(crate) peers: (Arc<Links>, Identity),
@@ -78,6 +80,7 @@ pub(crate) struct NodeResources {
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) shared: Arc<NodeResources>,
+    /// That of the shard with the keyspace.
     pub(crate) inbox: Inbox,
     served: Arc<Served>,
     name: Arc<str>,
@@ -86,9 +89,9 @@ pub struct Handle {
 
 impl Handle {
     /// A handle for the catalog.
-    pub(crate) fn new(shared: Arc<NodeResources>, inbox: Inbox) -> Handle {
+    pub(crate) fn new(shared: Arc<NodeResources>, inbox: &Inbox) -> Handle {
         let (served, name) = (Arc::clone(&shared.catalog), catalog::SYSTEM_KEYSPACE.into());
-        Handle { shared, inbox, served, name, id: KeyspaceId::SYSTEM }
+        Handle { shared, inbox: inbox.of(ShardId::FIRST), served, name, id: KeyspaceId::SYSTEM }
     }
 
     /// The id of the cluster.
@@ -181,6 +184,12 @@ impl Handle {
         **self.shared.status.load()
     }
 
+    /// The load of each shard. It is up to two seconds old, and empty for a moment after the start.
+    #[must_use]
+    pub fn shard_loads(&self) -> Vec<crate::ShardLoad> {
+        self.shared.shard_loads.load().to_vec()
+    }
+
     /// The status of this member's replica of the keyspace.
     #[must_use]
     pub fn range_status(&self) -> RangeStatus {
@@ -235,7 +244,7 @@ impl Handle {
     /// # Errors
     /// Returns an error if no other member can lead, or a timeout.
     pub async fn step_down(&self) -> Result<(), Error> {
-        self.ask(Reply::Response, Input::StepDown).await.map(drop)
+        self.ask_all(Reply::Response, Input::StepDown).await
     }
 
     /// Writes the memtable to the state engine, and returns unused space to the file system. Reads and writes continue
@@ -244,18 +253,33 @@ impl Handle {
     /// # Errors
     /// Returns an error if the state engine fails or has no space for the memtable.
     pub async fn defragment(&self) -> Result<(), Error> {
-        self.inbox.ask(Reply::Ready, Input::Persist).await.unwrap_or(Err(Error::Stopped))?;
+        self.ask_all(Reply::Ready, Input::Persist).await?;
         let engine = Arc::clone(&self.shared.engine);
         tokio::task::spawn_blocking(move || shrink(&engine))
             .await
             .unwrap_or(Err(Error::Stopped))?;
-        self.inbox.input(Input::StateMoved);
+        self.inbox.node_input(NodeInput::StateMoved);
         Ok(())
     }
 
     /// Registers the metrics of this member.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
+        self.shared.metrics.shards.register(registry);
+    }
+
+    /// Asks all shards at once, and waits for all. Returns the first error.
+    async fn ask_all<T>(
+        &self,
+        reply: fn(oneshot::Sender<Result<T, Error>>) -> Reply,
+        input: fn(Token) -> Input<Engine>,
+    ) -> Result<(), Error> {
+        let answers: Vec<_> = self.inbox.all().map(|inbox| inbox.ask(reply, input)).collect();
+        let mut result = Ok(());
+        for answer in answers {
+            result = result.and(answer.await.unwrap_or(Err(Error::Stopped)).map(drop));
+        }
+        result
     }
 
     async fn ask<T>(

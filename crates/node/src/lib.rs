@@ -27,7 +27,8 @@ mod wire;
 
 pub use config::{Config, InitialState};
 pub use core::{
-    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, RangeReport, RangeStatus, Reads,
+    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, RangeReport, RangeStatus,
+    Reads, SHARDS_MAX, ShardCount, ShardId,
 };
 pub use descriptors::{client_descriptors_max, connections_to_displace, scratch_descriptors_max};
 pub use env::DiskFile;
@@ -37,8 +38,8 @@ pub use imported::check_imported;
 pub use memory::Memory;
 pub use multiraft::{NodeId, RangeId};
 pub use runtime::{
-    Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, Stopped,
-    divide_temporarily, record_crash, refill_temporarily, restore, restore_temporarily,
+    Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, ShardLoad, StartError,
+    Stopped, divide_temporarily, record_crash, refill_temporarily, restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

@@ -50,6 +50,7 @@ pub(crate) struct Metrics {
     ranges: Gauge,
     ranges_awake: Gauge,
     ranges_unsettled: Gauge,
+    pub(crate) shards: Shards,
     disk_full: Gauge,
     problems: Family<[(&'static str, &'static str); 1], Gauge>,
     confirmed_by_lease: Counter,
@@ -119,6 +120,38 @@ pub(crate) struct SentTo {
     /// The time until the peer answers an empty frame.
     round_trip_seconds: Histogram,
     last_round_trip: Gauge<f64, AtomicU64>,
+}
+
+type ByShard<M> = Family<[(&'static str, u32); 1], M>;
+
+/// See [`ShardLoad`](crate::ShardLoad).
+#[derive(Default)]
+pub(crate) struct Shards {
+    busy_seconds: ByShard<Counter<f64, AtomicU64>>,
+    queued: ByShard<Gauge>,
+    ranges: ByShard<Gauge>,
+    ranges_led: ByShard<Gauge>,
+}
+
+impl Shards {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "quorate_shard_busy_seconds",
+            "The time in which the thread of a shard has had work",
+            self.busy_seconds.clone(),
+        );
+        registry.register(
+            "quorate_shard_queued_events",
+            "The events that wait for a shard",
+            self.queued.clone(),
+        );
+        registry.register("quorate_shard_ranges", "The replicas in a shard", self.ranges.clone());
+        registry.register(
+            "quorate_shard_ranges_led",
+            "The ranges that a shard leads",
+            self.ranges_led.clone(),
+        );
+    }
 }
 
 impl Sent {
@@ -196,6 +229,7 @@ impl Metrics {
             ranges: Gauge::default(),
             ranges_awake: Gauge::default(),
             ranges_unsettled: Gauge::default(),
+            shards: Shards::default(),
             disk_full: Gauge::default(),
             problems: Family::default(),
             confirmed_by_lease: Counter::default(),
@@ -233,19 +267,30 @@ impl Metrics {
         for (counter, count) in [
             (&self.leader_changes, status.leader_changes),
             (&self.late_heartbeats, status.late_heartbeats),
-            (&self.resizes, status.resizes),
-            (&self.proposals_failed, status.proposals_failed),
-            (&self.confirmed_by_lease, status.confirmed_by_lease),
-            (&self.confirmed_by_quorum, status.confirmed_by_quorum),
+            (&self.resizes, status.counts.resizes),
+            (&self.proposals_failed, status.counts.proposals_failed),
+            (&self.confirmed_by_lease, status.counts.confirmed_by_lease),
+            (&self.confirmed_by_quorum, status.counts.confirmed_by_quorum),
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
         self.proposals_pending.set(signed(status.proposals_in_flight as u64));
-        self.ranges_led.set(signed(status.ranges_led as u64));
-        self.ranges.set(signed(status.ranges as u64));
+        self.ranges_led.set(signed(status.counts.ranges_led as u64));
+        self.ranges.set(signed(status.counts.ranges as u64));
         self.ranges_awake.set(signed(status.ranges_awake as u64));
-        self.ranges_unsettled.set(signed(status.ranges_unsettled as u64));
+        self.ranges_unsettled.set(signed(status.counts.ranges_unsettled as u64));
         self.disk_full.set(i64::from(status.full_disk.is_some_and(FullDisk::is_own)));
+    }
+
+    pub(crate) fn observe_shards(&self, loads: &[crate::ShardLoad]) {
+        for (shard, load) in (0..).zip(loads) {
+            let label = [("shard", shard)];
+            let busy = load.busy.as_secs_f64().to_bits();
+            self.shards.busy_seconds.get_or_create(&label).inner().store(busy, Ordering::Relaxed);
+            self.shards.queued.get_or_create(&label).set(signed(load.queued as u64));
+            self.shards.ranges.get_or_create(&label).set(signed(load.ranges as u64));
+            self.shards.ranges_led.get_or_create(&label).set(signed(load.ranges_led as u64));
+        }
     }
 
     /// Counts applied commits by the changes that they contain.

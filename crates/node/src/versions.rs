@@ -13,6 +13,8 @@
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::wire::pb;
+
 /// Returns the frame as a member of a future version might send it: with additional fields, and with one additional
 /// message of an unknown type between replicas and one between stores.
 ///
@@ -20,56 +22,49 @@ use prost::Message as _;
 /// Panics if the bytes are not a frame.
 #[must_use]
 pub fn later(frame: Bytes) -> Bytes {
-    let (messages, forwards, forward_replies, read_indexes, read_index_replies, liveness) =
-        Default::default();
-    let whole = crate::wire::pb::Frame::decode(frame.clone()).expect("a frame of this version");
-    let rest = crate::wire::pb::Frame {
-        messages,
-        forwards,
-        forward_replies,
-        read_indexes,
-        read_index_replies,
-        liveness,
-        ..whole
-    };
-    let mut frame = Parts::decode(frame).expect("a frame of this version");
-    let Parts {
-        messages,
-        forwards,
-        forward_replies,
-        read_indexes,
-        read_index_replies,
-        liveness,
-        ..
-    } = &mut frame;
-    for part in [messages, forwards, forward_replies, read_indexes, read_index_replies, liveness] {
-        part.iter_mut().for_each(add_unknown);
+    let mut head = pb::Frame::decode(frame).expect("a frame of this version");
+    let unknown = Unknown { says: "of a later version".to_owned() }.encode_to_vec();
+    // Without its unknown fields, such a message has no sender and no recipient. It must not be processed.
+    let mut parts = FrameParts { sections: Vec::new(), liveness: extended(&mut head.liveness) };
+    parts.liveness.insert(0, unknown.clone());
+    for mut section in std::mem::take(&mut head.sections) {
+        let mut messages = SectionParts {
+            messages: extended(&mut section.messages),
+            forwards: extended(&mut section.forwards),
+            forward_replies: extended(&mut section.forward_replies),
+            read_indexes: extended(&mut section.read_indexes),
+            read_index_replies: extended(&mut section.read_index_replies),
+        };
+        messages.messages.insert(0, unknown.clone());
+        parts
+            .sections
+            .push([section.encode_to_vec(), messages.encode_to_vec(), unknown.clone()].concat());
     }
-    let unknown = Unknown { says: "of a later version".to_owned() };
-    // Without its unknown fields, this message has no sender and no recipient. It must not be processed.
-    frame.messages.insert(0, unknown.encode_to_vec().into());
-    frame.liveness.insert(0, unknown.encode_to_vec().into());
-    frame.more = unknown.says;
-    [frame.encode_to_vec(), rest.encode_to_vec()].concat().into()
+    [head.encode_to_vec(), parts.encode_to_vec(), unknown].concat().into()
 }
 
-/// The messages of a frame that get additional fields. They are not decoded.
+/// The encoded messages of a frame that get additional fields.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Parts {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    messages: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    forwards: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    forward_replies: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "4")]
-    read_indexes: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "5")]
-    read_index_replies: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "6")]
-    liveness: Vec<Bytes>,
-    #[prost(string, tag = "1000")]
-    more: String,
+struct FrameParts {
+    #[prost(bytes, repeated, tag = "2")]
+    sections: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "3")]
+    liveness: Vec<Vec<u8>>,
+}
+
+/// The encoded messages of a section that get additional fields.
+#[derive(Clone, PartialEq, prost::Message)]
+struct SectionParts {
+    #[prost(bytes, repeated, tag = "2")]
+    messages: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "3")]
+    forwards: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "4")]
+    forward_replies: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "5")]
+    read_indexes: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "6")]
+    read_index_replies: Vec<Vec<u8>>,
 }
 
 /// A message with a field that this version does not have.
@@ -79,11 +74,13 @@ struct Unknown {
     says: String,
 }
 
-/// Adds a field to an encoded message. Concatenating two messages merges them.
-fn add_unknown(part: &mut Bytes) {
-    let mut bytes = Vec::from(std::mem::take(part));
-    bytes.extend(Unknown { says: "more".to_owned() }.encode_to_vec());
-    *part = bytes.into();
+/// Takes messages, and encodes each with one more field. Concatenating two messages merges them.
+fn extended(messages: &mut Vec<impl prost::Message>) -> Vec<Vec<u8>> {
+    let more = Unknown { says: "more".to_owned() };
+    messages
+        .drain(..)
+        .map(|message| [message.encode_to_vec(), more.encode_to_vec()].concat())
+        .collect()
 }
 
 #[cfg(test)]
@@ -92,10 +89,15 @@ mod tests {
     use crate::wire::{self, pb};
 
     fn frame() -> pb::Frame {
-        pb::Frame {
+        let section = pb::Section {
+            address: 3,
             messages: wire::samples::envelopes().into_iter().map(wire::message::encode).collect(),
-            liveness: wire::samples::between_stores().map(wire::liveness::encode).into(),
             read_indexes: vec![pb::ReadIndex { id: 7, ..Default::default() }],
+            ..Default::default()
+        };
+        pb::Frame {
+            sections: vec![section],
+            liveness: wire::samples::between_stores().map(wire::liveness::encode).into(),
             ..Default::default()
         }
     }
@@ -104,7 +106,7 @@ mod tests {
     fn unknown_fields_and_messages_are_ignored() {
         let ours = frame();
         let mut read = pb::Frame::decode(later(ours.encode_to_vec().into())).unwrap();
-        assert!(wire::message::decode(read.messages.remove(0)).is_err());
+        assert!(wire::message::decode(read.sections[0].messages.remove(0)).is_err());
         assert!(wire::liveness::decode(read.liveness.remove(0)).is_err());
         assert_eq!(read, ours);
     }
@@ -112,7 +114,7 @@ mod tests {
     /// An entry with an unknown type of payload must not be taken for an empty entry.
     #[test]
     fn an_unknown_entry_is_refused() {
-        for mut message in frame().messages {
+        for mut message in frame().sections.remove(0).messages {
             let Some(raft::encoding::pb::Body::Append(append)) = &mut message.body else {
                 continue;
             };

@@ -114,6 +114,9 @@ pub struct Profile {
     /// Whether ranges split and merge.
     #[serde(default)]
     pub resizes: bool,
+    /// Each process draws its number of shards, up to this one. With 0, it has one.
+    #[serde(default)]
+    pub shards_max: usize,
     /// The size of the committed entries that a replica keeps in memory, if it is not the default.
     #[serde(default)]
     pub applying_bytes_max: Option<usize>,
@@ -355,7 +358,7 @@ fn some(rng: &mut SplitMix64) -> Weight {
     1 + draw32(rng, 20)
 }
 
-fn one_of<T: Copy>(rng: &mut SplitMix64, choices: &[T]) -> T {
+pub(crate) fn one_of<T: Copy>(rng: &mut SplitMix64, choices: &[T]) -> T {
     let at = rng.below(choices.len() as u64);
     choices[usize::try_from(at).unwrap_or(0)]
 }
@@ -502,6 +505,7 @@ impl Profile {
             ranges: 0,
             boundaries: 0,
             resizes: false,
+            shards_max: 4,
             applying_bytes_max: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),
         };

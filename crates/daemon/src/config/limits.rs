@@ -28,19 +28,19 @@ pub(super) fn read_for_node(
     node.memory = memory(flags)?;
     // The same as for a read.
     node.limits.response_bytes_max = node.memory.client_bytes / 8 * 3;
-    node.reads = reads(flags)?;
+    node.core.reads = reads(flags)?;
     set(&mut node.snapshot_catchup_entries, catchup_entries(flags)?);
     set(
         &mut node.requests_in_flight_max,
         size("max-pending-requests", flags.max_pending_requests)?,
     );
-    set(&mut node.background_percent, flags.background_percent);
-    set(&mut node.move_bytes_per_s, flags.move_bytes_per_second);
+    set(&mut node.core.control.background_percent, flags.background_percent);
+    set(&mut node.core.move_bytes_per_s, flags.move_bytes_per_second);
     set(&mut node.peer_handshakes_max, flags.peer_handshakes_max.map(usize::from));
     let batch = flags.compaction_batch_limit.filter(|&changes| changes > 0);
     set(&mut node.compaction_batch, size("compaction-batch-limit", batch)?);
 
-    let catalog = &mut node.catalog_limits;
+    let catalog = &mut node.core.catalog_limits;
     set(&mut catalog.keyspaces_max, flags.max_keyspaces);
     set(&mut catalog.jobs_max, flags.max_jobs);
     set(&mut catalog.learners_max, flags.max_learners.map(|count| count as usize));

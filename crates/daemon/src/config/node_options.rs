@@ -40,14 +40,18 @@ pub(super) fn read(
     set(&mut node.heartbeat_interval, flags.heartbeat_interval.map(Duration::from_millis));
     set(&mut node.election_timeout, flags.election_timeout.map(Duration::from_millis));
     check_timing(node.heartbeat_interval, node.election_timeout)?;
-    node.request_timeout = Duration::from_secs(5) + 2 * node.election_timeout;
+    node.core.request_timeout = Duration::from_secs(5) + 2 * node.election_timeout;
     node.limits.lease_extension = node.election_timeout;
 
     if let Some(time) = &flags.dead_after {
-        node.dead_after =
+        node.core.control.dead_after =
             parse_duration(time).map_err(|problem| format!("--dead-after: {problem}"))?;
     }
-    node.auto_compaction = auto_compaction(flags)?;
+    if let Some(count) = flags.core_threads {
+        node.core.shards = node::ShardCount::new(count.into())
+            .ok_or_else(|| format!("--core-threads must be between 1 and {}", node::SHARDS_MAX))?;
+    }
+    node.core.auto_compaction = auto_compaction(flags)?;
     limits::read_for_node(flags, &mut node, warnings)?;
     Ok(node)
 }

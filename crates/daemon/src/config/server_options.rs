@@ -55,7 +55,7 @@ pub(super) fn follow_node(server: &mut ServerConfig, node: &node::Config) {
     api.client_memory_bytes = node.memory.client_bytes;
     api.election_timeout = node.election_timeout;
     api.watch_limits.message_bytes_max = node.limits.response_bytes_max.min(i32::MAX as usize / 2);
-    api.snapshot_reserve_bytes = 2 * node.disk_reserve_bytes;
+    api.snapshot_reserve_bytes = 2 * node.core.control.disk_reserve_bytes;
 }
 
 /// Adds a subdirectory to the configured directory, because the node deletes all files in it.

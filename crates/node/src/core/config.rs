@@ -5,23 +5,72 @@ use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 
+use super::ShardCount;
 use super::{AutoCompaction, CheckSchedule, CheckpointConfig, Crashes, RangeLimits};
 
-/// The settings of a core.
+/// What an operator can choose for the core.
+#[derive(Clone, Copy, Debug)]
+pub struct CoreSettings {
+    /// The number of shards, each with a thread of its own.
+    pub shards: ShardCount,
+    /// How long a request may wait for a leader and for its entry to be applied.
+    pub request_timeout: Duration,
+    /// How a leader confirms its leadership for linearizable reads.
+    pub reads: Reads,
+    /// Limits of the cluster. Those of the node that leads the catalog apply.
+    pub catalog_limits: catalog::Limits,
+    /// Which history the leaders of keyspaces compact on their own.
+    pub auto_compaction: AutoCompaction,
+    /// When the leaders of ranges begin corruption checks.
+    pub checks: CheckSchedule,
+    /// A keyspace frees most of its memory when it has not been used for this time, and has had a checkpoint.
+    pub range_sleep_after: Duration,
+    /// The maximum number of requests of one keyspace that the member processes before it continues with others.
+    pub requests_at_once: u64,
+    /// While other keyspaces have clients, the writes of a keyspace wait if it has this many bytes in flight.
+    pub bytes_at_once: usize,
+    /// The maximum number of entries and changes that a range applies before other ranges continue.
+    pub apply_at_once: usize,
+    /// The amount of log that is kept in addition while snapshots are being sent, for all ranges together. A follower
+    /// needs these entries after it has installed the snapshot. If they exceed this limit, it may need another
+    /// snapshot.
+    pub snapshot_pinned_bytes_max: usize,
+    /// The maximum speed at which this member sends a replica of a keyspace to another node, at least 1. A node receives
+    /// one replica at a time.
+    pub move_bytes_per_s: u64,
+    /// The settings of control.
+    pub control: control::Settings,
+}
+
+impl Default for CoreSettings {
+    fn default() -> Self {
+        Self {
+            shards: ShardCount::ONE,
+            request_timeout: Duration::from_secs(7),
+            reads: Reads::default(),
+            catalog_limits: catalog::Limits::default(),
+            auto_compaction: AutoCompaction::Off,
+            checks: CheckSchedule::default(),
+            range_sleep_after: Duration::from_secs(10),
+            requests_at_once: 32,
+            bytes_at_once: 1 << 20,
+            apply_at_once: 4096,
+            snapshot_pinned_bytes_max: 512 << 20,
+            move_bytes_per_s: 32 << 20,
+            control: control::Settings::default(),
+        }
+    }
+}
+
+/// The [`CoreSettings`], and what the start derives from the memory, the disks and the other settings of a node.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
+    /// The choices of the operator.
+    pub settings: CoreSettings,
     /// The id of this node.
     pub node: NodeId,
     /// The ranges that have crashed earlier processes of this node.
     pub crashes: BTreeMap<RangeId, Crashes>,
-    /// How long a request may wait for a leader and for its entry to be applied.
-    pub request_timeout: Duration,
-    /// The limits of the cluster, which apply while this node leads the catalog.
-    pub catalog: catalog::Limits,
-    /// When the leader of a keyspace compacts its history.
-    pub auto_compaction: AutoCompaction,
-    /// When the leader of a range begins a corruption check.
-    pub checks: CheckSchedule,
     /// The settings of the state machines. Their quota applies to `default`, unless the catalog has one.
     pub machine: etcd::Config,
     /// The limits of each range with a high priority: the system range, and that of `default`.
@@ -32,41 +81,38 @@ pub struct CoreConfig {
     pub replica: raft::Config,
     /// The same for a keyspace with a high priority.
     pub high_replica: raft::Config,
-    /// The time after which the placement controller replaces all replicas of an unreachable node, unless the catalog has one.
-    pub dead_after: Duration,
-    /// A range closes its state when it has not been used for this time, and its data is in the state engine.
-    pub sleep_after: Duration,
-    /// The maximum number of requests that a range processes in one turn while others have clients, at least 1.
-    pub requests_at_once: u64,
-    /// The size of the proposals in flight from which the writes of a range wait while others have clients, at least 1.
-    pub bytes_at_once: usize,
     /// The memory of a keyspace's entries, responses and transactions in flight, from which its requests wait. All keyspaces together
     /// get four times as much.
     pub flight_bytes_max: usize,
     /// The size of the entries that the ranges with a normal priority cache together.
     pub log_caches_bytes_max: usize,
-    /// The amount of log that is kept in addition while snapshots are being sent.
-    pub pinned_bytes_max: usize,
-    /// The rate at which the driver sends the snapshot of a move.
-    pub move_bytes_per_s: u64,
     /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response
     /// to an earlier process matches no request.
     pub process: u32,
     /// The size of the longest payload that the log accepts, as returned by [`raft::Payload::size_bytes`]. The core
     /// never proposes a longer one.
     pub entry_bytes_max: usize,
-    /// The maximum number of entries and changes that a range applies in one turn, at least 1. The next turn continues
-    /// with the rest, so that other ranges do not wait.
-    pub apply_at_once: usize,
-    /// The free space that must remain on the disks, in addition to what the next checkpoint needs. With less, this
-    /// member refuses writes that make the state grow.
-    pub disk_reserve_bytes: u64,
-    /// How a leader confirms its leadership for reads.
-    pub reads: Reads,
     /// When checkpoints are due.
     pub checkpoints: CheckpointConfig,
-    /// The share of the time that background work may take while clients are active, from 1 to 100.
-    pub background_percent: u32,
+}
+
+impl CoreConfig {
+    pub(super) fn for_control(&self) -> control::Config {
+        control::Config {
+            settings: self.settings.control,
+            node: self.node,
+            process: self.process,
+            heartbeat_interval: self.replica.fortify.then_some(self.replica.heartbeat_interval),
+            election_timeout: self.replica.election_timeout,
+            request_timeout: self.settings.request_timeout,
+            checkpoints: self.checkpoints,
+        }
+    }
+
+    /// By how much the memtables of a shard may change before it tells the others. All shards together then hide at most a small checkpoint.
+    pub(super) fn memtable_tolerance_bytes(&self) -> usize {
+        self.checkpoints.bytes_min / (2 * self.settings.shards.get())
+    }
 }
 
 /// How a leader confirms its leadership for linearizable reads.

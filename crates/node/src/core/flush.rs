@@ -4,38 +4,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::SYSTEM_RANGE;
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 use raft::{AfterSync, LogIndex, Membership};
 
 use super::peers::frames::FramesOut;
 use super::range::Group;
-use super::{Blame, Core, DurableWrite, Fatal, Output};
+use super::{Address, ShardCount};
+use super::{Blame, DurableWrite, Fatal, Output, Shard};
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// Continues until this member has nothing left to do without further input. Returns the output for the driver.
     ///
     /// This ends a *turn*, whose phases have this order:
     ///
     /// 1. **Advance.** The marked ranges and their replicas process the consequences of all inputs: messages, log writes,
     ///    applied entries and responses.
-    /// 2. **Decide.** Replicas begin and end, the controller plans, leaders move replicas, and jobs report. These decisions
+    /// 2. **Decide.** Replicas begin and end, control decides, leaders move replicas, and jobs report. These decisions
     ///    need the catalog as phase 1 has left it.
     /// 3. **Advance** again, if phase 2 has marked a range. No later phase gives a replica an input that has output.
     /// 4. **Settle.** Each range that was used checks its invariants, and reports its deadline, its memory and its status.
     /// 5. **Plan writes.** Imports, checkpoints and pauses depend on the memory from phase 4.
-    /// 6. **Send.** The frames report this node's condition from phase 5.
+    /// 6. **Send.** Frames, bulletins and reports show this node's condition from phase 5.
     ///
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
     pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
-        self.check_links(now);
         self.advance(now)?;
         self.check_catch_up(now);
         self.follow_checkpoints(now);
         self.follow_catalog(now)?;
-        self.control(now);
+        if self.is_first() {
+            self.run_control(now)?;
+        }
         self.move_replicas(now)?;
         self.wake_heirs(now)?;
         self.run_queries(now)?;
@@ -46,19 +47,24 @@ impl<E: Engine> Core<E> {
         self.start_job_tasks(now)?;
         self.unpin_stepped(now)?;
         self.settle(now);
-        let system = self.shared.replica(SYSTEM_RANGE).raft();
-        self.shared.output.quorum = self.quorum.observe(now, system, &self.shared.nodes);
         self.schedule_imports(now);
         self.plan_writes(now)?;
-        self.shared.output.removed = self.ends_after_removal(now);
-        self.shared.output.problems = self.problems.list.take_changed();
+
+        if self.is_first() {
+            self.report_node(now);
+        }
         self.shared.output.crashes = self.isolation.flush();
-        self.shared.output.replayed_alone = self.isolation.replayed_alone(now);
+        if !self.shared.others.is_replaying {
+            self.shared.output.replayed_alone = self.isolation.replayed_alone(now);
+        }
         self.shared.turn += 1;
-        self.shared.ranges_awake = self.groups.len();
+        self.shared.ranges_awake = self.groups.len() + self.shared.others.ranges_awake;
         self.shared.writes.shares.clear();
-        let frames = std::mem::take(&mut self.shared.frames);
-        self.shared.output.send.extend(frames.encode(&self.shared.sender()));
+        if self.shared.config.settings.shards != ShardCount::ONE {
+            self.send_messages(now);
+        }
+        let frames = std::mem::take(&mut self.shared.frames).encode(self.shared.sender());
+        self.shared.output.send.extend(frames);
         Ok(std::mem::take(&mut self.shared.output))
     }
 
@@ -72,7 +78,7 @@ impl<E: Engine> Core<E> {
                 self.backlog.observe(group);
                 let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
                 // Writes without a decision do not count. They may wait until this node takes over their root.
-                let is_behind = unapplied > self.shared.config.apply_at_once as u64
+                let is_behind = unapplied > self.shared.config.settings.apply_at_once as u64
                     && !group.applying.lacks_decision();
                 let is_applying = unapplied > 0 && !group.applying.lacks_decision();
                 self.isolation.observe(
@@ -83,7 +89,7 @@ impl<E: Engine> Core<E> {
                 );
                 let status = group.is_open.then(|| (range, group.status(replica)));
                 self.shared.output.statuses.extend(status);
-                self.shared.nodes.behind.set(range, is_behind);
+                self.ranges.behind.set(range, is_behind);
             }
         }
     }
@@ -96,7 +102,7 @@ impl<E: Engine> Core<E> {
                 if let Some(mut turn) = self.turn(range) {
                     turn.begin_reads(now)?;
                     turn.begin_transfer(now)?;
-                    turn.shared.writes.mark(turn.group);
+                    turn.shared.writes.mark(turn.group, turn.shared.config.node);
                 }
                 // Their consequences are output of the store.
                 self.touched.remove(range);
@@ -112,7 +118,7 @@ impl<E: Engine> Core<E> {
         }
     }
 
-    /// Whether a group or a replica has had an input whose consequences [`Core::advance`] has not processed.
+    /// Whether a group or a replica has had an input whose consequences [`Shard::advance`] has not processed.
     fn has_touched_ranges(&self) -> bool {
         !self.touched.is_empty()
             || self.shared.store.has_touched_replicas()
@@ -121,11 +127,18 @@ impl<E: Engine> Core<E> {
 
     pub(super) fn take(&mut self, now: Duration, output: multiraft::Output) -> Result<(), Fatal> {
         if let Some(write) = output.write {
-            self.shared.latency.begins(now, write.id);
+            if self.is_first() {
+                self.shared.node.control_mut().write_begins(now, write.id);
+            }
             self.take_write(now, write)?;
         }
         self.shared.frames.liveness(output.support);
-        self.shared.frames.messages(output.messages);
+        for (node, envelopes) in output.messages {
+            for envelope in envelopes {
+                let address = self.address_of(envelope.range);
+                self.shared.frames.message(node, address, envelope);
+            }
+        }
         let memberships = self.take_events(now, output.events)?;
         for (range, entries) in output.committed {
             if self.apply_while_asleep(now, range, &entries)? {
@@ -180,6 +193,12 @@ impl<E: Engine> Core<E> {
         Ok(memberships)
     }
 
+    /// The address for the messages of a range. The store also answers for ranges of which it has no replica.
+    pub(super) fn address_of(&self, range: RangeId) -> Address {
+        let known = self.ranges.addresses.get(range).copied();
+        known.unwrap_or_else(|| Address::of_range(&self.catalog(), range))
+    }
+
     /// Adds a write to the output. One flush may return several writes, in the order of their ids.
     fn take_write(&mut self, now: Duration, write: multiraft::LogWrite) -> Result<(), Fatal> {
         for group in &write.groups {
@@ -196,8 +215,14 @@ impl<E: Engine> Core<E> {
         }
         let mut frames = AfterSync::new(FramesOut::default());
         frames.add(write.support, FramesOut::liveness);
-        frames.add(write.then, FramesOut::messages);
-        let sender = self.shared.sender();
+        frames.add(write.then, |frames, outbox| {
+            for (node, envelopes) in outbox {
+                for envelope in envelopes {
+                    frames.message(node, self.address_of(envelope.range), envelope);
+                }
+            }
+        });
+        let then = frames.map(|frames| frames.encode(self.shared.sender()));
         assert!(
             self.shared.output.writes.last().is_none_or(|last| last.id < write.id),
             "the driver receives writes in order"
@@ -206,11 +231,12 @@ impl<E: Engine> Core<E> {
             self.erasures.unsynced = Some(write.id);
         }
         self.shared.output.writes.push(DurableWrite {
+            shard: self.shared.shard,
             id: write.id,
             changes: std::mem::take(&mut self.lifecycle.log_changes),
             groups: write.groups,
             liveness: write.liveness.map(Bytes::from),
-            then: frames.map(|frames| frames.encode(&sender)),
+            then,
         });
         Ok(())
     }

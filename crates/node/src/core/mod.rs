@@ -1,14 +1,14 @@
-//! The deterministic core of a member. It routes and evaluates requests, replicates and applies them, and answers.
+//! The deterministic core of a node. It routes and evaluates requests, replicates and applies them, and answers.
 //!
-//! The driver passes every event to [`Core::step`], and executes what [`Core::flush`] returns. The core uses no clock
-//! and no threads, and its only I/O is reading from the state engine. So a simulator can run a whole cluster of cores
-//! from one seed.
+//! The core consists of one or more [`Shard`]s, each with some keyspaces and a thread of its own. The driver passes every event to
+//! [`Shard::step`], and executes what [`Shard::flush`] returns. A shard uses no clock and no threads, and its only I/O is reading
+//! from the state engine. So a simulator can run a whole cluster from one seed.
 //!
 //! A write takes these steps:
 //!
 //! 1. [`Input::Client`] arrives. If this member is the leader and serves requests, it evaluates the request immediately
 //!    (`route`). If another member is the leader, the request is forwarded to it (`wire`). If no leader is known, the
-//!    request waits for one, at most for [`CoreConfig::request_timeout`].
+//!    request waits for one, at most for [`CoreSettings::request_timeout`](crate::core::CoreSettings).
 //! 2. Evaluation returns a write batch, which the leader proposes immediately. All proposals of one turn (the time
 //!    between two flushes) together cause one write to the log and one message to each peer.
 //! 3. Every member applies committed entries (`apply`). Then the leader answers the request. If the entry at the
@@ -19,17 +19,19 @@
 //! depends on proposals in flight, it also waits for them. A follower requests the read index from the leader and waits
 //! until it has applied that index.
 //!
-//! Work that takes long leaves the core as a [`Task`]. [`Core::flush`] lists the phases of a turn.
+//! Work that takes long leaves the core as a [`Task`]. [`Shard::flush`] lists the phases of a turn.
 //!
 //! | folder | subject |
 //! |---|---|
 //! | `range` | one replica: routing, reads, applying, snapshots. All ranges use this code, and share the core fairly |
 //! | `split` | keyspaces with many ranges: their writes, queries, splits and merges |
-//! | `disk` | checkpoints, budgets, free space, the queue of the log |
-//! | `cluster` | nodes, the life cycle of replicas, the placement controller, moves, recovery |
-//! | `jobs` | copies, restores, corruption checks, automatic compaction |
-//! | `peers` | frames, relays around broken links, and the order of snapshots |
-//! | `problems` | what an operator should know |
+//! | `cluster` | the life cycle of replicas, their moves and their recovery |
+//! | `disk` | what is written to the engine next, pauses for checkpoints, the queue of the log |
+//! | `jobs` | writes copies and restores; corruption checks, automatic compaction |
+//! | `peers` | frames, forwarded requests, and the order of snapshots |
+//! | `problems` | what is wrong with the ranges of a shard |
+//! | `shards` | the messages between shards, and how the first one runs [`control`] |
+//! | `timers` | the table of all regular duties |
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
@@ -38,150 +40,86 @@ mod cluster;
 mod config;
 mod disk;
 mod flush;
+mod input;
 mod jobs;
 mod output;
 mod peers;
 mod problems;
 mod range;
+mod shards;
 mod split;
 mod task;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use catalog::{Publish, RangeRef, SYSTEM_RANGE};
+use catalog::{RangeRef, SYSTEM_RANGE};
+use control::{Control, Marks, Relay, Usage};
 use etcd::{Command, Error, Machine};
-use multiraft::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store, WriteId};
+use multiraft::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
-use raft::{FetchId, LogIndex, SnapshotOutcome, Stopped};
+use raft::Stopped;
+
+use cluster::catch_up::CatchUp;
+use cluster::erase::Erasures;
+use cluster::isolation::Isolation;
+use cluster::lifecycle::{CatalogChanges, Lifecycle};
+use cluster::moves::Moves;
+use disk::backlog::{Backlog, Held};
+use disk::growth::Growth;
+use disk::throttle::Throttle;
+use jobs::Jobs;
+use peers::contacts::Contacts;
+use peers::forwarder::Forwarder;
+use peers::frames::FramesOut;
+use peers::incoming::Incoming;
+use peers::outgoing::Outgoing;
+use peers::pins::Pins;
+use problems::Sizes;
+use range::share::Contention;
+use range::table::{Ranges, state_error};
+use range::{Group, ShardState, Turn};
+use shards::NodeAccess;
+use shards::siblings::Siblings;
+use shards::slots::{Arbiter, Slots};
+use shards::uplink::Uplink;
+use timers::{Timer, Timers};
+
+use crate::boot::{self, Recovered};
 
 pub use blame::Blame;
 pub use cluster::isolation::{Crashes, DEATHS_MAX};
-pub(crate) use cluster::nodes::{parse_urls, peer_urls};
-pub use cluster::quorum::{MissingMember, QuorumReport};
 pub(crate) use cluster::recovery::SKIPPED_TERMS;
-pub use config::{CoreConfig, Reads};
-pub use disk::checkpoints::CheckpointConfig;
+pub use config::{CoreConfig, CoreSettings, Reads};
+pub use control::{
+    CheckpointConfig, DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, LoadError, MissingMember, Problem,
+    ProblemKind, QuorumReport,
+};
 pub use disk::log_queue::{Appended, LogQueue};
-pub use disk::space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
-pub use jobs::{AutoCompaction, CheckSchedule, LoadError, Loader};
+pub use input::{Input, NodeInput};
+pub use jobs::{AutoCompaction, CheckSchedule, Loader};
 pub use output::{
     DurableWrite, FrameOut, Frames, Lane, LogChange, MemberStatus, Output, RangeReport,
     RangeStatus, SnapshotOut, Token,
 };
 pub use peers::incoming::ImportTarget;
 pub use peers::inspect::FrameContents;
-pub use problems::{Problem, ProblemKind};
+pub(crate) use peers::urls::{parse_urls, peer_urls};
 pub use range::apply::stored_membership;
 pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};
 pub(crate) use range::replicas::founders;
 pub use range::snapshot::snapshot_message;
 pub use range::table::RangeLimits;
+pub(crate) use shards::address::Address;
+pub use shards::address::{SHARDS_MAX, ShardCount, ShardId};
+pub use shards::{Counts, ShardMessage};
 pub(crate) use split::resize::heir_state;
 pub use task::{Task, TaskKind};
-
-use cluster::catch_up::CatchUp;
-use cluster::controller::Controller;
-use cluster::erase::Erasures;
-use cluster::isolation::Isolation;
-use cluster::lifecycle::{CatalogChanges, Lifecycle};
-use cluster::moves::Moves;
-use cluster::nodes::Nodes;
-use cluster::quorum::QuorumWatch;
-use disk::backlog::{Backlog, Held};
-use disk::budget::Budget;
-use disk::checkpoints::Checkpoints;
-use disk::space::Space;
-use disk::throttle::Throttle;
-use jobs::Jobs;
-use peers::frames::FramesOut;
-use peers::incoming::Incoming;
-use peers::outgoing::Outgoing;
-use peers::pins::Pins;
-use problems::Problems;
-use range::share::Contention;
-use range::table::Ranges;
-use range::{Group, NodeState, Turn};
-
-use crate::boot::Recovered;
-
-/// An event for the core.
-pub enum Input<E: Engine> {
-    /// A request of a local client to a range.
-    Client(RangeRef, Token, Command),
-    /// A local client waits until it may read the newest state of a range.
-    ReadIndex(RangeRef, Token),
-    /// A question to any replica of a range, on any node. The result is in [`Output::answers`].
-    Query(RangeId, Token, etcd::split::Query),
-    /// A frontend wants to read the state of a range. The answer in [`Output::ready`] comes when the range is awake, and
-    /// has a state. See [`Core::keep_open`].
-    Open(RangeId, Token),
-    /// The driver has the data for the restore with this job id. The core answers in [`Output::loaders`].
-    LoadBegins(u64, Token),
-    /// The [`Loader`] of this range has ended.
-    LoadEnded(RangeId, Result<(), LoadError>),
-    /// The core stores this description of its node in the catalog, and keeps it there.
-    Publish(Box<Publish>),
-    /// A request to transfer the leadership of a range to another node.
-    MoveLeader(RangeId, Token, NodeId),
-    /// These nodes are lost for ever. If the system range needs them for a quorum, this node removes their replicas by force,
-    /// and the next leader begins a [recovery](catalog::Recovery). The answer is in [`Output::ready`].
-    Recover(Token, Vec<NodeId>),
-    /// A frame from a peer.
-    Frame(NodeId, Bytes),
-    /// The connection to a peer was lost, or could not be opened. Frames that were sent before this time may be lost.
-    Unreachable(NodeId, Duration),
-    /// A frame was not sent to this peer, because there was no connection.
-    Undelivered(NodeId, Bytes),
-    /// This member will stop, and transfers its leaderships before.
-    StepDown(Token),
-    /// This write and all earlier ones are durable.
-    LogWritten(WriteId),
-    /// A task has run successfully.
-    TaskDone(Task<E>),
-    /// Entries that consensus has requested from the log.
-    Fetched(RangeId, FetchId, Vec<raft::Entry>),
-    /// A snapshot was delivered to a peer, or has failed.
-    SnapshotSent(SnapshotOut, SnapshotOutcome),
-    /// A peer wants to send a snapshot of a range. The core answers in [`Output::imports`].
-    SnapshotOffered(RangeId, Token),
-    /// A complete snapshot was received: its message, and the opened state.
-    SnapshotStaged(NodeId, multiraft::Envelope, Box<mvcc::State<Partition<E>>>),
-    /// A snapshot of this range was not received completely.
-    ImportFailed(RangeId),
-    /// The state engine had no space for a task, for this reason. The core returns the task again after a pause.
-    StateFull(Task<E>, String),
-    /// The state engine was defragmented. The states must release its old files.
-    StateMoved,
-    /// A peer has refused a connection, because this member was removed from the cluster.
-    Removed,
-    /// A connection was refused, because a member has returned with a new data directory.
-    LostData {
-        /// That member.
-        member: NodeId,
-        /// The node that has known its old directory.
-        witness: NodeId,
-    },
-    /// A local client waits until everything that is applied now is in the state engine.
-    Persist(Token),
-    /// The wall-clock time, in seconds since 1970. Safety does not depend on it.
-    WallTime(u64),
-    /// The free space of this member's disks.
-    DiskSpace(DiskSpace),
-    /// Whether the log refuses entries, because it has no space for them.
-    LogFull(bool),
-    /// The size of all ranges in the state engine, in bytes.
-    StateBytes(u64),
-    /// All current problems of a kind that only the driver can find.
-    Problems(ProblemKind, Vec<Problem>),
-    /// Time has passed. The driver sends this at the deadline that [`Core::next_deadline`] returned, or earlier.
-    Tick,
-}
 
 /// A reason to stop this member. Its peers continue.
 #[derive(Debug, thiserror::Error)]
@@ -213,9 +151,9 @@ enum Origin {
     None,
 }
 
-/// The core of a member. See the [module](self).
-pub struct Core<E: Engine> {
-    shared: NodeState<E>,
+/// Some keyspaces of a node, with their replicas. See the [module](self). A shard has no reference to another one.
+pub struct Shard<E: Engine> {
+    shared: ShardState<E>,
     /// The engine that stores all ranges.
     engine: Arc<E>,
     /// All ranges that are awake.
@@ -225,14 +163,14 @@ pub struct Core<E: Engine> {
     erasures: Erasures,
     isolation: Isolation,
     moves: Moves,
-    controller: Controller,
+
     jobs: Jobs,
     /// The ranges of copies that wait for the answer to a query.
     copies: BTreeMap<RangeId, jobs::RangeCopy<E>>,
-    /// Whether [`Core::begin`] was called.
+    /// Whether [`Shard::begin`] was called.
     has_begun: bool,
     backlog: Backlog,
-    budget: Budget,
+    growth: Growth,
     held: Option<Held<E>>,
     /// A task for which the state engine had no space, and when to repeat it.
     refused: Option<(Duration, Task<E>)>,
@@ -247,80 +185,133 @@ pub struct Core<E: Engine> {
     deadlines: BTreeSet<(Duration, RangeId)>,
     /// Peers that have sent a message which this version does not support.
     not_understood: BTreeSet<NodeId>,
-    quorum: QuorumWatch,
-    problems: Problems,
+    sizes: Sizes,
     catch_up: CatchUp,
     began_at: Duration,
+    /// When a range has last applied a write.
+    applied_at: Option<Duration>,
+    timers: Timers,
+    /// The marks and the relays in the view of the node to which the ranges have reacted.
+    marks: Marks,
+    relays: BTreeMap<NodeId, Relay>,
+    slots: Slots,
+    /// See [`Input::After`]. The driver limits the number of its requests.
+    postponed: Vec<(u64, Box<Input<E>>)>,
+    /// `None` in the first shard.
+    uplink: Option<Uplink>,
+    /// The remaining fields are only used by the first shard.
+    siblings: Siblings,
+    arbiter: Arbiter,
+    /// When this member was removed from the cluster: the time at which it stops waiting for responses.
+    removed_until: Option<Duration>,
 }
 
-impl<E: Engine> Core<E> {
-    /// Creates a core on an empty store, with the replica of the system range and those of all keyspaces. `engine`
-    /// contains their states.
+impl<E: Engine> Shard<E> {
+    /// Creates all shards of a node, in order, with the replica of the system range and those of all keyspaces. `store` is empty,
+    /// and `engine` contains the states.
     ///
     /// # Errors
     /// Returns [`Fatal::State`] if a state cannot be opened.
     ///
     /// # Panics
-    /// Panics if the store belongs to another node, or if the limit of the memtables is too low for the size of
-    /// checkpoints.
-    pub fn new(
+    /// Panics if the store belongs to another node, or if the limit of the memtables is too low for the size of checkpoints.
+    pub fn open_all(
         now: Duration,
-        config: CoreConfig,
+        config: &CoreConfig,
         mut store: Store,
-        engine: Arc<E>,
+        engine: &Arc<E>,
         system: raft::Raft,
         keyspaces: BTreeMap<RangeId, Recovered>,
-    ) -> Result<Core<E>, Fatal> {
+    ) -> Result<Vec<Self>, Fatal> {
         assert_eq!(store.node(), config.node, "the store of this node");
-        let CheckpointConfig { bytes_max, memtable_bytes_max, .. } = config.checkpoints;
-        assert!((1..=100).contains(&config.background_percent), "background work makes progress");
-        assert!(bytes_max <= memtable_bytes_max / 4, "a checkpoint is due before writes slow down");
         assert!(
-            config.requests_at_once > 0 && config.bytes_at_once > 0,
+            config.settings.requests_at_once > 0 && config.settings.bytes_at_once > 0,
             "every range makes progress"
         );
         store.set_priority(SYSTEM_RANGE, RangePriority::High);
         let nodes = range::replicas::of_members(system.membership());
         store.add(SYSTEM_RANGE, system, nodes);
-        let replay_ends = keyspaces.iter().filter_map(|(&range, found)| match found {
-            Recovered::Replica(own) if own.applied < own.last_index => {
-                Some((range, own.last_index))
-            }
-            _ => None,
-        });
-        let mut core = Core {
-            isolation: Isolation::new(config.crashes.clone(), replay_ends.collect()),
-            outgoing_queries: split::query::OutgoingQueries::new(config.query_timeouts()),
-            incoming_queries: split::query::IncomingQueries::new(config.query_timeouts()),
-            shared: NodeState::new(config, store),
-            engine,
+
+        // 1. The first shard begins with all that the disks have, and keeps what the catalog gives to no other.
+        let catalog = boot::open_range(engine, SYSTEM_RANGE, config.high_priority.state)
+            .map_err(state_error)?;
+        let control =
+            NodeAccess::Control(Control::new(config.for_control(), catalog.reader()).into());
+        let mut first =
+            Self::new(now, ShardState::new(ShardId::FIRST, config, store, control), engine);
+        first.siblings = Siblings::new(config.settings.shards);
+        first.timers.set(Timer::MeasureDisks, now);
+        if !first.siblings.is_empty() {
+            first.timers.set(Timer::WatchShards, now);
+        }
+        first.lifecycle.recovered = keyspaces;
+        first.open_ranges(now)?;
+
+        // 2. Each other shard begins with a bulletin.
+        let mut all = Vec::new();
+        for (id, bulletin) in first.due_bulletins(now) {
+            let node = NodeAccess::Copy(Arc::clone(&bulletin.common.node));
+            let mut shard = Self::new(
+                now,
+                ShardState::new(id, config, first.shared.store.sibling(), node),
+                engine,
+            );
+            shard.uplink = Some(Uplink::new(config, bulletin.common.catalog.clone()));
+            shard.follow_bulletin(now, bulletin)?;
+            first.follow_report(now, id, shard.report(now), 0)?;
+            all.push(shard);
+        }
+        all.insert(0, first);
+        assert_eq!(all.len(), config.settings.shards.get(), "a new shard gets a bulletin");
+        Ok(all)
+    }
+
+    fn new(now: Duration, shared: ShardState<E>, engine: &Arc<E>) -> Self {
+        let config = &shared.config;
+        Self {
+            isolation: Isolation::new(config.crashes.clone()),
+            outgoing_queries: split::query::OutgoingQueries::new(
+                config.query_timeouts(),
+                config.settings.shards,
+            ),
+            incoming_queries: split::query::IncomingQueries::new(
+                config.query_timeouts(),
+                config.settings.shards,
+            ),
+            timers: Timers::new(config.replica.heartbeat_interval),
+            slots: Slots::new(config.settings.shards),
+            shared,
+            engine: Arc::clone(engine),
             groups: RangeMap::default(),
             ranges: Ranges::default(),
             lifecycle: Lifecycle::default(),
             erasures: Erasures::default(),
             moves: Moves::default(),
-            controller: Controller::default(),
             jobs: Jobs::default(),
             copies: BTreeMap::new(),
             has_begun: false,
             backlog: Backlog::default(),
-            budget: Budget::default(),
+            growth: Growth::default(),
             held: None,
             refused: None,
             incoming: Incoming::default(),
             outgoing: Outgoing::default(),
             touched: RangeSet::default(),
-            not_understood: BTreeSet::new(),
-            quorum: QuorumWatch::default(),
-            problems: Problems::default(),
-            catch_up: CatchUp::default(),
-            began_at: now,
             stepped: RangeSet::default(),
             deadlines: BTreeSet::new(),
-        };
-        core.lifecycle.recovered = keyspaces;
-        core.open_ranges(now)?;
-        Ok(core)
+            not_understood: BTreeSet::new(),
+            sizes: Sizes::default(),
+            catch_up: CatchUp::default(),
+            began_at: now,
+            applied_at: None,
+            marks: Marks::default(),
+            relays: BTreeMap::new(),
+            postponed: Vec::new(),
+            uplink: None,
+            siblings: Siblings::default(),
+            arbiter: Arbiter::default(),
+            removed_until: None,
+        }
     }
 
     /// Begins to work on a range, if it is awake. This marks the range, so the next flush processes all consequences.
@@ -338,7 +329,6 @@ impl<E: Engine> Core<E> {
         range: RangeId,
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
         self.wake(now, range)?;
-        self.budget.clients_active(now);
 
         let Some(turn) = self.turn(range) else { return Ok(None) };
         turn.shared.contention.request_arrives(now, turn.group.first_range());
@@ -380,28 +370,13 @@ impl<E: Engine> Core<E> {
         Ok(Err(refusal))
     }
 
-    /// The range that etcd's status and metrics describe: that of `default`, or without its replica the system range.
-    fn shown_group(&self) -> &Group<E> {
-        self.groups.get(self.shown_range()).unwrap_or_else(|| self.system_group())
-    }
-
-    /// The id of that range.
-    #[must_use]
-    pub fn shown_range(&self) -> RangeId {
-        self.lifecycle
-            .default_range
-            .filter(|&range| self.groups.contains(range))
-            .unwrap_or(SYSTEM_RANGE)
-    }
-
-    fn system_group(&self) -> &Group<E> {
-        &self.groups[SYSTEM_RANGE]
-    }
-
     /// The state machine of the system range.
+    ///
+    /// # Panics
+    /// Unless this is the first shard.
     #[must_use]
     pub fn machine(&self) -> &Machine<Partition<E>> {
-        &self.system_group().machine
+        &self.groups[SYSTEM_RANGE].machine
     }
 
     /// See [`CoreConfig::process`].
@@ -410,50 +385,10 @@ impl<E: Engine> Core<E> {
         self.shared.config.process
     }
 
-    /// The replicas of this member.
+    /// The replicas of this shard.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.shared.store
-    }
-
-    /// The status of this node. Leader, term and indexes are those of [`Core::shown_range`].
-    #[must_use]
-    pub fn status(&self) -> MemberStatus {
-        let shown = self.shown_group();
-        let raft = self.raft_of(shown.range);
-        MemberStatus {
-            leader: shown.leader,
-            term: shown.term,
-            committed: raft.committed(),
-            last: raft.last().index,
-            applied: LogIndex(shown.machine.applied().index),
-            // A node that the catalog lacks is joining or leaving. Its clients must get errors that they retry.
-            is_learner: self
-                .shared
-                .nodes
-                .get(self.shared.config.node)
-                .is_some_and(|own| own.is_learner),
-            serving: shown.serving,
-            full_disk: self.full_disk(),
-            smallest_disk_bytes: self.shared.nodes.smallest_disk_bytes,
-            turns_clients_away: self.turns_clients_away(),
-            has_hung_disk: self.shared.nodes.has_hung_disk,
-            is_catching_up: !self.catch_up.is_over(),
-            catalog_lost_at: self.quorum.leaderless_since(),
-            leader_changes: shown.leader_changes,
-            proposals_in_flight: shown.routes.in_flight(),
-            ranges_led: self.ranges.led.len(),
-            ranges: self.shared.store.replica_count(),
-            ranges_awake: self.groups.len(),
-            ranges_unsettled: self.moves.unsettled.len(),
-            ranges_unclear: self.shared.checks.unclear().len(),
-            hashes_computed: self.shared.checks.hashes_computed(),
-            proposals_failed: self.shared.proposals_failed,
-            late_heartbeats: self.shared.store.late_heartbeats(),
-            resizes: self.shared.resizing.applied,
-            confirmed_by_lease: self.shared.confirmed_by_lease,
-            confirmed_by_quorum: self.shared.confirmed_by_quorum,
-        }
     }
 
     /// When this member's range lease for a range ends, or `None` if it has none at `now`.
@@ -468,10 +403,12 @@ impl<E: Engine> Core<E> {
     /// Returns [`Fatal`] if a replica has stopped.
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
         self.has_begun = true;
-        self.follow_nodes(now)?;
-        let own = self.raft().id();
-        let membership = self.raft().membership();
-        if membership.voters.iter().eq([&own]) && !membership.is_joint() {
+        if self.is_first() {
+            self.follow_nodes(now)?;
+        }
+        let membership = stored_membership(&self.catalog()).map_err(Fatal::State)?;
+        let voters = membership.voters.iter().map(|voter| NodeId(voter.get()));
+        if voters.eq([self.shared.config.node]) && !membership.is_joint() {
             for range in self.ranges_here() {
                 self.raft_input(range, now, raft::Input::Campaign)?;
             }
@@ -485,11 +422,6 @@ impl<E: Engine> Core<E> {
         self.shared.store.replicas().map(|(range, _)| range).collect()
     }
 
-    /// The replica of the system range. Its membership is that of the cluster.
-    fn raft(&self) -> &raft::Raft {
-        self.raft_of(SYSTEM_RANGE)
-    }
-
     fn raft_of(&self, range: RangeId) -> &raft::Raft {
         self.shared.replica(range).raft()
     }
@@ -497,28 +429,31 @@ impl<E: Engine> Core<E> {
     /// When the driver must send [`Input::Tick`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        let group = self.deadlines.first().map(|&(deadline, _)| deadline);
-        let report = self.quorum.next_deadline();
-        let others = [
-            group,
-            report,
+        if self.isolation.has_released()
+            || self.shared.flight.can_resume()
+            || self.slots.has_requests()
+        {
+            return Some(Duration::ZERO);
+        }
+        let deadlines = [
+            self.shared.store.next_deadline(),
+            self.deadlines.first().map(|&(deadline, _)| deadline),
+            self.timers.next_deadline(),
             self.refused.as_ref().map(|&(at, _)| at),
             self.shared.throttle.next_deadline(),
-            self.isolation.has_released().then_some(Duration::ZERO),
-            self.shared.flight.can_resume().then_some(Duration::ZERO),
-            Some(self.shared.space.measures_at()),
-            self.shared.removed_until,
+            self.shared.forwarder.next_deadline(),
             self.shared.writes.next_deadline(),
             self.outgoing_queries.next_deadline(),
             self.incoming_queries.next_deadline(),
             self.moves.next_deadline(),
-            self.controller.next_deadline(),
             self.lifecycle.next_deadline(),
+            self.removed_until,
+            if self.is_first() { self.control().next_deadline() } else { None },
         ];
-        self.shared.store.next_deadline().into_iter().chain(others.into_iter().flatten()).min()
+        deadlines.into_iter().flatten().min()
     }
 
-    /// Processes an event that happened at `now`. The output accumulates until [`Core::flush`].
+    /// Processes an event that happened at `now`. The output accumulates until [`Shard::flush`].
     ///
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
@@ -537,10 +472,11 @@ impl<E: Engine> Core<E> {
                     Err(error) => self.shared.output.ready.push((token, Err(error))),
                 }
             }
-            Input::Recover(token, lost) => self.recover_catalog(now, token, &lost)?,
-            Input::LoadBegins(job, token) => self.hand_out_loader(now, job, token)?,
-            Input::LoadEnded(range, result) => self.load_ended(range, result),
-            Input::Publish(publish) => self.publish(now, *publish)?,
+            Input::After(index, input) if index > self.catalog().applied().index => {
+                self.postponed.push((index, input))
+            }
+            Input::After(_, input) => self.step(now, *input)?,
+            Input::Message(from, message) => self.receive_message(now, from, message)?,
             Input::MoveLeader(range, token, to) => match self.turn_for_new(now, range)? {
                 Some(mut turn) => turn.move_leader(now, token, to)?,
                 None => self.shared.output.replies.push((token, Err(Error::NotLeader))),
@@ -551,8 +487,9 @@ impl<E: Engine> Core<E> {
             Input::StepDown(token) => self.step_down(now, token)?,
             Input::LogWritten(id) => {
                 self.erasures.unsynced.take_if(|last| *last == id);
-                self.shared.latency.ends(now, id, self.shared.config.replica.election_timeout);
-                self.shared.observe_latency(now);
+                if self.is_first() {
+                    self.shared.node.control_mut().write_ends(now, id);
+                }
                 self.shared.store.log_written(now, id)?;
             }
             Input::TaskDone(task) => task.finish(self, now)?,
@@ -566,25 +503,8 @@ impl<E: Engine> Core<E> {
             Input::SnapshotOffered(range, token) => self.snapshot_offered(now, range, token)?,
             Input::ImportFailed(range) => self.import_failed(range),
             Input::StateFull(task, reason) => self.task_refused(now, task, &reason)?,
-            Input::StateMoved => self.engine_changes(),
-            Input::Removed => self.removed(now),
-            Input::LostData { member, witness } => self.problems.data_is_lost(now, member, witness),
             Input::Persist(token) => self.persist(token),
-            Input::WallTime(seconds) => self.shared.unix_time_s = seconds,
-            Input::DiskSpace(found) => {
-                // This input arrives twice a second, so it also drives the work that is not urgent.
-                self.measured(now, found)?;
-                self.control_regularly(now)?;
-                self.run_jobs_regularly(now)?;
-                self.settle_writes_regularly(now)?;
-                self.request_resizes(now, found.state_bytes)?;
-                self.find_problems(now)?;
-                self.put_idle_ranges_to_sleep(now)?;
-                self.shared.flight.forget_idle();
-            }
-            Input::LogFull(refuses) => self.log_refuses(now, refuses)?,
-            Input::StateBytes(bytes) => self.shared.checkpoints.state_bytes = bytes,
-            Input::Problems(kind, found) => self.set_problems(kind, found),
+            Input::Node(input) => self.step_node(now, input)?,
             Input::Tick => self.tick(now)?,
         }
         Ok(())
@@ -647,8 +567,11 @@ impl<E: Engine> Core<E> {
     fn tick(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.store.timeout(now)?;
         self.end_pause(now);
+        self.forwards_timeout(now);
         while let Some(range) = self.shared.flight.next_resumed() {
-            self.turn(range).into_iter().for_each(|mut turn| turn.route_waiting(now));
+            if let Some(mut turn) = self.turn(range) {
+                turn.route_waiting(now);
+            }
         }
         while let Some(&(deadline, range)) = self.deadlines.first() {
             if deadline > now {
@@ -671,44 +594,72 @@ impl<E: Engine> Core<E> {
                 turn.reads_timeout(now);
             }
         }
+        while let Some(timer) = self.timers.pop(now) {
+            self.run_timer(now, timer)?;
+        }
+        Ok(())
+    }
+
+    fn run_timer(&mut self, now: Duration, timer: Timer) -> Result<(), Fatal> {
+        match timer {
+            Timer::MeasureDisks => self.shared.output.measure = true,
+            Timer::WatchShards => self.watch_shards(now),
+            Timer::WatchNodes => self.watch_nodes(now),
+            Timer::TendCatalog => {
+                self.informed_control(now).tend_catalog(now).map_err(state_error)?
+            }
+            Timer::TendJobs => {
+                self.informed_control(now).tend_jobs(now).map_err(state_error)?;
+                self.copy_administrators(now)?;
+            }
+            Timer::MeasureLoad => self.measure_load(now)?,
+            Timer::VisitRanges => self.visit_ranges(now)?,
+            Timer::SettleWrites => self.settle_writes(now)?,
+            Timer::RequestResizes => self.request_resizes(now)?,
+            Timer::CancelStalledMoves => self.cancel_stalled_moves(now),
+            Timer::ReportProblems => self.report_problems(now)?,
+            Timer::FindProblems => self.informed_control(now).find_problems(now),
+            Timer::Sleep => {
+                self.put_idle_ranges_to_sleep(now)?;
+                self.shared.flight.forget_idle();
+            }
+        }
         Ok(())
     }
 }
 
-impl<E: Engine> NodeState<E> {
-    fn new(config: CoreConfig, store: Store) -> Self {
-        let flight = range::flight::Flight::new(config.flight_bytes_max, &config.machine.limits);
+impl<E: Engine> ShardState<E> {
+    fn new(shard: ShardId, config: &CoreConfig, store: Store, node: NodeAccess) -> Self {
         Self {
-            writes: split::write::Writes::new(&config),
-            resizing: split::resize::Resizing::default(),
-            next_id: (u64::from(config.process) << 32) + 1,
+            shard,
+            config: config.clone(),
             store,
-            config,
+            node,
+            others: Usage::default(),
+            writes: split::write::Writes::new(config),
+            resizing: split::resize::Resizing::default(),
+            last_id: (u64::from(config.process) << 32) + shard.0 as u64,
             turn: 1,
             wakes: 0,
-            unix_time_s: 0,
-            space: Space::default(),
-            growth: disk::growth::Growth::default(),
             throttle: Throttle::default(),
-            checkpoints: Checkpoints::default(),
-            heard_since: BTreeMap::new(),
-            links: peers::links::Links::default(),
-            latency: disk::latency::Latency::default(),
+            contacts: Contacts::default(),
+            forwarder: Forwarder::new(config.settings.request_timeout, config.settings.shards),
             asked: BTreeMap::new(),
-            unreachable: BTreeSet::new(),
-            processes: BTreeMap::new(),
             received: BTreeMap::new(),
             pins: Pins::default(),
             frames: FramesOut::default(),
             output: Output::default(),
-            removed_until: None,
-            nodes: Nodes::default(),
             catalog_changes: CatalogChanges::ALL,
+            deleted_keyspaces: 0,
             checks: jobs::Checks::default(),
             holds: etcd::split::history::Holds::default(),
             users_changed: false,
             contention: Contention::default(),
-            flight,
+            flight: range::flight::Flight::new(
+                config.flight_bytes_max,
+                &config.machine.limits,
+                config.settings.shards,
+            ),
             ranges_awake: 0,
             proposals_failed: 0,
             confirmed_by_lease: 0,

@@ -10,8 +10,7 @@ use mvcc::engine::Engine;
 use raft::{AfterSync, FetchRequest, LogIndex, LogPosition, Term};
 
 use super::task::Task;
-use crate::core::cluster::quorum::QuorumReport;
-use crate::core::disk::space::FullDisk;
+use super::{Counts, FullDisk, QuorumReport, ShardId, ShardMessage};
 use crate::core::peers::incoming::ImportTarget;
 
 /// Identifies a request of a local client. The driver chooses the number, below 2^61.
@@ -45,6 +44,8 @@ pub type Frames = Vec<FrameOut>;
 /// One write to the log, and the frames that may only be sent after it is durable.
 #[derive(Clone, Debug)]
 pub struct DurableWrite {
+    /// The shard that waits for it. Each shard numbers its own writes.
+    pub shard: ShardId,
     /// The driver confirms this number with [`Input::LogWritten`](super::Input::LogWritten).
     pub id: WriteId,
     /// Logs that begin or end, in order. These changes precede `groups`.
@@ -128,9 +129,11 @@ pub struct SnapshotOut {
     pub is_move: bool,
 }
 
-/// The output of the core. Its parts may be executed in parallel and in any order, except that writes must be executed
-/// in the order of their ids.
+/// The output of a shard. Its parts may be executed in parallel and in any order, except that the writes must reach the queue of the
+/// log in the order of their ids, and before the messages are sent.
 pub struct Output<E: Engine> {
+    /// Messages for the shards of this node.
+    pub messages: Vec<(ShardId, ShardMessage)>,
     /// Writes to the log.
     pub writes: Vec<DurableWrite>,
     /// Frames to send immediately.
@@ -158,7 +161,7 @@ pub struct Output<E: Engine> {
     pub imports: Vec<(Token, Option<ImportTarget<E>>)>,
     /// Ranges whose state a snapshot has replaced. Their readers need a new view.
     pub replaced: Vec<RangeId>,
-    /// The status of the [open](super::Core::keep_open) ranges that had an event.
+    /// The status of the [open](super::Shard::keep_open) ranges that had an event.
     pub statuses: Vec<(RangeId, RangeStatus)>,
     /// Ranges whose keyspace was deleted.
     pub deleted: Vec<RangeId>,
@@ -168,8 +171,8 @@ pub struct Output<E: Engine> {
     pub nodes: Option<Vec<placement::Node>>,
     /// All problems that this node knows, if they have changed.
     pub problems: Option<Vec<super::Problem>>,
-    /// The new value for [`CoreConfig::crashes`](super::CoreConfig::crashes). The driver must store it before the next turn.
-    pub crashes: Option<BTreeMap<RangeId, super::Crashes>>,
+    /// Changes of [`CoreConfig::crashes`](super::CoreConfig::crashes). The driver must store them before the next turn.
+    pub crashes: Vec<(RangeId, Option<super::Crashes>)>,
     /// The only range that replays its log. If the process is killed now, that range is the likely cause.
     pub replayed_alone: Option<RangeId>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
@@ -185,6 +188,7 @@ pub struct Output<E: Engine> {
 impl<E: Engine> Default for Output<E> {
     fn default() -> Self {
         Output {
+            messages: Vec::new(),
             writes: Vec::new(),
             send: Vec::new(),
             replies: Vec::new(),
@@ -202,7 +206,7 @@ impl<E: Engine> Default for Output<E> {
             moved: Vec::new(),
             nodes: None,
             problems: None,
-            crashes: None,
+            crashes: Vec::new(),
             replayed_alone: None,
             peers: None,
             measure: false,
@@ -246,26 +250,10 @@ pub struct MemberStatus {
     pub leader_changes: u64,
     /// The number of proposals that are not applied yet.
     pub proposals_in_flight: usize,
-    /// The number of ranges that this member leads.
-    pub ranges_led: usize,
-    /// The number of ranges that have a replica on this member.
-    pub ranges: usize,
-    /// How many of them are awake.
+    /// The number of ranges that are awake.
     pub ranges_awake: usize,
-    /// The number of ranges that this member leads, and has yet to adapt to their placements.
-    pub ranges_unsettled: usize,
-    /// The number of ranges that refuse writes, because their replicas differ and no majority has the same data.
-    pub ranges_unclear: usize,
-    /// The number of corruption checks of any range for which this process has computed a hash.
-    pub hashes_computed: u64,
-    /// The number of local clients' requests that were not committed in time, or whose leader was lost.
-    pub proposals_failed: u64,
     /// The number of heartbeats that were sent late ([`multiraft::Store::late_heartbeats`]).
     pub late_heartbeats: u64,
-    /// The number of splits and merges that this node has applied since it started.
-    pub resizes: u64,
-    /// How often a range lease confirmed leadership for reads.
-    pub confirmed_by_lease: u64,
-    /// How often a quorum confirmed leadership for reads.
-    pub confirmed_by_quorum: u64,
+    /// The sum of all shards. It may be one heartbeat interval old.
+    pub counts: Counts,
 }

@@ -10,7 +10,7 @@ use multiraft::RangeId;
 use mvcc::engine::{Engine, EngineError};
 use raft::LogIndex;
 
-use super::{Blame, Core, Fatal, Origin};
+use super::{Blame, Fatal, Origin, Shard};
 use crate::core::range::Turn;
 
 /// What a task does. The driver uses this to choose a thread.
@@ -45,7 +45,7 @@ pub enum TaskKind {
 }
 
 /// What the core does when a task has run.
-pub(super) type Then<E> = Box<dyn FnOnce(&mut Core<E>, Duration) -> Result<(), Fatal> + Send>;
+pub(super) type Then<E> = Box<dyn FnOnce(&mut Shard<E>, Duration) -> Result<(), Fatal> + Send>;
 
 type Work<E> = Box<dyn FnMut(&dyn Fn()) -> Result<Then<E>, EngineError> + Send>;
 
@@ -130,7 +130,7 @@ impl<E: Engine> Task<E> {
         Ok(())
     }
 
-    pub(super) fn finish(self, core: &mut Core<E>, now: Duration) -> Result<(), Fatal> {
+    pub(super) fn finish(self, core: &mut Shard<E>, now: Duration) -> Result<(), Fatal> {
         self.then.expect("the driver has run the task")(core, now)
     }
 }
@@ -157,7 +157,7 @@ impl<E: Engine> Turn<'_, E> {
         let (range, replica) = (self.group.range, self.raft().id());
         let task = Task::once(kind, move || {
             let result = work();
-            Box::new(move |core: &mut Core<E>, now| {
+            Box::new(move |core: &mut Shard<E>, now| {
                 if let Some(mut turn) = core.turn(range).filter(|turn| turn.raft().id() == replica)
                 {
                     return then(&mut turn, now, result);

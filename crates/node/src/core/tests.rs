@@ -29,9 +29,10 @@ use prost::Message as _;
 use proto::etcdserverpb as ep;
 use raft::{Membership, Raft, ReplicaId, Restored, Synced};
 
+use super::NodeInput;
 use super::{
-    AutoCompaction, CheckSchedule, CheckpointConfig, Core, CoreConfig, DiskSpace, FullDisk,
-    ImportTarget, Input, QuorumReport, RangeLimits, Reads, SnapshotOut, Task, TaskKind, Token,
+    AutoCompaction, CheckSchedule, CheckpointConfig, CoreConfig, DiskSpace, FullDisk, ImportTarget,
+    Input, QuorumReport, RangeLimits, Reads, Shard, SnapshotOut, Task, TaskKind, Token,
     snapshot_message,
 };
 use crate::wire::pb;
@@ -44,7 +45,7 @@ const DEFAULT: RangeId = catalog::FIRST_DEFAULT_RANGE;
 /// Reports that a member has this much free space.
 fn disk_with(free_bytes: u64) -> Input<MemEngine> {
     let (log_bytes, state_bytes) = (free_bytes, free_bytes);
-    Input::DiskSpace(DiskSpace { log_bytes, state_bytes, capacity_bytes: None })
+    NodeInput::DiskSpace(DiskSpace { log_bytes, state_bytes, capacity_bytes: None }).into()
 }
 
 /// The process number of node n is this number plus n.
@@ -64,7 +65,7 @@ const PINNED_BYTES_MAX: usize = 16 << 10;
 
 struct Cluster {
     now: Duration,
-    cores: BTreeMap<u64, Core<MemEngine>>,
+    cores: BTreeMap<u64, Shard<MemEngine>>,
     /// Frames that are not delivered yet: sender, receiver, frame.
     frames: Vec<(u64, u64, Bytes)>,
     replies: BTreeMap<u64, Result<Response, Error>>,
@@ -100,21 +101,21 @@ fn replica(node: u64) -> ReplicaId {
     ReplicaId::new(node).unwrap()
 }
 
-fn core(node: u64) -> Core<MemEngine> {
+fn core(node: u64) -> Shard<MemEngine> {
     core_with(node, etcd::Limits::default(), storage::log::Options::default().entry_bytes_max())
 }
 
-fn core_with(node: u64, limits: etcd::Limits, entry_bytes_max: usize) -> Core<MemEngine> {
+fn core_with(node: u64, limits: etcd::Limits, entry_bytes_max: usize) -> Shard<MemEngine> {
     let raft = raft::Config::new(replica(node), 11 * node);
     new_core(CoreConfig { entry_bytes_max, ..config(node, limits) }, &raft, 0)
 }
 
 /// A member of a new cluster with this number of additional ranges.
-fn new_core(config: CoreConfig, raft: &raft::Config, ranges: u64) -> Core<MemEngine> {
+fn new_core(config: CoreConfig, raft: &raft::Config, ranges: u64) -> Shard<MemEngine> {
     core_on(Store::new(config.node), config, raft, ranges)
 }
 
-fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -> Core<MemEngine> {
+fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -> Shard<MemEngine> {
     let members = NODES.map(|id| FoundingMember {
         id,
         name: format!("n{id}"),
@@ -136,18 +137,35 @@ fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -
     let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
     let system = Raft::new(Duration::ZERO, raft.clone(), restored).unwrap();
     let config = CoreConfig { replica: raft.clone(), high_replica: raft.clone(), ..config };
-    Core::new(Duration::ZERO, config, store, engine, system, BTreeMap::new()).unwrap()
+    Shard::open_all(Duration::ZERO, &config, store, &engine, system, BTreeMap::new())
+        .unwrap()
+        .remove(0)
 }
 
 fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
     let state = mvcc::Limits { memtable_root_bits: 4, ..mvcc::Limits::default() };
     CoreConfig {
         node: NodeId(node),
+        settings: super::CoreSettings {
+            shards: super::ShardCount::ONE,
+            request_timeout: Duration::from_secs(7),
+            reads: Reads::Quorum,
+            catalog_limits: catalog::Limits::default(),
+            auto_compaction: AutoCompaction::Off,
+            checks: CheckSchedule::default(),
+            range_sleep_after: Duration::from_secs(1000),
+            requests_at_once: u64::MAX,
+            bytes_at_once: usize::MAX,
+            apply_at_once: 4096,
+            snapshot_pinned_bytes_max: PINNED_BYTES_MAX,
+            move_bytes_per_s: 0,
+            control: control::Settings {
+                dead_after: Duration::from_secs(300),
+                disk_reserve_bytes: DISK_RESERVE_BYTES,
+                background_percent: 50,
+            },
+        },
         crashes: BTreeMap::new(),
-        request_timeout: Duration::from_secs(7),
-        catalog: catalog::Limits::default(),
-        auto_compaction: AutoCompaction::Off,
-        checks: CheckSchedule::default(),
         machine: etcd::Config { member_id: node, limits, seed: 7 * node },
         high_priority: RangeLimits { catchup_entries: CATCHUP, requests_max: None, state },
         normal_priority: RangeLimits {
@@ -157,20 +175,10 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
         },
         replica: raft::Config::new(replica(node), 11 * node),
         high_replica: raft::Config::new(replica(node), 11 * node),
-        dead_after: Duration::from_secs(300),
-        sleep_after: Duration::from_secs(1000),
-        requests_at_once: u64::MAX,
-        bytes_at_once: usize::MAX,
         flight_bytes_max: usize::MAX,
         log_caches_bytes_max: usize::MAX,
-        move_bytes_per_s: 0,
-        pinned_bytes_max: PINNED_BYTES_MAX,
         process: PROCESS + u32::try_from(node).unwrap(),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
-        apply_at_once: 4096,
-        disk_reserve_bytes: DISK_RESERVE_BYTES,
-        reads: Reads::Quorum,
-        background_percent: 50,
         checkpoints: CheckpointConfig {
             bytes_min: 1 << 20,
             bytes_max: 1 << 20,
@@ -180,7 +188,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
     }
 }
 
-impl Core<MemEngine> {
+impl Shard<MemEngine> {
     /// The state machine of `default`.
     fn data(&self) -> &etcd::Machine<Partition<MemEngine>> {
         self.machine_of(DEFAULT).unwrap()
@@ -199,7 +207,7 @@ impl Cluster {
         Cluster { delays_work: true, ..Cluster::with_limits(&limits, entry_bytes_max) }
     }
 
-    fn with(cores: BTreeMap<u64, Core<MemEngine>>) -> Cluster {
+    fn with(cores: BTreeMap<u64, Shard<MemEngine>>) -> Cluster {
         Cluster {
             now: Duration::ZERO,
             cores,
@@ -358,6 +366,7 @@ impl Cluster {
         Cluster::new().and_ranges()
     }
 
+    /// Creates the nodes again, with their current settings and the additional ranges.
     fn and_ranges(self) -> Cluster {
         let mut cluster = self;
         for (&node, core) in &mut cluster.cores {
@@ -380,7 +389,9 @@ impl Cluster {
         while !self.frames.is_empty() {
             for (from, to, bytes) in std::mem::take(&mut self.frames) {
                 let mut frame = pb::Frame::decode(bytes).unwrap();
-                frame.messages.retain(|message| message.group != lost);
+                for section in &mut frame.sections {
+                    section.messages.retain(|message| message.group != lost);
+                }
                 let frame = frame.encode_to_vec().into();
                 self.handle(to, Input::Frame(NodeId(from), frame));
             }
@@ -394,7 +405,7 @@ impl Cluster {
 fn a_blocked_range_does_not_delay_others() {
     let mut cluster = Cluster::with_ranges();
     cluster.elect(1, &NODES);
-    assert_eq!(cluster.cores[&1].status().ranges_led, 2 + RANGES.len());
+    assert_eq!(cluster.cores[&1].counts().ranges_led, 2 + RANGES.len());
     assert_eq!(cluster.cores[&1].ranges_awake(), 2, "no other range has received a request");
     let [blocked, others @ ..] = RANGES;
     let many = 2 * RANGE_REQUESTS_MAX as u64;
@@ -479,11 +490,8 @@ fn responses_without_a_request_are_ignored() {
     cluster.elect(1, &NODES);
     cluster.put(2, 1, "k");
     cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(2)));
-    let asked: Vec<pb::Frame> = cluster
-        .take_frames(2, 1)
-        .into_iter()
-        .map(|frame| pb::Frame::decode(frame).unwrap())
-        .collect();
+    let asked: Vec<pb::Section> =
+        cluster.take_frames(2, 1).into_iter().flat_map(sections_of).collect();
     let forward = asked.iter().flat_map(|frame| &frame.forwards).next().unwrap();
     let point = asked.iter().flat_map(|frame| &frame.read_indexes).next().unwrap();
     assert_eq!([forward.id >> 32, point.id >> 32], [u64::from(PROCESS) + 2; 2]);
@@ -499,12 +507,12 @@ fn responses_without_a_request_are_ignored() {
             applied: 1,
         };
         let point = pb::ReadIndexReply { id: read, index: Some(1), range: DEFAULT.0 };
-        let frame = pb::Frame {
+        let section = pb::Section {
             forward_replies: vec![reply],
             read_index_replies: vec![point],
             ..Default::default()
         };
-        Bytes::from(frame.encode_to_vec())
+        Bytes::from(frame_with(section).encode_to_vec())
     };
     // A response to the previous process, which had the same ids except for the process number.
     let before = |id: u64| id - (1 << 32);
@@ -590,7 +598,9 @@ fn a_response_that_depends_on_lost_proposals_is_not_sent() {
     assert!(!question.is_empty());
     for frame in question {
         let mut only_beats = pb::Frame::decode(frame).unwrap();
-        only_beats.messages.retain(is_heartbeat);
+        for section in &mut only_beats.sections {
+            section.messages.retain(is_heartbeat);
+        }
         let frame = only_beats.encode_to_vec().into();
         cluster.handle(2, Input::Frame(NodeId(1), frame));
     }
@@ -618,4 +628,12 @@ fn a_response_that_depends_on_lost_proposals_is_not_sent() {
 fn is_heartbeat(message: &pb::GroupMessage) -> bool {
     let decoded = crate::wire::message::decode(message.clone()).unwrap();
     matches!(decoded.message.body, raft::Body::Heartbeat { .. })
+}
+
+fn sections_of(frame: Bytes) -> Vec<pb::Section> {
+    pb::Frame::decode(frame).unwrap().sections
+}
+
+fn frame_with(section: pb::Section) -> pb::Frame {
+    pb::Frame { sections: vec![section], ..pb::Frame::default() }
 }

@@ -7,7 +7,7 @@ use placement::ReplicaState;
 use proto::etcdserverpb as pb;
 
 use super::Handle;
-use crate::core::Input;
+use crate::core::NodeInput;
 
 impl Handle {
     /// Waits until `find` returns a value for this node's catalog, however long that takes.
@@ -121,7 +121,7 @@ impl Handle {
     /// # Errors
     /// [`Error::Stopped`], or if the catalog cannot be read.
     pub async fn publish(&self, description: Publish) -> Result<(), Error> {
-        self.inbox.input(Input::Publish(Box::new(description.clone())));
+        self.inbox.node_input(NodeInput::Publish(Box::new(description.clone())));
         while let Err(error) = self.catalog().read_index().await {
             if matches!(error, Error::Stopped) {
                 return Err(error);

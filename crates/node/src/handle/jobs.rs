@@ -7,7 +7,8 @@ use catalog::{
 use etcd::{Caller, Command, Error, Origin, Request, Response};
 
 use super::Handle;
-use crate::core::{Input, LoadError};
+use crate::core::LoadError;
+use crate::core::{NodeInput, ShardId};
 use crate::runtime::{Reply, guard};
 
 /// The chunks of an [exported](mvcc::View::export) state.
@@ -135,16 +136,18 @@ impl Handle {
     /// # Errors
     /// If no thread can be started.
     pub fn restore_range(&self, job: u64, mut chunks: Chunks) -> Result<(), Error> {
-        let (inbox, pacer) = (self.inbox.clone(), self.pacer());
+        let inbox = self.inbox.of(ShardId::FIRST);
+        let pacer = self.pacer();
         let write = move || {
-            let loader =
-                inbox.ask(Reply::Loader, |token| Input::LoadBegins(job, token)).blocking_recv();
+            let loader = inbox
+                .ask(Reply::Loader, |token| NodeInput::LoadBegins(job, token).into())
+                .blocking_recv();
             let Ok(Some(loader)) = loader else { return };
             pacer.resume();
             let range = loader.range();
             let result =
                 guard::caught(|| loader.load(&mut chunks, Origin::Outside, &|| pacer.pause()));
-            inbox.input(Input::LoadEnded(
+            inbox.node_input(NodeInput::LoadEnded(
                 range,
                 result.unwrap_or_else(|panic| Err(LoadError::Invalid(panic))),
             ));

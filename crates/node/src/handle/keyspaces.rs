@@ -1,5 +1,6 @@
 //! Opens and manages keyspaces.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -48,7 +49,7 @@ impl Handle {
     /// A handle for the catalog.
     #[must_use]
     pub fn catalog(&self) -> Handle {
-        Handle::new(Arc::clone(&self.shared), self.inbox.clone())
+        Handle::new(Arc::clone(&self.shared), &self.inbox)
     }
 
     /// A handle for another keyspace. The keyspace needs more memory as long as the handle exists.
@@ -78,8 +79,13 @@ impl Handle {
             return Err(Error::NoReplica);
         }
         let reply = |sender| Reply::Open(found.id(), sender);
-        let served = self.ask(reply, |token| Input::Open(found.id(), token)).await?;
-        Ok(Handle { served, name: name.into(), id: found.keyspace(), ..catalog })
+        let inbox = self.inbox.of(self.inbox.shards().of(found.keyspace()));
+        let seen = catalog.view().applied().index;
+        let opening = Handle { inbox, name: name.into(), id: found.keyspace(), ..self.clone() };
+        let served = opening
+            .ask(reply, |token| Input::After(seen, Input::Open(found.id(), token).into()))
+            .await?;
+        Ok(Handle { served, ..opening })
     }
 
     /// While the result exists, a crash of the calling thread counts against the range of this handle. Never hold it across an `await`.
@@ -186,10 +192,27 @@ impl Handle {
     /// # Errors
     /// If the member has stopped, or cannot read a state.
     pub async fn describe(&self, ranges: Vec<RangeId>) -> Result<Vec<RangeReport>, Error> {
-        let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, 1);
-        let permits = permits.ok_or(Error::TooManyRequests)?;
-        let (sender, reports) = oneshot::channel();
-        self.inbox.send(Event::Describe(ranges, sender, permits));
-        reports.await.unwrap_or(Err(Error::Stopped))
+        let catalog = self.shared.catalog.view();
+        let mut places = BTreeMap::<_, Vec<usize>>::new();
+        for (place, &range) in ranges.iter().enumerate() {
+            places.entry(self.inbox.shards().of_range(&catalog, range)).or_default().push(place);
+        }
+        let mut all = vec![RangeReport::default(); ranges.len()];
+        for (shard, places) in places {
+            let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, 1);
+            let permits = permits.ok_or(Error::TooManyRequests)?;
+            let (sender, reports) = oneshot::channel();
+            self.inbox.of(shard).send(Event::Describe(
+                places.iter().map(|&place| ranges[place]).collect(),
+                sender,
+                permits,
+            ));
+            for (place, report) in
+                places.into_iter().zip(reports.await.unwrap_or(Err(Error::Stopped))?)
+            {
+                all[place] = report;
+            }
+        }
+        Ok(all)
     }
 }

@@ -12,7 +12,8 @@ use placement::{Node, Placement};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Handle;
-use crate::core::{Input, Problem, ProblemKind};
+use crate::core::NodeInput;
+use crate::core::{Problem, ProblemKind};
 use crate::runtime::{Event, Reply};
 
 /// The maximum number of forwarded connections that wait for the frontend.
@@ -40,7 +41,7 @@ impl Handle {
 
     /// Replaces the problems of a kind that the core cannot find itself.
     pub fn set_problems(&self, kind: ProblemKind, found: Vec<Problem>) {
-        self.inbox.input(Input::Problems(kind, found));
+        self.inbox.node_input(NodeInput::Problems(kind, found));
     }
 
     /// The time after which this node takes another for dead, unless the catalog has a setting.
@@ -108,9 +109,14 @@ impl Handle {
     /// # Errors
     /// If the member has stopped.
     pub async fn ranges_led(&self) -> Result<Vec<RangeId>, Error> {
-        let (sender, ranges) = oneshot::channel();
-        self.inbox.send(Event::RangesLed(sender));
-        ranges.await.map_err(|_| Error::Stopped)
+        let mut all = Vec::new();
+        for shard in self.inbox.shards().all() {
+            let (sender, ranges) = oneshot::channel();
+            self.inbox.of(shard).send(Event::RangesLed(sender));
+            all.extend(ranges.await.map_err(|_| Error::Stopped)?);
+        }
+        all.sort_unstable();
+        Ok(all)
     }
 
     /// The space that the state uses on the disk, and the space that remains for it, in bytes.
@@ -125,7 +131,7 @@ impl Handle {
     /// # Errors
     /// [`Error::NodeIsRunning`], and [`Error::NoReplica`] if this node has not received the catalog.
     pub async fn recover_catalog(&self, lost: Vec<NodeId>) -> Result<(), Error> {
-        self.ask(Reply::Ready, |token| Input::Recover(token, lost)).await
+        self.catalog().ask(Reply::Ready, |token| NodeInput::Recover(token, lost).into()).await
     }
 
     /// The [`catalog::FEATURE_LEVEL`] that this member may publish. It is lower while the previous version can still use the

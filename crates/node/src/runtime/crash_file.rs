@@ -130,13 +130,14 @@ impl CrashFile {
     }
 
     /// Stores the counts after a retry, or after the end of a replica.
-    pub(super) fn store(&self, crashes: BTreeMap<RangeId, Crashes>) {
+    pub(super) fn store(&self, changes: &[(RangeId, Option<Crashes>)]) {
         let (cause, counts) = &mut *self.lock();
-        let updated = crashes.into_iter().map(|(range, crashes)| {
-            let unchanged = counts.get(&range).filter(|old| old.crashes == crashes);
-            (range, unchanged.copied().unwrap_or(Counts { crashes, replayed: 0 }))
-        });
-        *counts = updated.collect();
+        for &(range, crashes) in changes {
+            match crashes {
+                Some(crashes) => counts.insert(range, Counts { crashes, replayed: 0 }),
+                None => counts.remove(&range),
+            };
+        }
         write_all(&self.file, *cause, counts);
     }
 
@@ -238,7 +239,7 @@ mod tests {
         assert_eq!(deaths_after(directory.path(), |_| {}), 1);
         assert_eq!(deaths_after(directory.path(), |_| panic_in(RANGE)), 2);
         let retry =
-            |file: &CrashFile| file.store([(RANGE, Crashes { deaths: 0, retries: 1 })].into());
+            |file: &CrashFile| file.store(&[(RANGE, Some(Crashes { deaths: 0, retries: 1 }))]);
         assert_eq!(deaths_after(directory.path(), retry), 0);
     }
 

@@ -14,6 +14,7 @@ use super::queue::{Nothing, Receiver, Sender};
 use super::{Event, Inbox, guard};
 use crate::boot::LivenessLog;
 use crate::core::{DurableWrite, Input, LogQueue};
+use crate::core::{NodeInput, ShardId};
 use crate::metrics::{Metrics, timed};
 use crate::transport::Transport;
 
@@ -30,7 +31,7 @@ pub(super) enum LogCommand {
 }
 
 /// A request for the reader thread.
-pub(super) type Fetch = (RangeId, FetchRequest);
+pub(super) type Fetch = (ShardId, RangeId, FetchRequest);
 
 /// Starts the log thread.
 pub(super) fn spawn_writer(
@@ -119,7 +120,7 @@ impl Writer {
             ),
             false => tracing::info!("the log has space again"),
         }
-        self.inbox.input(Input::LogFull(is_full));
+        self.inbox.node_input(NodeInput::LogFull(is_full));
     }
 
     /// Makes all appended writes durable, and sends the frames that waited for them.
@@ -133,8 +134,8 @@ impl Writer {
         for frame in frames {
             self.transport.send(frame);
         }
-        for id in written {
-            self.inbox.input(Input::LogWritten(id));
+        for (shard, id) in written {
+            self.inbox.input_for(shard, Input::LogWritten(id));
         }
         Ok(())
     }
@@ -147,7 +148,7 @@ pub(super) fn spawn_reader(
     inbox: Inbox,
 ) -> std::io::Result<JoinHandle<()>> {
     guard::spawn("log-reader", inbox.clone(), move || {
-        for (range, fetch) in fetches {
+        for (shard, range, fetch) in fetches {
             let FetchRequest { id, first, last, bytes_max, .. } = fetch;
             let entries = match reader.entries(range.group(), first, last, bytes_max) {
                 Ok(entries) => entries,
@@ -160,7 +161,7 @@ pub(super) fn spawn_reader(
                     return;
                 }
             };
-            inbox.input(Input::Fetched(range, id, entries));
+            inbox.input_for(shard, Input::Fetched(range, id, entries));
         }
     })
 }

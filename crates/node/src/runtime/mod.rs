@@ -2,7 +2,7 @@
 //!
 //! | thread | task |
 //! |---|---|
-//! | core | passes events to the core and executes its output |
+//! | core, one for each shard | passes events to its shard and executes its output |
 //! | log | appends and syncs, with one `fdatasync` for all waiting writes; then sends the frames that waited |
 //! | log reader | reads entries for slow followers |
 //! | checkpoint | writes to the state engine, and frees memory |
@@ -13,14 +13,16 @@
 //!
 //! The threads for tasks and snapshots have a lower [`Priority`], and so do the server's threads for large reads.
 //!
-//! All threads send events to the core through one [`Inbox`]. The core sends responses directly to the waiting clients.
+//! All threads send events to a shard through its [`Inbox`]. The core sends responses directly to the waiting clients.
 //! A panic or an unrecoverable error of a thread reaches the core as [`Event::Fatal`], which stops the node.
 
 mod clock;
 mod core_thread;
 mod crash_file;
 mod force;
+mod gauges;
 pub(crate) mod guard;
+mod load;
 mod log_thread;
 pub(crate) mod pacer;
 mod peers;
@@ -45,6 +47,7 @@ use tokio::sync::oneshot;
 pub(crate) use crash_file::CrashFile;
 pub use crash_file::record_crash;
 pub use guard::Priority;
+pub use load::ShardLoad;
 pub use restore::{
     Restore, RestoreError, RestoredRevisions, divide_temporarily, refill_temporarily, restore,
     restore_temporarily,
@@ -54,6 +57,7 @@ pub use stopped::Stopped;
 
 use crate::Engine;
 use crate::core::{ImportTarget, Input, Loader, RangeReport, Token};
+use crate::core::{NodeInput, ShardCount, ShardId};
 use crate::handle::Served;
 use clock::Clock;
 use queue::{Receiver, Sender, queue};
@@ -61,8 +65,11 @@ use queue::{Receiver, Sender, queue};
 /// Frames of peers are not accepted while more events than this are waiting. They wait in their sockets.
 const INBOX_PEERS_MAX: usize = 1 << 14;
 
-/// The same limit for the total size of the waiting frames.
+/// The same limit for the total size of the waiting frames. Each shard has an equal part of it.
 const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
+
+/// A shard that has begun no turn for this time loses the frames for which it has no room. They would block the connections of all shards.
+const DROPS_FRAMES_AFTER: Duration = Duration::from_secs(1);
 
 /// Receives the answer of the core to an input.
 pub(crate) enum Reply {
@@ -114,29 +121,79 @@ impl Event {
     }
 }
 
-/// The queue of the core thread. The queue itself is unbounded, but each sender has a limit:
+/// The queue of one shard, and the way to those of the others. The queue itself is unbounded, but each sender has a limit:
 /// [`Config::requests_in_flight_max`](crate::Config) for clients, and [`INBOX_PEERS_MAX`] and [`INBOX_PEERS_BYTES_MAX`]
 /// for peers. The threads of the node send one event for each item of work that they receive.
 #[derive(Clone)]
 pub(crate) struct Inbox {
-    sender: Sender<Event>,
-    /// The total size of the frames in the queue.
-    frame_bytes: Arc<AtomicUsize>,
-    next_token: Arc<AtomicU64>,
-    /// The clock of the core.
+    queues: Arc<[ShardQueue]>,
+    shard: ShardId,
+    /// The clock of all shards.
     clock: Clock,
 }
 
+/// Different threads write to different queues, so no two share a cache line.
+#[repr(align(128))]
+struct ShardQueue {
+    sender: Sender<Event>,
+    /// The total size of the frames in the queue.
+    frame_bytes: AtomicUsize,
+    next_token: AtomicU64,
+    meter: load::Meter,
+}
+
 impl Inbox {
-    fn new(clock: Clock) -> (Inbox, Receiver<Event>) {
-        let (sender, receiver) = queue();
-        (Inbox { sender, frame_bytes: Arc::default(), next_token: Arc::default(), clock }, receiver)
+    /// The inbox of the first shard, and the receivers of all.
+    fn new(clock: Clock, shards: ShardCount) -> (Inbox, Vec<Receiver<Event>>) {
+        let (senders, receivers): (Vec<_>, _) = shards.all().map(|_| queue()).unzip();
+        let new = |sender| ShardQueue {
+            sender,
+            frame_bytes: 0.into(),
+            next_token: 0.into(),
+            meter: load::Meter::default(),
+        };
+        (
+            Inbox { queues: senders.into_iter().map(new).collect(), shard: ShardId::FIRST, clock },
+            receivers,
+        )
+    }
+
+    fn queue(&self) -> &ShardQueue {
+        &self.queues[self.shard.0]
+    }
+
+    pub(crate) fn shards(&self) -> ShardCount {
+        ShardCount::new(self.queues.len()).expect("each shard has a queue")
+    }
+
+    /// The inbox of another shard.
+    pub(crate) fn of(&self, shard: ShardId) -> Inbox {
+        Inbox { shard, ..self.clone() }
+    }
+
+    /// The inboxes of all shards.
+    pub(crate) fn all(&self) -> impl Iterator<Item = Inbox> {
+        self.shards().all().map(|shard| self.of(shard))
+    }
+
+    /// Sends an input that has no answer to any shard.
+    fn input_for(&self, shard: ShardId, input: Input<Engine>) {
+        let _ = self.queues[shard.0].sender.send(Event::Input(input, None));
+    }
+
+    /// Sends an input that concerns the whole node, and has no answer.
+    pub(crate) fn node_input(&self, input: NodeInput) {
+        self.input_for(ShardId::FIRST, input.into());
+    }
+
+    fn load(&self, now: Duration) -> ShardLoad {
+        self.queue().meter.read(now, self.queue().sender.len())
     }
 
     /// Sends an event of a thread of this node, or of a client within its limit. The event is dropped if the core has
     /// stopped.
     pub(crate) fn send(&self, event: Event) {
-        let _ = self.sender.send(event);
+        let _ = self.queue().sender.send(event);
     }
 
     /// Sends an input that has no answer.
@@ -160,7 +217,7 @@ impl Inbox {
         reply: impl FnOnce(oneshot::Sender<T>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> oneshot::Receiver<T> {
-        let token = Token(self.next_token.fetch_add(1, Ordering::Relaxed));
+        let token = Token(self.queue().next_token.fetch_add(1, Ordering::Relaxed));
         let (sender, answer) = oneshot::channel();
         let asked = Asked { reply: reply(sender), _permits: permits };
         self.send(Event::Input(input(token), Some((token, asked))));
@@ -174,22 +231,36 @@ impl Inbox {
 
     /// Whether the core has stopped.
     pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        self.queue().sender.is_closed()
     }
 
     /// Records that the core has taken a frame from the queue.
     fn took(&self, bytes: usize) {
-        self.frame_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.queue().frame_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Sends a frame of a peer, or returns it if too many are waiting.
+    /// Sends a frame of a peer to the shards that it concerns, or returns it if too many are waiting.
     pub(crate) fn offer(&self, from: NodeId, frame: Bytes) -> Result<(), Bytes> {
-        let bytes = self.frame_bytes.load(Ordering::Relaxed);
-        if self.sender.len() >= INBOX_PEERS_MAX || bytes >= INBOX_PEERS_BYTES_MAX {
-            return Err(frame);
+        let now = self.clock.now();
+        let bytes_max = INBOX_PEERS_BYTES_MAX / self.queues.len();
+        let recipients = self.shards().recipients(&frame);
+        let mut skipped = Vec::new();
+        for shard in recipients.clone() {
+            let queue = &self.queues[shard.0];
+            if queue.sender.len() >= INBOX_PEERS_MAX
+                || queue.frame_bytes.load(Ordering::Relaxed) >= bytes_max
+            {
+                if shard == ShardId::FIRST || queue.meter.silence(now) < DROPS_FRAMES_AFTER {
+                    return Err(frame);
+                }
+                skipped.push(shard);
+            }
         }
-        self.frame_bytes.fetch_add(frame.len(), Ordering::Relaxed);
-        self.send(Event::Frame(from, frame, self.clock.now()));
+        for shard in recipients.filter(|shard| !skipped.contains(shard)) {
+            let queue = &self.queues[shard.0];
+            queue.frame_bytes.fetch_add(frame.len(), Ordering::Relaxed);
+            let _ = queue.sender.send(Event::Frame(from, frame.clone(), now));
+        }
         Ok(())
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::snapshots::Receiving;
 use super::{Inbox, Reply};
+use crate::core::NodeInput;
 use crate::core::{Input, Lane};
 use crate::handle::NodeResources;
 use crate::transport::Inbound;
@@ -35,10 +36,12 @@ impl Inbound for FromPeers {
     fn unreachable(&self, peer: NodeId, lane: Lane, undelivered: Vec<Bytes>) {
         // Requests are only sent on the bulk lane.
         let lost_at = if lane == Lane::Bulk { self.inbox.now() } else { Duration::ZERO };
-        for frame in undelivered {
-            self.inbox.input(Input::Undelivered(peer, frame));
+        for inbox in self.inbox.all() {
+            for frame in &undelivered {
+                inbox.input(Input::Undelivered(peer, frame.clone()));
+            }
+            inbox.input(Input::Unreachable(peer, lost_at));
         }
-        self.inbox.input(Input::Unreachable(peer, lost_at));
     }
 
     fn removed(&self, peer: NodeId) {
@@ -46,11 +49,11 @@ impl Inbound for FromPeers {
             peer = format_args!("{:x}", peer.0),
             "this member was removed from the cluster, according to a peer"
         );
-        self.inbox.input(Input::Removed);
+        self.inbox.node_input(NodeInput::Removed);
     }
 
     fn lost_data(&self, member: NodeId, witness: NodeId) {
-        self.inbox.input(Input::LostData { member, witness });
+        self.inbox.node_input(NodeInput::LostData { member, witness });
     }
 
     fn received_bytes(&self, peer: NodeId) -> Counter {

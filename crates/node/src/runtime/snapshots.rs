@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use super::{Inbox, Limit, Reply, guard};
 use crate::Engine;
 use crate::core::{ImportTarget, Input, SnapshotOut, snapshot_message};
-use crate::metrics::Metrics;
+use crate::handle::NodeResources;
 use crate::transport::{STALL_MAX, Transport, frame};
 use crate::wire;
 
@@ -36,7 +36,6 @@ const STREAMS_MAX: usize = 32;
 /// Sends snapshots.
 pub(super) struct Snapshots {
     pub(super) runtime: Handle,
-    pub(super) inbox: Inbox,
     pub(super) pacer: Arc<dyn Pacer>,
     /// See [`Config::move_bytes_per_s`](crate::Config).
     pub(super) move_bytes_per_s: u64,
@@ -44,8 +43,15 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// Sends `view` to a peer on a new thread, which reports the result to the core.
-    pub(super) fn send(&self, out: SnapshotOut, view: mvcc::View, transport: Arc<Transport>) {
-        let (inbox, runtime) = (self.inbox.clone(), self.runtime.clone());
+    pub(super) fn send(
+        &self,
+        shard: &Inbox,
+        out: SnapshotOut,
+        view: mvcc::View,
+        transport: Arc<Transport>,
+    ) {
+        let inbox = shard.clone();
+        let runtime = self.runtime.clone();
         let pacer = Arc::clone(&self.pacer);
         let rate = if out.is_move { self.move_bytes_per_s } else { u64::MAX };
         let failed = Input::SnapshotSent(out.clone(), SnapshotOutcome::Failed);
@@ -69,7 +75,7 @@ impl Snapshots {
         });
         if let Err(error) = spawned {
             tracing::warn!(%error, "could not start a thread for a snapshot");
-            self.inbox.input(failed);
+            shard.input(failed);
         }
     }
 }
@@ -114,13 +120,13 @@ async fn stream(
 pub(super) struct Receiving {
     pub(super) runtime: Handle,
     pub(super) inbox: Inbox,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) shared: Arc<NodeResources>,
     pub(super) streams: Arc<Limit>,
 }
 
 impl Receiving {
-    pub(super) fn new(runtime: Handle, inbox: Inbox, metrics: Arc<Metrics>) -> Receiving {
-        Receiving { runtime, inbox, metrics, streams: Limit::new(STREAMS_MAX) }
+    pub(super) fn new(runtime: Handle, inbox: Inbox, shared: Arc<NodeResources>) -> Receiving {
+        Receiving { runtime, inbox, shared, streams: Limit::new(STREAMS_MAX) }
     }
 
     /// Receives a snapshot on a new thread.
@@ -159,17 +165,17 @@ impl Receiving {
             return Err("the stream does not begin with a snapshot message".to_owned());
         };
         let (range, position) = (envelope.range, snapshot.position);
-        let offer = self.inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
+        let inbox = self.inbox.of(self.inbox.shards().of_range(&self.shared.catalog.view(), range));
+        let offer = inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
         let target = offer.blocking_recv().ok().flatten();
         let target =
             target.ok_or("this member receives other snapshots, or has no replica of the range")?;
         let state =
             guard::caught(|| self.runtime.block_on(import(&mut socket, target, range, position)));
-        let state =
-            state.flatten().inspect_err(|_| self.inbox.input(Input::ImportFailed(range)))?;
-        self.metrics.snapshots_received.inc();
+        let state = state.flatten().inspect_err(|_| inbox.input(Input::ImportFailed(range)))?;
+        self.shared.metrics.snapshots_received.inc();
         tracing::info!(peer = format_args!("{:x}", from.0), range = range.0, "received a snapshot");
-        self.inbox.input(Input::SnapshotStaged(from, envelope, state));
+        inbox.input(Input::SnapshotStaged(from, envelope, state));
         Ok(())
     }
 }

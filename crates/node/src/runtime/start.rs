@@ -25,7 +25,8 @@ use tokio::sync::oneshot;
 
 use self::join::{ask_members, join, refuse_second_life};
 use super::clock::Clock;
-use super::core_thread::{CoreThread, Ended};
+use super::core_thread::{self, Ended, Services};
+use super::gauges::Gauges;
 use super::log_thread::{self, LogThreads};
 use super::pacer::SleepingPacer;
 use super::peers::FromPeers;
@@ -38,7 +39,7 @@ use super::{Event, Inbox, Limit, force};
 use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
 use crate::config::Config;
-use crate::core::{CheckpointConfig, Core, CoreConfig, MemberStatus, RangeStatus};
+use crate::core::{CheckpointConfig, CoreConfig, MemberStatus, RangeStatus, Shard};
 use crate::handle::{Handle, NodeResources, Served};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -87,6 +88,8 @@ pub struct Node {
     /// The commit index that was stored in the log.
     committed_at_start: raft::LogIndex,
     ended: Mutex<Option<oneshot::Receiver<Ended>>>,
+    /// The thread of the first shard, and the threads that the shards use.
+    core: Mutex<Option<JoinHandle<bool>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Stops the peer runtime when it is dropped.
     peers: Mutex<Option<oneshot::Sender<()>>>,
@@ -165,13 +168,17 @@ impl Node {
 
     /// Stops the node and waits for its threads. All acknowledged writes are in the log.
     pub fn stop(&self) {
-        self.handle.inbox.send(Event::Stop);
-        let mut threads = std::mem::take(
+        for inbox in self.handle.inbox.all() {
+            inbox.send(Event::Stop);
+        }
+        let threads = std::mem::take(
             &mut *self.threads.lock().unwrap_or_else(std::sync::PoisonError::into_inner),
         );
-        // The core thread was started last. It needs the others until it has ended.
-        if let Some(core) = threads.pop() {
-            let _ = core.join();
+        let core = self.core.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        if core.is_some_and(|core| matches!(core.join(), Ok(false))) {
+            // The other threads would wait for that shard.
+            tracing::warn!("stopping without a shard that is stuck");
+            return;
         }
         drop(self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take());
         for thread in threads {
@@ -341,7 +348,7 @@ fn refuse_etcd(data: &DataDir<RealDisk>) -> Result<(), StartError> {
 struct Parts {
     log: Log<RealDisk>,
     liveness: LivenessLog,
-    core: Core<Engine>,
+    shards: Vec<Shard<Engine>>,
     pacer: Arc<SleepingPacer>,
     crash_file: Arc<super::CrashFile>,
 }
@@ -406,35 +413,22 @@ fn restore(
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
     // The core opens the states of the ranges, which may crash it.
-    let open = || Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces);
-    let core = crash_file.watch(open)?.map_err(unreadable)?;
-    Ok(Parts { log, liveness, core, pacer, crash_file })
+    let open = || Shard::open_all(Duration::ZERO, &core_config, store, &engine, raft, keyspaces);
+    let shards = crash_file.watch(open)?.map_err(unreadable)?;
+    Ok(Parts { log, liveness, shards, pacer, crash_file })
 }
 
 fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) -> CoreConfig {
     CoreConfig {
         node: NodeId(machine.member_id),
+        settings: config.core,
         crashes: BTreeMap::new(),
-        dead_after: config.dead_after,
-        request_timeout: config.request_timeout,
-        catalog: config.catalog_limits,
-        auto_compaction: config.auto_compaction,
-        checks: config.checks,
         high_priority: ranges::high_priority(config),
         normal_priority: ranges::normal_priority(config),
-        sleep_after: config.range_sleep_after,
-        requests_at_once: config.requests_at_once,
-        bytes_at_once: config.bytes_at_once,
         flight_bytes_max: config.memory.client_bytes / 8,
         log_caches_bytes_max: config.memory.total_bytes / 32,
-        move_bytes_per_s: config.move_bytes_per_s,
-        pinned_bytes_max: config.snapshot_pinned_bytes_max,
         process: process_number(replica.seed),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
-        apply_at_once: config.apply_at_once,
-        disk_reserve_bytes: config.disk_reserve_bytes,
-        reads: config.reads,
-        background_percent: config.background_percent,
         checkpoints: checkpoint_config(config),
         machine,
         replica: ranges::replica(config, &replica),
@@ -481,7 +475,7 @@ fn shared(
     config: &Config,
     (links, identity): (Arc<Links>, transport::Identity),
     is_upgraded: bool,
-    core: &Core<Engine>,
+    core: &Shard<Engine>,
     metrics: &Arc<Metrics>,
     (pacer, crash_file): (&Arc<SleepingPacer>, Arc<super::CrashFile>),
 ) -> NodeResources {
@@ -494,22 +488,23 @@ fn shared(
         node: identity.node,
         limits: config.limits.clone(),
         election_timeout: config.election_timeout,
-        request_timeout: config.request_timeout,
+        request_timeout: config.core.request_timeout,
         catalog: Served::new(SYSTEM_RANGE, state.reader(), RangeStatus::default()),
         engine: Arc::clone(state.engine().inner()),
         status: ArcSwap::from_pointee(MemberStatus::default()),
         full_disks: ArcSwap::default(),
+        shard_loads: ArcSwap::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
         request_unit_bytes: (config.memory.client_bytes / 2 / config.requests_in_flight_max.max(1))
             .max(1),
         metrics: Arc::clone(metrics),
         nodes: ArcSwap::default(),
         problems: ArcSwap::default(),
-        dead_after: config.dead_after,
+        dead_after: config.core.control.dead_after,
         peers: (links, identity),
         forwarded: Mutex::default(),
         calls: Mutex::default(),
-        catalog_limits: config.catalog_limits,
+        catalog_limits: config.core.catalog_limits,
         data_dir: Mutex::new(config.data_dir.clone()),
         is_upgraded: is_upgraded.into(),
     }
@@ -523,8 +518,9 @@ fn run(
     parts: Parts,
 ) -> Result<Node, StartError> {
     let node = NodeId(identity.member_id);
-    let Parts { log, liveness, core, pacer, crash_file } = parts;
-    let (inbox, events) = Inbox::new(Clock::start());
+    let Parts { log, liveness, shards, pacer, crash_file } = parts;
+    let (inbox, events) = Inbox::new(Clock::start(), config.core.shards);
+    let first = &shards[0];
     let metrics = Arc::new(Metrics::new());
     let (links, instance) = (Arc::new(links), process_seed(identity.member_id));
     links.remember_peers(data.path(), node, instance)?;
@@ -535,23 +531,23 @@ fn run(
         config,
         (Arc::clone(&links), own),
         is_upgraded,
-        &core,
+        first,
         &metrics,
         (&pacer, crash_file),
     ));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
-    let receiving = Arc::new(Receiving::new(runtime.clone(), inbox.clone(), Arc::clone(&metrics)));
+    let receiving = Arc::new(Receiving::new(runtime.clone(), inbox.clone(), Arc::clone(&shared)));
     let committed_at_start =
-        core.store().replica(SYSTEM_RANGE).map(|own| own.raft().committed()).unwrap_or_default();
+        first.store().replica(SYSTEM_RANGE).map(|own| own.raft().committed()).unwrap_or_default();
     let from_peers = Arc::new(FromPeers {
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
         receiving,
         committed_at_start,
     });
-    let known_peers = known_peers(config, &links, core.machine())?;
+    let known_peers = known_peers(config, &links, first.machine())?;
     let transport =
         Transport::start(own, links, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
     transport.set_peers(&known_peers);
@@ -559,37 +555,24 @@ fn run(
 
     let log = log_threads((log, liveness), &mut threads, &transport, &inbox, metrics)?;
 
-    let core_thread = CoreThread {
-        core,
-        clock: inbox.clock,
-        events,
-        inbox: inbox.clone(),
-        shared: Arc::clone(&shared),
+    let services = Services {
         transport,
         log,
         workers: Workers::spawn(&inbox, &shared, &mut threads)?,
-        snapshots: Snapshots {
-            runtime,
-            inbox: inbox.clone(),
-            pacer,
-            move_bytes_per_s: config.move_bytes_per_s,
-        },
-        waiting: BTreeMap::new(),
-        served: [(SYSTEM_RANGE, Arc::clone(&shared.catalog))].into(),
-        unapplied_since: None,
-        measured: false,
-        log_dir: log_dir(config, &data),
-        state_dir: data.engine_dir(),
-        stop_by: None,
+        snapshots: Snapshots { runtime, pacer, move_bytes_per_s: config.core.move_bytes_per_s },
     };
+    let gauges =
+        Gauges::new(Arc::clone(&shared), inbox.clone(), log_dir(config, &data), data.engine_dir());
     let (ended_sender, ended) = oneshot::channel();
-    threads.push(core_thread.spawn(move |end| {
-        let _ = ended_sender.send(end);
-    })?);
+    let report_end = move |end| drop(ended_sender.send(end));
+    let shards = shards.into_iter().zip(events);
+    let core =
+        core_thread::spawn_all(shards, inbox.clone(), &shared, services, gauges, report_end)?;
     Ok(Node {
-        handle: Handle::new(shared, inbox),
+        handle: Handle::new(shared, &inbox),
         committed_at_start,
         ended: Mutex::new(Some(ended)),
+        core: Mutex::new(Some(core)),
         threads: Mutex::new(threads),
         peers: Mutex::new(Some(peers_stop)),
         _data: data,

@@ -17,6 +17,7 @@ use super::guard::Priority;
 use super::pacer::SleepingPacer;
 use super::{CrashFile, Event, Inbox, guard};
 use crate::Engine;
+use crate::core::ShardId;
 use crate::core::{Input, Task, TaskKind};
 use crate::handle::NodeResources;
 use crate::metrics::{Metrics, timed};
@@ -57,11 +58,11 @@ impl Workers {
         })
     }
 
-    pub(super) fn send(&self, task: Task<Engine>) {
+    pub(super) fn send(&self, shard: ShardId, task: Task<Engine>) {
         let queue = match task.kind {
             TaskKind::Scan | TaskKind::Plan => &self.scan,
-            TaskKind::Hash => return self.run_detached("hash", Priority::Lowest, task),
-            TaskKind::Load => return self.run_detached("load", Priority::Low, task),
+            TaskKind::Hash => return self.run_detached("hash", Priority::Lowest, shard, task),
+            TaskKind::Load => return self.run_detached("load", Priority::Low, shard, task),
             TaskKind::Evaluate => &self.evaluate,
             TaskKind::Apply => &self.apply,
             TaskKind::Checkpoint
@@ -72,14 +73,21 @@ impl Workers {
             | TaskKind::Reload
             | TaskKind::Free => &self.engine,
         };
-        queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, task);
+        queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, (shard, task));
         // If the channel is full, every thread will look for tasks anyway.
         let _ = queue.tickets.try_send(());
     }
 
     /// Runs a task that may take hours on a thread of its own. The node can end without waiting for it.
-    fn run_detached(&self, name: &'static str, priority: Priority, mut task: Task<Engine>) {
-        let (inbox, pacer) = (self.inbox.clone(), Arc::clone(&self.pacer));
+    fn run_detached(
+        &self,
+        name: &'static str,
+        priority: Priority,
+        shard: ShardId,
+        mut task: Task<Engine>,
+    ) {
+        let inbox = self.inbox.of(shard);
+        let pacer = Arc::clone(&self.pacer);
         let crash_file = Arc::clone(&self.crash_file);
         let spawned = guard::spawn(name, inbox.clone(), move || {
             crash_file.watch_this_thread();
@@ -141,9 +149,12 @@ impl<T> Turns<T> {
     }
 }
 
+/// A task, and the shard that waits for it.
+type ShardTask = (ShardId, Task<Engine>);
+
 /// The sending end of the queue. The limit for pending requests also bounds its length.
 struct Queue {
-    turns: Arc<Mutex<Turns<Task<Engine>>>>,
+    turns: Arc<Mutex<Turns<ShardTask>>>,
     /// Wakes a thread for each new task. A thread then works until no task may begin.
     tickets: Sender<()>,
 }
@@ -158,7 +169,7 @@ impl Queue {
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Queue> {
         let (tickets, taken) = crossbeam_channel::bounded(count);
-        let turns = Arc::new(Mutex::new(Turns::<Task<Engine>>::new(count)));
+        let turns = Arc::new(Mutex::new(Turns::<ShardTask>::new(count)));
         for _ in 0..count {
             let (inbox, taken) = (inbox.clone(), taken.clone());
             let (turns, metrics) = (Arc::clone(&turns), Arc::clone(&shared.metrics));
@@ -169,12 +180,13 @@ impl Queue {
                     priority.apply();
                 }
                 let turns = || turns.lock().unwrap_or_else(PoisonError::into_inner);
-                let next = || if inbox.is_closed() { None } else { turns().pop() };
-                while taken.recv().is_ok() && !inbox.is_closed() {
-                    while let Some(task) = next() {
+                let is_closed = || inbox.all().all(|shard| shard.is_closed());
+                let next = || if is_closed() { None } else { turns().pop() };
+                while taken.recv().is_ok() && !is_closed() {
+                    while let Some((shard, task)) = next() {
                         let range = task.range;
                         pacer.resume();
-                        run(task, &inbox, &metrics);
+                        run(task, &inbox.of(shard), &metrics);
                         turns().done(range);
                     }
                 }

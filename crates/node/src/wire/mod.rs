@@ -8,6 +8,7 @@ pub(crate) mod query;
 pub(crate) mod request;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod samples;
+pub(crate) mod sections;
 #[cfg(test)]
 mod tests;
 

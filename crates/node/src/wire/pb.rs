@@ -3,78 +3,62 @@
 use bytes::Bytes;
 pub(crate) use raft::encoding::pb::{Message as GroupMessage, Nothing};
 
-/// A frame on a peer connection.
+/// A frame on a peer connection. Its sections are for single shards, `fence` and `missed` for all, and the rest for the first.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Frame {
-    /// Consensus messages of any number of groups.
-    #[prost(message, repeated, tag = "1")]
-    pub(crate) messages: Vec<GroupMessage>,
-    #[prost(message, repeated, tag = "2")]
-    pub(crate) forwards: Vec<Forward>,
-    #[prost(message, repeated, tag = "3")]
-    pub(crate) forward_replies: Vec<ForwardReply>,
-    #[prost(message, repeated, tag = "4")]
-    pub(crate) read_indexes: Vec<ReadIndex>,
-    #[prost(message, repeated, tag = "5")]
-    pub(crate) read_index_replies: Vec<ReadIndexReply>,
-    /// Liveness messages between the two stores.
-    #[prost(message, repeated, tag = "6")]
-    pub(crate) liveness: Vec<Liveness>,
-    /// The answer to a fence, or the last message of a member that stops as planned.
-    #[prost(message, optional, tag = "7")]
-    pub(crate) missed: Option<Missed>,
     /// The number of the sending process. No earlier process of this member has used it.
-    #[prost(uint32, tag = "8")]
+    #[prost(uint32, tag = "1")]
     pub(crate) process: u32,
-    /// Whether the sender's disk is full. Absent if this frame does not report it.
-    #[prost(bool, optional, tag = "9")]
-    pub(crate) disk_full: Option<bool>,
-    /// How much of the way to its next checkpoint the sender has covered, in thousandths.
-    #[prost(uint32, optional, tag = "10")]
-    pub(crate) checkpoint_progress: Option<u32>,
-    /// Whether the sender would be a bad leader now. Only frames that have `disk_full` report this, and `disk_percent`.
-    #[prost(bool, tag = "11")]
-    pub(crate) declines_leadership: bool,
-    /// The share of its disk space that the sender uses.
-    #[prost(uint32, tag = "12")]
-    pub(crate) disk_percent: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) sections: Vec<Section>,
+    /// Liveness messages between the two stores.
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) liveness: Vec<Liveness>,
+    /// Each frame of the first shard on the first lane has this. So it arrives together with the support for leases.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) report: Option<control::NodeReport>,
+    /// The same frames have this, and so do probes.
+    #[prost(message, optional, tag = "5")]
+    pub(crate) links: Option<control::LinkReport>,
     /// The busiest and the largest ranges that the sender leads, for the placement controller.
-    #[prost(message, repeated, tag = "13")]
-    pub(crate) loads: Vec<Load>,
-    /// The number of keyspaces whose deletion the sender has applied. Every frame with support for leases reports it.
-    #[prost(uint64, tag = "14")]
-    pub(crate) deleted_keyspaces: u64,
-    /// Probes and frames that have `disk_full` report this.
-    #[prost(message, optional, tag = "15")]
-    pub(crate) links: Option<LinkReport>,
-    /// Frames that have `disk_full` report this, and the next two fields.
-    #[prost(bool, tag = "17")]
-    pub(crate) has_slow_disk: bool,
-    #[prost(bool, tag = "24")]
-    pub(crate) has_stuck_disk: bool,
-    /// Whether the replicas of the sender still lack entries from before its start.
-    #[prost(bool, tag = "18")]
-    pub(crate) is_catching_up: bool,
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) loads: Vec<control::RangeLoad>,
     /// Frames between two nodes whose link is broken.
-    #[prost(message, repeated, tag = "19")]
+    #[prost(message, repeated, tag = "7")]
     pub(crate) relayed: Vec<Relayed>,
-    #[prost(message, repeated, tag = "20")]
+    /// The recipient must no longer accept forwarded requests of the sending shard up to this id, including those of this frame.
+    #[prost(uint64, optional, tag = "8")]
+    pub(crate) fence: Option<u64>,
+    /// The answer to a fence, or the last message of a shard that stops as planned.
+    #[prost(message, repeated, tag = "9")]
+    pub(crate) missed: Vec<Missed>,
+}
+
+/// Messages for one shard.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Section {
+    /// An [`Address`](crate::core::Address). It must be the first field, so that the other shards can skip the rest.
+    #[prost(uint64, tag = "1")]
+    pub(crate) address: u64,
+    /// Consensus messages of any number of groups.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) messages: Vec<GroupMessage>,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) forwards: Vec<Forward>,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) forward_replies: Vec<ForwardReply>,
+    #[prost(message, repeated, tag = "5")]
+    pub(crate) read_indexes: Vec<ReadIndex>,
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) read_index_replies: Vec<ReadIndexReply>,
+    #[prost(message, repeated, tag = "7")]
     pub(crate) lease_times: Vec<LeaseTimes>,
-    /// Unless 0, the recipient must no longer accept forwarded requests up to this id, including those of this frame.
-    #[prost(uint64, tag = "21")]
-    pub(crate) fence: u64,
-    /// The size of the sender's disk. Frames that have `disk_full` report this, and the next field.
-    #[prost(uint64, tag = "22")]
-    pub(crate) disk_mib: u64,
-    /// The ids of the keyspaces for which the sender's disk counts as full.
-    #[prost(uint64, repeated, tag = "23")]
-    pub(crate) refused_keyspaces: Vec<u64>,
-    #[prost(message, repeated, tag = "32")]
-    pub(crate) queries: Vec<super::query::QueryMessage>,
-    #[prost(message, repeated, tag = "31")]
-    pub(crate) query_replies: Vec<super::query::QueryReply>,
-    #[prost(message, repeated, tag = "30")]
+    #[prost(message, repeated, tag = "8")]
     pub(crate) write_reports: Vec<WriteReport>,
+    #[prost(message, repeated, tag = "9")]
+    pub(crate) queries: Vec<super::query::QueryMessage>,
+    #[prost(message, repeated, tag = "10")]
+    pub(crate) query_replies: Vec<super::query::QueryReply>,
 }
 
 /// A frame on its way to a relay, which has only `to`, or from there, which has only `from`.
@@ -113,25 +97,20 @@ pub(crate) struct LeaseTimes {
     pub(crate) left_ms: Vec<u64>,
 }
 
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct Load {
-    #[prost(uint64, tag = "1")]
-    pub(crate) range: u64,
-    #[prost(uint32, tag = "2")]
-    pub(crate) requests_per_s: u32,
-    /// The size of the range, if it is large.
-    #[prost(uint64, tag = "3")]
-    pub(crate) bytes: u64,
-}
-
-/// The sending process has not received the forwarded requests with these ids, and will never execute them.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
+/// A shard of the sending process has not received these forwarded requests, and will never execute them.
+#[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Missed {
-    #[prost(uint64, tag = "1")]
-    pub(crate) after: u64,
-    /// `u64::MAX` if the process stops.
-    #[prost(uint64, tag = "2")]
-    pub(crate) up_to: u64,
+    /// The highest id that has arrived from each shard of the recipient, if any has.
+    #[prost(uint64, repeated, tag = "1")]
+    pub(crate) after: Vec<u64>,
+    /// The fence, which concerns only the shard that has sent it. Absent if the process stops.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) up_to: Option<u64>,
+    /// The sending shard, and the number of shards of its node. It speaks only for its own keyspaces.
+    #[prost(uint64, tag = "3")]
+    pub(crate) shard: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) shards: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -262,15 +241,4 @@ pub(crate) struct ReadIndexReply {
     pub(crate) index: Option<u64>,
     #[prost(uint64, tag = "3")]
     pub(crate) range: u64,
-}
-
-/// What a node tells its peers about its links. Both lists are usually empty.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct LinkReport {
-    /// The peers from which no frame arrives directly.
-    #[prost(fixed64, repeated, tag = "1")]
-    pub(crate) unheard: Vec<u64>,
-    /// The other peers that report the same about this node.
-    #[prost(fixed64, repeated, tag = "2")]
-    pub(crate) unreached: Vec<u64>,
 }

@@ -72,7 +72,7 @@ fn requests_reach_the_leader_while_leadership_moves() {
                 put.await.unwrap();
             }
             let took = began.elapsed();
-            assert!(took < configs[0].request_timeout / 2, "round {round}: {took:?}");
+            assert!(took < configs[0].core.request_timeout / 2, "round {round}: {took:?}");
         });
     }
     nodes.iter().for_each(Node::stop);
@@ -84,13 +84,13 @@ fn requests_reach_the_leader_while_leadership_moves() {
 fn a_restarted_follower_finds_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 3);
-    configs.iter_mut().for_each(|config| config.reads = Reads::Lease);
+    configs.iter_mut().for_each(|config| config.core.reads = Reads::Lease);
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let first = leader(&nodes);
     run(put(&data(&nodes[first]), "k", "v"));
     // When the leader reads with its lease, a quorum supports it, so one or both followers do.
     run(async {
-        while data(&nodes[first]).status().confirmed_by_lease == 0 {
+        while data(&nodes[first]).status().counts.confirmed_by_lease == 0 {
             get(&data(&nodes[first]), "k").await;
         }
     });
@@ -101,7 +101,7 @@ fn a_restarted_follower_finds_its_leader() {
             let began = Instant::now();
             assert_eq!(get(&data(&nodes[follower]), "k").await.as_deref(), Some("v"));
             let took = began.elapsed();
-            assert!(took < configs[0].request_timeout / 2, "{took:?}");
+            assert!(took < configs[0].core.request_timeout / 2, "{took:?}");
         });
     }
     nodes.iter().for_each(Node::stop);
@@ -336,7 +336,7 @@ fn a_removed_member_stops() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 4);
     // The check requires that the members have been connected for five seconds.
-    configs.iter_mut().for_each(|config| config.catalog_limits.strict_reconfig_check = false);
+    configs.iter_mut().for_each(|config| config.core.catalog_limits.strict_reconfig_check = false);
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     for asks_removed_member in [true, false] {
         let leader = leader(&nodes);

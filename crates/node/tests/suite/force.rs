@@ -29,7 +29,7 @@ fn has(node: &Node, key: &str) -> bool {
 fn the_last_member_continues_alone() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 3);
-    configs.iter_mut().for_each(|config| config.request_timeout = Duration::from_secs(1));
+    configs.iter_mut().for_each(|config| config.core.request_timeout = Duration::from_secs(1));
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let ids: Vec<u64> = nodes.iter().map(|node| node.handle().member_id()).collect();
     run(async {

@@ -102,7 +102,7 @@ fn keyspaces_are_separate_and_survive_sleep_and_a_restart() {
     let mut configs = configs(dir.path(), 3);
     for config in &mut configs {
         config.checkpoint_interval = Duration::from_millis(50);
-        config.range_sleep_after = Duration::from_millis(50);
+        config.core.range_sleep_after = Duration::from_millis(50);
     }
     let nodes = start_with_keyspaces(&configs);
     run(until(async || {
@@ -169,7 +169,7 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
 fn keyspaces_move_to_a_new_member_before_the_old_one_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = configs(dir.path(), 1).remove(0);
-    first.catalog_limits.strict_reconfig_check = false;
+    first.core.catalog_limits.strict_reconfig_check = false;
     let old = start_with_keyspaces(std::slice::from_ref(&first)).remove(0);
     let peer_urls = vec![free_url()];
     let add = pb::MemberAddRequest { peer_urls: peer_urls.clone(), is_learner: false };
@@ -222,7 +222,7 @@ fn a_member_receives_snapshots_after_an_outage() {
     for config in &mut configs {
         config.snapshot_catchup_entries = 0;
         config.checkpoint_interval = Duration::from_millis(50);
-        config.range_sleep_after = Duration::from_millis(50);
+        config.core.range_sleep_after = Duration::from_millis(50);
     }
     let mut nodes = start_with_keyspaces(&configs);
     nodes.pop().unwrap().stop();

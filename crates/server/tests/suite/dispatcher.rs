@@ -279,7 +279,9 @@ fn a_large_request_fails_as_with_grpc() {
 fn the_rate_limit_applies_to_clients_but_not_to_the_node() {
     run(async {
         let node = TestNode::single().await;
-        node.create(KeyspaceChange { rate_limit: Some(1), ..team() }).await;
+        let mut limited = team();
+        limited.settings.rate_limit = Some(1);
+        node.create(limited).await;
         let frontend = TypedFrontend::start(&node);
         let options =
             CallOptions { timeout: Some(Duration::from_millis(400)), ..CallOptions::default() };

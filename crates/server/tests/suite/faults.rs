@@ -95,7 +95,7 @@ async fn a_full_disk_is_an_alarm_until_there_is_space() {
         [(1 << 60, vec![no_space], ["503", "200", "200"]), (1 << 20, vec![], ["200"; 3])]
     {
         node.stop();
-        node.config.disk_reserve_bytes = reserve_bytes;
+        node.config.core.control.disk_reserve_bytes = reserve_bytes;
         node.start();
         let test = serve(node, ServerConfig::default()).await;
         until("the alarms follow the disk", async || {

@@ -3,9 +3,8 @@
 use catalog::{Catalog as _, KeyspaceId, KeyspacePhase, Placed, RangeRef};
 use multiraft::RangeId;
 use mvcc::View;
-use node::core::Core;
 
-use super::host::Engine;
+use super::shards::Core;
 use crate::check::{Finding, unreadable};
 
 /// A keyspace. A later keyspace with the same name has another id.
@@ -34,8 +33,8 @@ impl Catalog {
     pub(crate) const DEFAULT: Keyspace =
         Keyspace { id: KeyspaceId::DEFAULT.0, range: catalog::FIRST_DEFAULT_RANGE };
 
-    pub(crate) fn of(core: &Core<Engine>) -> Self {
-        Self(core.machine().view())
+    pub(crate) fn of(core: &Core) -> Self {
+        Self(core.first().machine().view())
     }
 
     /// The index of the last entry that these records include.

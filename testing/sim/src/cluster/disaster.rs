@@ -11,7 +11,7 @@ use catalog::{
     Catalog as _, JobAction, JobChange, KeyspaceAction, KeyspaceChange, KeyspaceState, Placed,
 };
 use multiraft::{NodeId, RangeId};
-use node::core::Input;
+use node::core::NodeInput;
 
 use super::ranges::{placed_replicas, view_of};
 use super::{Action, CONVERGE_WITHIN, Cluster, PROBES, ProcessAction};
@@ -188,7 +188,7 @@ impl Cluster {
                 (catalog.nodes()?, catalog.records().counts().map_err(unreadable)?.recovery != 0);
             if nodes.len() > remaining.len() && !is_running {
                 let token = self.process(best).expect("the node is running").next_token();
-                self.step(best, Input::Recover(token, lost.to_vec()))?;
+                self.step(best, NodeInput::Recover(token, lost.to_vec()))?;
                 let change = JobChange {
                     lost: lost.iter().map(|id| id.0).collect(),
                     ..JobChange::new(JobAction::Recover, 0)

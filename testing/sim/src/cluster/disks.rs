@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
+use node::core::NodeInput;
+use node::core::ShardId;
 use node::core::{Input, Task, TaskKind};
 use raft::FetchRequest;
 use storage::log::{GroupWrite, ReadError};
@@ -50,7 +52,7 @@ impl Cluster {
         }
         if let Some(is_full) = report {
             self.tally.count(if is_full { "log full" } else { "log has space again" });
-            self.step(id, Input::LogFull(is_full))?;
+            self.step(id, NodeInput::LogFull(is_full))?;
         }
         if needs_sync {
             let (least, more) = self.plan.profile.sync_us;
@@ -83,8 +85,8 @@ impl Cluster {
         host.units.drain(..).flatten().for_each(|write| host.mirror.apply(&write));
         host.record = host.shadow_record.clone();
         self.send(id, released)?;
-        for write in written {
-            self.step(id, Input::LogWritten(write))?;
+        for (shard, write) in written {
+            self.step_shard(id, shard, Input::LogWritten(write))?;
         }
         self.post_within(id, self.now, ProcessAction::LogBegins);
         Ok(())
@@ -103,6 +105,7 @@ impl Cluster {
     pub(super) fn fetched(
         &mut self,
         id: NodeId,
+        shard: ShardId,
         range: RangeId,
         fetch: FetchRequest,
     ) -> Result<(), Finding> {
@@ -119,7 +122,7 @@ impl Cluster {
             }
         };
         self.tally.count("log read");
-        self.step(id, Input::Fetched(range, number, entries))
+        self.step_shard(id, shard, Input::Fetched(range, number, entries))
     }
 
     /// Reports the wall-clock time and the free disk space to the core.
@@ -127,9 +130,10 @@ impl Cluster {
         let Some(host) = self.hosts.get(&id) else { return Ok(()) };
         let unix = host.clock.unix_s(self.now);
         let space = host.disk_space();
-        self.step(id, Input::WallTime(unix))?;
-        self.step(id, Input::DiskSpace(space))?;
-        if self.process(id).is_some_and(|process| process.core.full_disk().is_some()) {
+        self.step(id, NodeInput::WallTime(unix))?;
+        self.step(id, NodeInput::DiskSpace(space))?;
+        if self.process(id).is_some_and(|process| process.core.first().status().full_disk.is_some())
+        {
             self.tally.count("full disk noticed");
         }
         let compares = self.net.draw(4) == 0;
@@ -137,18 +141,23 @@ impl Cluster {
     }
 
     /// Starts a task of the core.
-    pub(super) fn begin_task(&mut self, id: NodeId, mut task: Task<Engine>) -> Result<(), Finding> {
+    pub(super) fn begin_task(
+        &mut self,
+        id: NodeId,
+        shard: ShardId,
+        mut task: Task<Engine>,
+    ) -> Result<(), Finding> {
         match task.kind {
             TaskKind::Checkpoint
             | TaskKind::Collect
             | TaskKind::Move
             | TaskKind::Merge
             | TaskKind::Reload => {
-                return self.queue_job(id, task);
+                return self.queue_job(id, shard, task);
             }
             TaskKind::Resize => {
                 self.target_resize(id, "targeted: power failure before the write of a resize");
-                return self.queue_job(id, task);
+                return self.queue_job(id, shard, task);
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
             TaskKind::Apply => self.tally.count("long application"),
@@ -164,16 +173,15 @@ impl Cluster {
             self.plan.profile.workers.takes_us
         };
         let takes = self.draw_us(usual.min(slowest));
-        self.post_within(id, self.now + takes, ProcessAction::TaskDone(Box::new(task)));
+        self.post_within(id, self.now + takes, ProcessAction::TaskDone(shard, Box::new(task)));
         Ok(())
     }
 
     /// Passes a task to the checkpoint thread. It writes at its end, so that a crash can interrupt it.
-    fn queue_job(&mut self, id: NodeId, task: Task<Engine>) -> Result<(), Finding> {
+    fn queue_job(&mut self, id: NodeId, shard: ShardId, task: Task<Engine>) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
         for &(range, applied) in &task.needs_in_log {
-            let durable =
-                process.core.store().replica(range).map(|replica| replica.raft().durable());
+            let durable = process.core.replica(range).map(|replica| replica.raft().durable());
             // The keyspace may have been deleted in the same turn.
             if durable.is_some_and(|durable| applied > durable) {
                 let what =
@@ -181,16 +189,28 @@ impl Cluster {
                 return Err(("a checkpoint in several parts waits for the log", what));
             }
         }
-        if let Some(running) = process.job.replace(task) {
+        if let Some(running) = process.jobs.iter().find(|(other, _)| *other == shard) {
             return Err((
                 "one task at a time writes to the state engine",
                 format!("n{:x}: {running:?}", id.0),
             ));
         }
-        let percent = process.core.background_percent();
-        let takes = self.draw_us(self.plan.profile.checkpoint_takes_us) * 50 / percent;
-        self.post_within(id, self.now + takes, ProcessAction::JobEnds);
+        process.jobs.push_back((shard, task));
+        if process.jobs.len() == 1 {
+            self.begin_job(id);
+        }
         Ok(())
+    }
+
+    fn begin_job(&mut self, id: NodeId) {
+        let Some(process) = self.process(id).filter(|process| !process.jobs.is_empty()) else {
+            return;
+        };
+        let percent = process.core.first().control().background_percent();
+        // The shards divide the data, so their tasks together take as long as that of a single one.
+        let shards = process.core.count().get() as u64;
+        let takes = self.draw_us(self.plan.profile.checkpoint_takes_us / shards) * 50 / percent;
+        self.post_within(id, self.now + takes, ProcessAction::JobEnds);
     }
 
     /// Checks after a flush that checkpoints continue.
@@ -203,12 +223,15 @@ impl Cluster {
         );
         let now = self.now;
         let Some(process) = self.process(id) else { return Ok(()) };
-        let (bytes, percent) = (process.core.memtable_bytes(), process.core.background_percent());
+        let (bytes, percent) = (
+            process.core.first().memtable_bytes(),
+            process.core.first().control().background_percent(),
+        );
         if bytes > slows_down_at && percent < 100 {
             let what = format!("n{:x}: {percent} % with {bytes} bytes in memtables", id.0);
             return Err(("writes do not wait for paced checkpoints", what));
         }
-        let shown = process.core.machine_of(process.core.shown_range());
+        let shown = process.core.machine_of(process.core.first().shown_range());
         let state = shown.expect("the range is awake").state();
         let written = state.durable();
         let (last, flushes, since) = process.last_written;
@@ -228,13 +251,15 @@ impl Cluster {
     }
 
     pub(super) fn job_ends(&mut self, id: NodeId) -> Result<(), Finding> {
-        let Some(mut task) = self.process(id).and_then(|process| process.job.take()) else {
+        let Some((shard, mut task)) = self.process(id).and_then(|process| process.jobs.pop_front())
+        else {
             return Ok(());
         };
+        self.begin_job(id);
         match task.run() {
             Err(error @ EngineError::Full { .. }) => {
                 self.tally.count("state full");
-                return self.step(id, Input::StateFull(task, error.to_string()));
+                return self.step_shard(id, shard, Input::StateFull(task, error.to_string()));
             }
             result => result.map_err(cannot_write)?,
         }
@@ -247,7 +272,7 @@ impl Cluster {
             _ => "reload",
         });
         let is_resize = task.kind == TaskKind::Resize;
-        self.step(id, Input::TaskDone(task))?;
+        self.step_shard(id, shard, Input::TaskDone(task))?;
         if is_resize {
             self.target_resize(id, "targeted: power failure after the write of a resize");
             self.observe_resized(id)?;

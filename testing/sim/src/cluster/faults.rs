@@ -1,6 +1,5 @@
 //! Injects the faults of a plan.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -82,8 +81,9 @@ impl Cluster {
                     host.clock.jump(now, us(monotonic_us));
                 });
                 let id = self.member_at(at);
-                self.process(id).into_iter().for_each(|process| process.tick_at = Some(now));
-                self.post_within(id, self.now, ProcessAction::Tick);
+                for shard in self.shards_of(id) {
+                    self.post_within(id, now, ProcessAction::Flush(shard));
+                }
             }
             Fault::Checkpoint { at } => {
                 let id = self.member_at(at);
@@ -116,14 +116,14 @@ impl Cluster {
         self.post(self.now + retry_after, Action::Retry(id));
     }
 
-    pub(super) fn store_crashes(
-        &mut self,
-        id: NodeId,
-        crashes: Option<&BTreeMap<RangeId, Crashes>>,
-    ) {
-        if let Some((crashes, host)) = crashes.zip(self.hosts.get_mut(&id)) {
+    pub(super) fn store_crashes(&mut self, id: NodeId, changes: &[(RangeId, Option<Crashes>)]) {
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        for &(range, crashes) in changes {
             self.tally.count("crashes forgotten");
-            host.crashes.clone_from(crashes);
+            match crashes {
+                Some(crashes) => host.crashes.insert(range, crashes),
+                None => host.crashes.remove(&range),
+            };
         }
     }
 
@@ -147,7 +147,7 @@ impl Cluster {
     fn persist(&mut self, id: NodeId) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
         let token = process.next_token();
-        self.step(id, Input::Persist(token))
+        self.step_all(id, || Input::Persist(token))
     }
 
     fn pause(&mut self, at: u64, for_us: u64) {
@@ -189,7 +189,7 @@ impl Cluster {
         let token = process.next_token();
         self.tally.count("planned stop");
         self.moves.stopping.insert((id, self.hosts[&id].incarnation));
-        self.step(id, Input::StepDown(token))?;
+        self.step_all(id, || Input::StepDown(token))?;
         let at = self.now + self.draw_us(self.plan.profile.election_us);
         self.post_within(id, at, ProcessAction::Stop { by, then: for_us });
         Ok(())
@@ -203,16 +203,22 @@ impl Cluster {
         then: Duration,
     ) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
-        let is_busy = process.core.has_proposals_in_flight() || !process.waiting.is_empty();
+        let is_busy = process.core.shards().any(node::core::Shard::has_proposals_in_flight)
+            || !process.waiting.is_empty();
         if is_busy && self.now < by {
             let at = self.now + us(1_000) + self.draw_us(10_000);
             self.post_within(id, at, ProcessAction::Stop { by, then });
             return Ok(());
         }
-        self.flush(id)?;
-        let Some(process) = self.process(id) else { return Ok(()) };
-        let last = process.core.close();
-        self.send(id, last)?;
+        for shard in self.shards_of(id) {
+            self.resume_shard(id, shard)?;
+            self.flush(id, shard)?;
+        }
+        for shard in self.shards_of(id) {
+            let Some(actor) = self.actor(id, shard) else { break };
+            let last = actor.shard.close();
+            self.send(id, last)?;
+        }
         self.crash(id, false, None);
         self.post(self.now + then, Action::Restart(id));
         Ok(())
@@ -271,7 +277,7 @@ impl Cluster {
             }
         }
         let _unknown = process.log.sync();
-        if let Some(mut job) = process.job.take() {
+        if let Some((_, mut job)) = process.jobs.pop_front() {
             // The job ends at the failed operation, and the next start loses what was not synced.
             host.state_disk.fail_after(partial);
             let _unknown = job.run();

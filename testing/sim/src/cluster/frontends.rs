@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use etcd::Error;
 use multiraft::{NodeId, RangeId};
-use node::core::{Input, Token};
+use node::core::Token;
 
 use super::Cluster;
 use super::catalog::{Catalog, Keyspace};
@@ -94,7 +94,7 @@ impl Cluster {
         }
         let token = process.next_token();
         process.opening.insert(token, (range, opener));
-        self.step(id, Input::Open(range, token))
+        self.step_open(id, range, token)
     }
 
     /// Processes the answer of the core, if the token belongs to a request to open a range.
@@ -108,7 +108,8 @@ impl Cluster {
         let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_mut());
         let Some(process) = process else { return Ok(()) };
         let Some((range, opener)) = process.opening.remove(&token) else { return Ok(()) };
-        let is_open = answer.is_ok() && process.core.keep_open(range, true).is_some();
+        let is_open =
+            answer.is_ok() && process.core.with_mut(range).keep_open(range, true).is_some();
         let Some(machine) = process.core.machine_of(range).filter(|_| is_open) else {
             self.tally.count("range not opened");
             self.refuse(opener);
@@ -160,7 +161,7 @@ impl Cluster {
                 || self.now < frontend.used_at + CLOSE_AFTER
                 || process.waiting.values().any(|&op| self.clients.range_of(op) == Some(range));
             if !is_used {
-                process.core.keep_open(range, false);
+                process.core.with_mut(range).keep_open(range, false);
             }
             is_used
         });

@@ -11,8 +11,10 @@ use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::partition::Partition;
 use node::boot::{self, LivenessLog};
 use node::core::{
-    CheckpointConfig, Core, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Task, Token,
+    CheckpointConfig, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Shard, Task,
+    Token,
 };
+use node::core::{ShardCount, ShardId, ShardMessage};
 use raft::multi::GroupId;
 use raft::{Raft, ReplicaId};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
@@ -21,6 +23,7 @@ use storage::{EngineOptions, Log, Unpaced};
 use super::catalog::Catalog;
 use super::frontends::Opener;
 use super::mirror::Mirrors;
+use super::shards::Core;
 use super::watchers::Frontend;
 use crate::profile::{Profile, Support, Version};
 
@@ -88,15 +91,17 @@ type State = mvcc::State<Partition<Engine>>;
 
 /// A running process.
 pub(crate) struct Process {
-    pub(crate) core: Core<Engine>,
+    pub(crate) core: Core,
     pub(crate) log: Log<SimDisk>,
     pub(crate) reader: LogReader<SimDisk>,
     pub(crate) log_queue: LogQueue,
     pub(crate) syncing: bool,
     /// When to repeat a write that has failed because the disk was full.
     pub(crate) retry_at: Option<Duration>,
-    /// The task that the checkpoint thread is running.
-    pub(crate) job: Option<Task<Engine>>,
+    /// The tasks of the checkpoint thread. It is running the first one.
+    pub(crate) jobs: VecDeque<(ShardId, Task<Engine>)>,
+    /// The messages on their way from one shard to another.
+    pub(crate) messages: BTreeMap<(ShardId, ShardId), VecDeque<ShardMessage>>,
     /// The last entry in the state engine, and for how many flushes and since when newer ones have existed.
     pub(crate) last_written: (mvcc::AppliedMark, u32, Duration),
     pub(crate) flushed_at: Duration,
@@ -104,8 +109,7 @@ pub(crate) struct Process {
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) split_reads: super::split_reads::SplitReads,
     pub(crate) queries: BTreeMap<Token, super::queries::Continuation>,
-    pub(crate) flush_at: Option<Duration>,
-    pub(crate) tick_at: Option<Duration>,
+
     /// The restores that wait for the id of their job, or for their loader, each with its data.
     pub(crate) restores: BTreeMap<Token, mvcc::View>,
     /// The answers of the core to offers of snapshots.
@@ -139,6 +143,8 @@ pub(crate) struct Host {
     pub(crate) clock: Clock,
     /// The version that the next process will run.
     pub(crate) version: Version,
+    /// The number of shards of the last process.
+    pub(crate) shards: ShardCount,
     pub(crate) process: Option<Box<Process>>,
     /// The number of processes so far. Actions of an earlier process are ignored.
     pub(crate) incarnation: u64,
@@ -233,6 +239,7 @@ impl Host {
             engine: open_engine(&SimDisk::new(0)).expect("the disk is empty"),
             clock,
             version,
+            shards: ShardCount::ONE,
             process: None,
             incarnation: 0,
             paused_until: Duration::ZERO,
@@ -281,18 +288,18 @@ impl Host {
     }
 
     pub(crate) fn raft_of(&self, range: RangeId) -> Option<&Raft> {
-        Some(self.process.as_ref()?.core.store().replica(range)?.raft())
+        Some(self.process.as_ref()?.core.replica(range)?.raft())
     }
 
     /// The ranges of which the process has a replica.
     pub(crate) fn ranges(&self) -> Vec<RangeId> {
-        let replicas = self.process.iter().flat_map(|process| process.core.store().replicas());
+        let replicas = self.process.iter().flat_map(|process| process.core.replicas());
         replicas.map(|(range, _)| range).collect()
     }
 
     /// When the range lease of this node ends according to its own clock, if it has one.
     pub(crate) fn lease(&mut self, range: RangeId, now: Duration) -> Option<Duration> {
-        self.process.as_mut()?.core.lease(range, self.clock.monotonic(now))
+        self.process.as_mut()?.core.with_mut(range).lease(range, self.clock.monotonic(now))
     }
 
     fn options(&self, profile: &Profile) -> Options {
@@ -420,9 +427,22 @@ impl Host {
         self.asked_before = self.record.asked;
         self.incarnation += 1;
         let seed = seed ^ self.incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ self.id.0;
+        self.shards = self.draw_shards(profile, seed);
         let process = self.process(now, profile, seed, (log, store, state, restored), ranges);
         self.process = Some(Box::new(process.map_err(BootFailure::Violation)?));
         Ok(())
+    }
+
+    /// Each process has another number of shards than the one before.
+    fn draw_shards(&self, profile: &Profile, seed: u64) -> ShardCount {
+        let all = (1..=profile.shards_max).filter_map(ShardCount::new);
+        let others: Vec<_> =
+            all.filter(|&count| self.incarnation == 1 || count != self.shards).collect();
+        if others.is_empty() {
+            ShardCount::ONE
+        } else {
+            crate::profile::one_of(&mut env::SplitMix64::new(seed), &others)
+        }
     }
 
     fn core_config(
@@ -437,24 +457,38 @@ impl Host {
             state: limits(profile),
         };
         CoreConfig {
-            apply_at_once: profile.workers.apply_at_once,
-            reads: match profile.support {
-                Support::Leased => node::Reads::Lease,
-                Support::Timers | Support::Fortified => node::Reads::Quorum,
-            },
             node: self.id,
+            settings: node::core::CoreSettings {
+                shards: self.shards,
+                request_timeout: Duration::from_micros(profile.request_timeout_us),
+                reads: match profile.support {
+                    Support::Leased => node::Reads::Lease,
+                    Support::Timers | Support::Fortified => node::Reads::Quorum,
+                },
+                catalog_limits: catalog::Limits {
+                    healthy_after: profile.election(),
+                    jobs_max: 8,
+                    ..Default::default()
+                },
+                auto_compaction: profile.auto_compaction(),
+                checks: node::CheckSchedule {
+                    interval: profile.check_interval(),
+                    after_compaction: None,
+                },
+                range_sleep_after: Duration::from_millis(200),
+                requests_at_once: 2,
+                bytes_at_once: 512,
+                apply_at_once: profile.workers.apply_at_once,
+                snapshot_pinned_bytes_max: 2 * profile.segment_bytes as usize,
+                // With this limit some simulations give up pins and others do not.
+                move_bytes_per_s: profile.segment_bytes.into(),
+                control: control::Settings {
+                    dead_after: 15 * profile.election(),
+                    disk_reserve_bytes: profile.disk_reserve_bytes,
+                    background_percent: 50,
+                },
+            },
             crashes: self.crashes.clone(),
-            request_timeout: Duration::from_micros(profile.request_timeout_us),
-            catalog: catalog::Limits {
-                healthy_after: profile.election(),
-                jobs_max: 8,
-                ..Default::default()
-            },
-            auto_compaction: profile.auto_compaction(),
-            checks: node::CheckSchedule {
-                interval: profile.check_interval(),
-                after_compaction: None,
-            },
             machine,
             high_priority: range,
             normal_priority: RangeLimits { requests_max: Some(100), ..range },
@@ -464,23 +498,14 @@ impl Host {
                 config
             },
             high_replica: replica,
-            dead_after: 15 * profile.election(),
-            sleep_after: Duration::from_millis(200),
-            requests_at_once: 2,
-            bytes_at_once: 512,
             flight_bytes_max: if profile.response_bytes_max.is_some() { 2_000 } else { 32 << 20 },
             log_caches_bytes_max: if profile.response_bytes_max.is_some() {
                 1_000
             } else {
                 usize::MAX
             },
-            // With this limit some simulations give up pins and others do not.
-            move_bytes_per_s: profile.segment_bytes.into(),
-            pinned_bytes_max: 2 * profile.segment_bytes as usize,
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
             entry_bytes_max: self.options(profile).entry_bytes_max(),
-            disk_reserve_bytes: profile.disk_reserve_bytes,
-            background_percent: 50,
             checkpoints: CheckpointConfig {
                 bytes_min: profile.checkpoint_write_bytes.max(5_000),
                 bytes_max: profile.checkpoint_write_bytes.max(5_000),
@@ -535,25 +560,27 @@ impl Host {
         let revision = state.revision();
         let frontend = Frontend::new(profile, self.id, seed, revision);
         let store = Store::open(local, self.id, profile.store(), record)?;
-        let core = Core::new(local, config, store, Arc::clone(&self.engine), raft, keyspaces);
-        let mut core = core.map_err(|error| error.to_string())?;
-        core.begin(local).map_err(|error| error.to_string())?;
+        let shards = Shard::open_all(local, &config, store, &self.engine, raft, keyspaces);
+        let mut shards = shards.map_err(|error| error.to_string())?;
+        for shard in &mut shards {
+            shard.begin(local).map_err(|error| error.to_string())?;
+        }
         Ok(Process {
-            core,
+            core: Core::new(shards),
             reader: log.reader(),
             log,
             log_queue: LogQueue::new(liveness),
             syncing: false,
             retry_at: None,
-            job: None,
+            jobs: VecDeque::new(),
+            messages: BTreeMap::new(),
             last_written: (mvcc::AppliedMark::default(), 0, now),
             flushed_at: now,
             tokens: 0,
             waiting: BTreeMap::new(),
             split_reads: BTreeMap::new(),
             queries: BTreeMap::new(),
-            flush_at: None,
-            tick_at: None,
+
             restores: BTreeMap::new(),
             imports: BTreeMap::new(),
             frontends: BTreeMap::from([(Catalog::RANGE, frontend)]),

@@ -13,6 +13,7 @@ use etcd::{Check, Error, HashReport, Origin, Request, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use mvcc::engine::mem::MemEngine;
+use node::core::NodeInput;
 use node::core::{Input, Loader, Token};
 use raft::{RoleKind, Term};
 
@@ -98,7 +99,7 @@ impl Cluster {
                 data = views.find(|view| view.applied().index >= committed.max(1));
                 // A client restores a snapshot, which has no boundaries.
                 data.take_if(|view| Layout::of(view) != Ok(None));
-                let process = self.core(id).map(node::core::Core::process);
+                let process = self.core(id).map(|core| core.first().process());
                 change.load = data.as_ref().map(|_| Load {
                     is_streamed: true,
                     node: id.0,
@@ -132,7 +133,7 @@ impl Cluster {
         let Some(process) = self.process(id) else { return Ok(()) };
         let token = process.next_token();
         if has_data {
-            let process_id = Some(process.core.process());
+            let process_id = Some(process.core.first().process());
             change.load = Some(Load {
                 is_streamed: true,
                 node: id.0,
@@ -162,7 +163,7 @@ impl Cluster {
         };
         let token = process.next_token();
         process.restores.insert(token, view);
-        self.step(id, Input::LoadBegins(*job, token))
+        self.step(id, NodeInput::LoadBegins(*job, token))
     }
 
     /// Writes the data of a restore. Sometimes its client goes away.
@@ -330,7 +331,7 @@ impl Cluster {
         let raft = host.raft_of(Catalog::RANGE).filter(|raft| raft.role() == RoleKind::Leader);
         let Some(raft) = raft else { return Ok(()) };
         let is_hindered = raft.last().index.0 > catalog.applied()
-            || self.core(id).is_some_and(|core| !core.full_disks().is_empty());
+            || self.core(id).is_some_and(|core| !core.first().full_disks().is_empty());
         let patience = NOTICE_TIMEOUTS * self.plan.profile.election() + STEP_TAKES;
         let before = std::mem::take(&mut self.jobs.orphaned);
         if self.jobs.running.0 != Some((id, catalog.applied())) {

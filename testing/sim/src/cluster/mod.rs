@@ -19,6 +19,7 @@ mod record;
 mod repair;
 mod resizes;
 mod routes;
+mod shards;
 pub mod showcase;
 mod split;
 mod split_reads;
@@ -33,6 +34,8 @@ use bytes::Bytes;
 use history::record::{Commits, History};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
+use node::core::NodeInput;
+use node::core::ShardId;
 use node::core::SnapshotOut;
 use raft::{FetchRequest, RoleKind, SnapshotOutcome};
 
@@ -110,15 +113,19 @@ pub(crate) enum Action {
 /// An action within a process.
 #[derive(Debug)]
 pub(crate) enum ProcessAction {
-    Tick,
-    Flush,
+    Tick(ShardId),
+    Flush(ShardId),
+    /// Delivers the oldest message from one shard to another.
+    Message(ShardId, ShardId),
+    /// Ends the stall of a shard.
+    Resume(ShardId),
     LogBegins,
     LogEnds,
     JobEnds,
     Frontend(RangeId),
     TargetedFault(&'static str),
-    Fetched(RangeId, FetchRequest),
-    TaskDone(Box<node::core::Task<host::Engine>>),
+    Fetched(ShardId, RangeId, FetchRequest),
+    TaskDone(ShardId, Box<node::core::Task<host::Engine>>),
     LoadEnded(RangeId, Result<(), node::LoadError>),
     /// The client of a restore begins to send the next range for this job.
     LoadBegins(u64, node::core::Token),
@@ -446,10 +453,17 @@ impl Cluster {
         match booted {
             Ok(()) => {
                 self.tally.count("start");
-                self.trace.story(self.now, format_args!("n{:x} starts", id.0));
-                self.check(id)?;
-                self.post_within(id, self.now, ProcessAction::Flush);
-                self.step(id, node::core::Input::Publish(Box::new(self.hosts[&id].description())))
+                self.trace.story(
+                    self.now,
+                    format_args!("n{:x} starts with {} shards", id.0, self.hosts[&id].shards.get()),
+                );
+                for shard in self.shards_of(id) {
+                    self.check(id, shard)?;
+                    self.post_within(id, self.now, ProcessAction::Flush(shard));
+                }
+                self.tally
+                    .add("start with several shards", (self.shards_of(id).count() > 1).into());
+                self.step(id, NodeInput::Publish(Box::new(self.hosts[&id].description())))
             }
             Err(BootFailure::Disk(reason)) => {
                 self.trace.story(self.now, format_args!("n{:x} cannot start: {reason}", id.0));
@@ -518,6 +532,9 @@ impl Cluster {
             if !host.is_up() {
                 self.post(self.now, Action::Restart(id));
             }
+            for shard in self.shards_of(id) {
+                self.post_within(id, self.now, ProcessAction::Resume(shard));
+            }
         }
     }
 
@@ -585,7 +602,7 @@ impl Cluster {
 
     fn statuses(&self) -> String {
         let of = |host: &Host| match &host.process {
-            Some(process) => format!("n{:x}: {:?}", host.id.0, process.core.status()),
+            Some(process) => format!("n{:x}: {:?}", host.id.0, process.core.first().status()),
             None => format!("n{:x}: down", host.id.0),
         };
         let all: Vec<String> = self.hosts.values().map(of).collect();
@@ -613,7 +630,7 @@ impl Cluster {
             }
             let Some(process) = &host.process else { return Ok(false) };
             // All disks have space again, and every member must notice this.
-            if process.core.full_disk().is_some_and(node::core::FullDisk::is_own) {
+            if process.core.first().status().full_disk.is_some_and(node::core::FullDisk::is_own) {
                 return Ok(false);
             }
             states.push((host.id, Catalog::of(&process.core).applied()));

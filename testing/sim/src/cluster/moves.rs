@@ -11,7 +11,8 @@ use std::time::Duration;
 use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, RangeMove};
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
-use node::core::{Input, Token};
+use node::core::ShardId;
+use node::core::Token;
 use placement::{Placement, ReplicaState, Rules};
 use raft::{LogIndex, Membership, ReplicaId};
 
@@ -211,7 +212,7 @@ impl Cluster {
     }
 
     /// Checks the list and the replicas of a member after a flush.
-    pub(super) fn check_moves(&mut self, id: NodeId) -> Result<(), Finding> {
+    pub(super) fn check_moves(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let Some((host, process)) =
             self.hosts.get(&id).and_then(|host| Some((host, host.process.as_ref()?)))
         else {
@@ -233,7 +234,7 @@ impl Cluster {
                     .map_err(in_range(id, range))?;
             }
         }
-        for (range, replica) in placed_replicas(core) {
+        for (range, replica) in core.placed_in(shard) {
             let changed = seen.ranges.entry(range).or_default().replica(self.now, replica);
             self.tally
                 .add("voters of a keyspace changed", changed.map_err(in_range(id, range))?.into());
@@ -290,7 +291,7 @@ impl Cluster {
             self.moves
                 .opens
                 .insert((id, self.hosts[&id].incarnation, token), (range, replica, self.now));
-            self.step(id, Input::Open(range, token))?;
+            self.step_open(id, range, token)?;
         }
         Ok(())
     }
@@ -304,7 +305,7 @@ impl Cluster {
     ) -> Result<(), Finding> {
         let asked = self.moves.opens.remove(&(id, self.hosts[&id].incarnation, token));
         let Some((range, replica, started)) = asked else { return Ok(()) };
-        let seen = &self.moves.ranges[&range];
+        let Some(seen) = self.moves.ranges.get(&range) else { return Ok(()) };
         let is_replaced = seen.removed_at.get(&replica).is_some_and(|&at| at < started);
         self.tally.add("restart with a replaced replica", is_replaced.into());
         if is_replaced && answer.is_ok() {
@@ -319,7 +320,9 @@ impl Cluster {
     /// A member ends because it was removed, so no keyspace may need its vote.
     pub(super) fn check_empty(&self, id: NodeId) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
-        let is_voter = |range: &RangeId| self.moves.ranges[range].voters().any(|node| node == id);
+        let is_voter = |range: &RangeId| {
+            self.moves.ranges.get(range).is_some_and(|seen| seen.voters().any(|node| node == id))
+        };
         let ranges = placed_replicas(core).map(|(range, _)| range);
         match ranges.filter(|&range| !self.was_deleted(range)).find(is_voter) {
             None => Ok(()),

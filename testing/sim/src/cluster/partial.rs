@@ -1,4 +1,4 @@
-//! Checks that a cluster works *during* partial failures: broken links, and a slow disk.
+//! Checks that a cluster works *during* partial failures: broken links, and a slow disk or a stuck shard.
 //!
 //! The faults begin in a cluster that has recovered, and then stay as they are.
 //!
@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
+use node::core::ShardId;
 
 use super::catalog::Keyspace;
 use super::{CONVERGE_WITHIN, Cluster};
@@ -77,8 +78,13 @@ impl Cluster {
         self.run_until(self.now + 4 * self.plan.profile.election())
     }
 
-    /// Returns the node with the slow disk.
+    /// Returns the node with the slow disk or the stuck shard.
     fn inject_partial_failures(&mut self, nodes: &[NodeId]) -> Option<NodeId> {
+        if let Some((node, shard)) = self.choose_stuck_shard(nodes) {
+            self.tally.count("stuck shard");
+            self.stall(node, shard);
+            return Some(node);
+        }
         for _ in 0..self.net.draw(BROKEN_LINKS_MAX + 1) {
             let (from, to) = (nodes[self.pick(nodes.len())], nodes[self.pick(nodes.len())]);
             self.net.block(from, to);
@@ -101,6 +107,22 @@ impl Cluster {
         slow
     }
 
+    /// In a third of the runs: a shard that leads a range. The first shard cannot hide its failure, because it sends the heartbeats.
+    fn choose_stuck_shard(&mut self, nodes: &[NodeId]) -> Option<(NodeId, ShardId)> {
+        let others = nodes
+            .iter()
+            .flat_map(|&node| self.shards_of(node).skip(1).map(move |shard| (node, shard)));
+        let leading: Vec<_> = others
+            .filter(|&(node, shard)| {
+                self.core(node).is_some_and(|core| core.shard(shard).counts().ranges_led > 0)
+            })
+            .collect();
+        if leading.is_empty() || self.net.draw(3) > 0 {
+            return None;
+        }
+        Some(leading[self.pick(leading.len())])
+    }
+
     pub(super) fn run_until(&mut self, end: Duration) -> Result<(), Finding> {
         while self.now < end {
             self.next_event()?;
@@ -110,7 +132,11 @@ impl Cluster {
 
     /// Whether a node and a majority of each range's voters all reach each other, and these voters have healthy disks.
     fn can_be_served(&self, (node, keyspace): (NodeId, Keyspace), slow: Option<NodeId>) -> bool {
-        self.ranges_of(keyspace.range).all(|range| self.reaches_majority(node, range, slow))
+        let is_stuck = self
+            .core(node)
+            .is_some_and(|core| core.is_stalled_for(::catalog::KeyspaceId(keyspace.id)));
+        !is_stuck
+            && self.ranges_of(keyspace.range).all(|range| self.reaches_majority(node, range, slow))
     }
 
     fn reaches_majority(&self, node: NodeId, range: RangeId, slow: Option<NodeId>) -> bool {

@@ -11,11 +11,12 @@ use etcd::Request;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::View;
 use mvcc::engine::partition::Partition;
-use node::core::{Core, Input};
+use node::core::Input;
+use node::core::ShardId;
 use placement::{Duty, ReplicaState};
 
 use super::catalog::Catalog;
-use super::host::Engine;
+use super::shards::Core;
 use super::{Action, Cluster};
 use crate::check::{Finding, Rules, unreadable};
 use crate::plan::ClientRequest;
@@ -37,17 +38,17 @@ const CLIENTS: (u64, u64) = (0x100, 16);
 pub(super) type Awake = BTreeSet<(NodeId, RangeId)>;
 
 /// The replicas of the ranges that have a placement.
-pub(super) fn placed_replicas(core: &Core<Engine>) -> impl Iterator<Item = (RangeId, &Replica)> {
-    core.store().replicas().filter(|&(range, _)| range != Catalog::RANGE)
+pub(super) fn placed_replicas(core: &Core) -> impl Iterator<Item = (RangeId, &Replica)> {
+    core.replicas().filter(|&(range, _)| range != Catalog::RANGE)
 }
 
 /// The state of a range, without waking it.
-pub(super) fn view_of(core: &Core<Engine>, range: RangeId) -> Result<View, Finding> {
+pub(super) fn view_of(core: &Core, range: RangeId) -> Result<View, Finding> {
     if let Some(machine) = core.machine_of(range) {
         return Ok(machine.view());
     }
     let limits = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
-    node::boot::open_range(core.engine(), range, limits)
+    node::boot::open_range(core.first().engine(), range, limits)
         .map(|state| state.view())
         .map_err(unreadable)
 }
@@ -67,7 +68,7 @@ fn check_learners(ranges: &[placement::Range]) -> Result<(), Finding> {
 }
 
 impl Cluster {
-    pub(super) fn core(&self, id: NodeId) -> Option<&Core<Engine>> {
+    pub(super) fn core(&self, id: NodeId) -> Option<&Core> {
         Some(&self.hosts.get(&id)?.process.as_ref()?.core)
     }
 
@@ -143,27 +144,27 @@ impl Cluster {
         self.step(id, Input::Client(Catalog::RANGE.into(), token, request.into()))
     }
 
-    /// Checks the replicas of a member after a flush.
-    pub(super) fn check_replicas(&mut self, id: NodeId) -> Result<(), Finding> {
+    /// Checks the replicas of a shard after its flush.
+    pub(super) fn check_replicas(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let Some(process) = self.hosts.get(&id).and_then(|host| host.process.as_ref()) else {
             return Ok(());
         };
-        for (range, _) in placed_replicas(&process.core) {
+        for (range, _) in process.core.placed_in(shard) {
             if process.core.machine_of(range).is_some() {
                 self.awake.insert((id, range));
             } else if self.awake.remove(&(id, range)) {
                 self.tally.count("range fell asleep");
             }
         }
-        self.check_routes(id)?;
-        if self.is_after_disaster { Ok(()) } else { self.check_moves(id) }
+        self.check_routes(id, shard)?;
+        if self.is_after_disaster { Ok(()) } else { self.check_moves(id, shard) }
     }
 
     /// Checks that a member does not confuse the ids of replicas and nodes. That would only cause timeouts.
-    fn check_routes(&self, id: NodeId) -> Result<(), Finding> {
+    fn check_routes(&self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
-        for (range, own) in placed_replicas(core) {
-            let Some(to) = core.leader_of(range) else { continue };
+        for (range, own) in core.placed_in(shard) {
+            let Some(to) = core.with(range).leader_of(range) else { continue };
             let has_leader = |node: &NodeId| {
                 let replica = self.hosts.get(node).and_then(|host| host.raft_of(range));
                 replica.is_some_and(|raft| Some(raft.id()) == own.raft().leader())
@@ -199,10 +200,10 @@ impl Cluster {
         for core in &cores {
             let belongs = |id| {
                 ranges.iter().any(|range| {
-                    range.id == id && range.placement.on(core.store().node().0).is_some()
+                    range.id == id && range.placement.on(core.first().store().node().0).is_some()
                 })
             };
-            let held = Partition::numbers(&**core.engine())
+            let held = Partition::numbers(&**core.first().engine())
                 .map_err(unreadable)?
                 .into_iter()
                 .map(|number| number / 2);
@@ -246,7 +247,7 @@ impl Cluster {
     /// Whether the replicas and the leader are where the placement wants them, and have applied the whole log.
     fn is_settled(&self, range: &placement::Range, nodes: &[placement::Node]) -> bool {
         let placement::Range { id, placement, rules, .. } = range;
-        let raft = |node| Some(self.core(NodeId(node))?.store().replica(RangeId(*id))?.raft());
+        let raft = |node| Some(self.core(NodeId(node))?.replica(RangeId(*id))?.raft());
         let elected = || self.leader_of(RangeId(*id)).map_or(0, |leader| leader.0);
         let leader = raft(if rules.follows_members { elected() } else { placement.leader });
         let Some(leader) = leader.filter(|raft| raft.is_leader()) else { return false };
@@ -273,7 +274,7 @@ impl Cluster {
     }
 
     /// All replicas of a settled range have the same keys, leases and users, and every revision that was ever applied.
-    fn check_identical(&self, range: RangeId, cores: &[&Core<Engine>]) -> Result<(), Finding> {
+    fn check_identical(&self, range: RangeId, cores: &[&Core]) -> Result<(), Finding> {
         let revision = self.rules.get(&range).map_or(0, Rules::revision);
         let (mut states, mut hashes) = (Vec::new(), BTreeSet::new());
         for core in cores {
@@ -281,7 +282,7 @@ impl Cluster {
             let hash = view.hash().map_err(unreadable)?;
             // A replica that has never woken lacks even the row of its membership.
             hashes.extend((view.applied().index > 0).then_some(hash));
-            states.push((core.store().node(), view.applied(), view.revision().0, hash));
+            states.push((core.first().store().node(), view.applied(), view.revision().0, hash));
         }
         if hashes.len() > 1
             || states.iter().any(|state| {
@@ -296,7 +297,7 @@ impl Cluster {
 
     /// The state of all replicas of keyspaces, for a report.
     pub(super) fn describe_keyspaces(&self) -> String {
-        let of_core = |(id, core): (NodeId, &Core<Engine>)| {
+        let of_core = |(id, core): (NodeId, &Core)| {
             let of_replica = |(range, replica): (RangeId, &Replica)| {
                 let raft = replica.raft();
                 let (role, applied, members) = (raft.role(), raft.applied(), raft.membership());

@@ -45,7 +45,7 @@ impl Cluster {
     /// Whether a connection between two nodes works, through the relay that the first one has chosen.
     pub(super) fn connects(&self, from: NodeId, to: NodeId) -> bool {
         let is_linked = |one, other| self.net.reaches(one, other) && self.net.reaches(other, one);
-        match self.core(from).and_then(|core| core.relay_to(to)) {
+        match self.core(from).and_then(|core| core.first().relay_to(to)) {
             Some(relay) => {
                 self.core(relay).is_some() && is_linked(from, relay) && is_linked(relay, to)
             }
@@ -58,12 +58,14 @@ impl Cluster {
         let (Some(core), Some(catalog)) = (self.core(at), self.catalog(at)) else {
             return Ok(Vec::new());
         };
-        let find = |placement| routing::candidates(&placement, core.nodes(), at.0, false);
+        let find = |placement| {
+            routing::candidates(&placement, &core.first().control().view().nodes.all, at.0, false)
+        };
         Ok(catalog.placement(range)?.map(find).unwrap_or_default())
     }
 
     fn has_leader(&self, at: NodeId, range: RangeId) -> bool {
-        let replica = self.core(at).and_then(|core| core.store().replica(range));
+        let replica = self.core(at).and_then(|core| core.replica(range));
         replica.is_some_and(|replica| replica.raft().leader().is_some())
     }
 

@@ -122,6 +122,7 @@ fn calm() -> Profile {
         versions: crate::profile::Versions::default(),
         boundaries: 1,
         resizes: true,
+        shards_max: 1,
         ..Profile::draw(0)
     };
     profile.workers.takes_us = 100;

@@ -42,8 +42,8 @@ impl Cluster {
         let has_views = self.net.draw(3) > 0;
         let Some(root) = self.clients.range_of(number) else { return Ok(()) };
         let Some(process) = self.process(at) else { return Ok(()) };
-        let local = |range| process.core.sound_view(range).filter(|_| has_views);
-        match read.advance(&local, &process.core.machine().config().limits, &mut |_| true) {
+        let local = |range| process.core.with(range).sound_view(range).filter(|_| has_views);
+        match read.advance(&local, &process.core.first().machine().config().limits, &mut |_| true) {
             Ok(ReadStep::Ask(queries)) => {
                 process.split_reads.insert(number, read);
                 for (range, query) in queries {

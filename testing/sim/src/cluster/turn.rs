@@ -5,6 +5,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
+use node::core::NodeInput;
+use node::core::ShardId;
 use node::core::{
     Fatal, FrameContents, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut,
     snapshot_message,
@@ -49,7 +51,9 @@ impl Cluster {
                 .detail(self.now, format_args!("n{:x} to n{:x}: {bytes} bytes", from.0, to.0));
             self.trace.mix(&[from.0, to.0]);
             self.trace.mix_bytes(&frame);
-            self.step(to, Input::Frame(from, frame))?;
+            for shard in self.hosts[&to].shards.recipients(&frame) {
+                self.step_shard(to, shard, Input::Frame(from, frame.clone()))?;
+            }
         }
         Ok(())
     }
@@ -71,30 +75,36 @@ impl Cluster {
         }
         self.trace.detail(self.now, format_args!("n{:x}: {what:?}", id.0));
         match what {
-            ProcessAction::Tick => self.tick(id),
+            ProcessAction::Tick(shard) => self.tick(id, shard),
+            ProcessAction::Message(from, to) => self.deliver_message(id, from, to),
+            ProcessAction::Resume(shard) => self.resume_shard(id, shard),
             ProcessAction::Frontend(range) => self.frontend_turn(id, range),
             ProcessAction::TargetedFault(what) => {
                 self.inject_targeted_fault(id, what);
                 Ok(())
             }
-            ProcessAction::Flush => self.flush(id),
+            ProcessAction::Flush(shard) => self.flush(id, shard),
             ProcessAction::LogBegins => self.log_begins(id),
             ProcessAction::LogEnds => self.log_ends(id),
             ProcessAction::JobEnds => self.job_ends(id),
-            ProcessAction::Fetched(range, fetch) => self.fetched(id, range, fetch),
-            ProcessAction::TaskDone(task) => self.step(id, Input::TaskDone(*task)),
-            ProcessAction::LoadBegins(job, token) => self.step(id, Input::LoadBegins(job, token)),
+            ProcessAction::Fetched(shard, range, fetch) => self.fetched(id, shard, range, fetch),
+            ProcessAction::TaskDone(shard, task) => {
+                self.step_shard(id, shard, Input::TaskDone(*task))
+            }
+            ProcessAction::LoadBegins(job, token) => {
+                self.step(id, NodeInput::LoadBegins(job, token))
+            }
             ProcessAction::LoadEnded(range, result) => {
-                self.step(id, Input::LoadEnded(range, result))
+                self.step(id, NodeInput::LoadEnded(range, result))
             }
             ProcessAction::SnapshotSent(out, outcome) => {
                 self.step(id, Input::SnapshotSent(out, outcome))
             }
             ProcessAction::Unreachable(peer) => {
-                self.step(id, Input::Unreachable(peer, Duration::MAX))
+                self.step_all(id, || Input::Unreachable(peer, Duration::MAX))
             }
             ProcessAction::Undelivered(peer, frame) => {
-                self.step(id, Input::Undelivered(peer, frame))
+                self.step_all(id, || Input::Undelivered(peer, frame.clone()))
             }
             ProcessAction::Stop { by, then } => self.stop_if_idle(id, by, then),
         }
@@ -104,31 +114,42 @@ impl Cluster {
         self.hosts[&id].clock.monotonic(self.now)
     }
 
-    /// Passes an event to a core. The core is flushed slightly later, together with other events that arrive until
-    /// then.
-    pub(super) fn step(&mut self, id: NodeId, input: Input<Engine>) -> Result<(), Finding> {
+    /// Passes an event to a shard. The shard is flushed slightly later, together with other events that arrive until then.
+    pub(super) fn step_shard(
+        &mut self,
+        id: NodeId,
+        shard: ShardId,
+        input: Input<Engine>,
+    ) -> Result<(), Finding> {
         let local = self.local(id);
-        let Some(process) = self.process(id) else { return Ok(()) };
-        process.core.step(local, input).map_err(|error| fatal(id, &error))?;
-        self.check(id)?;
-        if self.hosts[&id].process.as_ref().is_some_and(|process| process.flush_at.is_none()) {
+        let Some(actor) = self.actor(id, shard) else { return Ok(()) };
+        if let Some(waiting) = &mut actor.stalled {
+            waiting.push_back(input);
+            return Ok(());
+        }
+        actor.shard.step(local, input).map_err(|error| fatal(id, &error))?;
+        self.check(id, shard)?;
+        if self.actor(id, shard).is_some_and(|actor| actor.flush_at.is_none()) {
             let at = self.now + self.draw_us(self.plan.profile.batch_us);
-            if let Some(process) = self.process(id) {
-                process.flush_at = Some(at);
+            if let Some(actor) = self.actor(id, shard) {
+                actor.flush_at = Some(at);
             }
-            self.post_within(id, at, ProcessAction::Flush);
+            self.post_within(id, at, ProcessAction::Flush(shard));
         }
         Ok(())
     }
 
-    /// Checks all replicas of a node.
-    pub(super) fn check(&mut self, id: NodeId) -> Result<(), Finding> {
+    /// Checks all replicas of a shard.
+    pub(super) fn check(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         self.record_raft_status(id);
         if self.is_after_disaster {
             return Ok(());
         }
-        let mut ranges = self.hosts[&id].ranges().into_iter();
-        ranges.try_for_each(|range| self.check_replica(id, range).map_err(in_range(id, range)))
+        let Some(core) = self.core(id) else { return Ok(()) };
+        let ranges: Vec<_> = core.shard(shard).store().replicas().map(|(range, _)| range).collect();
+        ranges
+            .into_iter()
+            .try_for_each(|range| self.check_replica(id, range).map_err(in_range(id, range)))
     }
 
     fn check_replica(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
@@ -221,49 +242,51 @@ impl Cluster {
         }
     }
 
-    fn tick(&mut self, id: NodeId) -> Result<(), Finding> {
+    fn tick(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let now = self.now;
-        let Some(process) = self.process(id) else { return Ok(()) };
-        // An earlier deadline has replaced this one.
-        if process.tick_at.is_none_or(|due| due > now) {
-            return Ok(());
+        // An earlier deadline may have replaced this one.
+        match self.actor(id, shard).and_then(|actor| actor.tick_at.take_if(|due| *due <= now)) {
+            Some(_) => self.flush(id, shard),
+            None => Ok(()),
         }
-        process.tick_at = None;
-        self.flush(id)
     }
 
-    pub(super) fn flush(&mut self, id: NodeId) -> Result<(), Finding> {
+    pub(super) fn flush(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let local = self.local(id);
-        let Some(process) = self.process(id) else { return Ok(()) };
-        process.flush_at = None;
-        if process.core.next_deadline().is_some_and(|deadline| deadline <= local) {
-            process.core.step(local, Input::Tick).map_err(|error| fatal(id, &error))?;
+        let Some(actor) = self.actor(id, shard) else { return Ok(()) };
+        // A thread stalls between two turns.
+        if actor.flush_at.take().is_none() && actor.stalled.is_some() {
+            return Ok(());
         }
-        let before = process.core.status();
-        let output = process.core.flush(local).map_err(|error| fatal(id, &error))?;
-        let after = process.core.status();
+        if actor.shard.next_deadline().is_some_and(|deadline| deadline <= local) {
+            actor.shard.step(local, Input::Tick).map_err(|error| fatal(id, &error))?;
+        }
+        let before = actor.shard.counts();
+        let output = actor.shard.flush(local).map_err(|error| fatal(id, &error))?;
+        let after = actor.shard.counts();
         if after.confirmed_by_lease > before.confirmed_by_lease {
             self.tally.count("reads confirmed by lease");
         }
         if after.confirmed_by_quorum > before.confirmed_by_quorum {
             self.tally.count("reads confirmed by quorum");
         }
-        self.check(id)?;
-        self.store_crashes(id, output.crashes.as_ref());
-        self.execute_output(id, output)?;
-        self.wake(id);
+        self.check(id, shard)?;
+        self.store_crashes(id, &output.crashes);
+        self.execute_output(id, shard, output)?;
+        self.wake(id, shard);
         Ok(())
     }
 
-    /// Schedules the next deadline of a core.
-    fn wake(&mut self, id: NodeId) {
-        let Some(host) = self.hosts.get_mut(&id) else { return };
-        let Some(process) = &mut host.process else { return };
-        let Some(deadline) = process.core.next_deadline() else { return };
-        let at = host.clock.when(deadline).max(self.now);
-        if process.tick_at.is_none_or(|due| at < due) {
-            process.tick_at = Some(at);
-            self.post_within(id, at, ProcessAction::Tick);
+    /// Schedules the next deadline of a shard.
+    fn wake(&mut self, id: NodeId, shard: ShardId) {
+        let now = self.now;
+        let clock = self.hosts[&id].clock;
+        let Some(actor) = self.actor(id, shard) else { return };
+        let Some(deadline) = actor.shard.next_deadline() else { return };
+        let at = clock.when(deadline).max(now);
+        if actor.tick_at.is_none_or(|due| at < due) {
+            actor.tick_at = Some(at);
+            self.post_within(id, at, ProcessAction::Tick(shard));
         }
     }
 
@@ -290,14 +313,14 @@ impl Cluster {
         Ok(Some(Arc::new(mvcc::Commit::new(commit.revision, changes))))
     }
 
-    fn execute_output(&mut self, id: NodeId, output: Output<Engine>) -> Result<(), Finding> {
-        self.check_jobs(id)?;
+    /// Shows the changes of ranges to the frontends and the checkers.
+    fn publish(&mut self, id: NodeId, output: &mut Output<Engine>) -> Result<(), Finding> {
         let has_new_records = output.published.iter().any(|(range, _)| *range == Catalog::RANGE);
-        for range in output.replaced {
+        for range in output.replaced.drain(..) {
             self.tally.count("snapshot installed");
             self.notify_frontend(id, range, None);
         }
-        for (range, commit) in output.published {
+        for (range, commit) in output.published.drain(..) {
             self.observe_root(id, range)?;
             if let Some(named) = self.with_all_keys((id, range), &commit)? {
                 let rules = self.rules.entry(range).or_default();
@@ -309,14 +332,32 @@ impl Cluster {
         if has_new_records && self.plan.profile.resizes {
             self.check_descriptors(id)?;
         }
-        for range in output.moved {
+        for range in output.moved.drain(..) {
             self.close_moved(id, range);
         }
-        for range in output.deleted {
+        for range in output.deleted.drain(..) {
             self.tally.count("keyspace deleted");
             self.close(id, range);
         }
-        self.compare_states(id, false)?;
+        if has_new_records {
+            self.maybe_stall(id);
+        }
+        if output.writes.iter().any(|write| !write.changes.is_empty()) {
+            self.check_names(id)?;
+        }
+        self.compare_states(id, false)
+    }
+
+    fn execute_output(
+        &mut self,
+        id: NodeId,
+        shard: ShardId,
+        mut output: Output<Engine>,
+    ) -> Result<(), Finding> {
+        if shard == ShardId::FIRST {
+            self.check_jobs(id)?;
+        }
+        self.publish(id, &mut output)?;
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
         output.writes.into_iter().for_each(|write| process.log_queue.write(write));
@@ -324,6 +365,7 @@ impl Cluster {
         if !process.log_queue.is_empty() && !process.syncing {
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
+        self.send_messages(id, shard, output.messages);
         self.send(id, output.send)?;
         for (token, reply) in output.replies {
             self.restore_begun(id, token, &reply)?;
@@ -341,20 +383,22 @@ impl Cluster {
             self.query_answered(id, token, answer)?;
         }
         for task in output.tasks {
-            self.begin_task(id, task)?;
+            self.begin_task(id, shard, task)?;
         }
         for (range, fetch) in output.fetch {
             let takes = self.draw_us(2_000);
-            self.post_within(id, self.now + takes, ProcessAction::Fetched(range, fetch));
+            self.post_within(id, self.now + takes, ProcessAction::Fetched(shard, range, fetch));
         }
         if output.shrink_log {
             self.process(id).into_iter().for_each(|process| process.log_queue.shrink());
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
         self.close_unused(id);
-        self.check_replicas(id)?;
-        self.check_checkpoints(id)?;
-        self.send_snapshots(id)?;
+        self.check_replicas(id, shard)?;
+        if shard == ShardId::FIRST {
+            self.check_checkpoints(id)?;
+        }
+        self.send_snapshots(id, shard)?;
         if output.measure {
             self.measure(id)?;
         }
@@ -374,7 +418,7 @@ impl Cluster {
         let was_full = self.hosts.values().any(|host| host.has_crashed_after_full_state);
         let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_deref_mut());
         let Some(Process { core, compared, .. }) = process else { return Ok(()) };
-        for (range, _) in core.store().replicas() {
+        for (range, _) in core.replicas() {
             let Some(machine) = core.machine_of(range) else { continue };
             let (applied, compared) = (machine.applied().index, compared.entry(range).or_default());
             if *compared != applied && (wanted || applied % COMPARED_EVERY == 0) {
@@ -476,10 +520,10 @@ impl Cluster {
         Ok(())
     }
 
-    fn send_snapshots(&mut self, id: NodeId) -> Result<(), Finding> {
+    fn send_snapshots(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let local = self.local(id);
-        while let Some(process) = self.process(id) {
-            let next = process.core.next_snapshot(local).map_err(|error| fatal(id, &error))?;
+        while let Some(actor) = self.actor(id, shard) {
+            let next = actor.shard.next_snapshot(local).map_err(|error| fatal(id, &error))?;
             let Some((out, view)) = next else { break };
             self.check_snapshot(id, out.range, &view)?;
             self.send_snapshot(id, out, view);
@@ -493,8 +537,9 @@ impl Cluster {
         let incarnation = host.incarnation;
         let Some(process) = &mut host.process else { return };
         self.tally.count("snapshot sent");
-        let term =
-            process.core.store().replica(out.range).map_or(0, |replica| replica.raft().term().0);
+        // The result must find this shard, even if the range is deleted meanwhile.
+        process.core.owner(out.range);
+        let term = process.core.replica(out.range).map_or(0, |replica| replica.raft().term().0);
         let (number, to) = (self.next_frame_number(), out.node);
         self.record_snapshot(number, (id, to), term);
         let transfer =
@@ -562,8 +607,8 @@ impl Cluster {
     /// Checks that the sender still has the entries after the snapshot in its log.
     fn check_pin(&mut self, from: NodeId, out: &SnapshotOut) -> Result<(), Finding> {
         let Some(process) = self.process(from) else { return Ok(()) };
-        let pinned = process.core.pinned(out.range, out.send.to);
-        let raft = process.core.store().replica(out.range).map(multiraft::Replica::raft);
+        let pinned = process.core.with(out.range).pinned(out.range, out.send.to);
+        let raft = process.core.replica(out.range).map(multiraft::Replica::raft);
         // A pin ends with its leadership, even if the core still lists it.
         let raft = raft.filter(|raft| raft.is_leader() && raft.term() == out.send.term);
         let (Some(position), Some(raft)) = (pinned, raft) else {

@@ -88,7 +88,10 @@ mod every_variant_is_caught {
         skips_read_index_outside_default: "SkipsReadIndexOutsideDefault", 9..=28;
         watches_moved_replica: "WatchesMovedReplica", 1..=60;
         never_reads_ahead: "NeverReadsAhead", 1..=200;
-        routes_lost_write_again: "RoutesLostWriteAgain", 1..=200;
+        reuses_name_before_other_shard: "ReusesNameBeforeOtherShard", 1..=200;
+        shard_acts_before_checkpoint: "ShardActsBeforeCheckpoint", 1..=200;
+        stuck_shard_keeps_leaders: "StuckShardKeepsLeaders", 1..=200;
+        trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 1..=400;
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
     }
 

@@ -46,8 +46,8 @@ pub(in crate::core) enum Verdict {
 #[derive(Default)]
 pub(in crate::core) struct Isolation {
     crashes: BTreeMap<RangeId, Crashes>,
-    /// Whether the driver has not stored `crashes` yet.
-    is_changed: bool,
+    /// Those that the driver has not stored yet.
+    changed: BTreeSet<RangeId>,
     /// The ranges with the verdict [`Verdict::Wait`], before and after the flush for which they wait.
     waiting: BTreeSet<RangeId>,
     released: BTreeSet<RangeId>,
@@ -58,11 +58,17 @@ pub(in crate::core) struct Isolation {
 }
 
 impl Isolation {
-    pub(in crate::core) fn new(
-        crashes: BTreeMap<RangeId, Crashes>,
-        replay_ends: BTreeMap<RangeId, LogIndex>,
-    ) -> Self {
-        Self { crashes, replay_ends, ..Self::default() }
+    pub(in crate::core) fn new(crashes: BTreeMap<RangeId, Crashes>) -> Self {
+        Self { crashes, ..Self::default() }
+    }
+
+    /// A replica starts, and has yet to apply its log up to `end`.
+    pub(in crate::core) fn replay_begins(&mut self, range: RangeId, end: LogIndex) {
+        self.replay_ends.insert(range, end);
+    }
+
+    pub(in crate::core) fn is_replaying(&self) -> bool {
+        !self.replaying.is_empty()
     }
 
     pub(in crate::core) fn has_crashed(&self, range: RangeId) -> bool {
@@ -85,14 +91,14 @@ impl Isolation {
             // After a restart, the catalog replays earlier values of the counter.
             if retries > crashes.retries {
                 *crashes = Crashes { deaths: 0, retries };
-                self.is_changed = true;
+                self.changed.insert(cause);
             }
             if crashes.deaths >= DEATHS_MAX {
                 return Verdict::Isolate;
             }
             is_suspect = true;
         }
-        if is_suspect && self.is_changed {
+        if is_suspect && !self.changed.is_empty() {
             self.waiting.insert(range);
             return Verdict::Wait;
         }
@@ -101,15 +107,21 @@ impl Isolation {
 
     /// The replica has ended.
     pub(in crate::core) fn forget(&mut self, range: RangeId) {
-        self.is_changed |= self.crashes.remove(&range).is_some();
+        if self.crashes.remove(&range).is_some() {
+            self.changed.insert(range);
+        }
         self.replay_ends.remove(&range);
         self.replaying.remove(&range);
     }
 
     /// Ends a turn. Returns what the driver must store before the next one.
-    pub(in crate::core) fn flush(&mut self) -> Option<BTreeMap<RangeId, Crashes>> {
+    pub(in crate::core) fn flush(&mut self) -> Vec<(RangeId, Option<Crashes>)> {
         self.released.append(&mut self.waiting);
-        std::mem::take(&mut self.is_changed).then(|| self.crashes.clone())
+        let mut changes = Vec::new();
+        while let Some(range) = self.changed.pop_first() {
+            changes.push((range, self.crashes.get(&range).copied()));
+        }
+        changes
     }
 
     pub(in crate::core) fn has_released(&self) -> bool {
@@ -158,7 +170,7 @@ mod tests {
     const DATA: RangeId = RangeId(6);
 
     fn after(deaths: u32, retries: u32) -> Isolation {
-        Isolation::new([(ROOT, Crashes { deaths, retries })].into(), BTreeMap::new())
+        Isolation::new([(ROOT, Crashes { deaths, retries })].into())
     }
 
     #[test]
@@ -176,7 +188,7 @@ mod tests {
         assert_eq!(isolation.verdict(ROOT, &[(ROOT, 1)]), Verdict::Wait);
         assert!(!isolation.has_released());
         let retried = Crashes { deaths: 0, retries: 1 };
-        assert_eq!(isolation.flush(), Some([(ROOT, retried), (DATA, retried)].into()));
+        assert_eq!(isolation.flush(), [(ROOT, Some(retried)), (DATA, Some(retried))]);
         assert_eq!(isolation.take_released(), [ROOT, DATA].into());
         assert_eq!(isolation.verdict(ROOT, &[(ROOT, 1)]), Verdict::Start);
 
@@ -189,7 +201,7 @@ mod tests {
     fn only_a_long_replay_of_one_keyspace_is_a_suspect() {
         let (other, start) = (RangeId(9), Duration::ZERO);
         let ends = [ROOT, DATA, other].map(|range| (range, LogIndex(9)));
-        let mut isolation = Isolation::new(BTreeMap::new(), ends.into());
+        let mut isolation = Isolation { replay_ends: ends.into(), ..Isolation::default() };
         for ranges in [(ROOT, ROOT), (DATA, ROOT), (other, other)] {
             isolation.observe(start, ranges, LogIndex(3), true);
         }

@@ -19,7 +19,8 @@
 //! show an earlier replica of the same range as removed, and the member would erase the data of the new one.
 //!
 //! INVARIANT: The tombstone precedes all writes of later keyspaces in the shared log. So when a keyspace has a leader, a
-//! deleted one with the same name has no quorum, even after restarts.
+//! deleted one with the same name has no quorum, even after restarts. The two may be in different shards, so the later keyspace
+//! waits for the reports of all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +41,8 @@ use crate::core::problems::is_near_quota;
 use crate::core::range::Group;
 use crate::core::range::replicas;
 use crate::core::range::table::state_error;
-use crate::core::{Core, CoreConfig, Fatal, LogChange, Origin, Reads};
+use crate::core::{Address, ShardCount};
+use crate::core::{CoreConfig, Fatal, LogChange, Origin, Reads, Shard};
 
 /// The limits for messages that wait for the creation of their replica: the number of ranges, and of messages for each.
 const EARLY_RANGES_MAX: usize = 1024;
@@ -72,6 +74,9 @@ pub(in crate::core) struct Lifecycle {
     old_leases_until: Duration,
     /// The ranges whose keyspace has the name of a deleted one, and that wait for that time.
     postponed: BTreeSet<RangeId>,
+    /// The number of deletions that all other shards have written to the log, and the ranges that wait for more.
+    deleted_by_others: u64,
+    waiting_for_others: BTreeSet<RangeId>,
     /// Changes for the next write to the log, in order.
     pub(in crate::core) log_changes: Vec<(RangeId, LogChange)>,
     /// The settings for each id and priority that a replica on this member has. The replicas share them to save memory.
@@ -79,6 +84,15 @@ pub(in crate::core) struct Lifecycle {
 }
 
 impl Lifecycle {
+    /// Returns the ranges that may have waited for this number of deletions.
+    pub(in crate::core) fn others_have_deleted(&mut self, count: u64) -> BTreeSet<RangeId> {
+        if count <= self.deleted_by_others {
+            return BTreeSet::new();
+        }
+        self.deleted_by_others = count;
+        std::mem::take(&mut self.waiting_for_others)
+    }
+
     /// When to request the next checkpoint.
     fn checkpoint_at(&self) -> Option<Duration> {
         (self.needs_durable > self.requested.0).then_some(self.requested.1)
@@ -91,13 +105,15 @@ impl Lifecycle {
 }
 
 /// The changes of the catalog that the core has not followed yet.
-#[derive(Default, PartialEq, Eq)]
+#[derive(Default)]
 pub(in crate::core) struct CatalogChanges {
     pub(in crate::core) ranges: BTreeSet<RangeId>,
-    keyspaces: BTreeSet<KeyspaceId>,
+    pub(in crate::core) keyspaces: BTreeSet<KeyspaceId>,
     jobs: BTreeSet<u64>,
-    nodes: bool,
-    events: bool,
+    pub(in crate::core) nodes: bool,
+    pub(in crate::core) events: bool,
+    /// Whether anything else has changed, such as the ranges of another shard.
+    others: bool,
     /// Any record may have changed, after a start or a snapshot.
     pub(in crate::core) is_replaced: bool,
 }
@@ -109,8 +125,37 @@ impl CatalogChanges {
         jobs: BTreeSet::new(),
         nodes: true,
         events: true,
+        others: true,
         is_replaced: true,
     };
+
+    fn is_empty(&self) -> bool {
+        let has_flag = self.nodes || self.events || self.others || self.is_replaced;
+        !has_flag && self.ranges.is_empty() && self.keyspaces.is_empty() && self.jobs.is_empty()
+    }
+
+    /// The changed jobs, or `None` if any may have changed.
+    pub(in crate::core) fn jobs(&self) -> Option<&BTreeSet<u64>> {
+        (!self.is_replaced).then_some(&self.jobs)
+    }
+
+    /// The part that every shard must follow.
+    pub(in crate::core) fn without_ranges(&self) -> Self {
+        Self {
+            jobs: self.jobs.clone(),
+            others: true,
+            is_replaced: self.is_replaced,
+            ..Self::default()
+        }
+    }
+
+    /// Adds changes that the first shard has passed on.
+    pub(in crate::core) fn merge(&mut self, later: Self) {
+        self.ranges.extend(later.ranges);
+        self.jobs.extend(later.jobs);
+        self.others |= later.others;
+        self.is_replaced |= later.is_replaced;
+    }
 
     pub(in crate::core) fn add(&mut self, commit: &mvcc::Commit, changes_votes: bool) {
         self.nodes |= changes_votes;
@@ -145,44 +190,38 @@ impl<E: Engine> Group<E> {
     }
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// The records of a range, as far as this node has applied the catalog.
     pub(in crate::core) fn placed(&self, range: RangeId) -> Result<Option<Placed>, Fatal> {
-        let catalog = self.machine_of(SYSTEM_RANGE).map(etcd::Machine::view);
-        catalog.map_or(Ok(None), |catalog| catalog.placed(range).map_err(state_error))
+        if range == SYSTEM_RANGE {
+            Ok(None)
+        } else {
+            self.catalog().placed(range).map_err(state_error)
+        }
     }
 
     /// Follows the changes of the catalog: above all, creates, changes and removes replicas.
     pub(in crate::core) fn follow_catalog(&mut self, now: Duration) -> Result<(), Fatal> {
-        if self.shared.catalog_changes == CatalogChanges::default() {
-            return Ok(());
-        }
-        let CatalogChanges { mut ranges, keyspaces, jobs, nodes, events, is_replaced } =
-            std::mem::take(&mut self.shared.catalog_changes);
-        let view = self.machine().view();
+        if self.shared.catalog_changes.is_empty() { Ok(()) } else { self.follow_changes(now) }
+    }
+
+    fn follow_changes(&mut self, now: Duration) -> Result<(), Fatal> {
+        let mut changes = std::mem::take(&mut self.shared.catalog_changes);
+        let view = self.catalog();
         let counts = view.counts().map_err(state_error)?;
-        if std::mem::replace(&mut self.shared.nodes.deleted_keyspaces, counts.deleted_keyspaces())
-            != counts.deleted_keyspaces()
-        {
+        if self.shared.deleted_keyspaces != counts.deleted_keyspaces() {
+            self.shared.deleted_keyspaces = counts.deleted_keyspaces();
             self.lifecycle.old_leases_until = now + self.shared.config.replica.election_timeout;
         }
-        if (nodes || is_replaced) && self.has_begun {
-            self.follow_nodes(now)?;
+        // No shard starts a replica of a keyspace that was deleted before the start.
+        if !self.has_begun || self.shared.config.settings.shards == ShardCount::ONE {
+            self.lifecycle.deleted_by_others = counts.deleted_keyspaces();
         }
-        if nodes && !is_replaced {
-            // The log stores a commit index only with later entries, and the catalog has few. After a restart without a
-            // quorum, this node must still know which members exist and have served.
-            self.write_soon(SYSTEM_RANGE);
+        if self.is_first() {
+            self.distribute(now, &view, &mut changes)?;
         }
-        for id in keyspaces {
-            ranges.extend(
-                view.keyspace(id)
-                    .map_err(state_error)?
-                    .iter()
-                    .flat_map(|one| one.ranges().chain(one.resizes.reserved())),
-            );
-        }
-        if is_replaced {
+        let mut ranges = std::mem::take(&mut changes.ranges);
+        if changes.is_replaced {
             let known = self.ranges_here().into_iter().chain(self.ranges.on_disk());
             let Lifecycle { recovered, blank, .. } = &self.lifecycle;
             ranges.extend(
@@ -192,7 +231,9 @@ impl<E: Engine> Core<E> {
             );
             for placed in view.all_placed().map_err(state_error)? {
                 ranges.remove(&placed.range.id());
-                self.range_exists(now, &placed)?;
+                if self.owns(&placed) {
+                    self.range_exists(now, &placed)?;
+                }
             }
         }
         for range in ranges {
@@ -202,19 +243,8 @@ impl<E: Engine> Core<E> {
                 None => {}
             }
         }
-        self.jobs
-            .follow(
-                now,
-                &view,
-                (!is_replaced).then_some(jobs),
-                &self.shared.config,
-                &mut self.shared.holds,
-            )
+        crate::core::jobs::follow_holds(&mut self.shared.holds, &view, changes.jobs())
             .map_err(state_error)?;
-        (self.controller.is_outdated, self.problems.is_outdated) = (true, true);
-        if events {
-            self.log_events()?;
-        }
         self.lifecycle.next = counts.last_range + 1;
         let later =
             self.lifecycle.early.split_off(&RangeId(self.lifecycle.next.max(SYSTEM_RANGE.0 + 1)));
@@ -223,12 +253,16 @@ impl<E: Engine> Core<E> {
         {
             self.shared.store.receive(now, from, envelope)?;
         }
-        // The store may have output now.
-        self.touched.insert(SYSTEM_RANGE);
+
         Ok(())
     }
 
+    fn owns(&self, placed: &Placed) -> bool {
+        self.shared.config.settings.shards.of(placed.keyspace.id()) == self.shared.shard
+    }
+
     fn range_exists(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
+        assert!(self.owns(placed), "a keyspace lives in one shard");
         let (range, placement) = (placed.range.id(), &placed.range.placement);
         self.moves.placement_changed(range);
         let serves = self.serves(placement);
@@ -263,6 +297,8 @@ impl<E: Engine> Core<E> {
             self.shared.store.prefer_leader(range, NodeId(placement.leader));
         } else if self.supports_unknown_leader(range, placement) {
             tracing::debug!(range = range.0, "a replica waits until the catalog names its leader");
+        } else if self.waits_for_other_shards(placed)? {
+            self.lifecycle.waiting_for_others.insert(range);
         } else if is_founder && self.waits_for_old_leases(now, placed)? {
             self.lifecycle.postponed.insert(range);
         } else if is_founder || self.may_add_blank(range) {
@@ -318,13 +354,20 @@ impl<E: Engine> Core<E> {
         })
     }
 
+    /// Whether another shard could still run a replica of a deleted keyspace with the same name.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn waits_for_other_shards(&self, placed: &Placed) -> Result<bool, Fatal> {
+        // broken ReusesNameBeforeOtherShard: return Ok(false);
+        let lags = self.lifecycle.deleted_by_others < self.shared.deleted_keyspaces;
+        Ok(lags && self.catalog().was_used(&placed.keyspace.name).map_err(state_error)?)
+    }
+
     /// Whether a deleted keyspace with the same name could still serve reads, with support that this node has promised.
     fn waits_for_old_leases(&self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {
-        let is_possible = self.shared.config.reads == Reads::Lease
+        let is_possible = self.shared.config.settings.reads == Reads::Lease
             && now < self.lifecycle.old_leases_until
             && !self.lifecycle.recovered.contains_key(&placed.range.id());
-        Ok(is_possible
-            && self.machine().view().was_used(&placed.keyspace.name).map_err(state_error)?)
+        Ok(is_possible && self.catalog().was_used(&placed.keyspace.name).map_err(state_error)?)
     }
 
     /// Whether the clients of this member should use its own replica.
@@ -336,8 +379,8 @@ impl<E: Engine> Core<E> {
     #[cfg_attr(feature = "broken", broken::variants)]
     fn may_add_blank(&mut self, range: RangeId) -> bool {
         // broken AddsReplicaTooEarly: return true;
-        let state = self.machine().state();
-        let (applied, durable) = (state.applied().index, state.durable().index);
+        let applied = self.catalog().applied().index;
+        let durable = self.catalog_durable();
         let at = *self.lifecycle.blank.entry(range).or_insert(applied);
         if at <= durable {
             return self.lifecycle.blank.remove(&range).is_some();
@@ -348,18 +391,27 @@ impl<E: Engine> Core<E> {
 
     /// Continues what waits for a checkpoint of the system range. The core calls this in each turn.
     pub(in crate::core) fn follow_checkpoints(&mut self, now: Duration) {
-        self.free_deleted();
-        self.erase_replicas();
-        let durable = self.machine().state().durable().index;
-        let ready = self.lifecycle.blank.iter().filter(|&(_, &at)| at <= durable);
-        self.shared.catalog_changes.ranges.extend(ready.map(|(&range, _)| range));
+        if !self.lifecycle.deleted.is_empty() {
+            self.free_deleted();
+        }
+        if self.erasures.ranges().next().is_some() {
+            self.erase_replicas();
+        }
+        for (&range, &at) in &self.lifecycle.blank {
+            if at <= self.catalog_durable() {
+                self.shared.catalog_changes.ranges.insert(range);
+            }
+        }
         self.shared.catalog_changes.ranges.extend(self.isolation.take_released());
         if self.lifecycle.old_leases_until <= now {
             self.shared.catalog_changes.ranges.append(&mut self.lifecycle.postponed);
         }
         if self.lifecycle.checkpoint_at().is_some_and(|at| at <= now) {
             self.lifecycle.requested = (self.lifecycle.needs_durable, now + CHECKPOINT_PAUSE);
-            self.write_soon(SYSTEM_RANGE);
+            // The other shards ask with their reports.
+            if self.is_first() {
+                self.write_soon(SYSTEM_RANGE);
+            }
         }
     }
 
@@ -386,6 +438,9 @@ impl<E: Engine> Core<E> {
             None if is_founded => self.begin_founder(range, founders)?,
             None => Restored::blank(),
         };
+        if restored.applied < restored.last_index {
+            self.isolation.replay_begins(range, restored.last_index);
+        }
         if restored.applied.0 == 0 && placed.range.heir_ids().contains(&id.get()) {
             self.shared.resizing.heirs.add(range);
         }
@@ -404,10 +459,13 @@ impl<E: Engine> Core<E> {
         let seed = template.seed ^ range.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut raft = raft::Raft::with_shared_config(now, Arc::clone(config), seed, restored)
             .map_err(|error| state_error(format!("keyspace {}: {error}", placed.keyspace.name)))?;
-        if let Some(previous) = self.shared.store.replica(RangeId(range.0 - 1)) {
+        let previous =
+            RangeId(range.0.saturating_sub(self.shared.config.settings.shards.get() as u64));
+        if let Some(previous) = self.shared.store.replica(previous) {
             raft.share_membership(previous.raft());
         }
         self.shared.store.add(range, raft, nodes);
+        self.ranges.addresses.insert(range, Address::of(placed.keyspace.id()));
         self.shared.store.prefer_leader(range, NodeId(placement.leader));
         if is_founded && self.has_begun {
             self.shared.store.begin_range(now, range);
@@ -442,7 +500,7 @@ impl<E: Engine> Core<E> {
         self.drop_group(range);
         self.shared.store.remove(range);
         self.shared.pins.remove_range(range);
-        self.shared.nodes.behind.remove(range);
+
         self.ranges.forget(range);
         self.isolation.forget(range);
         self.shared.checks.forget(range);
@@ -455,12 +513,12 @@ impl<E: Engine> Core<E> {
 
     /// Whether the driver writes a snapshot or a copy into the partitions of a range.
     pub(in crate::core) fn is_written_to(&self, range: RangeId) -> bool {
-        self.jobs.loads.writes(range) || self.incoming.concerns(range)
+        self.is_loading(range) || self.incoming.concerns(range)
     }
 
     /// The error for a request to a range of which this member has no usable replica.
     pub(in crate::core) fn absent(&self, range: RangeId, origin: Origin) -> Error {
-        match (self.machine().view().was_deleted(range), origin) {
+        match (self.catalog().was_deleted(range), origin) {
             (Ok(true), _) => Error::KeyspaceNotFound,
             (_, Origin::Peer(..)) => Error::NotLeader,
             (_, Origin::Local(_) | Origin::Router(_) | Origin::None) => Error::NoReplica,
@@ -477,7 +535,7 @@ impl<E: Engine> Core<E> {
             }
             (Some(Stage::Erased), None) => self.erasures.forget(range),
             (None, _) if has_data || removed.is_some() => {
-                self.lifecycle.needs_durable = self.machine().applied().index;
+                self.lifecycle.needs_durable = self.catalog().applied().index;
                 self.erasures.begin(range, self.lifecycle.needs_durable);
                 self.turn(range).into_iter().for_each(|mut turn| turn.hand_back_clients());
             }
@@ -486,7 +544,8 @@ impl<E: Engine> Core<E> {
     }
 
     fn erase_replicas(&mut self) {
-        let durable = self.machine().state().durable().index;
+        let durable = self.catalog_durable();
+        let mut erasures = std::mem::take(&mut self.erasures);
         let is_free = |range, stage| match stage {
             Stage::Erasing => {
                 self.lifecycle.log_changes.is_empty() && !self.backlog.concerns(range)
@@ -494,10 +553,12 @@ impl<E: Engine> Core<E> {
             _ => {
                 let waits =
                     self.groups.get(range).is_some_and(|group| group.routes.has_forwarded());
-                !waits && !self.jobs.loads.writes(range) && !self.incoming.concerns(range)
+                !waits && !self.is_written_to(range)
             }
         };
-        for (range, stage) in self.erasures.advance(durable, is_free) {
+        let advanced = erasures.advance(durable, is_free);
+        self.erasures = erasures;
+        for (range, stage) in advanced {
             if stage == Stage::Erased {
                 self.shared.catalog_changes.ranges.insert(range);
                 continue;
@@ -517,14 +578,14 @@ impl<E: Engine> Core<E> {
         self.shared.output.deleted.push(range);
         self.shared.writes.router.forget(range);
         self.change_log(range, LogChange::Delete);
-        self.lifecycle.deleted.insert(range, self.machine().applied().index);
-        self.write_soon(SYSTEM_RANGE);
+        self.lifecycle.needs_durable = self.catalog().applied().index;
+        self.lifecycle.deleted.insert(range, self.lifecycle.needs_durable);
     }
 
     /// Frees the disk space of the keyspaces whose deletion is in the state engine.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn free_deleted(&mut self) {
-        let durable = self.machine().state().durable().index;
+        let durable = self.catalog_durable();
         // broken ForgetsReplicaTooEarly: let durable = u64::MAX;
         let is_free =
             |&(range, &at): &(&RangeId, &u64)| at <= durable && !self.is_written_to(*range);

@@ -1,11 +1,8 @@
-//! The nodes of the cluster, and where the replicas are.
+//! Where the replicas of a shard are. [`control`] plans that, and these parts execute the plan.
 //!
 //! | part | decides |
 //! |---|---|
-//! | `nodes`, `health` | how healthy each node is |
-//! | `catch_up` | when this node has caught up after its start |
-//! | `quorum` | when the log reports that there is no leader |
-//! | `controller` | on the leader of the catalog: where replicas and leaders should be |
+//! | `catch_up` | when the replicas have caught up after a start |
 //! | `moves` | on the leader of a range: its next step towards that placement |
 //! | `stalls` | on the same leader: which moves make no progress |
 //! | `recovery` | what a replica does after the loss of its quorum |
@@ -17,189 +14,58 @@
 //! facts, and applies the decisions.
 
 pub(super) mod catch_up;
-pub(super) mod controller;
+
 pub(super) mod erase;
-mod health;
+
 pub(super) mod isolation;
 pub(super) mod lifecycle;
 pub(super) mod moves;
-pub(super) mod nodes;
-pub(super) mod quorum;
+
 pub(super) mod recovery;
 mod stalls;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{
-    Catalog as _, JobAction, JobChange, NodeAction, NodeChange, Placed, RangeChange, RangeChanges,
-    RangeStep, SYSTEM_RANGE, Settled, Survey,
-};
-use etcd::{Error, Request};
+use catalog::{Catalog as _, Placed, RangeChange, RangeChanges, RangeStep, SYSTEM_RANGE, Settled};
+use etcd::Error;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
-use placement::{Duty, VoterChange};
-use proto::etcdserverpb::CompactionRequest;
 use raft::{MembershipStep, PeerFlow, ReplicaId};
 
-use self::controller::Plan;
 use self::moves::Step;
-use self::nodes::peer_urls;
 use self::recovery::{RecoveryStep, must_remove};
 use self::stalls::Progress;
 use crate::core::range::table::state_error;
-use crate::core::{Core, Fatal, Problem, ProblemKind, Task, TaskKind, Token};
+use crate::core::shards::Notice;
+use crate::core::{Fatal, Problem, ProblemKind, Shard, Token};
 
-/// The catalog keeps between one and two times this number of revisions, for its watchers.
-const CATALOG_REVISIONS: i64 = 1000;
-
-impl<E: Engine> Core<E> {
-    /// Reads the records of the nodes, and reports them to the driver and the store.
-    pub(super) fn follow_nodes(&mut self, now: Duration) -> Result<(), Fatal> {
-        let view = self.machine().view();
-        let peers = peer_urls(view.members().map_err(state_error)?);
-        let own = self.shared.config.node;
-        let others: Vec<_> = peers.keys().copied().filter(|&node| node != own).collect();
-        self.shared.links.set_peers(now, &others);
-        self.shared.store.set_peers(now, others.into_iter().collect());
-        self.shared.nodes.settings = view.settings().map_err(state_error)?;
-        if !peers.is_empty() {
-            self.shared.output.peers = Some(peers);
-        }
-        if view.node_record(own.0).map_err(state_error)?.is_some_and(|own| own.is_removed) {
-            self.removed(now);
-        }
-        self.shared.set_nodes(now, view.nodes().map_err(state_error)?);
-        Ok(())
-    }
-
-    /// All nodes, as this one observes them.
-    #[must_use]
-    pub fn nodes(&self) -> &[placement::Node] {
-        &self.shared.nodes.all
-    }
-
-    /// Reacts to changes of the nodes, and begins a plan if one is due. The core calls this in each turn.
-    pub(super) fn control(&mut self, now: Duration) {
-        let is_active = self.system_group().serving;
-        if self.controller.set_active(is_active) {
-            self.shared.nodes.controls_since = is_active.then_some(now);
-            self.shared.nodes.survey = Survey::default();
-        }
-        if std::mem::take(&mut self.shared.nodes.is_changed) {
-            self.moves.unsettled.extend(&self.ranges.led);
-            (self.controller.is_outdated, self.problems.is_outdated) = (true, true);
-            self.shared.output.nodes = Some(self.shared.nodes.all.clone());
-            self.leave_if_unwanted(now);
-        }
-        if self.controller.next_deadline().is_some_and(|at| at <= now) {
-            self.begin_plan(now);
-        }
-    }
-
-    fn begin_plan(&mut self, now: Duration) {
-        let nodes = self.shared.trusted_nodes(now);
-        let (catalog, is_assumed) = (self.machine().view(), nodes != self.shared.nodes.all);
-        let work = self.controller.begin_plan(catalog, nodes, is_assumed);
-        self.shared.output.tasks.push(Task::once(TaskKind::Plan, move || {
-            let planned = work();
-            Box::new(move |core, ended| {
-                core.planned(ended, ended.saturating_sub(now), planned.map_err(state_error)?);
-                Ok(())
-            })
-        }));
-    }
-
-    fn planned(&mut self, now: Duration, took: Duration, plan: Plan) {
-        self.controller.planned(now, took, &plan);
-        if !self.system_group().serving {
-            return;
-        }
-        self.shared.nodes.survey = plan.survey;
-        self.change_placements(now, plan.changes);
-        self.ask(now, SYSTEM_RANGE, JobChange::new(JobAction::Advance, 0));
-    }
-
-    /// The duties that are not urgent. The core calls this regularly.
-    pub(super) fn control_regularly(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.shared.observe_nodes(now);
-        self.measure_load(now)?;
-        if !self.system_group().may_propose() {
-            return Ok(());
-        }
-        for id in self.controller.due_removals(
-            now,
-            &self.shared.nodes.survey.empty,
-            self.shared.config.request_timeout,
-        ) {
-            self.ask(now, SYSTEM_RANGE, NodeChange::new(NodeAction::Remove, id));
-        }
-        let view = self.machine().view();
-        if view.counts().map_err(state_error)?.running_jobs > 0 {
-            self.ask(now, SYSTEM_RANGE, JobChange::new(JobAction::Advance, 0));
-        }
-        if view.revision().0 - view.compacted().0 > 2 * CATALOG_REVISIONS {
-            let revision = view.revision().0 - CATALOG_REVISIONS;
-            self.ask(
-                now,
-                SYSTEM_RANGE,
-                Request::Compact(CompactionRequest { revision, physical: false }),
-            );
-        }
-        let survey = Some(&self.shared.nodes.survey).filter(|survey| survey.revision > 0);
-        let (nodes, own) = (self.shared.trusted_nodes(now), self.shared.config.node.0);
-        if let Some(change) =
-            survey.and_then(|survey| placement::plan_voters(&nodes, own, &survey.tiers))
-        {
-            let change = match change {
-                VoterChange::Promote(id) => NodeChange::new(NodeAction::AddVote, id),
-                VoterChange::Demote(id) => NodeChange::new(NodeAction::RemoveVote, id),
-            };
-            self.ask(now, SYSTEM_RANGE, change);
-        }
-        self.leave_if_unwanted(now);
-        Ok(())
-    }
-
-    /// Transfers the leadership of the system range if the operator wants no leaders on this node, or if its disk is slow.
-    fn leave_if_unwanted(&mut self, now: Duration) {
-        let duty = self.shared.nodes.get(self.shared.config.node).map(|node| node.duty);
-        let is_unwanted = matches!(duty, Some(Duty::Draining | Duty::Leaving));
-        if (is_unwanted || self.shared.nodes.own.has_slow_disk) && self.system_group().may_propose()
-        {
-            self.turn(SYSTEM_RANGE)
-                .expect("the system range is awake")
-                .hand_over_to_serving_node(now);
-        }
-    }
-
-    /// Reports the busiest and the largest ranges that this member leads to the controller.
-    fn measure_load(&mut self, now: Duration) -> Result<(), Fatal> {
-        let Some(elapsed) = self.controller.begin_measurement(now) else { return Ok(()) };
+impl<E: Engine> Shard<E> {
+    /// Reports the busiest and the largest ranges that this shard leads to the controller.
+    pub(super) fn measure_load(&mut self, now: Duration) -> Result<(), Fatal> {
+        let elapsed = now.saturating_sub(self.ranges.measured_at).max(control::LOAD_INTERVAL);
+        self.ranges.measured_at = now;
         self.split_hot_ranges(now, elapsed)?;
         let mut measured: Vec<_> =
             self.ranges.led_asleep().map(|(range, bytes)| (range, 0, bytes, false)).collect();
         for (range, group) in self.groups.iter_mut() {
             let requests = std::mem::take(&mut group.requests);
             if group.serving {
-                let bytes = group.size_bytes_near(controller::is_large).map_err(state_error)?;
+                let bytes = group.size_bytes_near(control::is_large).map_err(state_error)?;
                 let is_data = group.machine.data_range().is_some();
                 measured.push((range, requests / elapsed.as_secs(), bytes, is_data));
             }
         }
-        let mut loads = controller::notable(measured);
-        match self.system_group().leader.filter(|_| !loads.is_empty()) {
-            Some(leader) if leader != self.shared.config.node => {
-                self.shared.frames.first(leader, 16 * loads.len()).loads.append(&mut loads);
-            }
-            _ => self.controller.loads_reported(now, loads),
+        let loads = control::notable(measured);
+        if !loads.is_empty() {
+            self.notify(now, Notice::Loads(loads));
         }
         Ok(())
     }
 
-    /// Reports the moves that have made no progress for too long to the catalog. Returns those that are about to, as problems.
-    pub(super) fn cancel_stalled_moves(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
-        let catalog = self.machine().view();
+    /// Reports the moves that have made no progress for too long to the catalog. Notes those that are about to, as problems.
+    pub(super) fn cancel_stalled_moves(&mut self, now: Duration) {
+        let catalog = self.catalog();
         let joining = |range, id: ReplicaId| {
             let Placed { keyspace, range } = catalog.placed(range).ok()??;
             let own = range.placement.wanted().find(|one| one.is_joining() && one.id == id.get());
@@ -215,14 +81,15 @@ impl<E: Engine> Core<E> {
                 has_snapshot_under_way: peer.is_some_and(|peer| peer.flow == PeerFlow::Snapshot),
             })
         };
-        let (limit, mut problems) = (self.shared.patience().stalled_after, Vec::new());
+        let limit = self.shared.node.patience.stalled_after;
+        let mut problems = Vec::new();
         let stalls = self.moves.stalls.check(now, observe);
         for (range, id, lasts) in stalls.into_iter().filter(|stall| stall.2 >= limit / 2) {
             let Some((keyspace, generation, replica)) = joining(range, id) else { continue };
             if lasts >= limit && !replica.is_stalled {
                 self.moves.report(range, generation, RangeStep::Stalled(id.get()));
             }
-            let node = self.shared.nodes.get(NodeId(replica.node)).map(placement::Node::label);
+            let node = self.shared.node.nodes.get(NodeId(replica.node)).map(placement::Node::label);
             let (name, node) = (&keyspace.name, node.unwrap_or_default());
             let text =
                 format!("the new replica of keyspace {name} on node {node} makes no progress");
@@ -231,7 +98,7 @@ impl<E: Engine> Core<E> {
             );
             problems.push(Problem::new(ProblemKind::StuckMove, name, text, remedy).of([name]));
         }
-        Ok(problems)
+        self.moves.stalled = problems;
     }
 
     /// Takes the next steps, if a check is due.
@@ -277,7 +144,7 @@ impl<E: Engine> Core<E> {
         let damaged = self.groups.get(range).map_or(&[][..], |group| &group.check.damaged);
         let root = placed.range.root().map(|root| self.placed(root)).transpose()?.flatten();
         let root = root.as_ref().map(|root| &root.range.placement);
-        match self.moves.next_step(replica, placed, root, damaged, &self.shared.nodes) {
+        match self.moves.next_step(replica, placed, root, damaged, &self.shared.node.nodes) {
             Step::Rest => return Ok(true),
             Step::Transfer(to) if self.moves.may_transfer(range) => {
                 self.transfer(now, range, to)?
@@ -338,7 +205,7 @@ impl<E: Engine> Core<E> {
     /// Sends changes to the leader of the system range. They may be lost.
     pub(super) fn change_placements(&mut self, now: Duration, changes: Vec<RangeChange>) {
         if !changes.is_empty() {
-            self.ask(now, SYSTEM_RANGE, RangeChanges { changes });
+            self.notify(now, Notice::Ask(Box::new(RangeChanges { changes }.into())));
         }
     }
 
@@ -349,7 +216,7 @@ impl<E: Engine> Core<E> {
         lost: &[NodeId],
     ) -> Result<(), Fatal> {
         self.shared.observe_nodes(now);
-        let nodes = &self.shared.nodes;
+        let nodes = &self.shared.node.nodes;
         let replica = self.replica_with_data(SYSTEM_RANGE).ok_or(Error::NoReplica);
         let replica = replica.and_then(|own| match lost.iter().any(|&node| nodes.is_up(node)) {
             true => Err(Error::NodeIsRunning),
@@ -392,7 +259,7 @@ impl<E: Engine> Core<E> {
             self.shared.config.node,
             self.replica_with_data(id),
             waiting,
-            &self.shared.nodes,
+            &self.shared.node.nodes,
         ) {
             RecoveryStep::Rest => {}
             RecoveryStep::Wait => return Ok(false),

@@ -24,9 +24,9 @@ use multiraft::{RangeId, Replica};
 use placement::{Placement, ReplicaState};
 use raft::{MembershipStep, PeerFlow, Raft, ReplicaId};
 
-use crate::core::cluster::nodes::Nodes;
 use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::replicas::node_of;
+use control::Nodes;
 
 /// How often a leader checks its unsettled ranges in each heartbeat interval.
 const CHECKS_PER_HEARTBEAT: u32 = 10;
@@ -49,6 +49,8 @@ pub(in crate::core) struct Moves {
     /// The ranges that this member leads, and that may differ from their placements.
     pub(in crate::core) unsettled: BTreeSet<RangeId>,
     pub(in crate::core) stalls: super::stalls::Stalls,
+    /// The moves that were slow at the last check.
+    pub(in crate::core) stalled: Vec<control::Problem>,
     /// The next check begins at this time, and with this range.
     next_check: (Duration, Option<RangeId>),
     /// The ranges that must not begin another transfer before a time.

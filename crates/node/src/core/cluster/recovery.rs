@@ -7,8 +7,8 @@ use catalog::{LogEnd, RangeRecovery};
 use multiraft::{NodeId, Replica};
 use raft::ReplicaId;
 
-use crate::core::cluster::nodes::Nodes;
 use crate::core::range::replicas::node_of;
+use control::Nodes;
 
 /// The ids of writes and attempts in a split keyspace begin with a term. A recovered range skips more terms than the lost replicas
 /// can have used without it.

@@ -3,7 +3,7 @@
 //! All ranges share one engine. So one task combines the jobs of many ranges, and only one such task runs at a time.
 //! A split or a merge precedes them all, because its range waits. These are the jobs, the most urgent first:
 //!
-//! 1. Checkpoints. When they are due ([`checkpoints`](crate::core::checkpoints)), or a client waits for them, a *round*
+//! 1. Checkpoints. When they are due (see [`control`]), or a client waits for them, a *round*
 //!    begins, in which every range with new data writes it.
 //! 2. Maintenance. *Moves* replace the span of a range by a received snapshot. *Garbage collection* removes what
 //!    compaction has made obsolete, and clears unfinished snapshots; the ranges take turns. It alternates with *merges*
@@ -13,6 +13,8 @@
 //!
 //! If the disk is full, a checkpoint is repeated until there is free space. Meanwhile its data is still in the memtable,
 //! where readers find it, and in the log.
+//!
+//! Each shard has its own backlog. The driver runs the tasks of all shards on one thread, in the order of their arrival.
 //!
 //! No decision visits all ranges, because there may be a hundred thousand.
 //!
@@ -30,10 +32,10 @@ use mvcc::{Done, Job, Revision};
 use raft::LogIndex;
 
 use crate::boot::{partitions_of, range_of};
-use crate::core::disk::checkpoints::INTERVAL_IF_FULL;
 use crate::core::range::Group;
 use crate::core::task::Then;
-use crate::core::{Core, Fatal, Task, TaskKind, Token};
+use crate::core::{Fatal, Shard, Task, TaskKind, Token};
+use control::INTERVAL_IF_FULL;
 
 /// The maximum number of checkpoints in one task, and that of reloads.
 pub(in crate::core) const RANGES_AT_ONCE: usize = 4096;
@@ -100,9 +102,34 @@ pub(in crate::core) struct Backlog {
     /// The last flush that found no task running. So the current one began then.
     idle_at: Duration,
     persists: Vec<Persist>,
+    /// The last of the [rounds of the node](control::Marks::rounds) that this shard has begun, and the last that it has completed.
+    rounds_begun: u64,
+    rounds_done: u64,
+    /// Whether the current task changes the engine.
+    is_writing: bool,
+    /// Whether it waits for space.
+    pub(in crate::core) lacks_space: bool,
+    tasks_done: u64,
+    writes_done: u64,
 }
 
 impl Backlog {
+    pub(in crate::core) fn memtable_bytes(&self) -> usize {
+        self.memtable_bytes
+    }
+
+    pub(in crate::core) fn rounds_done(&self) -> u64 {
+        self.rounds_done
+    }
+
+    pub(in crate::core) fn tasks_done(&self) -> u64 {
+        self.tasks_done
+    }
+
+    pub(in crate::core) fn writes_done(&self) -> u64 {
+        self.writes_done
+    }
+
     /// A range that inserts a large entry begins its checkpoint directly afterwards, so a round keeps the engine busy.
     fn is_free(&self) -> bool {
         self.busy.is_empty() && self.round.is_empty()
@@ -135,9 +162,13 @@ impl Backlog {
         self.stale += usize::from(self.stale > 0);
     }
 
-    /// Reserves a partition for a snapshot, unless a task uses it. The import clears the partition itself.
-    pub(in crate::core) fn reserve(&mut self, partition: u64) -> bool {
-        let is_free = !self.busy.contains(&partition);
+    /// Reserves a partition for a snapshot, if no task uses it and the import `may_begin`. The import clears the partition itself.
+    pub(in crate::core) fn reserve(
+        &mut self,
+        partition: u64,
+        may_begin: impl FnOnce() -> bool,
+    ) -> bool {
+        let is_free = !self.busy.contains(&partition) && may_begin();
         if is_free {
             self.superseded.remove(&partition);
         }
@@ -157,7 +188,7 @@ pub(in crate::core) struct Held<E: Engine> {
     durable: usize,
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// Adds the next task to the output, if there is work and no task is running.
     pub(in crate::core) fn schedule_writes(&mut self, now: Duration) -> Result<(), Fatal> {
         if self.backlog.busy.is_empty() || self.held.is_some() || self.refused.is_some() {
@@ -190,6 +221,8 @@ impl<E: Engine> Core<E> {
         if !backlog.is_free() {
             return Ok(());
         }
+        // A task needs a partition. The first shard always has one, and merges instead.
+        backlog.needs_merge &= !self.groups.is_empty();
         if !backlog.staged.is_empty() && now >= backlog.moves_from {
             backlog.moves_from = now + MOVE_INTERVAL;
             return self.move_snapshots();
@@ -226,13 +259,8 @@ impl<E: Engine> Core<E> {
     }
 
     /// Asks the engine whether it needs a merge. Tasks change the answer, but also imports and reads.
-    pub(in crate::core) fn observe_engine(&mut self, now: Duration) {
-        self.backlog.merging = match self.shared.is_disk_full() {
-            true => Merging::SaveSpace,
-            false if self.shared.checkpoints.has_few_writes(now) => Merging::Balanced,
-            false if self.budget.are_clients_active(now) => Merging::Postpone,
-            false => Merging::SaveWork,
-        };
+    pub(in crate::core) fn observe_engine(&mut self) {
+        self.backlog.merging = self.shared.node.merging;
         self.backlog.needs_merge = self.engine.needs_merge(self.backlog.merging);
     }
 
@@ -254,9 +282,8 @@ impl<E: Engine> Core<E> {
     /// Freezes the next memtables of the round. Begins a round if one is due.
     fn freeze(&mut self, now: Duration) {
         assert!(self.held.is_none(), "the partitions of waiting checkpoints are busy");
-        if self.backlog.round.is_empty() && self.is_checkpoint_due(now) {
-            self.shared.checkpoints.begin(now);
-            self.backlog.round = self.backlog.changed.clone();
+        if self.backlog.round.is_empty() {
+            self.next_round(now);
         }
         let (mut jobs, mut inserting) = (Vec::new(), Vec::new());
         while jobs.len() < RANGES_AT_ONCE
@@ -271,6 +298,23 @@ impl<E: Engine> Core<E> {
         self.held = (!jobs.is_empty()).then_some(Held { jobs, durable: 0 });
     }
 
+    /// Completes the current round, and begins the next if control has asked for it.
+    fn next_round(&mut self, now: Duration) {
+        self.backlog.rounds_done = self.backlog.rounds_begun;
+        // Until all shards have written their memtables, the size of those would make another round due.
+        if self.is_first() && self.siblings.have_written(self.backlog.rounds_done) {
+            self.shared.node.control_mut().begin_round_if_due(now);
+        }
+        let backlog = &mut self.backlog;
+        if backlog.rounds_begun < self.shared.node.marks.rounds {
+            backlog.rounds_begun = self.shared.node.marks.rounds;
+            backlog.round = backlog.changed.clone();
+            if backlog.round.is_empty() {
+                backlog.rounds_done = backlog.rounds_begun;
+            }
+        }
+    }
+
     /// Starts the waiting checkpoints if the log is durable up to their last entries.
     ///
     /// If the log is full, they must not wait, because only a checkpoint allows the log to be truncated. Then each is one
@@ -283,7 +327,7 @@ impl<E: Engine> Core<E> {
             .take_while(|(range, job)| job.applied().index <= self.raft_of(*range).durable().0);
         let durable = durable + in_log.count();
         // broken WritesCheckpointBeforeLog: let durable = jobs.len();
-        if durable < jobs.len() && !self.shared.space.log_refuses() {
+        if durable < jobs.len() && !self.shared.node.marks.log_refuses {
             self.held = Some(Held { jobs, durable });
             return;
         }
@@ -355,7 +399,8 @@ impl<E: Engine> Core<E> {
     /// Adds a task to the output that removes rows from the partitions `clears`, and runs the jobs.
     fn start(&mut self, kind: TaskKind, mut jobs: Jobs<E>, clears: Vec<u64>) {
         self.backlog.last_task = Some(kind);
-        if kind != TaskKind::Reload {
+        self.backlog.is_writing = kind != TaskKind::Reload;
+        if self.backlog.is_writing {
             self.engine_changes();
         }
         self.add_reloads(
@@ -366,7 +411,7 @@ impl<E: Engine> Core<E> {
                 RANGES_IN_MAINTENANCE
             },
         );
-        assert!(!jobs.is_empty(), "at least one range is awake");
+        assert!(!self.backlog.busy.is_empty(), "a task uses a partition");
         assert_eq!(self.backlog.busy.len(), jobs.len() + clears.len(), "one task runs at a time");
         let in_parts = jobs.iter().filter(|(_, job)| !job.is_one_write());
         let needs_in_log =
@@ -394,8 +439,10 @@ impl<E: Engine> Core<E> {
         assert!(!self.backlog.busy.is_empty() && self.held.is_none(), "a task was running");
         assert!(self.refused.is_none(), "one task runs at a time");
         self.backlog.busy.clear();
+        self.backlog.tasks_done += 1;
+        self.backlog.writes_done += u64::from(self.backlog.is_writing);
         self.state_refuses(now, false)?;
-        self.observe_engine(now);
+        self.observe_engine();
         for partition in cleared {
             let was_superseded = self.backlog.superseded.remove(partition);
             assert!(was_superseded, "no import has begun while the partition was cleared");
@@ -409,13 +456,18 @@ impl<E: Engine> Core<E> {
             retired.push(state.finish(done));
             turn.truncate_log(now)?;
         }
+        self.free_with_files(retired);
+        Ok(())
+    }
+
+    /// Drops a value on another thread, and then deletes the files of the engine that only its snapshots have used.
+    pub(in crate::core) fn free_with_files(&mut self, value: impl Send + 'static) {
         let engine = Arc::clone(&self.engine);
         self.shared.output.tasks.push(Task::once(TaskKind::Free, move || {
-            drop(retired);
+            drop(value);
             engine.free_unused();
             Box::new(|_, _| Ok(()))
         }));
-        Ok(())
     }
 
     /// Empties the staging partition of a range later: by a move if it contains the state, otherwise by clearing it.
@@ -447,7 +499,7 @@ impl<E: Engine> Core<E> {
             self.job_of(range, State::freeze).map(|job| Held { jobs: vec![job], durable: 0 });
     }
 
-    /// Starts a task that writes these partitions, and ends with [`Core::jobs_done`].
+    /// Starts a task that writes these partitions, and ends with [`Shard::jobs_done`].
     pub(in crate::core) fn start_write(
         &mut self,
         task: Task<E>,
@@ -455,6 +507,7 @@ impl<E: Engine> Core<E> {
     ) {
         assert!(self.backlog.busy.is_empty(), "one task runs at a time");
         self.backlog.busy.extend(partitions);
+        self.backlog.is_writing = true;
         self.engine_changes();
         self.shared.output.tasks.push(task);
     }
@@ -485,6 +538,12 @@ impl<E: Engine> Core<E> {
     /// All ranges must replace their snapshots, because the engine is written.
     pub(in crate::core) fn engine_changes(&mut self) {
         self.backlog.stale = self.groups.len();
+    }
+
+    /// Another thread has written to the engine, without a task of the backlog.
+    pub(in crate::core) fn engine_was_written(&mut self) {
+        self.backlog.writes_done += 1;
+        self.engine_changes();
     }
 
     pub(in crate::core) fn persist(&mut self, token: Token) {
@@ -537,10 +596,10 @@ impl<E: Engine> Core<E> {
         self.shared.output.ready.extend(done.map(|persist| (persist.token, Ok(()))));
     }
 
-    /// The approximate size of all memtables at the last flush, in bytes.
+    /// The approximate size of the memtables of all shards, in bytes, as far as this one knows.
     #[must_use]
     pub fn memtable_bytes(&self) -> usize {
-        self.backlog.memtable_bytes
+        self.backlog.memtable_bytes + self.shared.others.memtable_bytes
     }
 }
 

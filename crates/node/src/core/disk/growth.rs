@@ -1,6 +1,6 @@
 //! Decides which keyspaces a node refuses while its disk runs low, so that the others can keep writing.
 //!
-//! The *room* of a disk is what it can take before it is [full](super::space). While the room is small, the node counts how much each
+//! The *room* of a disk is what it can take before it is full. While the room is small, the node counts how much each
 //! keyspace grows. A keyspace may take at most half of what it leaves to the others:
 //!
 //! ```text
@@ -18,10 +18,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use catalog::KeyspaceId;
+use control::REFUSED_KEYSPACES_MAX;
 use multiraft::RangeId;
-
-/// The maximum number of keyspaces that a node refuses. Each of its frames lists them.
-pub(in crate::core) const REFUSED_KEYSPACES_MAX: usize = 64;
 
 /// A keyspace is refused when the room is less than this many times its growth.
 const ROOM_PER_GROWTH: u64 = 2;

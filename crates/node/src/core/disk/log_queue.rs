@@ -22,6 +22,7 @@ use storage::log::{AppendError, Failed, GroupWrite, Log};
 
 use crate::boot::{self, LivenessLog};
 use crate::core::{DurableWrite, Frames, LogChange};
+use crate::core::{SHARDS_MAX, ShardId};
 
 /// The maximum number of ranges that one write to the log truncates.
 const TRUNCATIONS_AT_ONCE: usize = 1000;
@@ -31,6 +32,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(200);
 
 /// A write that is not appended yet. `groups` is empty if it only delays frames until earlier writes are durable.
 struct Waiting {
+    shard: ShardId,
     id: WriteId,
     groups: Vec<GroupWrite>,
     liveness: Option<Bytes>,
@@ -50,11 +52,12 @@ pub struct Appended {
 /// The writes that wait for the log.
 pub struct LogQueue {
     liveness: LivenessLog,
-    /// INVARIANT: The ids increase, and are higher than those in `unsynced`.
+    /// The last write of each shard.
+    last: [Option<WriteId>; SHARDS_MAX],
     writes: VecDeque<Waiting>,
     truncations: BTreeMap<RangeId, LogPosition>,
     /// The writes that the next sync makes durable, and the frames that wait for it.
-    unsynced: Vec<WriteId>,
+    unsynced: Vec<(ShardId, WriteId)>,
     after_sync: AfterSync<Frames>,
     needs_sync: bool,
     /// Whether the next sync makes the log as small as possible.
@@ -70,6 +73,7 @@ impl LogQueue {
     pub fn new(liveness: LivenessLog) -> Self {
         Self {
             liveness,
+            last: [None; SHARDS_MAX],
             writes: VecDeque::new(),
             truncations: BTreeMap::new(),
             unsynced: Vec::new(),
@@ -84,10 +88,10 @@ impl LogQueue {
     /// Adds a write.
     ///
     /// # Panics
-    /// If its id is not higher than those of the writes that are not durable yet.
+    /// If its id is not higher than that of the last write of its shard.
     pub fn write(&mut self, write: DurableWrite) {
-        let DurableWrite { id, changes, groups, liveness, then } = write;
-        let last = self.writes.back().map(|last| last.id).or(self.unsynced.last().copied());
+        let DurableWrite { shard, id, changes, groups, liveness, then } = write;
+        let last = self.last[shard.0].replace(id);
         assert!(last < Some(id), "the log receives writes in order");
         let convert = |group: multiraft::GroupWrite| GroupWrite {
             reset: group.snapshot.map(|snapshot| snapshot.position),
@@ -99,6 +103,7 @@ impl LogQueue {
         let groups = groups.into_iter().filter(|group| !group.is_empty()).map(convert);
         let record = liveness.clone().map(|bytes| self.liveness.write(bytes));
         self.writes.push_back(Waiting {
+            shard,
             id,
             groups: changes.into_iter().chain(groups).chain(record).collect(),
             liveness,
@@ -152,9 +157,8 @@ impl LogQueue {
         if self.is_full {
             return None;
         }
-        let Waiting { id, groups, liveness, then } = self.writes.pop_front()?;
-        assert!(self.unsynced.last() < Some(&id), "the log appends writes in order");
-        self.unsynced.push(id);
+        let Waiting { shard, id, groups, liveness, then } = self.writes.pop_front()?;
+        self.unsynced.push((shard, id));
         self.after_sync.add(then, Frames::extend);
         Some(Appended { groups, liveness, result })
     }
@@ -198,7 +202,10 @@ impl LogQueue {
     ///
     /// # Errors
     /// If the sync fails. The member must stop.
-    pub fn sync<D: Disk>(&mut self, log: &mut Log<D>) -> Result<(Frames, Vec<WriteId>), Failed> {
+    pub fn sync<D: Disk>(
+        &mut self,
+        log: &mut Log<D>,
+    ) -> Result<(Frames, Vec<(ShardId, WriteId)>), Failed> {
         let synced = if std::mem::take(&mut self.shrinks) { log.free_space() } else { log.sync() }?;
         self.needs_sync = false;
         let frames = std::mem::take(&mut self.after_sync).release(&synced);

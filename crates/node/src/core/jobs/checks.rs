@@ -3,6 +3,8 @@
 //! The leader of a range that is awake begins a check when one is due. Every replica then hashes its state, and reports the
 //! hash until the range has counted it. A node hashes one state at a time.
 
+use crate::core::ShardCount;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -118,8 +120,12 @@ impl Checks {
     }
 
     /// The next state to hash, and its report without the hash.
-    pub(super) fn next_hash(&mut self, now: Duration) -> Option<(RangeId, HashReport, View)> {
-        if self.hashing.is_some() {
+    pub(super) fn next_hash(
+        &mut self,
+        now: Duration,
+        may_begin: impl FnOnce() -> bool,
+    ) -> Option<(RangeId, HashReport, View)> {
+        if self.hashing.is_some() || self.waiting.is_empty() || !may_begin() {
             return None;
         }
         let next = self.waiting.pop_front()?;
@@ -127,10 +133,18 @@ impl Checks {
         Some(next)
     }
 
-    pub(super) fn hashed(&mut self, now: Duration, range: RangeId, report: HashReport) {
+    /// The pause grows with the number of shards, so that all together hash no more than one would.
+    pub(super) fn hashed(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        report: HashReport,
+        shards: ShardCount,
+    ) {
         assert_eq!(self.hashing.take(), Some(range), "one hash runs at a time");
         self.hashes_computed += 1;
-        self.rests_until = now + PAUSE_FACTOR * now.saturating_sub(self.began_at);
+        let factor = PAUSE_FACTOR * u32::try_from(shards.get()).expect("there are few shards");
+        self.rests_until = now + factor * now.saturating_sub(self.began_at);
         self.reports.insert(range, (report, now, 0));
     }
 
@@ -172,8 +186,8 @@ mod tests {
         let state =
             mvcc::State::open(std::sync::Arc::new(mvcc::engine::mem::MemEngine::new())).unwrap();
         checks.observe(range, 101, &check, Some(state.view()));
-        let (_, report, _) = checks.next_hash(second / 2).unwrap();
-        checks.hashed(second, range, report);
+        let (_, report, _) = checks.next_hash(second / 2, || true).unwrap();
+        checks.hashed(second, range, report, ShardCount::ONE);
         assert_eq!([1, 1, 2].map(|time| checks.reports(time * second, second).len()), [1, 0, 1]);
         assert_eq!([25, 26].map(|time| checks.free_places(time * second)), [0, CHECKS_AT_ONCE]);
         check.hashes.insert(101, 0);

@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use super::loader::NewRange;
 use super::{FIRST_LOAD_TOKEN, LoadError, Loader};
-use crate::core::{Core, Fatal, Task, TaskKind, Token};
+use crate::core::{Fatal, Shard, Task, TaskKind, Token};
 
 /// A range that is being copied.
 pub(in crate::core) struct RangeCopy<E: Engine> {
@@ -86,10 +86,10 @@ pub(super) fn key_ranges(catalog: &View, keyspace: u64) -> Result<Vec<DataSpan>,
     keyspace.ranges().skip(keyspace.is_split().into()).map(span).collect()
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// `first` is the state of the source's first range, if the loader writes the first range of the copy.
     pub(super) fn begin_copy(&mut self, loader: Loader<E>, first: Option<View>) {
-        let spans = key_ranges(&self.machine().view(), loader.permit.load.source);
+        let spans = key_ranges(&self.catalog(), loader.permit.load.source);
         self.copy_task(loader.range(), move |pause| {
             let (Load { state, .. }, spans) = (&loader.permit.load, spans?);
             let state = loader.permit.progress.state.get().or(state.as_ref());

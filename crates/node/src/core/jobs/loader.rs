@@ -5,61 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{Load, LoadedState};
+use control::{LoadError, Permit};
 use etcd::split::history::{self, Cut};
 use etcd::split::{DataSpan, Layout, rows};
-use etcd::{Detached, Error, Machine, Origin, Permissions, StateError};
+use etcd::{Detached, Error, Machine, Origin, Permissions};
 use multiraft::RangeId;
+use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
-use mvcc::engine::{Engine, EngineError};
 use mvcc::{Batch, ImportError, State};
 use raft::{Membership, ReplicaId, Restored};
 
-use super::loads::Permit;
 use crate::core::{ImportTarget, membership_row};
 
 /// A state with a higher index or term is invalid. It leaves room for any number of entries and elections.
 const POSITION_MAX: u64 = 1 << 56;
-
-/// Why the data of a keyspace could not be loaded.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LoadError {
-    /// The cluster has refused or not completed a step, or the disk is full.
-    #[error(transparent)]
-    Cluster(#[from] Error),
-    /// The chunks are not a complete state.
-    #[error("quorate: the data for the keyspace is invalid: {0}")]
-    Invalid(String),
-    /// A range of the keyspace to copy has not answered.
-    #[error(transparent)]
-    Source(Error),
-}
-
-impl From<EngineError> for LoadError {
-    fn from(error: EngineError) -> Self {
-        match error {
-            EngineError::Full { .. } => Error::NoSpace.into(),
-            error => Error::Storage(error.to_string()).into(),
-        }
-    }
-}
-
-impl From<ImportError> for LoadError {
-    fn from(error: ImportError) -> Self {
-        match error {
-            ImportError::Engine(error) => error.into(),
-            error => Self::Invalid(error.to_string()),
-        }
-    }
-}
-
-impl From<StateError> for LoadError {
-    fn from(error: StateError) -> Self {
-        match error {
-            StateError::Read(error) => Error::from(error).into(),
-            error => Self::Invalid(error.to_string()),
-        }
-    }
-}
 
 /// What a loaded range is in its keyspace.
 pub(super) enum NewRange {

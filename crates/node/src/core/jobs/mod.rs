@@ -2,11 +2,10 @@
 //!
 //! | part | work |
 //! |---|---|
-//! | `loads`, `loader` | writes the data of new keyspaces: copies, restores, and the first user |
+//! | `loader` | in the first shard, as [`control`] commands: writes the data of new keyspaces: copies, restores, and the first user |
 //! | `copies` | reads the data of a copy from the ranges of other nodes |
 //! | `checks` | begins corruption checks, and hashes states for them |
 //! | `compactor` | compacts the histories of keyspaces |
-//! | `upkeep` | keeps the node's description, and the administrators of `default`, in the catalog |
 //!
 //! Each part is a closed type that takes facts and returns decisions. This module connects the parts with the ranges.
 
@@ -14,16 +13,15 @@ mod checks;
 mod compactor;
 mod copies;
 mod loader;
-mod loads;
-mod upkeep;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use catalog::{
     AdministratorsChange, Catalog as _, CopiedAdministrators, JobState, KeyspaceId, LoadedState,
-    Publish, SYSTEM_RANGE, Work,
+    SYSTEM_RANGE, Work,
 };
+use control::{LoadError, Permit, Upkeep};
 use etcd::split::history::{Cut, Holds, Source};
 use etcd::split::{Layout, Totals};
 use etcd::{Administrators, Error, Origin, Request};
@@ -36,16 +34,16 @@ pub use checks::CheckSchedule;
 pub(super) use checks::Checks;
 pub use compactor::AutoCompaction;
 pub(super) use copies::RangeCopy;
-pub use loader::{LoadError, Loader};
+pub use loader::Loader;
 
-use super::{Core, CoreConfig, Fatal, Task, TaskKind, Token};
+use super::{Fatal, Shard, Task, TaskKind, Token};
 use crate::boot::partitions_of;
+use crate::core::ShardId;
 use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::table::state_error;
+use crate::core::shards::{Body, slots::Slot};
 use compactor::Compactor;
 use loader::NewRange;
-use loads::{Loads, Permit};
-use upkeep::Upkeep;
 
 /// The tokens from this one on belong to loads. The rest of a token is the job for a read index, and the new range for a query.
 const FIRST_LOAD_TOKEN: u64 = 1 << 63;
@@ -53,43 +51,28 @@ const FIRST_LOAD_TOKEN: u64 = 1 << 63;
 /// The parts that no single range needs.
 #[derive(Default)]
 pub(super) struct Jobs {
-    pub(super) loads: Loads,
     pub(super) compactor: Compactor,
-    description: Option<Publish>,
-    published: Upkeep<Publish>,
+    /// The ranges whose read index a copy waits for, by job.
+    sources: std::collections::BTreeMap<u64, RangeId>,
     administrators: Upkeep<CopiedAdministrators>,
     /// The last range of the previous regular visit, if more follow.
     visited: Option<RangeId>,
 }
 
-impl Jobs {
-    /// Reads the records of the `changed` jobs, or of all.
-    pub(super) fn follow(
-        &mut self,
-        now: Duration,
-        catalog: &View,
-        changed: Option<BTreeSet<u64>>,
-        config: &CoreConfig,
-        holds: &mut Holds,
-    ) -> Result<(), Error> {
-        let all = || {
-            Ok::<_, Error>(
-                catalog
-                    .running_jobs()?
-                    .iter()
-                    .map(|job| job.id)
-                    .chain(self.loads.jobs())
-                    .chain(holds.jobs())
-                    .collect(),
-            )
-        };
-        for id in changed.map_or_else(all, Ok)? {
-            let job = catalog.job(id)?;
-            holds.set_job(id, held_by(catalog, job.as_ref())?);
-            self.loads.observe(now, id, job, (config.node, config.process));
-        }
-        Ok(())
+/// Keeps the history that the `changed` jobs need, or all jobs.
+pub(super) fn follow_holds(
+    holds: &mut Holds,
+    catalog: &View,
+    changed: Option<&BTreeSet<u64>>,
+) -> Result<(), Error> {
+    let jobs = match changed {
+        Some(jobs) => jobs.clone(),
+        None => catalog.running_jobs()?.iter().map(|job| job.id).chain(holds.jobs()).collect(),
+    };
+    for id in jobs {
+        holds.set_job(id, held_by(catalog, catalog.job(id)?.as_ref())?);
     }
+    Ok(())
 }
 
 /// The history that a job still needs, and the ranges that have it.
@@ -104,24 +87,11 @@ fn held_by(
     Ok(source.map(|source| (state.cut, source.ranges().skip(source.is_split().into()).collect())))
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// Sends the requests that are due. The core calls this in each turn.
     pub(super) fn run_jobs(&mut self, now: Duration) -> Result<(), Fatal> {
         let pause = self.shared.config.replica.election_timeout;
-        for (job, source) in self.jobs.loads.next_copies() {
-            let Some(source) = source else {
-                self.start_load(job, None)?;
-                continue;
-            };
-            let token = Token(FIRST_LOAD_TOKEN + job);
-            match self.machine().view().placed_keyspace(source).map_err(state_error)? {
-                Some(source) => self.read_index(now, source.range.reference(), token)?,
-                None => self.shared.output.ready.push((token, Err(Error::KeyspaceNotFound))),
-            }
-        }
-        for report in self.jobs.loads.reports(now, pause, self.shared.config.process) {
-            self.ask(now, SYSTEM_RANGE, report);
-        }
+
         for (range, report) in self.shared.checks.reports(now, pause) {
             self.ask(now, range, Request::ReportHash(report));
         }
@@ -136,48 +106,55 @@ impl<E: Engine> Core<E> {
         let is_own = |(token, _): &mut (Token, _)| token.0 >= FIRST_LOAD_TOKEN;
         for (token, result) in self.shared.output.ready.extract_if(.., is_own).collect::<Vec<_>>() {
             let job = token.0 - FIRST_LOAD_TOKEN;
-            match result.and_then(|()| self.source_of(job)) {
-                Ok(source) => self.start_load(job, Some(source))?,
-                Err(error) => self.jobs.loads.source_failed(job, &error),
-            }
-        }
-        for job in self.jobs.loads.next_empty() {
-            self.start_load(job, None)?;
+            let result = result.and_then(|()| self.source_of(job));
+            self.jobs.sources.remove(&job);
+            self.tell(now, ShardId::FIRST, Body::Source { job, result })?;
         }
         self.continue_copies();
-        let Some((range, mut report, view)) = self.shared.checks.next_hash(now) else {
+        let Some((range, mut report, view)) =
+            self.shared.checks.next_hash(now, || self.slots.take(Slot::Hash))
+        else {
             return Ok(());
         };
         self.shared.output.tasks.push(Task::paced(TaskKind::Hash, move |pause| {
             let hash = view.hash_pausing(pause);
             Box::new(move |core, now| {
                 report.hash = hash.map_err(state_error)?;
-                core.shared.checks.hashed(now, range, report);
+                core.shared.checks.hashed(now, range, report, core.shared.config.settings.shards);
+                core.slots.release(Slot::Hash);
                 Ok(())
             })
         }));
         Ok(())
     }
 
+    /// Obtains a read index for the source of a copy.
+    pub(super) fn read_source(
+        &mut self,
+        now: Duration,
+        job: u64,
+        range: catalog::RangeRef,
+    ) -> Result<(), Fatal> {
+        self.jobs.sources.insert(job, range.id);
+        self.read_index(now, range, Token(FIRST_LOAD_TOKEN + job))
+    }
+
     /// The state that a job copies, and its size.
     fn source_of(&mut self, job: u64) -> Result<(View, u64), Error> {
-        let source = self.jobs.loads.source(job).unwrap_or(KeyspaceId::SYSTEM);
-        let source =
-            self.machine().view().placed_keyspace(source)?.ok_or(Error::KeyspaceNotFound)?;
-        let group = self.groups.get_mut(source.range.id()).ok_or(Error::NoReplica)?;
+        let group = self
+            .jobs
+            .sources
+            .get(&job)
+            .and_then(|&range| self.groups.get_mut(range))
+            .ok_or(Error::NoReplica)?;
         let view = group.machine.view();
         let size_bytes = group.size_bytes()?.max(Totals::of(&view)?.size_bytes);
         Ok((view, size_bytes))
     }
 
-    fn start_load(&mut self, job: u64, source: Option<(View, u64)>) -> Result<(), Fatal> {
-        let Some(permit) = self.jobs.loads.begin(job, source.as_ref().map_or(0, |source| source.1))
-        else {
-            return Ok(());
-        };
+    pub(super) fn start_load(&mut self, permit: Permit, source: Option<View>) -> Result<(), Fatal> {
         let Some(loader) = self.loader(permit) else { return Ok(()) };
-        let (source, mut is_split) =
-            (source.map(|(view, _)| view), !matches!(loader.role, NewRange::Whole));
+        let mut is_split = !matches!(loader.role, NewRange::Whole);
         if let Some(view) = &source {
             let needs = Source::needed_revisions(view).map_err(state_error)?;
             is_split |= Layout::of(view).map_err(state_error)?.is_some();
@@ -210,7 +187,7 @@ impl<E: Engine> Core<E> {
     }
 
     fn role_of(&self, range: RangeId) -> Result<NewRange, Error> {
-        let catalog = self.machine().view();
+        let catalog = self.catalog();
         let catalog::Placed { keyspace, range } =
             catalog.placed(range)?.ok_or(Error::JobCancelled)?;
         Ok(match range.root() {
@@ -226,7 +203,13 @@ impl<E: Engine> Core<E> {
             .role_of(permit.range)
             .map_err(|error| self.load_ended(permit.range, Err(error.into())))
             .ok()?;
-        let target = self.import_target(permit.range, partitions_of(permit.range)[0]);
+        // The shard of the keyspace founds the replica on this partition, or clears it.
+        let [partition, _] = partitions_of(permit.range);
+        match self.shared.config.settings.shards.of(KeyspaceId(permit.load.keyspace)) {
+            ShardId::FIRST => self.ranges.partitions.insert(partition),
+            owner => self.siblings.assign(permit.range, owner).partitions.insert(partition),
+        };
+        let target = self.import_target(permit.range, partition);
         Some(Loader { target, limits: self.shared.config.machine.limits.clone(), permit, role })
     }
 
@@ -237,35 +220,23 @@ impl<E: Engine> Core<E> {
         token: Token,
     ) -> Result<(), Fatal> {
         self.follow_catalog(now)?;
-        let loader = self.jobs.loads.begin(job, 0).and_then(|permit| self.loader(permit));
+        let loader = self
+            .shared
+            .node
+            .control_mut()
+            .permit_restore(job)
+            .and_then(|permit| self.loader(permit));
         self.shared.output.loaders.push((token, loader));
         Ok(())
     }
 
     pub(super) fn load_ended(&mut self, range: RangeId, result: Result<(), LoadError>) {
-        self.jobs.loads.ended(range, result);
-        self.engine_changes();
-    }
-
-    pub(super) fn publish(&mut self, now: Duration, description: Publish) -> Result<(), Fatal> {
-        self.jobs.description = Some(description);
-        self.keep_published(now)
-    }
-
-    fn keep_published(&mut self, now: Duration) -> Result<(), Fatal> {
-        let Some(wanted) = &self.jobs.description else { return Ok(()) };
-        let stored = self.machine().view().node_record(wanted.node).map_err(state_error)?;
-        let pause = self.shared.config.replica.election_timeout;
-        if !stored.is_some_and(|stored| stored.includes(wanted))
-            && self.jobs.published.is_due(now, wanted, pause)
-        {
-            self.ask(now, SYSTEM_RANGE, wanted.clone());
-        }
-        Ok(())
+        self.shared.node.control_mut().load_ended(range, result);
+        self.engine_was_written();
     }
 
     /// If this node leads `default`, sends its administrators to the catalog, unless that has them.
-    fn copy_administrators(&mut self, now: Duration) -> Result<(), Fatal> {
+    pub(super) fn copy_administrators(&mut self, now: Duration) -> Result<(), Fatal> {
         let group = self.lifecycle.default_range.and_then(|range| self.groups.get(range));
         let Some(group) = group.filter(|group| group.serving && !group.is_damaged) else {
             return Ok(());
@@ -278,8 +249,7 @@ impl<E: Engine> Core<E> {
             generation,
             Administrators::version_of(&view).map_err(state_error)?,
         );
-        let is_copied =
-            self.machine().view().administrators().map_err(state_error)?.includes(&state);
+        let is_copied = self.catalog().administrators().map_err(state_error)?.includes(&state);
         if !is_copied
             && self.jobs.administrators.is_due(
                 now,
@@ -303,13 +273,12 @@ impl<E: Engine> Core<E> {
     }
 
     /// The work that is not urgent. It visits only ranges that are awake.
-    pub(super) fn run_jobs_regularly(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.keep_published(now)?;
-        self.copy_administrators(now)?;
-        let CoreConfig { auto_compaction, checks, request_timeout, .. } = self.shared.config;
+    pub(super) fn visit_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
+        let super::CoreSettings { auto_compaction, checks, .. } = self.shared.config.settings;
         self.shared.holds.expire(now);
-        self.jobs.loads.expire(now, request_timeout);
-        let (mut visited, mut due, unix_time_s) = (Vec::new(), Vec::new(), self.shared.unix_time_s);
+        let unix_time_s = self.shared.node.unix_time_s;
+        let mut visited = Vec::new();
+        let mut due = Vec::new();
         for (range, group) in self.groups.iter_after(self.jobs.visited).take(RANGES_AT_ONCE) {
             visited.push(range);
             let state = group.machine.state();

@@ -2,52 +2,45 @@
 
 use std::collections::BTreeMap;
 
+use control::{Control, LinkReport, Links};
 use multiraft::{Envelope, NodeId};
 use prost::Message as _;
 use raft::Body;
 
-use crate::core::cluster::nodes::{Condition, DiskUse};
+use crate::core::Address;
 use crate::core::output::{FrameOut, Frames, Lane};
-use crate::core::peers::links::Relay;
 use crate::wire::{self, pb};
 
 /// A frame of this size is full. Thousands of ranges may have messages for one peer at the same time. Without this
 /// limit their frame could exceed what the peer accepts, and would delay everything behind it.
 const FRAME_BYTES: usize = 4 << 20;
 
-/// What each frame reports about the member that sends it, and which way it takes.
-#[derive(Clone, Default)]
-pub(in crate::core) struct Sender {
+/// The usual maximum of what a message needs in addition to its own size: its tag and length, and those of a section.
+const MESSAGE_OVERHEAD_BYTES: usize = 16;
+
+/// The usual size of the reports in a frame.
+const HEAD_BYTES: usize = 48;
+
+/// The shard that sends frames.
+#[derive(Clone, Copy)]
+pub(in crate::core) struct Sender<'a> {
     pub(in crate::core) process: u32,
-    pub(in crate::core) is_disk_full: bool,
-    pub(in crate::core) checkpoint_progress: u32,
-    pub(in crate::core) declines_leadership: bool,
-    pub(in crate::core) disk: DiskUse,
-    pub(in crate::core) refused_keyspaces: Vec<u64>,
-    pub(in crate::core) deleted_keyspaces: u64,
-    pub(in crate::core) condition: Condition,
-    pub(in crate::core) links: pb::LinkReport,
-    pub(in crate::core) relays: BTreeMap<NodeId, Relay>,
+    pub(in crate::core) links: &'a Links,
+    /// Only the first shard reports on its node. The copies in the others may be older than its last report.
+    pub(in crate::core) control: Option<&'a Control>,
 }
 
-impl Sender {
-    /// A frame that takes no relay, and reports only the links.
-    pub(in crate::core) fn probe(&self, to: NodeId) -> FrameOut {
-        let links = Some(self.links.clone());
-        let frame = pb::Frame { process: self.process, links, ..pb::Frame::default() };
-        FrameOut { to, lane: Lane::First, bytes: frame.encode_to_vec().into() }
-    }
+/// A frame that takes no relay, and reports only the links.
+pub(in crate::core) fn probe(process: u32, to: NodeId, links: &LinkReport) -> FrameOut {
+    let frame = pb::Frame { process, links: Some(links.clone()), ..pb::Frame::default() };
+    FrameOut { to, lane: Lane::First, bytes: frame.encode_to_vec().into() }
+}
 
-    /// A frame that reports nothing, and takes no relay.
-    pub(in crate::core) fn bare(
-        &self,
-        to: NodeId,
-        lane: Lane,
-        relayed: Vec<pb::Relayed>,
-    ) -> FrameOut {
-        let frame = pb::Frame { process: self.process, relayed, ..pb::Frame::default() };
-        FrameOut { to, lane, bytes: frame.encode_to_vec().into() }
-    }
+/// A frame with another one inside, on its way to a relay or from there.
+pub(super) fn wrap(process: u32, to: NodeId, relayed: pb::Relayed) -> FrameOut {
+    let lane = if relayed.is_bulk { Lane::Bulk } else { Lane::First };
+    let frame = pb::Frame { process, relayed: vec![relayed], ..pb::Frame::default() };
+    FrameOut { to, lane, bytes: frame.encode_to_vec().into() }
 }
 
 /// One or more frames for each peer and lane, in the order in which they are sent.
@@ -61,24 +54,65 @@ struct Building {
 }
 
 impl FramesOut {
-    /// Returns the frame of the first lane to which the caller must add its message. `bytes` is the encoded size of the
-    /// message.
-    pub(in crate::core) fn first(&mut self, node: NodeId, bytes: usize) -> &mut pb::Frame {
-        self.with_room(node, Lane::First, bytes)
+    /// Returns the section on the first lane to which the caller must add its message. `bytes` is the encoded size of the message.
+    pub(in crate::core) fn first(
+        &mut self,
+        node: NodeId,
+        to: Address,
+        bytes: usize,
+    ) -> &mut pb::Section {
+        self.section(node, Lane::First, to, bytes)
     }
 
     /// Like [`FramesOut::first`], for the bulk lane.
-    pub(in crate::core) fn bulk(&mut self, node: NodeId, bytes: usize) -> &mut pb::Frame {
-        self.with_room(node, Lane::Bulk, bytes)
+    pub(in crate::core) fn bulk(
+        &mut self,
+        node: NodeId,
+        to: Address,
+        bytes: usize,
+    ) -> &mut pb::Section {
+        self.section(node, Lane::Bulk, to, bytes)
     }
 
-    fn with_room(&mut self, node: NodeId, lane: Lane, bytes: usize) -> &mut pb::Frame {
+    /// Consecutive messages for one address share a section.
+    fn section(
+        &mut self,
+        node: NodeId,
+        lane: Lane,
+        Address(address): Address,
+        bytes: usize,
+    ) -> &mut pb::Section {
+        let sections = &mut self.head(node, lane, bytes).sections;
+        if sections.last().is_none_or(|last| last.address != address) {
+            sections.push(pb::Section { address, ..pb::Section::default() });
+        }
+        sections.last_mut().expect("there is one")
+    }
+
+    /// Removes the frames for a node, and returns their sections.
+    pub(in crate::core) fn take_sections(
+        &mut self,
+        node: NodeId,
+    ) -> impl Iterator<Item = pb::Section> {
+        let frames = [Lane::First, Lane::Bulk]
+            .into_iter()
+            .filter_map(move |lane| self.0.remove(&(node, lane)));
+        frames.flatten().flat_map(|one| one.frame.sections)
+    }
+
+    /// Returns the frame for a message that belongs to no section.
+    pub(in crate::core) fn head(
+        &mut self,
+        node: NodeId,
+        lane: Lane,
+        bytes: usize,
+    ) -> &mut pb::Frame {
         let frames = self.0.entry((node, lane)).or_default();
         if frames.last().is_none_or(|last| last.bytes > 0 && last.bytes + bytes > FRAME_BYTES) {
             frames.push(Building::default());
         }
         let last = frames.last_mut().expect("there is one");
-        last.bytes += bytes;
+        last.bytes += bytes + MESSAGE_OVERHEAD_BYTES;
         &mut last.frame
     }
 
@@ -88,17 +122,11 @@ impl FramesOut {
     ) {
         for (node, message) in messages {
             let message = wire::liveness::encode(message);
-            self.first(node, message.encoded_len()).liveness.push(message);
+            self.head(node, Lane::First, message.encoded_len()).liveness.push(message);
         }
     }
 
-    pub(in crate::core) fn messages(&mut self, outbox: multiraft::Outbox) {
-        for (node, envelopes) in outbox {
-            envelopes.into_iter().for_each(|envelope| self.message(node, envelope));
-        }
-    }
-
-    pub(in crate::core) fn message(&mut self, node: NodeId, envelope: Envelope) {
+    pub(in crate::core) fn message(&mut self, node: NodeId, to: Address, envelope: Envelope) {
         let lane = match envelope.message.body {
             // An append without entries must not overtake those with entries. Neither must a new commit index: a
             // follower ignores it if it does not have the entries yet, and receives it again only with the next
@@ -107,36 +135,40 @@ impl FramesOut {
             _ => Lane::First,
         };
         let message = wire::message::encode(envelope);
-        self.with_room(node, lane, message.encoded_len()).messages.push(message);
+        self.section(node, lane, to, message.encoded_len()).messages.push(message);
     }
 
-    /// Encodes all frames. Those of the first lane also report on the sender's disk. They are sent regularly and in
-    /// order, so the receiver always has a recent report.
-    pub(in crate::core) fn encode(self, sender: &Sender) -> Frames {
-        let frames = self.0.into_iter();
-        let each = frames.flat_map(|(way, frames)| frames.into_iter().map(move |one| (way, one)));
-        let out = |((to, lane), one): (_, Building)| {
-            let mut frame = pb::Frame { process: sender.process, ..one.frame };
-            if lane == Lane::First {
-                frame.disk_full = Some(sender.is_disk_full);
-                frame.checkpoint_progress = Some(sender.checkpoint_progress);
-                frame.declines_leadership = sender.declines_leadership;
-                frame.deleted_keyspaces = sender.deleted_keyspaces;
-                frame.disk_percent = sender.disk.percent;
-                frame.disk_mib = sender.disk.size_mib;
-                frame.refused_keyspaces.clone_from(&sender.refused_keyspaces);
-                frame.has_slow_disk = sender.condition.has_slow_disk;
-                frame.has_stuck_disk = sender.condition.has_stuck_disk;
-                frame.is_catching_up = sender.condition.is_catching_up;
-                frame.links = Some(sender.links.clone());
+    /// Encodes all frames. Those of the first lane also report on the node. They are sent regularly and in order, so the receiver
+    /// always has a recent report.
+    pub(in crate::core) fn encode(self, sender: Sender<'_>) -> Frames {
+        let mut out = Vec::new();
+        for ((to, lane), frames) in self.0 {
+            for Building { mut frame, bytes } in frames {
+                frame.process = sender.process;
+                if let (Lane::First, Some(control)) = (lane, sender.control) {
+                    frame.report = Some(control.report());
+                    frame.links = Some(sender.links.report().clone());
+                }
+                // The exact length would cost another pass over all entries.
+                let mut encoded = Vec::with_capacity(bytes + HEAD_BYTES);
+                frame.encode_raw(&mut encoded);
+                let bytes = encoded.into();
+                out.push(match sender.links.relays().get(&to) {
+                    None => FrameOut { to, lane, bytes },
+                    Some(relay) => wrap(
+                        sender.process,
+                        relay.node,
+                        pb::Relayed {
+                            from: 0,
+                            to: to.0,
+                            is_bulk: lane == Lane::Bulk,
+                            frame: bytes,
+                        },
+                    ),
+                });
             }
-            let bytes = frame.encode_to_vec().into();
-            let Some(relay) = sender.relays.get(&to) else { return FrameOut { to, lane, bytes } };
-            let relayed =
-                pb::Relayed { from: 0, to: to.0, is_bulk: lane == Lane::Bulk, frame: bytes };
-            sender.bare(relay.node, lane, vec![relayed])
-        };
-        each.map(out).collect()
+        }
+        out
     }
 }
 
@@ -158,11 +190,15 @@ mod tests {
         for body in [append, Body::Commit { commit: at }, heartbeat] {
             let [from, to] = [1, 2].map(|id| ReplicaId::new(id).unwrap());
             let message = Message { from, to, term: at.term, body };
-            frames.message(NodeId(2), Envelope { range: RangeId::FIRST, message });
+            frames.message(NodeId(2), Address(0), Envelope { range: RangeId::FIRST, message });
         }
         let said =
             |out: &FrameOut| (out.lane, crate::core::FrameContents::of(&out.bytes).messages.len());
-        let sent: Vec<_> = frames.encode(&Sender::default()).iter().map(said).collect();
+        let sent: Vec<_> = frames
+            .encode(Sender { process: 1, links: &Links::default(), control: None })
+            .iter()
+            .map(said)
+            .collect();
         assert_eq!(sent, [(Lane::First, 1), (Lane::Bulk, 2)]);
     }
 
@@ -172,15 +208,21 @@ mod tests {
         let sizes = [10, FRAME_BYTES / 2, FRAME_BYTES / 2, 3 * FRAME_BYTES, 20, 30];
         for (id, bytes) in (0..).zip(sizes) {
             let forward = pb::Forward { id, request: vec![0; bytes].into(), ..Default::default() };
-            frames.bulk(NodeId(1), forward.encoded_len()).forwards.push(forward);
+            frames.bulk(NodeId(1), Address(0), forward.encoded_len()).forwards.push(forward);
         }
-        frames.first(NodeId(2), 0).read_indexes.push(pb::ReadIndex { id: 9, ..Default::default() });
+        frames
+            .first(NodeId(2), Address(0), 0)
+            .read_indexes
+            .push(pb::ReadIndex { id: 9, ..Default::default() });
         let sent: Vec<_> = frames
-            .encode(&Sender::default())
+            .encode(Sender { process: 1, links: &Links::default(), control: None })
             .into_iter()
             .map(|out| {
                 let frame = pb::Frame::decode(out.bytes).unwrap();
-                (out.to.0, frame.forwards.into_iter().map(|forward| forward.id).collect::<Vec<_>>())
+                (
+                    out.to.0,
+                    frame.sections[0].forwards.iter().map(|forward| forward.id).collect::<Vec<_>>(),
+                )
             })
             .collect();
         let expected = [(1, vec![0, 1]), (1, vec![2]), (1, vec![3]), (1, vec![4, 5]), (2, vec![])];

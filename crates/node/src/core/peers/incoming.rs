@@ -57,12 +57,14 @@ impl Incoming {
         &mut self,
         now: Duration,
         priority: impl Fn(RangeId) -> Option<RangePriority>,
-        mut reserve: impl FnMut(RangeId) -> bool,
+        mut reserve: impl FnMut(RangeId, RangePriority) -> bool,
     ) -> Vec<(RangeId, Token, bool)> {
         let mut answers = Vec::new();
         for (range, token, deadline) in std::mem::take(&mut self.offers) {
             match priority(range) {
-                Some(priority) if !self.running.contains_key(&priority) && reserve(range) => {
+                Some(priority)
+                    if !self.running.contains_key(&priority) && reserve(range, priority) =>
+                {
                     assert!(
                         !self.uses(partitions_of(range)[1]),
                         "a partition has one import at a time"
@@ -77,9 +79,11 @@ impl Incoming {
         answers
     }
 
-    pub(in crate::core) fn end(&mut self, range: RangeId) {
-        let before = self.running.len();
-        self.running.retain(|_, partition| range_of(*partition) != range);
-        assert_eq!(before - self.running.len(), 1, "the core has permitted this import");
+    /// Returns the priority with which the import has begun.
+    pub(in crate::core) fn end(&mut self, range: RangeId) -> RangePriority {
+        let running = self.running.iter().find(|&(_, &partition)| range_of(partition) == range);
+        let (&priority, _) = running.expect("the shard has permitted this import");
+        self.running.remove(&priority);
+        priority
     }
 }

@@ -27,10 +27,15 @@ impl FrameContents {
         let Ok(frame) = pb::Frame::decode(frame.clone()) else { return Self::default() };
         let relays_requests = frame.relayed.iter().any(|one| Self::of(&one.frame).has_requests);
         let for_relay = frame.relayed.last().filter(|one| one.to != 0);
-        let messages = frame.messages.into_iter().map(wire::message::decode);
+        let forwards_requests = frame.sections.iter().any(|section| !section.forwards.is_empty());
+        let messages = frame
+            .sections
+            .into_iter()
+            .flat_map(|section| section.messages)
+            .map(wire::message::decode);
         let liveness = frame.liveness.into_iter().map(wire::liveness::decode);
         Self {
-            has_requests: !frame.forwards.is_empty() || relays_requests,
+            has_requests: forwards_requests || relays_requests,
             relayed: for_relay.map(|one| (NodeId(one.to), one.frame.clone())),
             messages: messages.filter_map(Result::ok).collect(),
             liveness: liveness.filter_map(Result::ok).collect(),

@@ -1,24 +1,29 @@
-//! What a node exchanges with its peers: frames and snapshots.
+//! What a shard exchanges with other nodes: frames and snapshots.
 //!
-//! `frames` collects the outgoing messages. `outgoing` and `incoming` decide which snapshots are sent and received next, and
-//! `pins` keeps the log for them. `links` finds a way around a broken link.
+//! | part | work |
+//! |---|---|
+//! | `frames` | collects the outgoing messages |
+//! | `contacts` | knows which peers can be reached |
+//! | `forwarder`, `received` | the two ends of forwarded requests |
+//! | `outgoing`, `incoming`, `pins` | decide which snapshots are sent and received next, and keep the log for them |
+//!
 //! This module passes incoming frames to their ranges, and reacts when a peer is lost or stops.
 
+pub(super) mod contacts;
+pub(super) mod forwarder;
 pub(super) mod frames;
 pub(super) mod incoming;
 pub(super) mod inspect;
-pub(super) mod links;
 pub(super) mod outgoing;
 pub(super) mod pins;
 mod received;
+pub(super) mod urls;
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::SYSTEM_RANGE;
 use etcd::{Command, Error};
 use multiraft::{Envelope, NodeId, RangeId};
 use mvcc::engine::Engine;
@@ -26,109 +31,92 @@ use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use raft::{Body, LogIndex, PeerFlow, ReplicaId, RoleKind, SendSnapshot, SnapshotOutcome};
 
+use self::contacts::Heard;
+use self::forwarder::{Forward, Outcome};
 pub(super) use self::received::Received;
+use super::shards::slots::Slot;
+use super::split::write::SplitMessage;
+use super::{Fatal, Frames, ImportTarget, Lane, Origin, Shard, SnapshotOut, Token};
 use crate::boot::partitions_of;
-use crate::core::cluster::nodes::{Condition, DiskUse};
-use crate::core::{Core, Fatal, Frames, ImportTarget, Lane, Origin, SnapshotOut, Token};
 use crate::wire::{self, pb};
 
-/// The maximum time that a removed member waits for responses of the leader. The leader keeps the connection for
-/// longer (`FAREWELL`).
-const REMOVED_WAIT: Duration = Duration::from_secs(1);
-
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     pub(super) fn frame(&mut self, now: Duration, from: NodeId, bytes: Bytes) -> Result<(), Fatal> {
-        let Some(mut frame) = decode(from, bytes) else { return Ok(()) };
-        self.shared.links.heard(now, from);
-        let relayed = take(&mut frame.relayed);
-        self.take_frame(now, from, frame)?;
-        for pb::Relayed { from: origin, to, is_bulk, frame } in relayed {
-            if self.shared.links.has_peer(NodeId(to)) {
-                let lane = if is_bulk { Lane::Bulk } else { Lane::First };
-                let passed = vec![pb::Relayed { from: from.0, to: 0, is_bulk, frame }];
-                let out = self.shared.sender().bare(NodeId(to), lane, passed);
-                self.shared.output.send.push(out);
-            } else if origin != 0
+        let Some(mut frame) = self.decode(from, bytes) else { return Ok(()) };
+        let inner = take(&mut frame.relayed);
+        self.take_frame(now, from, None, frame)?;
+        for relayed in inner {
+            let origin = NodeId(relayed.from);
+            let to = NodeId(relayed.to);
+            if relayed.to != 0 {
+                if self.is_first() && self.shared.node.links.has_peer(to) {
+                    let passed = frames::wrap(
+                        self.process(),
+                        to,
+                        pb::Relayed { from: from.0, to: 0, ..relayed },
+                    );
+                    self.shared.output.send.push(passed);
+                }
+            } else if relayed.from != 0
                 // The relay vouches for the origin. A new node does not know its peers before it has the catalog.
-                && origin != self.shared.config.node.0
-                && let Some(frame) = decode(NodeId(origin), frame)
+                && origin != self.shared.config.node
+                && let Some(frame) = self.decode(origin, relayed.frame)
             {
-                self.shared.links.relayed(now, NodeId(origin), from);
-                self.take_frame(now, NodeId(origin), frame)?;
+                self.take_frame(now, origin, Some(from), frame)?;
             }
         }
         Ok(())
     }
 
-    /// Chooses the relays, and probes the broken links. The core calls this in each turn.
-    pub(super) fn check_links(&mut self, now: Duration) {
-        let raft::Config { heartbeat_interval, election_timeout, .. } = self.shared.config.replica;
-        if !self.shared.nodes.send_heartbeats {
-            return;
+    /// Decodes a frame without the sections for other shards.
+    fn decode(&self, from: NodeId, bytes: Bytes) -> Option<pb::Frame> {
+        let decoded = wire::sections::decode(bytes, |address| self.shared.is_own(address));
+        if let Err(error) = &decoded {
+            tracing::warn!(peer = format_args!("{:x}", from.0), %error, "malformed frame");
         }
-        let times = (heartbeat_interval, (election_timeout / 2).max(3 * heartbeat_interval));
-        for (peer, is_new) in self.shared.links.check(now, self.shared.config.node, times) {
-            let probe = self.shared.sender().probe(peer);
-            self.shared.output.send.push(probe);
-            if is_new {
+        decoded.ok()
+    }
+
+    /// Sends a fence to each peer whose frames take a new way.
+    pub(super) fn follow_relays(&mut self, now: Duration) {
+        let relays = self.shared.node.links.relays().clone();
+        for (&peer, relay) in &relays {
+            if self.relays.get(&peer) != Some(relay) {
                 // A forwarded write may have arrived, and may still be answered. The peer says which ones have not.
-                self.shared.frames.bulk(peer, 16).fence = self.shared.next_id - 1;
+                self.shared.frames.head(peer, Lane::Bulk, 16).fence = Some(self.shared.last_id);
                 self.requests_lost(now, peer, Duration::ZERO);
             }
         }
+        self.relays = relays;
     }
 
     /// The node that relays the frames for a peer. Its snapshots must take the same way.
     #[must_use]
     pub fn relay_to(&self, peer: NodeId) -> Option<NodeId> {
-        self.shared.links.relays().get(&peer).map(|relay| relay.node)
+        self.shared.node.links.relays().get(&peer).map(|relay| relay.node)
     }
 
-    /// Decides whether the replicas have caught up since the start. The core calls this in each turn.
+    /// Decides whether the replicas have caught up since the start. The shard calls this in each turn.
     pub(super) fn check_catch_up(&mut self, now: Duration) {
         if self.catch_up.is_over() {
             return;
         }
         let shared = &self.shared;
         let raft::Config { heartbeat_interval, election_timeout, .. } = shared.config.replica;
-        let has_called = |node: &placement::Node| match shared.heard_since.get(&NodeId(node.id)) {
-            Some(&since) => now >= since + 3 * heartbeat_interval,
-            None => node.id == shared.config.node.0 || now >= self.began_at + election_timeout,
-        };
+        let has_called =
+            |node: &placement::Node| match shared.contacts.connected_since(NodeId(node.id)) {
+                Some(since) => now >= since + 3 * heartbeat_interval,
+                None => node.id == shared.config.node.0 || now >= self.began_at + election_timeout,
+            };
         let applied = |range| {
-            let replica = shared.store.replica(range).filter(|_| !shared.is_disk_full())?;
+            let replica = shared.store.replica(range)?;
             let leader = replica.node_of(replica.raft().leader()?)?;
-            shared.heard_since.contains_key(&leader).then(|| replica.raft().applied())
+            let can_follow =
+                shared.contacts.connected_since(leader).is_some() && !shared.is_disk_full();
+            can_follow.then(|| replica.raft().applied())
         };
-        let nodes = &shared.nodes.all;
+        let nodes = &shared.node.nodes.all;
         self.catch_up.check(!nodes.is_empty() && nodes.iter().all(has_called), applied);
-        self.shared.nodes.own.is_catching_up = !self.catch_up.is_over();
-    }
-
-    /// Notes what a peer says about itself, if this frame does.
-    fn take_report(&mut self, from: NodeId, frame: &mut pb::Frame) {
-        if let Some(report) = frame.links.take() {
-            self.shared.links.reported(from, report);
-        }
-        if let Some(progress) = frame.checkpoint_progress
-            && self.system_group().leader == Some(from)
-        {
-            self.shared.checkpoints.leader = Some((from, progress));
-        }
-        let Some(is_full) = frame.disk_full else { return };
-        self.shared.space.peer_reports(from, is_full, take(&mut frame.refused_keyspaces));
-        self.shared.nodes.peer_declines(from, frame.declines_leadership);
-        self.shared.nodes.peer_has_deleted(from, frame.deleted_keyspaces);
-        let disk = DiskUse { percent: frame.disk_percent, size_mib: frame.disk_mib };
-        self.shared.nodes.disks.insert(from, disk);
-        let pb::Frame { has_slow_disk, has_stuck_disk, is_catching_up, .. } = *frame;
-        let before = self
-            .shared
-            .nodes
-            .conditions
-            .insert(from, Condition { has_slow_disk, has_stuck_disk, is_catching_up });
-        self.shared.nodes.is_changed |=
-            before.is_some_and(|before| before.has_slow_disk && !has_slow_disk);
     }
 
     /// Processes a frame that has arrived on any way.
@@ -136,34 +124,75 @@ impl<E: Engine> Core<E> {
         &mut self,
         now: Duration,
         from: NodeId,
+        relay: Option<NodeId>,
         mut frame: pb::Frame,
     ) -> Result<(), Fatal> {
-        self.shared.heard_since.entry(from).or_insert(now);
-        self.shared.processes.insert(from, frame.process);
-        self.quorum.heard(now, from);
-        self.reachable(now, from);
-        self.take_report(from, &mut frame);
-        for times in frame.lease_times {
-            if let Some(group) = self.groups.get_mut(RangeId(times.range)) {
-                group.lease_times = Some(Box::new((now, times)));
-            }
+        let process = frame.process;
+        self.heard(now, Heard { peer: from, process, at: now });
+        if self.is_first() {
+            self.take_head(now, from, relay, &mut frame);
         }
-        self.controller.loads_reported(now, frame.loads);
-        for message in frame.liveness {
-            self.shared.nodes.alive_at.insert(from, now);
+        if let Some(fence) = frame.fence {
+            let after = self.shared.received.entry(from).or_default().fence(process, fence);
+            self.report_missed(from, vec![after], Some(fence));
+        }
+        for section in frame.sections {
+            self.take_section(now, from, process, section)?;
+        }
+        for missed in frame.missed {
+            if missed.up_to.is_none() {
+                self.shared.contacts.closes(now, from, process);
+            }
+            let ended = self.shared.forwarder.missed(from, process, &missed);
+            self.end_forwards(now, ended);
+        }
+        Ok(())
+    }
+
+    /// Processes what a frame says to the whole node.
+    fn take_head(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        relay: Option<NodeId>,
+        frame: &mut pb::Frame,
+    ) {
+        let control = self.shared.node.control_mut();
+        control.heard(now, from, relay);
+        if let Some(links) = frame.links.take() {
+            control.links_reported(from, links);
+        }
+        if let Some(report) = frame.report.take() {
+            control.peer_reports(from, report);
+        }
+        control.loads_reported(now, take(&mut frame.loads));
+        for &message in &frame.liveness {
+            self.shared.node.control_mut().peer_is_alive(now, from);
             match wire::liveness::decode(message) {
                 Ok(message) => self.shared.store.receive_liveness(now, from, message),
                 Err(error) => self.not_understood(from, &error),
             }
         }
-        for message in frame.messages {
+    }
+
+    /// Passes the messages of a section to their ranges.
+    pub(super) fn take_section(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        process: u32,
+        section: pb::Section,
+    ) -> Result<(), Fatal> {
+        for times in section.lease_times {
+            if let Some(group) = self.groups.get_mut(RangeId(times.range)) {
+                group.lease_times = Some(Box::new((now, times)));
+            }
+        }
+        for message in section.messages {
             match wire::message::decode(message) {
                 // INVARIANT: The message of a snapshot is received together with its data, on a separate stream.
                 // Without the data this member would acknowledge entries that it does not have.
-                Ok(Envelope {
-                    message: raft::Message { body: Body::InstallSnapshot { .. }, .. },
-                    ..
-                }) => {
+                Ok(envelope) if matches!(envelope.message.body, Body::InstallSnapshot { .. }) => {
                     tracing::warn!(
                         peer = format_args!("{:x}", from.0),
                         "dropped a snapshot without its data"
@@ -177,40 +206,67 @@ impl<E: Engine> Core<E> {
                 Err(error) => self.not_understood(from, &error),
             }
         }
-        if frame.fence > 0 {
-            let received = self.shared.received.entry(from).or_default();
-            self.shared.frames.bulk(from, 32).missed =
-                Some(received.fence(frame.process, frame.fence));
+        for forward in section.forwards {
+            self.forwarded(now, (from, process), forward)?;
         }
-        for forward in frame.forwards {
-            self.forwarded(now, (from, frame.process), forward)?;
+        for pb::WriteReport { root, report } in section.write_reports {
+            self.shared.writes.send(SplitMessage::Report(RangeId(root), report));
         }
-        for pb::WriteReport { root, report } in frame.write_reports {
-            self.receive_report(now, RangeId(root), report)?;
-        }
-        for reply in frame.forward_replies {
-            let router = &mut self.shared.writes.router;
-            if let Some(key) = router.forwarded_as(from, reply.id) {
-                router.answered(now, key, crate::core::range::forward::answer_of(reply));
-            } else if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
-                turn.forward_answered(now, from, reply);
+        for reply in section.forward_replies {
+            let range = RangeId(reply.range);
+            match self.shared.forwarder.replied(from, reply) {
+                Some(ended) => self.end_forwards(now, [ended]),
+                None => self.forward_unsent(now, range),
             }
         }
-        for point in frame.read_indexes {
+        for point in section.read_indexes {
             if let Some(mut turn) = self.turn_for_new(now, RangeId(point.range))? {
                 turn.read_index_of_peer(now, from, point);
             }
         }
-        for reply in frame.read_index_replies {
+        for reply in section.read_index_replies {
             if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
                 turn.read_index_answered(now, from, reply);
             }
         }
-        self.receive_queries(now, from, frame.queries, frame.query_replies)?;
-        if let Some(missed) = frame.missed {
-            self.peer_has_missed(now, from, frame.process, missed);
+        self.receive_queries(now, from, section.queries, section.query_replies)
+    }
+
+    /// Returns forwarded requests to their senders: the router, or the replica that follows the peer.
+    fn end_forwards(&mut self, now: Duration, ended: impl IntoIterator<Item = (Forward, Outcome)>) {
+        for (forward, outcome) in ended {
+            if let Origin::Router(call) = forward.origin {
+                self.shared.writes.router.forward_ended(now, call, outcome);
+            } else {
+                let mut turn = self.turn(forward.to.range).expect("a range with requests is awake");
+                turn.forward_ended(now, forward, outcome);
+            }
         }
-        Ok(())
+    }
+
+    fn forward_unsent(&mut self, now: Duration, range: RangeId) {
+        if let Some(mut turn) = self.turn(range) {
+            turn.forward_unsent(now);
+        }
+    }
+
+    pub(super) fn forwards_timeout(&mut self, now: Duration) {
+        while let Some(ended) = self.shared.forwarder.pop_timed_out(now) {
+            self.end_forwards(now, [ended]);
+        }
+        while let Some(range) = self.shared.forwarder.pop_forgotten(now) {
+            self.forward_unsent(now, range);
+        }
+    }
+
+    fn report_missed(&mut self, peer: NodeId, after: Vec<u64>, up_to: Option<u64>) {
+        let missed = pb::Missed {
+            after,
+            up_to,
+            shard: self.shared.shard.0 as u64,
+            shards: self.shared.config.settings.shards.get() as u64,
+        };
+        self.shared.frames.head(peer, Lane::Bulk, missed.encoded_len()).missed.push(missed);
     }
 
     /// Logs that a message was ignored because this version does not support it. Logs once for each peer, because a
@@ -264,17 +320,17 @@ impl<E: Engine> Core<E> {
         node: NodeId,
         lost_at: Duration,
     ) -> Result<(), Fatal> {
-        if let Some(relay) = self.shared.links.relays().get(&node) {
+        if let Some(relay) = self.shared.node.links.relays().get(&node) {
             // The transport still tries the link itself, which only the earlier frames have used.
             self.requests_lost(now, node, lost_at.min(relay.since));
             return Ok(());
         }
         // Report the loss only once. If the peer has sent nothing since the last report, no replica is sending entries
         // to it, and thousands of ranges need not process this event again.
-        if self.shared.heard_since.remove(&node).is_some() {
+        if self.shared.contacts.lost(now, node) {
             self.shared.store.unreachable(now, node)?;
         }
-        self.shared.unreachable.insert(node);
+
         self.unpin_lost(now, node)?;
         self.requests_lost(now, node, lost_at);
         Ok(())
@@ -282,25 +338,19 @@ impl<E: Engine> Core<E> {
 
     /// The requests that were sent to a peer until `lost_at` may be lost.
     fn requests_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
-        self.shared.writes.router.fail_at(
-            now,
-            node,
-            &Error::TimeoutDueToConnectionLost,
-            |sent, command| sent.ends_with_connection(&command.request, lost_at),
-        );
-        // Only ranges that have sent a request to this peer are affected.
+        let ended = self.shared.forwarder.connection_lost(node, lost_at);
+        self.end_forwards(now, ended);
+        for range in self.shared.forwarder.forget_late_at(node) {
+            self.forward_unsent(now, range);
+        }
+        // Only ranges that have asked this peer for a read index are affected.
         let asked = self.shared.asked.remove(&node).unwrap_or_default();
         for range in asked {
             if let Some(mut turn) = self.turn(range) {
-                turn.peer_lost(now, node, lost_at);
+                turn.route_waiting(now);
+                turn.read_indexes_lost(now, node);
             }
         }
-    }
-
-    /// This member has applied its removal from the cluster, or a peer has reported it.
-    pub(super) fn removed(&mut self, now: Duration) {
-        self.shared.removed_until.get_or_insert(now + REMOVED_WAIT);
-        self.answer_without_applying();
     }
 
     /// Sends the responses of all ranges that only wait until this member has applied them.
@@ -312,19 +362,26 @@ impl<E: Engine> Core<E> {
         }
     }
 
-    /// Whether this member was removed from the cluster and does not wait for responses any more.
-    pub(super) fn ends_after_removal(&self, now: Duration) -> bool {
-        let waits = || self.groups.values().any(|group| group.routes.has_forwarded());
-        self.shared.removed_until.is_some_and(|until| until <= now || !waits())
-    }
-
-    /// Transfers the leadership of all ranges. Answers the request when `default` has another leader, or the system range
-    /// if this node does not lead `default`.
+    /// Transfers the leadership of all ranges. Answers the request when one of them has another leader: `default`, if this shard leads it.
     pub(super) fn step_down(&mut self, now: Duration, token: Token) -> Result<(), Fatal> {
-        self.shared.nodes.is_stopping = true;
-        let awaited = if self.shown_group().serving { self.shown_range() } else { SYSTEM_RANGE };
+        if self.is_first() {
+            self.shared.node.control_mut().begin_stop();
+        }
+        let is_shared = |range: &RangeId| {
+            self.ranges.led.contains(range) && self.raft_of(*range).membership().voters.len() > 1
+        };
+        let awaited = self
+            .lifecycle
+            .default_range
+            .into_iter()
+            .chain(self.groups.keys())
+            .filter(|&range| self.groups.contains(range))
+            .find(is_shared);
+        if awaited.is_none() {
+            self.shared.output.replies.push((token, Ok(etcd::Response::Stored)));
+        }
         for range in self.groups() {
-            let origin = if range == awaited { Origin::Local(token) } else { Origin::None };
+            let origin = if Some(range) == awaited { Origin::Local(token) } else { Origin::None };
             if let Some(mut turn) = self.turn(range) {
                 turn.step_down(now, origin)?;
             }
@@ -348,60 +405,34 @@ impl<E: Engine> Core<E> {
                 turn.answer_peers();
             }
         }
-        let peers: Vec<NodeId> = self.shared.heard_since.keys().copied().collect();
-        for peer in peers {
-            let missed = self.shared.received.remove(&peer).unwrap_or_default().close();
-            self.shared.frames.bulk(peer, 32).missed = Some(missed);
+        for (peer, _) in self.shared.contacts.connected().collect::<Vec<_>>() {
+            let after = self.shared.received.remove(&peer).unwrap_or_default().close();
+            self.report_missed(peer, after, None);
         }
-        take(&mut self.shared.frames).encode(&self.shared.sender())
-    }
-
-    /// A process of a peer has not received these forwarded requests, and will never execute them.
-    fn peer_has_missed(&mut self, now: Duration, peer: NodeId, process: u32, missed: pb::Missed) {
-        self.shared
-            .writes
-            .router
-            .fail_at(now, peer, &Error::NotLeader, |sent, _| sent.is_missed(process, missed));
-        if missed.up_to == u64::MAX {
-            self.shared.unreachable.insert(peer);
-        }
-        for range in self.groups() {
-            if let Some(mut turn) = self.turn(range) {
-                for id in turn.group.routes.not_received_by(missed, peer, process) {
-                    turn.not_received(id);
-                }
-                turn.route_waiting(now);
-            }
-        }
+        let mut frames = take(&mut self.shared.frames).encode(self.shared.sender());
+        frames.retain(|frame| frame.to != self.shared.config.node);
+        frames
     }
 
     /// This frame was never sent to the peer, because there was no connection. So its requests can be sent again.
     pub(super) fn undelivered(&mut self, now: Duration, peer: NodeId, frame: Bytes) {
         let (peer, frame) = inspect::FrameContents::of(&frame).relayed.unwrap_or((peer, frame));
-        let forwards = pb::Frame::decode(frame).unwrap_or_default().forwards;
+        let sections = pb::Frame::decode(frame).unwrap_or_default().sections;
+        let forwards: Vec<_> = sections.into_iter().flat_map(|section| section.forwards).collect();
         if forwards.is_empty() && self.relay_to(peer).is_some() {
             return;
         }
-        self.shared.unreachable.insert(peer);
-        let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        self.shared.contacts.cannot_send(now, peer);
         for forward in forwards {
-            let router = &mut self.shared.writes.router;
-            if let Some(call) = router.forwarded_as(peer, forward.id) {
-                router.answered(now, call, Err(Error::NotLeader));
-            }
-            ranges.entry(RangeId(forward.range)).or_default().push(forward.id);
-        }
-        for (range, ids) in ranges {
-            if let Some(mut turn) = self.turn(range) {
-                ids.into_iter().for_each(|id| turn.not_received(id));
-                turn.route_waiting_for_other(now, peer);
-            }
+            let ended = self.shared.forwarder.undelivered(peer, forward.id);
+            self.end_forwards(now, ended);
         }
     }
 
-    /// A frame of this peer has arrived, so it can be reached again.
-    pub(super) fn reachable(&mut self, now: Duration, peer: NodeId) {
-        if !self.shared.unreachable.remove(&peer) {
+    /// A frame of a peer has arrived. Continues the requests that have waited for that.
+    pub(super) fn heard(&mut self, now: Duration, heard: Heard) {
+        let peer = heard.peer;
+        if !self.shared.contacts.heard(heard) {
             return;
         }
         for range in self.groups() {
@@ -422,7 +453,9 @@ impl<E: Engine> Core<E> {
         now: Duration,
     ) -> Result<Option<(SnapshotOut, mvcc::View)>, Fatal> {
         for lane in self.outgoing.lanes() {
-            while let Some(out) = self.outgoing.next(lane) {
+            let slot = Slot::SendSnapshot(lane.0, lane.1);
+            while self.outgoing.waits_for(slot) && self.slots.take(slot) {
+                let out = self.outgoing.next(lane).expect("the lane is free with its slot");
                 self.wake(now, out.range)?;
                 if let Some(view) = self.snapshot_view(now, &out) {
                     return Ok(Some((out, view)));
@@ -444,7 +477,7 @@ impl<E: Engine> Core<E> {
         outcome: SnapshotOutcome,
     ) -> Result<(), Fatal> {
         // broken IgnoresFailedSnapshot: if outcome == SnapshotOutcome::Failed { return Ok(()); }
-        self.outgoing.free(out.node, out.range);
+        self.slots.release(self.outgoing.free(out.node, out.range));
         self.moves.stalls.snapshot_ended(out.range, out.send.to);
         if self.awaits(out) {
             self.snapshot_sent(now, out.range, out.send.to, outcome)?;
@@ -585,20 +618,25 @@ impl<E: Engine> Core<E> {
     pub(super) fn schedule_imports(&mut self, now: Duration) {
         let priority =
             |range| self.groups.contains(range).then(|| self.shared.store.priority(range));
-        let reserve = |range| {
+        let reserve = |range, priority| {
             let [_, staging] = partitions_of(range);
             self.groups[range].machine.state().engine().number() != staging
-                && self.backlog.reserve(staging)
+                && self
+                    .backlog
+                    .reserve(staging, || self.slots.take(Slot::ReceiveSnapshot(priority)))
         };
         for (range, token, begins) in self.incoming.answers(now, priority, reserve) {
-            let target = begins.then(|| self.import_target(range, partitions_of(range)[1]));
+            let [_, staging] = partitions_of(range);
+            if begins {
+                self.ranges.partitions.insert(staging);
+            }
+            let target = begins.then(|| self.import_target(range, staging));
             self.shared.output.imports.push((token, target));
         }
     }
 
     /// Lets another thread write a partition of a range.
-    pub(super) fn import_target(&mut self, range: RangeId, partition: u64) -> ImportTarget<E> {
-        self.ranges.partitions.insert(partition);
+    pub(super) fn import_target(&self, range: RangeId, partition: u64) -> ImportTarget<E> {
         let partition = Arc::new(Partition::new(Arc::clone(&self.engine), partition));
         ImportTarget { partition, limits: self.shared.limits(range).state }
     }
@@ -611,15 +649,9 @@ impl<E: Engine> Core<E> {
 
     /// Allows the next import. Moves the snapshot later, or clears it if it was not installed.
     fn import_ended(&mut self, range: RangeId) {
-        self.incoming.end(range);
+        self.slots.release(Slot::ReceiveSnapshot(self.incoming.end(range)));
         self.empty_staging(range);
     }
-}
-
-fn decode(from: NodeId, bytes: Bytes) -> Option<pb::Frame> {
-    let log =
-        |error: &_| tracing::warn!(peer = format_args!("{:x}", from.0), %error, "malformed frame");
-    pb::Frame::decode(bytes).inspect_err(log).ok()
 }
 
 fn has_entries(envelope: &Envelope) -> bool {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use multiraft::{NodeId, RangeId, RangePriority};
 
 use crate::core::SnapshotOut;
+use crate::core::shards::slots::Slot;
 
 /// A peer, and the priority of the ranges. Snapshots of one lane are sent one after the other.
 type Lane = (NodeId, RangePriority);
@@ -31,6 +32,10 @@ impl Outgoing {
         self.waiting.keys().copied().collect()
     }
 
+    pub(in crate::core) fn waits_for(&self, slot: Slot) -> bool {
+        matches!(slot, Slot::SendSnapshot(node, priority) if self.waiting.contains_key(&(node, priority)))
+    }
+
     /// If the lane is free, returns its next snapshot and marks the lane as busy.
     pub(in crate::core) fn next(&mut self, lane: Lane) -> Option<SnapshotOut> {
         if self.busy.contains_key(&lane) {
@@ -46,10 +51,11 @@ impl Outgoing {
     }
 
     /// Marks the lane of a snapshot as free, because the snapshot has ended. Its replica may have ended before.
-    pub(in crate::core) fn free(&mut self, node: NodeId, range: RangeId) {
+    pub(in crate::core) fn free(&mut self, node: NodeId, range: RangeId) -> Slot {
         let lane = self.busy.iter().find(|&(lane, &sent)| (lane.0, sent) == (node, range));
         let lane = *lane.expect("each snapshot ends once").0;
         self.busy.remove(&lane);
+        Slot::SendSnapshot(lane.0, lane.1)
     }
 }
 

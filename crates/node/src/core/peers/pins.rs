@@ -11,7 +11,7 @@
 //! - the snapshot fails, or the follower needs a new one;
 //! - the follower is removed, or becomes unreachable after it has received the whole snapshot;
 //! - leadership ends, because the next leader sends a snapshot of its own if it has to;
-//! - the pins of this member keep more than [`CoreConfig::pinned_bytes_max`]
+//! - the pins of this member keep more than [`CoreSettings::snapshot_pinned_bytes_max`](crate::core::CoreSettings)
 //!   together (the largest pin ends first), or the disk is full. A follower that never catches up must not fill the
 //!   leader's disk. The pin of a move may keep as much more as the move may send in the time of its snapshot. So a move of
 //!   any size ends if clients write at less than half of that rate.
@@ -108,6 +108,11 @@ impl Pins {
         held.fold(upto, LogIndex::min)
     }
 
+    /// The size that counts for the limit of the node.
+    pub(in crate::core) fn excess_bytes(&self, now: Duration, config: &CoreConfig) -> usize {
+        self.0.values().map(|pin| pin.excess_bytes(now, config.settings.move_bytes_per_s)).sum()
+    }
+
     /// Adds applied entries to the pins of their range, and ends the largest pins if they keep too much.
     pub(in crate::core) fn applied(
         &mut self,
@@ -115,6 +120,7 @@ impl Pins {
         range: RangeId,
         entries: &[Entry],
         config: &CoreConfig,
+        other_shards_bytes: usize,
     ) {
         if !self.is_pinned(range) {
             return;
@@ -123,8 +129,10 @@ impl Pins {
         for ((of, _), pin) in &mut self.0 {
             pin.bytes += if *of == range { bytes } else { 0 };
         }
-        let excess = |pin: &Pin| pin.excess_bytes(now, config.move_bytes_per_s);
-        while self.0.values().map(excess).sum::<usize>() > config.pinned_bytes_max {
+        let excess = |pin: &Pin| pin.excess_bytes(now, config.settings.move_bytes_per_s);
+        while self.excess_bytes(now, config) + other_shards_bytes
+            > config.settings.snapshot_pinned_bytes_max
+        {
             let most = self.0.iter().max_by_key(|(_, pin)| excess(pin)).map(|(&of, _)| of);
             let Some((range, to)) = most else { break };
             tracing::warn!(

@@ -5,53 +5,60 @@
 
 use std::collections::VecDeque;
 
-use crate::wire::pb;
+use crate::core::{SHARDS_MAX, ShardId};
 
 /// The number of a peer's processes that are remembered. No frame is on its way for that many restarts.
 const PROCESSES_MAX: usize = 16;
 
-struct Process {
-    number: u32,
+/// The requests of one shard of the peer. Their ids increase.
+#[derive(Clone, Copy, Default)]
+struct Stream {
     /// The highest id that was admitted.
-    last: u64,
+    last: Option<u64>,
     fence: u64,
 }
 
-/// What a node knows about the requests of one peer.
+struct Process {
+    number: u32,
+    streams: [Stream; SHARDS_MAX],
+}
+
+/// What a shard knows about the requests of one peer.
 #[derive(Default)]
 pub(in crate::core) struct Received(VecDeque<Process>);
 
 impl Received {
-    fn of(&mut self, number: u32) -> &mut Process {
+    fn stream(&mut self, number: u32, id: u64) -> &mut Stream {
         let at = self.0.iter().position(|process| process.number == number).unwrap_or_else(|| {
             self.0.truncate(PROCESSES_MAX - 1);
-            // The ids of a process begin with its number.
-            self.0.push_front(Process { number, last: u64::from(number) << 32, fence: 0 });
+            self.0.push_front(Process { number, streams: Default::default() });
             0
         });
-        &mut self.0[at]
+        &mut self.0[at].streams[ShardId::of_request(id).0]
     }
 
     /// Notes a request of this process of the peer. Returns whether it may be executed.
     pub(super) fn admits(&mut self, process: u32, id: u64) -> bool {
-        let process = self.of(process);
-        if id > process.fence {
-            process.last = process.last.max(id);
+        let stream = self.stream(process, id);
+        if id > stream.fence {
+            stream.last = stream.last.max(Some(id));
         }
-        id > process.fence
+        id > stream.fence
     }
 
-    /// Refuses the ids up to `up_to` from now on. Returns those of them that have certainly not arrived.
-    pub(super) fn fence(&mut self, process: u32, up_to: u64) -> pb::Missed {
-        let process = self.of(process);
-        process.fence = process.fence.max(up_to);
-        pb::Missed { after: process.last, up_to }
+    /// Refuses the ids of a shard up to `up_to` from now on. Returns an id after which none of them has arrived.
+    pub(super) fn fence(&mut self, process: u32, up_to: u64) -> u64 {
+        let stream = self.stream(process, up_to);
+        stream.fence = stream.fence.max(up_to);
+        // The ids of a process begin with its number. The answer must not include those of another process.
+        stream.last.unwrap_or((u64::from(process) << 32) + ShardId::of_request(up_to).0 as u64)
     }
 
-    /// The ids that have certainly not arrived, from any process. The node must admit no further request.
-    pub(super) fn close(self) -> pb::Missed {
-        let after = self.0.iter().map(|process| process.last).max().unwrap_or(0);
-        pb::Missed { after, up_to: u64::MAX }
+    /// The highest id of each shard of any process. The caller must admit no further request.
+    pub(super) fn close(self) -> Vec<u64> {
+        let highest =
+            |shard: usize| self.0.iter().filter_map(|process| process.streams[shard].last).max();
+        (0..SHARDS_MAX).filter_map(highest).collect()
     }
 }
 
@@ -61,13 +68,14 @@ mod tests {
 
     #[test]
     fn a_request_that_was_reported_as_missed_is_never_admitted() {
-        let (mut received, id) = (Received::default(), |count: u64| (7 << 32) + count);
-        assert_eq!(received.fence(7, id(2)), pb::Missed { after: id(0), up_to: id(2) });
+        let mut received = Received::default();
+        let id = |count: u64| (7 << 32) + count * SHARDS_MAX as u64;
+        assert_eq!(received.fence(7, id(2)), id(0));
         assert!(received.admits(7, id(5)));
-        assert_eq!(received.fence(7, id(8)), pb::Missed { after: id(5), up_to: id(8) });
-        assert_eq!(received.fence(7, id(6)), pb::Missed { after: id(5), up_to: id(6) });
-        assert!(received.admits(0, 1), "the next process has its own ids");
+        assert_eq!([8, 6].map(|count| received.fence(7, id(count))), [id(5); 2]);
+        assert!(received.admits(0, 16), "the next process has its own ids");
+        assert!(received.admits(7, id(1) + 1), "another shard has its own ids");
         assert_eq!([4, 8, 9].map(|count| received.admits(7, id(count))), [false, false, true]);
-        assert_eq!(received.close().after, id(9));
+        assert_eq!(received.close(), [id(9), id(1) + 1]);
     }
 }

@@ -9,8 +9,7 @@ use etcd::Error;
 use multiraft::RangeId;
 use mvcc::View;
 
-use super::list::PROBLEMS_OF_KIND_MAX;
-use super::{Problem, ProblemKind};
+use control::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
 
 /// A keyspace is near its quota from this percentage.
 const QUOTA_PERCENT: u64 = 80;

@@ -147,7 +147,13 @@ impl<E: Engine> Turn<'_, E> {
         memberships: Option<&BTreeMap<LogIndex, Membership>>,
     ) -> Result<(), Fatal> {
         self.group.used_at = now;
-        self.shared.pins.applied(now, self.group.range, &entries, &self.shared.config);
+        self.shared.pins.applied(
+            now,
+            self.group.range,
+            &entries,
+            &self.shared.config,
+            self.shared.others.pinned_bytes,
+        );
         for entry in entries {
             let membership = match &entry.payload {
                 Payload::Membership(_) => memberships.and_then(|known| known.get(&entry.index)),
@@ -170,7 +176,7 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn continue_applying(&mut self, now: Duration) -> Result<(), Fatal> {
         let turn = self.shared.turn;
         if std::mem::replace(&mut self.group.applying.turn, turn) != turn {
-            self.group.applying.left = self.shared.config.apply_at_once;
+            self.group.applying.left = self.shared.config.settings.apply_at_once;
         }
         if let Some(writes) = self.group.machine.data_range_mut() {
             self.group.applying.undecided =
@@ -281,7 +287,7 @@ impl<E: Engine> Turn<'_, E> {
         let is_new = |id: &&u64| may_begin && !before.damaged.contains(id);
         for id in check.damaged.iter().filter(is_new).filter_map(|&id| raft::ReplicaId::new(id)) {
             let node = self.node_of(id);
-            let name = self.shared.nodes.get(node).map_or("", |node| &node.name);
+            let name = self.shared.node.nodes.get(node).map_or("", |node| &node.name);
             tracing::error!(
                 keyspace = self.group.keyspace,
                 range = range.0,

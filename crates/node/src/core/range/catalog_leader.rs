@@ -27,7 +27,7 @@ impl<E: Engine> Turn<'_, E> {
         command: Command,
         deadline: Duration,
     ) {
-        let (facts, limits) = (self.facts(now), self.shared.config.catalog);
+        let (facts, limits) = (self.facts(now), self.shared.config.settings.catalog_limits);
         let evaluate = |txn: &mut etcd::Transaction<'_>| {
             catalog::evaluate(txn, &command.request, &facts, &limits)
         };
@@ -72,6 +72,13 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn facts(&mut self, now: Duration) -> Facts {
+        // Requests that have waited for this leader are evaluated before the end of the turn.
+        let leadership = control::Leadership {
+            leader: self.group.leader,
+            is_serving: true,
+            may_propose: self.group.may_propose(),
+        };
+        self.shared.node.control_mut().set_leadership(now, leadership);
         self.shared.observe_nodes(now);
         // Consensus refuses a change while a lease under an earlier membership may last. A lease under the current one
         // usually lasts as long, and then permits the change immediately.
@@ -82,15 +89,16 @@ impl<E: Engine> Turn<'_, E> {
             Some(raft.membership()).filter(|own| possible_at.is_some() && !own.is_joint());
         Facts {
             leader: shared.config.node.0,
-            unix_time_s: shared.unix_time_s,
+            unix_time_s: shared.node.unix_time_s,
             connected_for: shared
-                .heard_since
-                .iter()
-                .map(|(node, since)| (node.0, now.saturating_sub(*since)))
+                .contacts
+                .connected()
+                .map(|(node, since)| (node.0, now.saturating_sub(since)))
                 .collect(),
             matched: raft.peers().map(|peer| (peer.id.get(), peer.matched.0)).collect(),
             last_index: raft.last().index.0,
             unheard: shared
+                .node
                 .nodes
                 .all
                 .iter()
@@ -98,6 +106,8 @@ impl<E: Engine> Turn<'_, E> {
                 .map(|node| (node.id, node.unheard.clone()))
                 .collect(),
             conditions: shared
+                .node
+                .control()
                 .trusted_nodes(now)
                 .iter()
                 .map(|one| (one.id, (one.health, one.disk)))
@@ -105,8 +115,8 @@ impl<E: Engine> Turn<'_, E> {
             replicas: membership
                 .map(|own| own.members().iter().map(|&id| (id.get(), own.is_voter(id))).collect()),
             may_change_votes: membership.is_some() && possible_at.is_some_and(|at| at <= now),
-            smallest_disk_bytes: shared.nodes.smallest_disk_bytes,
-            survey: shared.nodes.survey.clone(),
+            smallest_disk_bytes: shared.node.nodes.smallest_disk_bytes,
+            survey: shared.node.control().survey().clone(),
         }
     }
 }

@@ -7,10 +7,12 @@
 //! | in flight | new requests for keys wait |
 //! |---|---|
 //! | the limit, in one keyspace | in this keyspace |
-//! | [`NODE_FACTOR`] times the limit, in all keyspaces | in each keyspace with more than a [small part](SPARED_FRACTION) of the limit |
+//! | [`NODE_FACTOR`] times the limit, in all keyspaces; each shard has an equal part | in each keyspace with more than a [small part](SPARED_FRACTION) of the limit |
 //!
 //! The part of a transaction stays in flight until its other parts are committed. So the subrequests of transactions have room for one
 //! largest transaction in addition. Otherwise its first parts could hold back the others for ever.
+
+use crate::core::ShardCount;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -69,6 +71,8 @@ pub(super) struct Class {
 /// See the [module](self).
 pub(in crate::core) struct Flight {
     bytes_max: usize,
+    /// The share of this shard in the limit of the node.
+    shard_bytes_max: usize,
     transaction_bytes_max: usize,
     node: Total,
     keyspaces: BTreeMap<RangeId, Total>,
@@ -78,13 +82,18 @@ pub(in crate::core) struct Flight {
 
 impl Flight {
     /// `bytes_max` is the limit for a keyspace.
-    pub(in crate::core) fn new(bytes_max: usize, limits: &etcd::Limits) -> Self {
+    pub(in crate::core) fn new(
+        bytes_max: usize,
+        limits: &etcd::Limits,
+        shards: ShardCount,
+    ) -> Self {
         // The response, the entries, and the pieces in the coordinator.
         let transaction_bytes_max = limits
             .response_bytes_max
             .saturating_add(limits.write_batch_bytes_max.saturating_mul(4));
         Self {
             bytes_max,
+            shard_bytes_max: bytes_max.saturating_mul(NODE_FACTOR) / shards.get(),
             transaction_bytes_max,
             node: Total::default(),
             keyspaces: BTreeMap::new(),
@@ -115,7 +124,7 @@ impl Flight {
     fn has_room(&self, Class { keyspace, are_subrequests }: Class) -> bool {
         let own = self.keyspaces.get(&keyspace).map_or(0, Total::bytes);
         let extra = if are_subrequests { self.transaction_bytes_max } else { 0 };
-        let node_bytes_max = self.bytes_max.saturating_mul(NODE_FACTOR).saturating_add(extra);
+        let node_bytes_max = self.shard_bytes_max.saturating_add(extra);
         let is_spared = own <= self.bytes_max / SPARED_FRACTION;
         own < self.bytes_max.saturating_add(extra)
             && (is_spared || self.node.bytes() < node_bytes_max)
@@ -159,7 +168,7 @@ mod tests {
             write_batch_bytes_max: 0,
             ..Default::default()
         };
-        Flight::new(LIMIT, &limits)
+        Flight::new(LIMIT, &limits, ShardCount::ONE)
     }
 
     fn requests(keyspace: u64) -> Class {

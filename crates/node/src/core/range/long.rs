@@ -9,7 +9,7 @@
 //!   proposal, the request had no effect and is sent to the next leader.
 //! - **Application.** The worker inserts an entry with many changes into the memtable, and the core publishes it. Later
 //!   entries wait. The core applies entries with few changes itself, up to
-//!   [`CoreConfig::apply_at_once`](crate::core::CoreConfig::apply_at_once) in one turn.
+//!   [`CoreSettings::apply_at_once`](crate::core::CoreSettings) in one turn.
 //!
 //! INVARIANT: A range waits for at most one evaluation and one insertion. If it no longer waits for the result of a
 //! worker thread, it ignores the result.

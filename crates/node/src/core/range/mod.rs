@@ -1,14 +1,14 @@
 //! The state that the core keeps for each range, and the state that all ranges share.
 //!
 //! Each active range has a [`Group`]: its state machine, its leader, and its pending requests and reads. The replicas,
-//! the frames and the other output belong to the whole member ([`NodeState`]). A [`Turn`] borrows both while the core
+//! the frames and the other output belong to the whole shard ([`ShardState`]). A [`Turn`] borrows both while the core
 //! works on one range. All code for requests, reads and applying is implemented on `Turn`, so it cannot access another
 //! range.
 
 pub(super) mod apply;
 pub(super) mod catalog_leader;
 pub(super) mod flight;
-pub(super) mod forward;
+
 pub(super) mod long;
 pub(super) mod propose;
 pub(super) mod reads;
@@ -36,19 +36,17 @@ use self::share::{Contention, Share};
 use self::size::RowBytes;
 use self::transfer::HandedOver;
 use crate::core::cluster::lifecycle::CatalogChanges;
-use crate::core::cluster::nodes::Nodes;
-use crate::core::disk::checkpoints::Checkpoints;
-use crate::core::disk::growth::Growth;
-use crate::core::disk::latency::Latency;
-use crate::core::disk::space::Space;
 use crate::core::disk::throttle::Throttle;
 use crate::core::jobs::Checks;
+use crate::core::peers::contacts::Contacts;
+use crate::core::peers::forwarder::{Forward, Forwarder};
 use crate::core::peers::frames::{FramesOut, Sender};
-use crate::core::peers::links::Links;
 use crate::core::peers::pins::Pins;
+use crate::core::shards::NodeAccess;
 use crate::core::split::RangeRole;
 use crate::core::split::resize::{PlannedSpan, Resizing, SplitPolicy};
 use crate::core::split::write::Writes;
+use crate::core::{Address, SHARDS_MAX, ShardId};
 use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
 
 /// The state of one range in the core.
@@ -76,9 +74,9 @@ pub(super) struct Group<E: Engine> {
     pub(super) handed_over: Option<HandedOver>,
     /// What the previous leader has reported about the leases, and when.
     pub(super) lease_times: Option<Box<(Duration, crate::wire::pb::LeaseTimes)>>,
-    /// The deadline of this group in [`Core::deadlines`](crate::core::Core).
+    /// The deadline of this group in [`Shard::deadlines`](crate::core::Shard).
     pub(super) deadline: Option<Duration>,
-    /// The share of this range in [`Core::memtable_bytes`](crate::core::Core::memtable_bytes).
+    /// The share of this range in [`Shard::memtable_bytes`](crate::core::Shard::memtable_bytes).
     pub(super) memtable_bytes: usize,
     pub(super) row_bytes: RowBytes,
     pub(super) share: Share,
@@ -159,6 +157,11 @@ impl<E: Engine> Group<E> {
             requests: 0,
             used_at: now,
         }
+    }
+
+    /// Names the shard with this range on any node.
+    pub(super) fn address(&self) -> Address {
+        Address::of(self.keyspace_id)
     }
 
     pub(super) fn status(&self, replica: &multiraft::Replica) -> RangeStatus {
@@ -250,31 +253,25 @@ impl<E: Engine> Group<E> {
     }
 }
 
-/// The state that all ranges of a member share.
-pub(super) struct NodeState<E: Engine> {
+/// The state that all ranges of a shard share.
+pub(super) struct ShardState<E: Engine> {
+    pub(super) shard: ShardId,
     pub(super) config: CoreConfig,
     pub(super) store: Store,
-    /// The next id for messages to peers and for requests to the consensus core.
-    pub(super) next_id: u64,
+    pub(super) node: NodeAccess,
+    /// What the other shards use together.
+    pub(super) others: control::Usage,
+    /// The last id for messages to peers and for requests to the consensus core.
+    pub(super) last_id: u64,
     /// The number of the current turn. A turn ends with a flush. The first is 1.
     pub(super) turn: u64,
     /// How often a range has woken.
     pub(super) wakes: u64,
-    pub(super) unix_time_s: u64,
-    pub(super) space: Space,
-    pub(super) growth: Growth,
     pub(super) throttle: Throttle,
-    pub(super) checkpoints: Checkpoints,
-    /// For each peer that can be reached, the time since when it has been reachable.
-    pub(super) heard_since: BTreeMap<NodeId, Duration>,
-    pub(super) links: Links,
-    pub(super) latency: Latency,
-    /// For each peer, the ranges that may wait for its response.
+    pub(super) contacts: Contacts,
+    pub(super) forwarder: Forwarder,
+    /// For each peer, the ranges that may wait for a read index from it.
     pub(super) asked: BTreeMap<NodeId, BTreeSet<RangeId>>,
-    /// Peers without a connection that have sent nothing since it was lost. Requests for them wait.
-    pub(super) unreachable: BTreeSet<NodeId>,
-    /// The process of each peer that has sent the last frame.
-    pub(super) processes: BTreeMap<NodeId, u32>,
     /// The requests that each peer has forwarded to this process.
     pub(super) received: BTreeMap<NodeId, crate::core::peers::Received>,
     /// The parts of the logs that are kept for snapshots.
@@ -282,7 +279,8 @@ pub(super) struct NodeState<E: Engine> {
     /// Frames that have not been sent yet.
     pub(super) frames: FramesOut,
     pub(super) output: Output<E>,
-    pub(super) nodes: Nodes,
+    /// The number of keyspaces whose deletion this shard has followed.
+    pub(super) deleted_keyspaces: u64,
     pub(super) catalog_changes: CatalogChanges,
     pub(super) checks: Checks,
     pub(super) holds: etcd::split::history::Holds,
@@ -294,8 +292,7 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) ranges_awake: usize,
     pub(super) writes: Writes,
     pub(super) resizing: Resizing,
-    /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
-    pub(super) removed_until: Option<Duration>,
+
     /// See [`MemberStatus`](crate::core::MemberStatus).
     pub(super) proposals_failed: u64,
     /// How often a range lease, and how often a quorum, confirmed leadership for reads.
@@ -303,7 +300,7 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) confirmed_by_quorum: u64,
 }
 
-impl<E: Engine> NodeState<E> {
+impl<E: Engine> ShardState<E> {
     /// The replica of a range that has a group.
     pub(super) fn replica(&self, range: RangeId) -> &multiraft::Replica {
         self.store.replica(range).expect("a group has its replica")
@@ -316,34 +313,49 @@ impl<E: Engine> NodeState<E> {
         }
     }
 
-    /// What the frames of this member report about it.
-    pub(super) fn sender(&self) -> Sender {
-        Sender {
-            process: self.config.process,
-            is_disk_full: self.is_disk_full(),
-            deleted_keyspaces: self.nodes.deleted_keyspaces,
-            checkpoint_progress: self.checkpoints.progress,
-            declines_leadership: self.declines_leadership(),
-            disk: self.nodes.disks.get(&self.config.node).copied().unwrap_or_default(),
-            refused_keyspaces: self.growth.refused().to_vec(),
-            condition: self.nodes.own,
-            links: self.links.report().clone(),
-            relays: self.links.relays().clone(),
-        }
+    /// What the frames of this shard report about it.
+    pub(super) fn sender(&self) -> Sender<'_> {
+        let control = (self.shard == ShardId::FIRST).then(|| self.node.control());
+        Sender { process: self.config.process, links: &self.node.links, control }
     }
 
-    /// Ids increase, so a queue that is ordered by id is also ordered by deadline.
+    /// Whether an address names this shard.
+    pub(super) fn is_own(&self, address: Address) -> bool {
+        self.config.settings.shards.at(address) == self.shard
+    }
+
+    /// The [`Forward::after`] of a request that goes to `node` now. `None` without a replica of the range.
+    pub(super) fn position_before(
+        &self,
+        range: RangeId,
+        node: NodeId,
+    ) -> Option<raft::LogPosition> {
+        let replica = self.store.replica(range)?;
+        let raft = replica.raft();
+        let leads = raft.leader().and_then(|leader| replica.node_of(leader)) == Some(node);
+        // The leader of this term has all entries of its term. Any other node may still lead an earlier term, with a shorter log.
+        let has_last_entry = leads && raft.last().term == raft.term();
+        let index = if has_last_entry { raft.last().index } else { raft.applied() };
+        Some(raft::LogPosition { index, term: raft.term() })
+    }
+
+    /// Sends a request to a peer.
+    pub(super) fn forward(&mut self, now: Duration, forward: Forward) {
+        let id = self.id();
+        self.forwarder.send(now, id, forward, &mut self.frames);
+    }
+
+    /// Ids increase, so a queue that is ordered by id is also ordered by deadline. An id also [names its shard](ShardId::of_request).
     pub(super) fn id(&mut self) -> u64 {
-        let id = self.next_id;
-        self.next_id += 1;
-        id
+        self.last_id += SHARDS_MAX as u64;
+        self.last_id
     }
 }
 
 /// Access to one range while the core works on it.
 pub(super) struct Turn<'a, E: Engine> {
     pub(super) group: &'a mut Group<E>,
-    pub(super) shared: &'a mut NodeState<E>,
+    pub(super) shared: &'a mut ShardState<E>,
     pub(super) _blame: super::Blame,
 }
 

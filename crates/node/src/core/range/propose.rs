@@ -54,7 +54,7 @@ impl<E: Engine> Turn<'_, E> {
                 .map(|&id| (id.get(), membership.is_voter(id)))
                 .collect();
         }
-        let asked = deadline.saturating_sub(self.shared.config.request_timeout);
+        let asked = deadline.saturating_sub(self.shared.config.settings.request_timeout);
         self.group.split_policy.count(&command.request);
         let again = self.group.is_data_range().then(|| (deadline, command.clone()));
         let evaluated = self.group.machine.evaluate_received(now, asked, command);
@@ -111,7 +111,7 @@ impl<E: Engine> Turn<'_, E> {
                     "an entry has the term of its evaluation"
                 );
                 self.forget_overwritten(proposed.first_index);
-                let deadline = now + self.shared.config.request_timeout;
+                let deadline = now + self.shared.config.settings.request_timeout;
                 for offset in 0..count {
                     self.group.routes.in_flight.push_back(InFlight {
                         index: proposed.first_index.plus(offset as u64),

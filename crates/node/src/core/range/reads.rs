@@ -9,6 +9,7 @@ use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, ReadReady, Term};
 
+use crate::core::Address;
 use crate::core::range::Turn;
 use crate::core::range::share::Held;
 use crate::core::{Fatal, Origin, TaskKind, Token};
@@ -148,7 +149,7 @@ impl Reads {
 impl<E: Engine> Turn<'_, E> {
     /// Begins a linearizable read.
     pub(in crate::core) fn read_index(&mut self, now: Duration, origin: Origin) {
-        self.read_index_until(origin, now + self.shared.config.request_timeout);
+        self.read_index_until(origin, now + self.shared.config.settings.request_timeout);
     }
 
     /// Reports when a frontend may read the state. A blank replica would look like an empty keyspace, and one that is not
@@ -180,7 +181,7 @@ impl<E: Engine> Turn<'_, E> {
         };
         let Some(index) = confirmed() else { return self.read_index(now, origin) };
         self.shared.confirmed_by_quorum += 1;
-        let deadline = now + self.shared.config.request_timeout;
+        let deadline = now + self.shared.config.settings.request_timeout;
         let read = Read::Point { origin, deadline };
         self.group.reads.confirm(index, Confirmed { deadline, read });
         self.complete_confirmed_reads();
@@ -257,7 +258,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Begins a read-only request that may take long. It does not wait for proposals in flight.
     pub(in crate::core) fn scan(&mut self, now: Duration, origin: Origin, command: Command) {
-        let deadline = now + self.shared.config.request_timeout;
+        let deadline = now + self.shared.config.settings.request_timeout;
         let command = Box::new(command);
         self.group.reads.gathered.push(Read::Scan { origin, command, deadline });
     }
@@ -272,14 +273,14 @@ impl<E: Engine> Turn<'_, E> {
         index: LogIndex,
     ) {
         let is_applied = index.0 <= self.group.machine.applied().index;
-        let is_removed = self.group.is_removed || self.shared.removed_until.is_some();
-        let is_late = self.shared.space.log_refuses() || self.group.share.holds_too_much();
+        let is_removed = self.group.is_removed || self.shared.node.marks.is_removed;
+        let is_late = self.shared.node.marks.log_refuses || self.group.share.holds_too_much();
         if is_applied || is_late || is_removed {
             return self.answer(origin, answer);
         }
         let answer = self.hold(Box::new(answer), 0);
         let read = Read::Answer { origin, answer, index, speculative: None };
-        let deadline = now + self.shared.config.request_timeout;
+        let deadline = now + self.shared.config.settings.request_timeout;
         self.group.reads.confirm(index, Confirmed { deadline, read });
     }
 
@@ -300,7 +301,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         let reads = std::mem::take(&mut self.group.reads.gathered);
         let ctx = self.shared.id();
-        self.group.reads.begin(ctx, now + self.shared.config.request_timeout, reads);
+        self.group.reads.begin(ctx, now + self.shared.config.settings.request_timeout, reads);
         let leader = self.group.leader;
         match leader {
             Some(leader) if leader != self.shared.config.node => {
@@ -309,7 +310,11 @@ impl<E: Engine> Turn<'_, E> {
                 let (term, range) = (Some(self.raft().term().0), self.group.range.0);
                 let point = pb::ReadIndex { id: ctx, term, range };
                 let bytes = point.encoded_len();
-                self.shared.frames.first(leader, bytes).read_indexes.push(point);
+                self.shared
+                    .frames
+                    .first(leader, self.group.address(), bytes)
+                    .read_indexes
+                    .push(point);
             }
             _ if self.holds_lease(now) => {
                 assert!(
@@ -334,8 +339,8 @@ impl<E: Engine> Turn<'_, E> {
     /// Stores support each other, not single ranges. So a lease would outlast the deletion of its keyspace on the other
     /// nodes. Their support arrives together with their number of deletions, and this node uses no lease while it has fewer.
     fn holds_lease(&mut self, now: Duration) -> bool {
-        self.shared.config.reads == crate::core::Reads::Lease
-            && !self.shared.nodes.misses_deletion()
+        self.shared.config.settings.reads == crate::core::Reads::Lease
+            && !self.shared.node.nodes.misses_deletion(self.shared.deleted_keyspaces)
             && self.shared.store.lease(self.group.range, now).is_some()
     }
 
@@ -344,7 +349,7 @@ impl<E: Engine> Turn<'_, E> {
         let Some(round) = self.group.reads.rounds.remove(&ready.ctx) else { return };
         self.group.reads.asked.remove(&ready.ctx);
         for read in round.reads {
-            let latest = now + self.shared.config.request_timeout;
+            let latest = now + self.shared.config.settings.request_timeout;
             let (index, deadline) = match &read {
                 Read::Point { deadline, .. } | Read::Scan { deadline, .. } => {
                     (ready.index, *deadline)
@@ -497,7 +502,11 @@ impl<E: Engine> Turn<'_, E> {
                 let index = result.is_ok().then(|| self.group.machine.applied().index);
                 let reply = pb::ReadIndexReply { id, index, range: self.group.range.0 };
                 let bytes = reply.encoded_len();
-                self.shared.frames.first(node, bytes).read_index_replies.push(reply);
+                self.shared
+                    .frames
+                    .first(node, Address::of_reply(id), bytes)
+                    .read_index_replies
+                    .push(reply);
             }
             // The router sends only requests, and asks for no read index.
             Origin::Router(_) | Origin::None => {}

@@ -1,6 +1,6 @@
 //! Routes requests to the leader, and sends the responses.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use etcd::{Command, Error, Request, Response};
@@ -9,27 +9,15 @@ use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, LogPosition, Term};
 
-use crate::core::range::forward::{
-    Destination, FORWARDED_BYTES_MAX, Sent, answer_of, forwarded_bytes_max,
-};
+use crate::core::Address;
+use crate::core::peers::forwarder::{Destination, Forward, Outcome};
 use crate::core::range::propose::InFlight;
 use crate::core::range::reads::is_scan;
-use crate::core::range::{NodeState, Turn};
+use crate::core::range::{ShardState, Turn};
+use crate::core::split::write::SplitMessage;
 use crate::core::{Origin, Waiting};
 use crate::transport::frame;
 use crate::wire::{self, pb};
-
-/// A request that was forwarded to a leader. If that member answers that it is not the leader, it has not executed the
-/// request, and this member forwards it again.
-pub(in crate::core) struct Forwarded {
-    pub(in crate::core) origin: Origin,
-    leader: NodeId,
-    sent: Sent,
-    deadline: Duration,
-    /// The deadline for sending the request again, if the leader has not executed it.
-    pub(in crate::core) route_by: Duration,
-    pub(in crate::core) command: Command,
-}
 
 /// A request that waits for a leader.
 pub(in crate::core) enum Unrouted {
@@ -42,14 +30,8 @@ pub(in crate::core) enum Unrouted {
 pub(in crate::core) struct Routes {
     /// `INVARIANT:` Indices increase.
     pub(in crate::core) in_flight: VecDeque<InFlight>,
-    /// Requests that were forwarded to a leader, by id.
-    forwarded: BTreeMap<u64, Forwarded>,
-    /// The leader that received the last forwarded request, and the size of all requests that it has not answered. This
-    /// includes requests that have timed out, because they still occupy the link to the leader.
-    forwarded_to: Option<NodeId>,
-    forwarded_bytes: usize,
-    /// The sizes of the requests to this leader that have timed out, by id.
-    late_bytes: BTreeMap<u64, usize>,
+    /// The number of requests that the forwarder has sent to a leader.
+    forwarded: usize,
     /// The term of the last applied entry.
     applied_term: Term,
     /// Requests to forward when fewer bytes are in flight.
@@ -68,10 +50,6 @@ impl Routes {
         assert!(
             self.in_flight.front().is_none_or(|first| first.index > applied),
             "applied proposals are answered"
-        );
-        assert!(
-            self.forwarded.is_empty() || self.forwarded_to.is_some(),
-            "forwarded requests have a leader"
         );
     }
 
@@ -92,90 +70,24 @@ impl Routes {
     }
 
     pub(in crate::core) fn has_forwarded(&self) -> bool {
-        !self.forwarded.is_empty()
+        self.forwarded > 0
     }
 
     /// The number of requests that wait for a leader, for another member or for their entry.
     pub(in crate::core) fn under_way(&self) -> usize {
         let waiting = self.unsent.len() + self.unrouted.len() + self.queued.len();
-        self.in_flight.len() + self.forwarded.len() + waiting
-    }
-
-    /// Whether this member may forward another request, if up to `bytes_max` may be in flight.
-    fn may_forward(&self, leader: Option<NodeId>, bytes_max: usize) -> bool {
-        leader.is_none() || leader != self.forwarded_to || self.forwarded_bytes < bytes_max
-    }
-
-    fn forward(&mut self, forwarded: Forwarded) {
-        let id = forwarded.sent.id;
-        assert!(!matches!(forwarded.origin, Origin::Peer(..)), "a request is forwarded only once");
-        assert!(self.forwarded.last_key_value().is_none_or(|(&last, _)| last < id), "ids increase");
-        if self.forwarded_to.replace(forwarded.leader) != Some(forwarded.leader) {
-            self.forwarded_bytes = 0;
-            self.late_bytes.clear();
-        }
-        self.forwarded_bytes += forwarded.sent.bytes;
-        self.forwarded.insert(id, forwarded);
-    }
-
-    /// The ids of the forwarded requests that can no longer be in the log, as this committed entry proves.
-    fn overtaken_by(&self, entry: LogPosition) -> Vec<u64> {
-        let sent = self.forwarded.values().map(|forwarded| forwarded.sent);
-        sent.filter(|sent| sent.is_overtaken_by(entry)).map(|sent| sent.id).collect()
-    }
-
-    /// The ids of the requests that this process of a leader has neither answered nor received.
-    pub(in crate::core) fn not_received_by(
-        &self,
-        missed: pb::Missed,
-        leader: NodeId,
-        process: u32,
-    ) -> Vec<u64> {
-        let sent = self.forwarded.values().filter(|one| one.leader == leader).map(|one| one.sent);
-        sent.filter(|sent| sent.is_missed(process, missed)).map(|sent| sent.id).collect()
-    }
-
-    /// Removes a forwarded request that has ended.
-    pub(in crate::core) fn take_forwarded(&mut self, id: u64) -> Option<Forwarded> {
-        let forwarded = self.forwarded.remove(&id)?;
-        if self.forwarded_to == Some(forwarded.leader) {
-            self.forwarded_bytes = self.forwarded_bytes.saturating_sub(forwarded.sent.bytes);
-        }
-        Some(forwarded)
-    }
-
-    /// Removes a forwarded request that has timed out. The leader may still receive and answer it.
-    fn take_late(&mut self, id: u64) -> Option<Forwarded> {
-        let late = self.forwarded.remove(&id)?;
-        if self.forwarded_to == Some(late.leader) {
-            self.late_bytes.insert(id, late.sent.bytes);
-        }
-        Some(late)
-    }
-
-    /// This leader has answered a request that had timed out before.
-    fn timed_out_is_answered(&mut self, id: u64) {
-        let bytes = self.late_bytes.remove(&id).unwrap_or_default();
-        self.forwarded_bytes = self.forwarded_bytes.saturating_sub(bytes);
-    }
-
-    /// The connection with a leader is lost, and with it all requests that have timed out.
-    fn forget_timed_out(&mut self, leader: NodeId) {
-        if self.forwarded_to == Some(leader) {
-            let bytes: usize = std::mem::take(&mut self.late_bytes).into_values().sum();
-            self.forwarded_bytes = self.forwarded_bytes.saturating_sub(bytes);
-        }
+        self.in_flight.len() + self.forwarded + waiting
     }
 
     /// The earliest deadline. All requests wait for the same duration, so each queue begins with the earliest one.
     /// Requests that have timed out do not count.
     pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
         let in_flight = self.in_flight.iter().find(|p| p.waiting.is_some()).map(|p| p.deadline);
-        let forwarded = self.forwarded.first_key_value().map(|(_, f)| f.deadline);
+
         let unsent = self.unsent.front().map(|&(deadline, _)| deadline);
         let unrouted = self.unrouted.front().map(|&(deadline, _)| deadline);
         let queued = self.queued.front().map(|&(deadline, _)| deadline);
-        [in_flight, forwarded, unsent, unrouted, queued, self.change_at].into_iter().flatten().min()
+        [in_flight, unsent, unrouted, queued, self.change_at].into_iter().flatten().min()
     }
 }
 
@@ -190,7 +102,13 @@ impl<E: Engine> Turn<'_, E> {
         let Routes { in_flight, forwarded, unsent, unrouted, queued, .. } =
             std::mem::take(&mut self.group.routes);
         let proposed = in_flight.into_iter().filter_map(|proposal| Some(proposal.waiting?.0));
-        let forwarded = forwarded.into_values().map(|forwarded| forwarded.origin);
+        let abandoned = if forwarded > 0 {
+            self.shared.forwarder.abandon(self.group.range)
+        } else {
+            Vec::new()
+        };
+        assert_eq!(abandoned.len(), forwarded, "the range counts its forwarded requests");
+        let forwarded = abandoned.into_iter().map(|(forward, _)| forward.origin);
         let waiting = [unsent, queued].into_iter().flatten().map(|(_, (origin, _))| origin);
         // Other replicas may have applied these requests, so their outcome is unknown.
         for origin in proposed.chain(forwarded) {
@@ -258,32 +176,28 @@ impl<E: Engine> Turn<'_, E> {
                 self.answer(origin, Err(Error::NotLeader));
             }
             (Origin::Local(_) | Origin::None, Some(leader))
-                if self.shared.unreachable.contains(&leader) =>
+                if self.shared.contacts.is_unreachable(leader) =>
             {
                 self.wait_until(deadline, Unrouted::Request(origin, command));
             }
             (Origin::Local(_) | Origin::None, Some(leader))
                 if leader != self.shared.config.node =>
             {
-                let bytes_max = forwarded_bytes_max(&command.request);
-                if !self.group.routes.may_forward(Some(leader), bytes_max) {
+                let to = self.destination(leader);
+                if !self.shared.forwarder.has_room(to, &command.request) {
                     return wait_in(&mut self.group.routes.unsent, deadline, (origin, command));
                 }
-                let destination = Destination {
-                    node: leader,
-                    range: self.group.range,
-                    generation: Some(self.group.generation),
-                    after: self.shared.position_before(self.group.range, leader),
-                };
-                self.group.routes.forward(Forwarded {
+                let forward = Forward {
                     origin,
-                    leader,
-                    sent: self.shared.forward(now, &destination, &command),
-                    deadline: now + self.shared.config.request_timeout,
-                    route_by: deadline,
                     command,
-                });
-                self.waits_for(leader);
+                    to,
+                    process: self.shared.contacts.process(leader),
+                    generation: Some(self.group.generation),
+                    after: self.shared.position_before(to.range, leader),
+                    route_by: deadline,
+                };
+                self.shared.forward(now, forward);
+                self.group.routes.forwarded += 1;
             }
             // A request is forwarded only once. The peer that received it from the client chooses the next leader.
             (Origin::Peer(..), Some(leader)) if leader != self.shared.config.node => {
@@ -330,12 +244,19 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Forwards postponed requests as far as the limit allows.
-    fn forward_unsent(&mut self, now: Duration) {
-        while self.group.routes.may_forward(self.group.leader, FORWARDED_BYTES_MAX)
+    pub(in crate::core) fn forward_unsent(&mut self, now: Duration) {
+        while let Some((_, (_, next))) = self.group.routes.unsent.front()
+            && self.group.leader.is_none_or(|leader| {
+                self.shared.forwarder.has_room(self.destination(leader), &next.request)
+            })
             && let Some((deadline, (origin, command))) = self.group.routes.unsent.pop_front()
         {
             self.request_until(now, origin, command, deadline);
         }
+    }
+
+    fn destination(&self, peer: NodeId) -> Destination {
+        Destination { peer, range: self.group.range, root: None, address: self.group.address() }
     }
 
     pub(in crate::core) fn request_waits(
@@ -388,13 +309,12 @@ impl<E: Engine> Turn<'_, E> {
         if std::mem::replace(&mut self.group.routes.applied_term, applied.term) == applied.term {
             return;
         }
-        if self.group.is_data_range() {
-            self.shared.writes.router.term_begins(now, self.group.range, applied);
-        }
-        let overtaken = self.group.routes.overtaken_by(applied);
-        if !overtaken.is_empty() {
-            overtaken.into_iter().for_each(|id| self.not_received(id));
-            self.route_waiting(now);
+        self.shared.writes.router.term_begins(self.group.range);
+        for (forward, outcome) in self.shared.forwarder.overtaken(self.group.range, applied) {
+            match forward.origin {
+                Origin::Router(call) => self.shared.writes.router.forward_ended(now, call, outcome),
+                _ => self.forward_ended(now, forward, outcome),
+            }
         }
     }
 
@@ -404,62 +324,36 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.answer(range, applied, origin, answer);
     }
 
-    /// Processes the leader's response to a forwarded request.
-    pub(in crate::core) fn forward_answered(
+    /// Answers or repeats a request that this replica has forwarded.
+    pub(in crate::core) fn forward_ended(
         &mut self,
         now: Duration,
-        from: NodeId,
-        reply: pb::ForwardReply,
+        forward: Forward,
+        outcome: Outcome,
     ) {
-        if self.group.routes.forwarded.get(&reply.id).is_none_or(|f| f.leader != from) {
-            self.group.routes.timed_out_is_answered(reply.id);
-            return self.forward_unsent(now);
-        }
-        let Some(Forwarded { origin, route_by, command, sent, .. }) =
-            self.group.routes.take_forwarded(reply.id)
-        else {
-            return;
-        };
-        self.forward_unsent(now);
-        let (applied, answer) = (LogIndex(reply.applied), answer_of(reply));
-        if answer == Err(Error::NotLeader) {
-            self.wait_until(route_by, Unrouted::Request(origin, command));
-            // If there is a new leader or a new process of the leader already, no further event reports it.
-            let is_new_process = self.shared.processes.get(&from) != Some(&sent.process);
-            let is_new =
-                is_new_process || sent.after.is_some_and(|after| after.term != self.group.term);
-            if self.group.leader.is_some_and(|leader| leader != from || is_new) {
-                self.route_waiting(now);
-            }
-            return;
-        }
-        self.answer_when_applied(now, origin, answer, applied);
-    }
-
-    /// Fails writes that were forwarded to `node` before `lost_at`, because their outcome is unknown. Other requests
-    /// can be repeated at any time. They wait for the next leader, or for a way to this one.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    pub(in crate::core) fn peer_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
-        let forwarded = self.group.routes.forwarded.iter();
-        let is_lost = |f: &Forwarded| f.sent.ends_with_connection(&f.command.request, lost_at);
-        let lost = forwarded.filter(|(_, f)| f.leader == node && is_lost(f));
-        for id in lost.map(|(&id, _)| id).collect::<Vec<_>>() {
-            if let Some(lost) = self.group.routes.take_forwarded(id) {
-                if lost.command.request.may_be_repeated() {
-                    self.wait_until(lost.route_by, Unrouted::Request(lost.origin, lost.command));
-                    continue;
+        let Forward { origin, command, to, route_by, .. } = forward;
+        self.group.routes.forwarded -= 1;
+        let is_replaced = self.group.leader.is_some_and(|leader| leader != to.peer);
+        match outcome {
+            Outcome::MayRepeat => self.request_until(now, origin, command, route_by),
+            Outcome::Answered(Err(Error::NotLeader), _) => {
+                self.request_waits(origin, command, route_by);
+                // If there is a new leader or a new process of the leader already, no further event reports it.
+                let is_new_process = self.shared.contacts.process(to.peer) != forward.process;
+                let is_new_term = forward.after.is_some_and(|after| after.term != self.group.term);
+                if is_replaced || (self.group.leader.is_some() && (is_new_process || is_new_term)) {
+                    self.route_waiting(now);
                 }
-                // broken ResendsForwardedRequest: self.request(now, lost.origin, lost.command); continue;
-                self.answer(lost.origin, Err(Error::TimeoutDueToConnectionLost));
             }
+            Outcome::Answered(answer, applied) => {
+                self.answer_when_applied(now, origin, answer, applied)
+            }
+            Outcome::Unknown(Error::Timeout) if is_replaced => {
+                self.answer(origin, Err(Error::TimeoutDueToLeaderFail))
+            }
+            Outcome::Unknown(error) => self.answer(origin, Err(error)),
         }
-        self.group.routes.forget_timed_out(node);
-        // Later requests are affected by the next loss.
-        if self.group.routes.has_forwarded() {
-            self.waits_for(node);
-        }
-        self.route_waiting(now);
-        self.read_indexes_lost(now, node);
+        self.forward_unsent(now);
     }
 
     pub(in crate::core) fn routes_timeout(&mut self, now: Duration) {
@@ -476,17 +370,6 @@ impl<E: Engine> Turn<'_, E> {
         {
             self.fail_unrouted(what, Error::Timeout);
         }
-        while let Some((&id, first)) = self.group.routes.forwarded.first_key_value() {
-            if first.deadline > now {
-                break;
-            }
-            if let Some(late) = self.group.routes.take_late(id) {
-                let is_replaced = self.group.leader.is_some_and(|leader| leader != late.leader);
-                let error =
-                    if is_replaced { Error::TimeoutDueToLeaderFail } else { Error::Timeout };
-                self.answer(late.origin, Err(error));
-            }
-        }
         self.forward_unsent(now);
         let mut late = Vec::new();
         for proposal in self.group.routes.in_flight.iter_mut().take_while(|p| p.deadline <= now) {
@@ -498,7 +381,7 @@ impl<E: Engine> Turn<'_, E> {
     }
 }
 
-impl<E: Engine> NodeState<E> {
+impl<E: Engine> ShardState<E> {
     /// Sends a response to a request for `range`. `applied` is the index that this member has applied there.
     pub(in crate::core) fn answer(
         &mut self,
@@ -508,7 +391,7 @@ impl<E: Engine> NodeState<E> {
         answer: Result<Response, Error>,
     ) {
         match origin {
-            Origin::Router(call) => self.writes.answers.push((call, answer)),
+            Origin::Router(call) => self.writes.send(SplitMessage::Answer(call, answer)),
             Origin::Local(token) => {
                 self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
                 self.output.replies.push((token, answer));
@@ -528,7 +411,7 @@ impl<E: Engine> NodeState<E> {
                 let range = range.0;
                 let reply = pb::ForwardReply { id, kind, response, error, applied, range };
                 let bytes = reply.encoded_len();
-                self.frames.bulk(node, bytes).forward_replies.push(reply);
+                self.frames.bulk(node, Address::of_reply(id), bytes).forward_replies.push(reply);
             }
             Origin::None => {
                 if let Err(error) = answer {

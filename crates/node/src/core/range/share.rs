@@ -1,7 +1,7 @@
 //! Shares the core between ranges, so that a flood of requests to one of them does not delay the others.
 //!
 //! The output of a turn leaves the core at its end, so a request waits for all others of its turn. While several ranges
-//! have clients, each of them therefore processes at most [`CoreConfig::requests_at_once`](crate::core::CoreConfig) requests in a
+//! have clients, each of them therefore processes at most [`CoreSettings::requests_at_once`](crate::core::CoreSettings) requests in a
 //! turn. The others wait for the next turn, which begins immediately. A range that is alone has no limit, because large
 //! turns are more efficient.
 //!
@@ -15,7 +15,7 @@
 //!
 //! All ranges also share the log and the connections to peers, where a small entry waits behind all earlier ones. So while
 //! several ranges have clients, each leader also limits the size of its proposals in flight
-//! ([`CoreConfig::bytes_at_once`](crate::core::CoreConfig)). Further writes wait, in their order, until entries are applied.
+//! ([`CoreSettings::bytes_at_once`](crate::core::CoreSettings)). Further writes wait, in their order, until entries are applied.
 
 use std::time::Duration;
 
@@ -46,9 +46,20 @@ pub(in crate::core) struct Contention {
     last: Option<RangeId>,
     active_until: Duration,
     others_until: Duration,
+    other_shards_until: Duration,
 }
 
 impl Contention {
+    /// When the last request of this shard has arrived.
+    pub(in crate::core) fn request_at(&self) -> Option<Duration> {
+        self.active_until.checked_sub(ACTIVE_FOR)
+    }
+
+    /// All shards share the log and the connections.
+    pub(in crate::core) fn other_shard_had_request(&mut self, at: Duration) {
+        self.other_shards_until = at + ACTIVE_FOR;
+    }
+
     pub(in crate::core) fn request_arrives(&mut self, now: Duration, range: RangeId) {
         if self.last.replace(range) != Some(range) {
             self.others_until = self.active_until;
@@ -122,7 +133,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Processes a request of a local client, or one that a peer has forwarded, as soon as it is its turn.
     pub(in crate::core) fn request(&mut self, now: Duration, origin: Origin, command: Command) {
-        let deadline = now + self.shared.config.request_timeout;
+        let deadline = now + self.shared.config.settings.request_timeout;
         if self.group.routes.queued.is_empty() && self.has_share(now) {
             self.admit(now, deadline, origin, command);
         } else {
@@ -160,8 +171,9 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn has_too_many_bytes(&self, now: Duration) -> bool {
-        now < self.shared.contention.others_until
-            && self.raft().proposed_bytes() >= self.shared.config.bytes_at_once
+        let Contention { others_until, other_shards_until, .. } = self.shared.contention;
+        now < others_until.max(other_shards_until)
+            && self.raft().proposed_bytes() >= self.shared.config.settings.bytes_at_once
     }
 
     /// Whether the range may evaluate another request in this turn.
@@ -194,7 +206,7 @@ impl<E: Engine> Turn<'_, E> {
         self.may_evaluate()
             && (now >= self.shared.contention.others_until
                 || self.group.share.used == 0
-                || self.group.share.used.max(used) < self.shared.config.requests_at_once)
+                || self.group.share.used.max(used) < self.shared.config.settings.requests_at_once)
     }
 
     fn admit(&mut self, now: Duration, deadline: Duration, origin: Origin, command: Command) {

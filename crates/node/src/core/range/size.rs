@@ -12,7 +12,7 @@ use mvcc::engine::Engine;
 use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 use crate::core::range::Group;
-use crate::core::{Core, ENGINE_BYTES_A_BYTE};
+use crate::core::{ENGINE_BYTES_A_BYTE, Shard};
 
 /// The size of a range's rows in the state engine, without compression.
 #[derive(Clone, Copy, Debug, Default)]
@@ -100,7 +100,7 @@ impl<E: Engine> Group<E> {
     }
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// A compaction frees space only after the next checkpoint. Begins one now if the keyspace uses half of its quota or has the
     /// alarm `NOSPACE`, because its clients may be waiting for that space. The size alone is not enough: it falls as soon as the
     /// first data ranges have freed their part. The core calls this regularly for each awake range.

@@ -3,7 +3,7 @@
 //! 1. The member transfers its leaderships ([`Input::StepDown`](crate::core::Input::StepDown)). It still serves its clients
 //!    and forwards their requests to the new leader.
 //! 2. The driver stops accepting requests of clients, and waits for the responses.
-//! 3. [`Core::close`] answers what other members have forwarded. Its last message to each of them names the last
+//! 3. [`Shard::close`] answers what other members have forwarded. Its last message to each of them names the last
 //!    forwarded request that this member has received. The other member then knows that later ones were not executed,
 //!    and sends them to the new leader.
 //!
@@ -13,7 +13,6 @@
 use std::time::Duration;
 
 use etcd::Error;
-use multiraft::NodeId;
 use mvcc::engine::Engine;
 use raft::{Input, RoleKind};
 
@@ -38,20 +37,6 @@ impl<E: Engine> Turn<'_, E> {
         };
         self.group.transfers.push((origin, to));
         Ok(self.raft_mut().step(now, Input::TransferLeadership { to })?)
-    }
-
-    /// The leader has not received this forwarded request. It waits for the next leader, or for a connection.
-    pub(in crate::core) fn not_received(&mut self, id: u64) {
-        if let Some(forwarded) = self.group.routes.take_forwarded(id) {
-            self.request_waits(forwarded.origin, forwarded.command, forwarded.route_by);
-        }
-    }
-
-    /// Continues the waiting requests if there is a leader other than this unreachable peer.
-    pub(in crate::core) fn route_waiting_for_other(&mut self, now: Duration, peer: NodeId) {
-        if self.group.leader.is_some_and(|leader| leader != peer) {
-            self.route_waiting(now);
-        }
     }
 
     /// Answers all requests that peers have forwarded. The outcome of a proposal in flight is unknown.

@@ -18,6 +18,7 @@ use std::time::Duration;
 use catalog::{Catalog as _, SYSTEM_RANGE};
 use etcd::{Error, Machine};
 use multiraft::{NodeId, RangeId};
+use multiraft::{RangeMap, RangeSet};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use raft::multi::Hosted as _;
@@ -27,7 +28,8 @@ use crate::boot::{open_range, partitions_held, partitions_of, range_of};
 use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::Group;
 use crate::core::range::replicas::{founders, node_of};
-use crate::core::{Blame, Core, Fatal, RangeReport, RangeStatus, membership_row};
+use crate::core::{Address, SHARDS_MAX};
+use crate::core::{Blame, Fatal, RangeReport, RangeStatus, Shard, membership_row};
 
 /// The limits of one range.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +59,12 @@ pub(in crate::core) struct Ranges {
     pub(in crate::core) unconfirmed: BTreeSet<RangeId>,
     /// The contents of the sleeping ranges that were awake before.
     contents: BTreeMap<RangeId, Contents>,
+    /// Where the messages of each replica go on the other nodes.
+    pub(in crate::core) addresses: RangeMap<Address>,
+    /// The ranges with many committed entries to apply.
+    pub(in crate::core) behind: RangeSet,
+    /// When the load was last measured.
+    pub(in crate::core) measured_at: Duration,
 }
 
 /// The fields of a [`RangeReport`] that describe a state.
@@ -115,16 +123,19 @@ impl Ranges {
     }
 
     pub(in crate::core) fn forget(&mut self, range: RangeId) {
+        self.addresses.remove(range);
+        self.behind.remove(range);
         self.led.remove(&range);
         self.unconfirmed.remove(&range);
         self.contents.remove(&range);
     }
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// Wakes the system range, and creates the replicas of the keyspaces that it lists.
     pub(in crate::core) fn open_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
         let system = SYSTEM_RANGE;
+        self.ranges.addresses.insert(system, Address::of(catalog::KeyspaceId::SYSTEM));
         self.ranges.partitions = partitions_held(self.engine()).map_err(state_error)?;
         self.open_stored(now, system)?;
         self.keep_open(system, true);
@@ -153,7 +164,7 @@ impl<E: Engine> Core<E> {
     pub fn keep_open(&mut self, range: RangeId, is_open: bool) -> Option<RangeStatus> {
         if is_open {
             // Only the system range has no descriptor.
-            let descriptor = self.machine().view().descriptor(range).ok()?;
+            let descriptor = self.catalog().descriptor(range).ok()?;
             descriptor.is_none_or(|own| self.serves(&own.placement)).then_some(())?;
             self.ranges.unconfirmed.remove(&range);
         }
@@ -181,7 +192,7 @@ impl<E: Engine> Core<E> {
         };
         Ok(RangeReport {
             last: Some(raft.last()).filter(|_| !raft.membership().voters.is_empty()),
-            has_quorum: raft.is_quorum(|id| self.shared.nodes.is_up(node_of(replica, id))),
+            has_quorum: raft.is_quorum(|id| self.shared.node.nodes.is_up(node_of(replica, id))),
             lags: raft.peers().map(lag).filter(|&(_, lag)| lag > 0).collect(),
             leader: raft.leader().as_ref().map(node),
             voters: raft.membership().voters.iter().map(node).collect(),
@@ -222,7 +233,8 @@ impl<E: Engine> Core<E> {
 
     fn is_idle(&self, now: Duration, group: &Group<E>) -> bool {
         let (range, state) = (group.range, group.machine.state());
-        let is_unused = !group.is_open && now >= group.used_at + self.shared.config.sleep_after;
+        let is_unused =
+            !group.is_open && now >= group.used_at + self.shared.config.settings.range_sleep_after;
         is_unused
             && self.shared.store.priority(range) == multiraft::RangePriority::Normal
             && !self.shared.checks.concerns(range)
@@ -301,7 +313,8 @@ impl<E: Engine> Core<E> {
         let _blame = Blame::on(range);
         let mut config = self.shared.config.machine.clone();
         // A leader that wakes again in the same term must choose other ids for leases.
-        config.seed ^= self.shared.wakes.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let wake = self.shared.wakes * SHARDS_MAX as u64 + self.shared.shard.0 as u64;
+        config.seed ^= wake.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.shared.wakes += 1;
         let placed = self.placed(range)?;
         if placed.is_none() && range != SYSTEM_RANGE {
@@ -322,7 +335,7 @@ impl<E: Engine> Core<E> {
         if machine.applied().index == 0 && raft.applied() >= founded.index {
             let (index, term) = (founded.index.0, founded.term.0);
             let row = founded_with.as_ref().map(membership_row);
-            let role = placed.as_ref().map(|placed| self.machine().view().founding_row(placed));
+            let role = placed.as_ref().map(|placed| self.catalog().founding_row(placed));
             let role = role
                 .transpose()
                 .map_err(state_error)?

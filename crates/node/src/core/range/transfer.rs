@@ -85,7 +85,11 @@ impl<E: Engine> Turn<'_, E> {
         if let Some(node) = node.filter(|_| !ids.is_empty()) {
             let times =
                 pb::LeaseTimes { range: self.group.range.0, term: self.group.term.0, ids, left_ms };
-            self.shared.frames.first(node, times.encoded_len()).lease_times.push(times);
+            self.shared
+                .frames
+                .first(node, self.group.address(), times.encoded_len())
+                .lease_times
+                .push(times);
         }
     }
 
@@ -115,7 +119,7 @@ impl<E: Engine> Turn<'_, E> {
     /// Transfers the leadership, because the operator wants no leaders on this node, or because its disk is slow.
     pub(in crate::core) fn hand_over_to_serving_node(&mut self, now: Duration) {
         let recently = self.group.handed_over.is_some_and(|before| now < before.at + before.kept);
-        let nodes = &self.shared.nodes;
+        let nodes = &self.shared.node.nodes;
         let is_better = |&to: &ReplicaId| {
             let is_leaving =
                 |node| nodes.get(node).is_none_or(|node| node.duty == placement::Duty::Leaving);
@@ -156,17 +160,18 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn has_space(&self, peer: ReplicaId) -> bool {
-        self.shared.space.has_peer_space(self.node_of(peer))
+        self.shared.node.has_space(self.node_of(peer))
     }
 
     /// The reachable voter that has most of the log. A voter that drains, leaves or has a full disk is the last choice.
     pub(in crate::core) fn successor(&self) -> Option<ReplicaId> {
         let raft = self.raft();
         let voters = &raft.membership().voters;
-        let heard = |id: ReplicaId| self.shared.heard_since.contains_key(&self.node_of(id));
+        let heard =
+            |id: ReplicaId| self.shared.contacts.connected_since(self.node_of(id)).is_some();
         let peers = raft.peers().filter(|peer| voters.contains(&peer.id) && heard(peer.id));
-        let stays = |id: ReplicaId| self.shared.nodes.is_serving(self.node_of(id));
-        let is_trusted = |id: ReplicaId| !self.shared.nodes.is_doubted(self.node_of(id));
+        let stays = |id: ReplicaId| self.shared.node.nodes.is_serving(self.node_of(id));
+        let is_trusted = |id: ReplicaId| !self.shared.node.nodes.is_doubted(self.node_of(id));
         peers
             .max_by_key(|peer| {
                 (stays(peer.id), self.has_space(peer.id), is_trusted(peer.id), peer.matched)

@@ -63,7 +63,9 @@ fn a_short_request_does_not_wait_for_large_ones() {
 #[test]
 fn requests_wait_until_the_leader_answers_late_ones() {
     let mut cluster = Cluster::with_large_puts();
-    let forwards = |frame: &Bytes| pb::Frame::decode(frame.clone()).unwrap().forwards.len();
+    let forwards = |frame: &Bytes| {
+        sections_of(frame.clone()).iter().flat_map(|section| &section.forwards).count()
+    };
     let slow: Vec<_> = cluster.frames.extract_if(.., |(.., frame)| forwards(frame) > 0).collect();
     let later = PUTS + 1;
     for step in 0..80 {
@@ -192,11 +194,11 @@ fn a_process_refuses_requests_for_its_predecessor() {
     assert!(frames.iter().any(|frame| crate::core::FrameContents::of(frame).has_requests));
     for frame in frames {
         let mut frame = pb::Frame::decode(frame).unwrap();
-        frame.forwards.iter_mut().for_each(|forward| forward.process += 1);
+        frame.sections[0].forwards.iter_mut().for_each(|forward| forward.process += 1);
         cluster.handle(1, Input::Frame(NodeId(2), frame.encode_to_vec().into()));
     }
     let refused = |reply: pb::ForwardReply| reply.error.is_some();
     let replies = cluster.take_frames(1, 2).into_iter();
-    let mut replies = replies.flat_map(|frame| pb::Frame::decode(frame).unwrap().forward_replies);
+    let mut replies = replies.flat_map(sections_of).flat_map(|section| section.forward_replies);
     assert!(replies.next().is_some_and(refused));
 }

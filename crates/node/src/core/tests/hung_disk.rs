@@ -4,7 +4,7 @@ use raft::AfterSync;
 use raft::multi::Hosted as _;
 
 use super::*;
-use crate::core::WriteId;
+use multiraft::WriteId;
 
 /// The maximum size of the log that a replica keeps in memory, for recent and for waiting entries.
 const HELD_MAX: usize = 1 << 20;
@@ -38,7 +38,10 @@ fn with_liveness_and_ranges(ranges: u64) -> Cluster {
         raft.recent_bytes_max = HELD_MAX;
         raft.uncommitted_bytes_max = HELD_MAX;
         let config = config(node, etcd::Limits::default());
-        let config = CoreConfig { reads: Reads::Lease, ..config };
+        let config = CoreConfig {
+            settings: crate::core::CoreSettings { reads: Reads::Lease, ..config.settings },
+            ..config
+        };
         let liveness = multiraft::liveness::LivenessConfig {
             heartbeat_interval: Duration::from_millis(100),
             support_duration: Duration::from_millis(700),
@@ -123,7 +126,7 @@ impl Cluster {
     }
 
     fn led(&self, node: u64) -> usize {
-        self.cores[&node].status().ranges_led
+        self.cores[&node].counts().ranges_led
     }
 
     /// The number of consensus messages that are sent within one second.
@@ -133,7 +136,10 @@ impl Cluster {
         while self.now < second {
             self.advance(hung);
             let frames = self.frames.iter().map(|(_, _, frame)| pb::Frame::decode(frame.clone()));
-            messages += frames.map(|frame| frame.unwrap().messages.len()).sum::<usize>();
+            messages += frames
+                .flat_map(|frame| frame.unwrap().sections)
+                .map(|section| section.messages.len())
+                .sum::<usize>();
         }
         messages
     }
@@ -261,7 +267,7 @@ fn a_checkpoint_waits_for_the_log() {
         cluster.advance(&mut hung);
         assert!(cluster.jobs.is_empty(), "the log does not contain the entry");
         if is_full {
-            cluster.step(1, Input::LogFull(true));
+            cluster.step(1, NodeInput::LogFull(true).into());
             cluster.advance(&mut hung);
         } else {
             cluster.recover(hung.unwrap());

@@ -317,9 +317,9 @@ fn many_entries_are_applied_in_several_turns() {
     let limits = cluster.cores[&3].data().config().limits.clone();
     let mut raft = raft::Config::new(replica(3), 33);
     raft.committed_bytes_max = 1;
-    cluster
-        .cores
-        .insert(3, new_core(CoreConfig { apply_at_once: 10, ..config(3, limits) }, &raft, 0));
+    let mut config = config(3, limits);
+    config.settings.apply_at_once = 10;
+    cluster.cores.insert(3, new_core(config, &raft, 0));
     cluster.elect(1, &NODES);
     cluster.finish_work();
     for number in 0..50 {

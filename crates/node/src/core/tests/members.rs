@@ -49,7 +49,7 @@ fn a_removed_member_is_no_learner() {
     cluster.step(leader, Input::Client(SYSTEM_RANGE.into(), Token(1), remove.into()));
     run(&mut cluster, &NODES, 2);
     let core = &cluster.cores[&removed];
-    assert!(core.shared.nodes.get(NodeId(removed)).is_none(), "it has applied its removal");
+    assert!(core.shared.node.nodes.get(NodeId(removed)).is_none(), "it has applied its removal");
     assert!(!core.status().is_learner);
 }
 
@@ -78,7 +78,7 @@ fn a_refused_removal_of_the_leader_does_not_move_the_leadership() {
     cluster.step(leader, Input::Client(SYSTEM_RANGE.into(), Token(1), remove.into()));
     run(&mut cluster, &others, 2);
     assert_eq!(cluster.replies.get(&1), Some(&Err(Error::Unhealthy)));
-    assert!(cluster.cores[&leader].system_group().serving);
+    assert!(cluster.cores[&leader].groups[SYSTEM_RANGE].serving);
 }
 
 /// No later entry may follow, with which the log would store that the change is committed.

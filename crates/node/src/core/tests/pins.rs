@@ -91,8 +91,7 @@ impl Behind {
         let core = self.cluster.cores.get_mut(&1).unwrap();
         let priority = core.shared.store.priority(self.range);
         core.outgoing.push(priority, out.clone());
-        core.outgoing.next((out.node, priority));
-        let view = core.snapshot_view(Duration::ZERO, &out).unwrap();
+        let (_, view) = core.next_snapshot(Duration::ZERO).unwrap().unwrap();
         assert_eq!(self.pinned(), Some(LogIndex(view.applied().index)));
         (out, view)
     }

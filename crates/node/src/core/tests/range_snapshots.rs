@@ -131,7 +131,7 @@ fn a_snapshot_message_without_data_is_ignored() {
         let before = cluster.cores[&2].store().replica(RangeId(range)).unwrap().raft().applied();
         let (_, envelope) = snapshot(&cluster, range);
         let messages = vec![crate::wire::message::encode(envelope)];
-        let frame = pb::Frame { messages, ..pb::Frame::default() };
+        let frame = frame_with(pb::Section { messages, ..pb::Section::default() });
         cluster.handle(2, Input::Frame(NodeId(1), frame.encode_to_vec().into()));
         let after = cluster.cores[&2].store().replica(RangeId(range)).unwrap().raft().applied();
         assert_eq!(after, before);

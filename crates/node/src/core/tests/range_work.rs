@@ -228,7 +228,7 @@ fn a_snapshot_does_not_affect_proposals_of_other_ranges() {
     };
     let envelope = multiraft::Envelope { range: RANGE, message };
     let messages = vec![crate::wire::message::encode(envelope)];
-    let frame = pb::Frame { messages, ..pb::Frame::default() }.encode_to_vec();
+    let frame = frame_with(pb::Section { messages, ..pb::Section::default() }).encode_to_vec();
     cluster.step(1, Input::Frame(NodeId(2), frame.into()));
     let put = ep::PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
     cluster.step(1, in_range(7, Request::Put(put)));

@@ -13,6 +13,7 @@ fn overloaded(slow: u64) -> (Cluster, u64) {
     (config.checkpoints.bytes_max, config.checkpoints.memtable_bytes_max) =
         (BYTES_MAX / 4, BYTES_MAX);
     config.normal_priority.requests_max = None;
+    let mut cluster = cluster.and_ranges();
     cluster.elect(1, &NODES);
     let mut immediate = 0;
     for token in 0..PUTS {
@@ -200,7 +201,7 @@ fn a_follower_whose_checkpoint_hangs_falls_behind_and_catches_up() {
 fn proposed_at_once(has_neighbour: bool) -> usize {
     let mut cluster = Cluster::with_ranges();
     let config = &mut cluster.cores.get_mut(&1).unwrap().shared.config;
-    (config.bytes_at_once, config.normal_priority.requests_max) = (3_000, None);
+    (config.settings.bytes_at_once, config.normal_priority.requests_max) = (3_000, None);
     cluster.elect(1, &NODES);
     if has_neighbour {
         cluster.put(1, PUTS, "k");

@@ -56,7 +56,11 @@ impl TestNode {
             initial_cluster: [(name.to_owned(), urls)].into(),
             election_timeout: Duration::from_millis(300),
             heartbeat_interval: Duration::from_millis(30),
-            request_timeout: PATIENCE,
+            core: node::core::CoreSettings {
+                request_timeout: PATIENCE,
+                shards: node::ShardCount::new(2).unwrap(),
+                ..Default::default()
+            },
             ..Config::single(dir.path().join("data"))
         };
         Self { config, running: None, dir }
@@ -77,7 +81,7 @@ impl TestNode {
         members.extend(nodes[1].config.initial_cluster.clone());
         for node in &mut nodes {
             node.config.initial_cluster = members.clone();
-            node.config.request_timeout = request_timeout;
+            node.config.core.request_timeout = request_timeout;
             node.start();
         }
         for node in &nodes {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use multiraft::{NodeId, RangeId};
 
 use super::outgoing::{QueryTimeouts, RangeQuery};
+use crate::core::ShardCount;
 
 /// The maximum size of the queries that wait for one replica, and for all.
 const RANGE_BYTES_MAX: usize = 4 << 20;
@@ -28,6 +29,8 @@ struct Waiting {
 /// See the [module](self).
 pub(in crate::core) struct IncomingQueries {
     silence: Duration,
+    /// The share of this shard in [`ALL_BYTES_MAX`].
+    bytes_max: usize,
     waiting: BTreeMap<RangeId, Waiting>,
     bytes: usize,
     /// The keyspace of each query that a worker thread has.
@@ -36,8 +39,9 @@ pub(in crate::core) struct IncomingQueries {
 }
 
 impl IncomingQueries {
-    pub(in crate::core) fn new(timeouts: QueryTimeouts) -> Self {
+    pub(in crate::core) fn new(timeouts: QueryTimeouts, shards: ShardCount) -> Self {
         Self {
+            bytes_max: ALL_BYTES_MAX / shards.get(),
             silence: timeouts.silence,
             waiting: BTreeMap::new(),
             bytes: 0,
@@ -49,7 +53,7 @@ impl IncomingQueries {
     /// Keeps a query until its replica can answer. Returns false if there is no room.
     pub(super) fn hold(&mut self, now: Duration, from: NodeId, asked: RangeQuery) -> bool {
         let of_range = self.waiting.entry(asked.range).or_default();
-        let has_room = of_range.bytes < RANGE_BYTES_MAX && self.bytes < ALL_BYTES_MAX;
+        let has_room = of_range.bytes < RANGE_BYTES_MAX && self.bytes < self.bytes_max;
         if has_room {
             of_range.bytes += asked.bytes();
             self.bytes += asked.bytes();
@@ -153,7 +157,7 @@ mod tests {
 
     #[test]
     fn queries_wait_for_their_revision_within_limits() {
-        let mut all = IncomingQueries::new(TIMEOUTS);
+        let mut all = IncomingQueries::new(TIMEOUTS, ShardCount::ONE);
         assert!((0..100_000).any(|_| !all.hold(SECOND, PEER, asked(1, 50))));
         assert!(all.hold(SECOND, PEER, asked(2, 41)));
         assert_eq!(all.release(SECOND, |_| Some(state_at(40))), []);
@@ -164,7 +168,7 @@ mod tests {
 
     #[test]
     fn the_senders_of_running_queries_are_reminded() {
-        let mut all = IncomingQueries::new(TIMEOUTS);
+        let mut all = IncomingQueries::new(TIMEOUTS, ShardCount::ONE);
         let begun: Vec<u64> =
             (0..100).filter(|&id| all.begin(SECOND, PEER, id, RangeId(1))).collect();
         assert_eq!(begun.len(), RUNNING_MAX);

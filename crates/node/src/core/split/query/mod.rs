@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{Catalog as _, SYSTEM_RANGE};
+use catalog::Catalog as _;
 use etcd::Error;
 use etcd::split::{Answer, Query};
 use multiraft::{NodeId, RangeId};
@@ -24,20 +24,24 @@ use prost::Message as _;
 pub(in crate::core) use self::incoming::IncomingQueries;
 pub(in crate::core) use self::outgoing::OutgoingQueries;
 use self::outgoing::{QueryTimeouts, RangeQuery, Reply};
-use crate::core::range::NodeState;
+use crate::core::Address;
+use crate::core::range::ShardState;
 use crate::core::range::table::state_error;
-use crate::core::{Core, CoreConfig, Fatal, Task, TaskKind, Token};
+use crate::core::{CoreConfig, Fatal, Shard, Task, TaskKind, Token};
 use crate::wire::pb::Nothing;
 use crate::wire::query::{Outcome, QueryMessage, QueryReply};
 use crate::wire::request::{decode_error, encode_error};
 
 impl CoreConfig {
     pub(in crate::core) fn query_timeouts(&self) -> QueryTimeouts {
-        QueryTimeouts { silence: self.replica.election_timeout / 4, timeout: self.request_timeout }
+        QueryTimeouts {
+            silence: self.replica.election_timeout / 4,
+            timeout: self.settings.request_timeout,
+        }
     }
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// Begins a query. Its result will be in [`Output::answers`](crate::core::Output::answers).
     pub(in crate::core) fn query(
         &mut self,
@@ -60,17 +64,22 @@ impl<E: Engine> Core<E> {
         for (from, id) in self.incoming_queries.reminders(now) {
             self.reply_to_query(now, from, id, Reply::Working);
         }
-        let replicas =
-            |range| self.shared.replicas_to_ask(&self.groups[SYSTEM_RANGE].machine.view(), range);
+        if self.outgoing_queries.next_deadline().is_none() {
+            return Ok(());
+        }
+        let catalog = self.catalog();
+        let replicas = |range| self.shared.replicas_to_ask(&catalog, range);
         for (node, asked) in self.outgoing_queries.poll(now, replicas) {
-            if node == self.shared.config.node {
+            // A copy asks the ranges of another keyspace, which may be in another shard.
+            let address = self.address_of(asked.range);
+            if node == self.shared.config.node && self.shared.is_own(address) {
                 self.serve_query(now, node, asked)?;
                 continue;
             }
             let RangeQuery { id, range, query, is_large } = asked;
             let message =
                 QueryMessage { id, range: range.0, query: query.encode_to_vec().into(), is_large };
-            self.shared.frames.bulk(node, message.encoded_len()).queries.push(message);
+            self.shared.frames.bulk(node, address, message.encoded_len()).queries.push(message);
         }
         self.shared.output.answers.append(&mut self.outgoing_queries.take_answers());
         Ok(())
@@ -120,7 +129,7 @@ impl<E: Engine> Core<E> {
 
     /// The range that stands for the keyspace of a range, where keyspaces get fair shares.
     fn first_range_of(&self, range: RangeId) -> Result<RangeId, Fatal> {
-        let descriptor = self.machine().view().descriptor(range).map_err(state_error)?;
+        let descriptor = self.catalog().descriptor(range).map_err(state_error)?;
         Ok(descriptor.and_then(|descriptor| descriptor.root()).unwrap_or(range))
     }
 
@@ -181,7 +190,7 @@ impl<E: Engine> Core<E> {
         let limits = self.shared.config.machine.limits.clone();
         let mut task = Task::once(TaskKind::Scan, move || {
             let answer = asked.query.answer(&view, &limits);
-            Box::new(move |core: &mut Core<E>, now| {
+            Box::new(move |core: &mut Shard<E>, now| {
                 core.incoming_queries.end(from, id);
                 core.reply_to_query(now, from, id, Reply::Done(answer));
                 Ok(())
@@ -193,7 +202,8 @@ impl<E: Engine> Core<E> {
     }
 
     fn reply_to_query(&mut self, now: Duration, to: NodeId, id: u64, reply: Reply) {
-        if to == self.shared.config.node {
+        let address = Address::of_reply(id);
+        if to == self.shared.config.node && self.shared.is_own(address) {
             return self.outgoing_queries.replied(now, to, id, reply);
         }
         let outcome = match reply {
@@ -204,11 +214,11 @@ impl<E: Engine> Core<E> {
             Reply::Refused => None,
         };
         let reply = QueryReply { id, outcome };
-        self.shared.frames.bulk(to, reply.encoded_len()).query_replies.push(reply);
+        self.shared.frames.bulk(to, address, reply.encoded_len()).query_replies.push(reply);
     }
 }
 
-impl<E: Engine> NodeState<E> {
+impl<E: Engine> ShardState<E> {
     /// The nodes that may have the data of a range. This node is first, and then the nearest ones that can be reached.
     fn replicas_to_ask(&self, catalog: &View, range: RangeId) -> Result<Vec<NodeId>, Error> {
         let Some(descriptor) = catalog.descriptor(range)? else {
@@ -229,12 +239,13 @@ impl<E: Engine> NodeState<E> {
             .collect();
         replicas.sort_by_key(|replica| {
             let id = NodeId(replica.node);
-            let node = self.nodes.get(NodeId(replica.node));
-            let is_up = self.nodes.is_up(id) && !self.unreachable.contains(&id);
+            let node = self.node.nodes.get(NodeId(replica.node));
+            let is_up = self.node.nodes.is_up(id) && !self.contacts.is_unreachable(id);
             let serves = placement.serving().any(|one| one.node == id.0);
             let is_sound =
                 node.is_some_and(|node| node.relay == 0 && node.health == Health::Steady);
-            let closeness = self.nodes.get(own).zip(node).map(|(own, node)| own.closeness(node));
+            let closeness =
+                self.node.nodes.get(own).zip(node).map(|(own, node)| own.closeness(node));
             Reverse((
                 id == own && serves,
                 is_up,

@@ -19,6 +19,7 @@ use multiraft::{NodeId, RangeId};
 use prost::Message as _;
 
 use super::held_watches::HeldWatches;
+use crate::core::ShardCount;
 use crate::core::Token;
 
 /// The maximum numbers of small and of large queries that one node has been asked.
@@ -145,6 +146,8 @@ pub(in crate::core) struct OutgoingQueries {
     windows: BTreeMap<(NodeId, bool), Window>,
     keyspace_bytes: BTreeMap<RangeId, usize>,
     all_bytes: usize,
+    /// The share of this shard in [`ALL_BYTES_MAX`]. One keyspace gets at most half of it.
+    all_bytes_max: usize,
     /// The nodes that have been silent, and until when other replicas are preferred.
     silent: BTreeMap<NodeId, Duration>,
     answers: Vec<(Token, Result<Answer, Error>)>,
@@ -152,8 +155,9 @@ pub(in crate::core) struct OutgoingQueries {
 }
 
 impl OutgoingQueries {
-    pub(in crate::core) fn new(timeouts: QueryTimeouts) -> Self {
+    pub(in crate::core) fn new(timeouts: QueryTimeouts, shards: ShardCount) -> Self {
         Self {
+            all_bytes_max: ALL_BYTES_MAX / shards.get(),
             timeouts,
             pending: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -175,7 +179,9 @@ impl OutgoingQueries {
         asked: RangeQuery,
     ) {
         let used = self.keyspace_bytes.get(&keyspace).copied().unwrap_or(0);
-        if used >= KEYSPACE_BYTES_MAX || self.all_bytes >= ALL_BYTES_MAX {
+        if used >= KEYSPACE_BYTES_MAX.min(self.all_bytes_max / 2)
+            || self.all_bytes >= self.all_bytes_max
+        {
             return self.answers.push((token, Err(Error::TooManyRequests)));
         }
         self.keyspace_bytes.insert(keyspace, used + asked.bytes());
@@ -368,8 +374,10 @@ mod tests {
 
     /// Adds queries of these keyspaces, with the ids 0, 1 and so on.
     fn queries(keyspaces: impl IntoIterator<Item = u64>, is_large: bool) -> OutgoingQueries {
-        let mut queries =
-            OutgoingQueries::new(QueryTimeouts { silence: ms(100), timeout: ms(1000) });
+        let mut queries = OutgoingQueries::new(
+            QueryTimeouts { silence: ms(100), timeout: ms(1000) },
+            ShardCount::ONE,
+        );
         (0..).zip(keyspaces).for_each(|(id, keyspace)| {
             queries.add(ms(0), Token(id), RangeId(keyspace), asked(id, is_large))
         });

@@ -22,7 +22,7 @@ use crate::boot::partitions_of;
 use crate::core::range::size::RowBytes;
 use crate::core::range::table::state_error;
 use crate::core::task::Then;
-use crate::core::{Core, Fatal, Task, TaskKind, membership_row, stored_membership};
+use crate::core::{Fatal, Shard, Task, TaskKind, membership_row, stored_membership};
 
 /// Where the first replicas of a range begin that a split has created.
 pub(crate) fn heir_state(range: &RangeDescriptor) -> Heir {
@@ -45,7 +45,7 @@ enum Destination {
     Heir(Box<RangeDescriptor>),
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// The heirs of the entries that wait.
     pub(in crate::core) fn awaited_heirs(&self) -> impl Iterator<Item = RangeId> {
         self.shared.resizing.applying.iter().filter_map(|&range| self.heir_of(range))
@@ -70,7 +70,7 @@ impl<E: Engine> Core<E> {
         if self.groups[range].is_damaged {
             return Ok(Destination::Nowhere);
         }
-        let catalog = self.machine().view();
+        let catalog = self.catalog();
         let Some(heir) = catalog.descriptor(id)? else {
             // The heir was merged again, or the local catalog lags.
             return Ok(if catalog.was_deleted(id)? {
@@ -127,7 +127,7 @@ impl<E: Engine> Core<E> {
             let task = Task::new(TaskKind::Resize, move || {
                 let _blame = crate::core::Blame::on(range);
                 let done = write()?;
-                Ok(Box::new(move |core: &mut Core<E>, now| {
+                Ok(Box::new(move |core: &mut Shard<E>, now| {
                     core.jobs_done(now, Vec::new(), &[])?;
                     core.resized(now, range, done)?;
                     if let Some(heir) = heir {

@@ -27,7 +27,7 @@ pub(crate) use self::apply::heir_state;
 pub(in crate::core) use self::policy::SplitPolicy;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
-use crate::core::{Core, Fatal, Origin, Problem, ProblemKind};
+use crate::core::{Fatal, Origin, Problem, ProblemKind, Shard};
 
 /// A queue of splits and merges is a problem if none has ended for this many election timeouts.
 const STUCK_AFTER_TIMEOUTS: u32 = 30;
@@ -39,6 +39,8 @@ pub(in crate::core) struct Resizing {
     pub(in crate::core) applying: BTreeSet<RangeId>,
     /// The number of such entries that this process has applied.
     pub(in crate::core) applied: u64,
+    /// The requests to the leaders of this shard in the last interval of the load measurement.
+    pub(in crate::core) requests: u64,
     pub(in crate::core) heirs: heirs::Heirs,
     /// By the first range of each keyspace that has a queue.
     queued: BTreeMap<RangeId, QueueProgress>,
@@ -81,7 +83,7 @@ impl<E: Engine> Group<E> {
     }
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// The records of a range with a replica on this node have changed.
     pub(in crate::core) fn follow_resizes(&mut self, now: Duration, placed: &Placed) {
         let range = placed.range.id();
@@ -141,7 +143,7 @@ impl<E: Engine> Core<E> {
         {
             // In between, the leader of the keyspace runs the change. It also reports the end of a merge.
             self.wake(now, range)?;
-            let catalog = self.machine().view();
+            let catalog = self.catalog();
             let Some(mut turn) = self.turn(range).filter(|turn| turn.group.may_propose()) else {
                 return Ok(false);
             };
@@ -176,7 +178,7 @@ impl<E: Engine> Core<E> {
         placed: &Placed,
     ) -> Result<Option<LogEnd>, Fatal> {
         let Placed { keyspace, range } = placed;
-        let nodes = &self.shared.nodes;
+        let nodes = &self.shared.node.nodes;
         let mut log = LogEnd { node: self.shared.config.node.0, ..LogEnd::default() };
         let remaining =
             range.placement.wanted().filter(|one| nodes.get(NodeId(one.node)).is_some());
@@ -187,7 +189,7 @@ impl<E: Engine> Core<E> {
             return Ok(Some(log));
         }
         // The keys can only be in the left neighbour, which needs the root to continue.
-        let catalog = self.machine().view();
+        let catalog = self.catalog();
         let usable = |id: Option<RangeId>| {
             catalog.descriptor(id?).ok()?.filter(|one| !one.placement.is_lost(&nodes.all))
         };
@@ -205,7 +207,8 @@ impl<E: Engine> Core<E> {
         }
         // If the neighbour has applied an entry of its new leader without the split, it keeps the keys. The catalog then undoes the split.
         let group = &self.groups[left.id()];
-        let has_leader = group.leader.is_some_and(|leader| self.shared.nodes.get(leader).is_some());
+        let has_leader =
+            group.leader.is_some_and(|leader| self.shared.node.nodes.get(leader).is_some());
         let span = DataSpan::of(&state).map_err(state_error)?.unwrap_or_default();
         log.is_covered = !group.is_root() && span.keys().contains(&range.start);
         Ok((has_leader && state.applied().term == group.term.0).then_some(log))
@@ -213,7 +216,7 @@ impl<E: Engine> Core<E> {
 
     /// The keyspaces that this node leads, and whose splits or merges have waited for long.
     pub(in crate::core) fn stuck_resizes(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
-        let catalog = self.machine().view();
+        let catalog = self.catalog();
         let shared = &mut self.shared;
         let patience = STUCK_AFTER_TIMEOUTS * shared.config.replica.election_timeout;
         shared.resizing.queued.retain(|&range, _| shared.store.replica(range).is_some());
@@ -224,7 +227,7 @@ impl<E: Engine> Core<E> {
                 && let Some(Placed { keyspace, .. }) = self.placed(range)?
                 && let Some(request) = keyspace.resizes.queue.first()
                 && let Some(cause) = keyspace
-                    .resize_waits_for(&catalog, &self.shared.nodes.all)
+                    .resize_waits_for(&catalog, &self.shared.node.nodes.all)
                     .map_err(state_error)?
             {
                 let text = format!("{request} in keyspace {} waits for {cause}", keyspace.name);
@@ -311,7 +314,7 @@ impl<E: Engine> Turn<'_, E> {
         if change.is_merge {
             for id in [change.left(), change.right()] {
                 let range = catalog.descriptor(id)?;
-                if range.is_some_and(|range| range.placement.is_lost(&self.shared.nodes.all)) {
+                if range.is_some_and(|range| range.placement.is_lost(&self.shared.node.nodes.all)) {
                     // A lost range never answers. The old layout with the new number refuses the merge.
                     root.restore_layout(layout, (**layout).clone(), change.number);
                     return Ok(Progress::Waits);
@@ -333,7 +336,7 @@ impl<E: Engine> Turn<'_, E> {
         if keyspace.recoveries <= totals.recoveries.max(totals.announced_recoveries) {
             return Ok(());
         }
-        let nodes = &self.shared.nodes.all;
+        let nodes = &self.shared.node.nodes.all;
         let is_down = |range: &catalog::RangeDescriptor| {
             range.is_refilling
                 || range.placement.is_lost(nodes)
@@ -357,7 +360,7 @@ impl<E: Engine> Turn<'_, E> {
             let is_sound = |one: &catalog::RangeDescriptor| {
                 one.recovery.is_none()
                     && !one.is_refilling
-                    && !one.placement.is_lost(&self.shared.nodes.all)
+                    && !one.placement.is_lost(&self.shared.node.nodes.all)
             };
             if catalog.counts()?.recovery != 0 || !catalog.ranges_of(keyspace)?.iter().all(is_sound)
             {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{BOUNDARY_BYTES_MAX, Catalog as _, ResizeReason, ResizeRequest, SYSTEM_RANGE};
+use catalog::{BOUNDARY_BYTES_MAX, Catalog as _, ResizeReason, ResizeRequest};
 use etcd::Error;
 use etcd::split::{DataSpan, MERGED_BYTES_MAX, RangeRow};
 use multiraft::RangeId;
@@ -11,19 +11,16 @@ use mvcc::engine::Engine;
 
 use super::policy::SizeStep;
 use crate::core::range::table::state_error;
-use crate::core::{Core, Fatal, Origin, TaskKind};
+use crate::core::shards::Notice;
+use crate::core::{Fatal, Origin, Shard, TaskKind};
 
 /// The maximum number of merges that a root asks for at a time.
 const MERGES_AT_ONCE: usize = 8;
 
-impl<E: Engine> Core<E> {
-    /// Checks the sizes of the ranges that this node leads. The core calls this regularly, with the free space of the engine's disk.
-    pub(in crate::core) fn request_resizes(
-        &mut self,
-        now: Duration,
-        free_bytes: u64,
-    ) -> Result<(), Fatal> {
-        let disk_bytes = free_bytes.saturating_add(self.shared.checkpoints.state_bytes);
+impl<E: Engine> Shard<E> {
+    /// Checks the sizes of the ranges that this shard leads.
+    pub(in crate::core) fn request_resizes(&mut self, now: Duration) -> Result<(), Fatal> {
+        let disk_bytes = self.shared.node.disk_bytes;
         let due = self
             .groups
             .iter()
@@ -46,12 +43,7 @@ impl<E: Engine> Core<E> {
     fn check_size(&mut self, now: Duration, range: RangeId, bytes_max: u64) -> Result<(), Fatal> {
         let group = self.groups.get_mut(range).expect("the range is awake");
         let bytes = group.size_bytes_near(|bytes| bytes > bytes_max).map_err(state_error)?;
-        self.problems.sizes.observe_range(
-            range,
-            bytes,
-            bytes_max,
-            group.split_policy.is_indivisible,
-        );
+        self.sizes.observe_range(range, bytes, bytes_max, group.split_policy.is_indivisible);
         // A compaction may be about to make the range small again.
         if bytes <= bytes_max || (group.machine.state().has_garbage() && bytes / 2 <= bytes_max) {
             return Ok(());
@@ -83,7 +75,7 @@ impl<E: Engine> Core<E> {
     /// Some data ranges that their left neighbours can take (P6). The result must be too small to split again soon.
     fn idle_ranges(&self, root: RangeId, bytes_max: u64) -> Result<Vec<DataSpan>, Error> {
         let machine = &self.groups[root].machine;
-        let catalog = self.machine().view();
+        let catalog = self.catalog();
         let state = machine.view();
         let mut found = Vec::new();
         // The size of the left neighbour after the merges so far. The first range has no neighbour.
@@ -118,8 +110,9 @@ impl<E: Engine> Core<E> {
         now: Duration,
         elapsed: Duration,
     ) -> Result<(), Fatal> {
-        let all: u64 =
+        self.shared.resizing.requests =
             self.groups.values().filter(|group| group.serving).map(|group| group.requests).sum();
+        let all = self.shared.resizing.requests + self.shared.others.requests;
         let busy = placement::BUSY_NODE_PER_S * elapsed.as_secs();
         let mut hot = Vec::new();
         for (range, group) in self.groups.iter_mut() {
@@ -156,11 +149,9 @@ impl<E: Engine> Core<E> {
             group.is_root(),
             "P2: a root asks for merges, and a range with keys for splits"
         );
-        self.ask(
-            now,
-            SYSTEM_RANGE,
-            ResizeRequest { keyspace, key, is_merge, reason: reason.into(), span_version },
-        );
+        let request =
+            ResizeRequest { keyspace, key, is_merge, reason: reason.into(), span_version };
+        self.notify(now, Notice::Ask(Box::new(request.into())));
         Ok(())
     }
 }

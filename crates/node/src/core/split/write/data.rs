@@ -54,9 +54,9 @@ pub(super) struct RootLeader {
     term: Term,
 }
 
-/// What a data range needs to know about the replica of its root on this node.
-#[derive(Clone, Copy)]
-pub(super) struct LocalRoot {
+/// What the replica of a root tells the data ranges on its node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::core) struct LocalRoot {
     pub(super) leader: Option<RootLeader>,
     applied: LogIndex,
     /// The index of its last checkpoint.
@@ -106,7 +106,7 @@ impl<E: Engine> Turn<'_, E> {
         let Some(deadline) = self.group.routes.deadline_after(self.raft().committed()) else {
             return false;
         };
-        let proposed_at = deadline.saturating_sub(config.request_timeout);
+        let proposed_at = deadline.saturating_sub(config.settings.request_timeout);
         now >= proposed_at + STUCK_AFTER_TIMEOUTS * config.replica.election_timeout
     }
 

@@ -12,12 +12,16 @@
 //! | `data` | applies decided writes; on the leader, sends reports and proposes notes |
 //! | `root` | on the leader, proposes decisions and coordinates transactions |
 //!
+//! A root and its data ranges never call each other. They exchange [`SplitMessage`]s, and a data range reads the decisions from the
+//! published views of its root, as a frontend would.
+//!
 //! INVARIANT: While a data range is awake, so is its root, if this node has a replica of it.
 
 mod data;
 mod root;
 mod router;
 
+use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -37,10 +41,10 @@ pub(in crate::core) use self::root::RootReplica;
 pub(in crate::core) use self::router::CallId;
 use self::router::{Call, Router};
 use super::RangeRole;
-use crate::core::range::forward::{Destination, forwarded_bytes_max};
+use crate::core::peers::forwarder::{Destination, Forward};
 use crate::core::range::table::state_error;
-use crate::core::range::{Group, NodeState, Turn};
-use crate::core::{Core, CoreConfig, Fatal, Origin, Problem, ProblemKind, Token};
+use crate::core::range::{Group, ShardState, Turn};
+use crate::core::{CoreConfig, Fatal, Origin, Problem, ProblemKind, Shard, Token};
 use crate::wire::pb;
 
 /// A range is stalled if a write has waited for this many election timeouts. An election takes up to two.
@@ -64,11 +68,27 @@ pub(in crate::core) struct TurnUsage {
     pub(in crate::core) work_bytes: u64,
 }
 
-/// What a node keeps for all split keyspaces.
+/// A message between the ranges of a split keyspace. Those from other nodes arrive in frames.
+pub(in crate::core) enum SplitMessage {
+    /// From the router to the local replica of a data range.
+    Call(CallId, RangeId, Command),
+    /// Its answer.
+    Answer(CallId, Result<Response, Error>),
+    /// From the leader of a data range to the leader of this root.
+    Report(RangeId, Report),
+    /// From a data range to this local root: it should write a checkpoint soon.
+    Checkpoint(RangeId),
+    /// From this root to its local data ranges. `None` if its replica has ended.
+    Root(RangeId, Option<LocalRoot>),
+}
+
+/// What a shard keeps for all split keyspaces.
 pub(in crate::core) struct Writes {
     pub(in crate::core) router: Router<Recipient>,
-    /// The answers of local replicas to the router.
-    pub(in crate::core) answers: Vec<(CallId, Result<Response, Error>)>,
+    /// The messages on their way. All arrive in the same turn.
+    messages: VecDeque<SplitMessage>,
+    /// What the data ranges have last heard from each root.
+    roots: BTreeMap<RangeId, LocalRoot>,
     /// The ranges of split keyspaces that are awake, each after its root.
     awake: BTreeSet<(RangeId, RangeId)>,
     /// The data ranges and the roots that had an event.
@@ -81,8 +101,9 @@ pub(in crate::core) struct Writes {
 impl Writes {
     pub(in crate::core) fn new(config: &CoreConfig) -> Self {
         Self {
-            router: Router::new(config.request_timeout),
-            answers: Vec::new(),
+            router: Router::new(config.settings.request_timeout),
+            messages: VecDeque::new(),
+            roots: BTreeMap::new(),
             awake: BTreeSet::new(),
             due_data: BTreeSet::new(),
             due_roots: BTreeSet::new(),
@@ -91,7 +112,7 @@ impl Writes {
     }
 
     pub(in crate::core) fn has_work(&self) -> bool {
-        !(self.answers.is_empty() && self.due_data.is_empty() && self.due_roots.is_empty())
+        !(self.messages.is_empty() && self.due_data.is_empty() && self.due_roots.is_empty())
             || self.router.has_work()
     }
 
@@ -99,12 +120,38 @@ impl Writes {
         if self.has_work() { Some(Duration::ZERO) } else { self.router.next_deadline() }
     }
 
-    /// A range has had an event.
-    pub(in crate::core) fn mark<E: Engine>(&mut self, group: &Group<E>) {
+    /// A range on the node `own` has had an event.
+    pub(in crate::core) fn mark<E: Engine>(&mut self, group: &Group<E>, own: NodeId) {
         if group.is_data_range() {
             self.due_data.insert(group.range);
         } else if group.is_root() {
             self.due_roots.insert(group.range);
+        }
+        self.announce(group, own);
+    }
+
+    /// If this is a root, tells its data ranges where it stands. A blank replica has no role yet, but already knows its leader.
+    fn announce<E: Engine>(&mut self, group: &Group<E>, own: NodeId) {
+        if !self.awake.is_empty()
+            && !group.is_data_range()
+            && self.data_ranges_of(group.range).next().is_some()
+        {
+            self.send(SplitMessage::Root(group.range, Some(LocalRoot::of(group, own))));
+        }
+    }
+
+    pub(in crate::core) fn send(&mut self, message: SplitMessage) {
+        self.messages.push_back(message);
+    }
+
+    fn root_announces(&mut self, root: RangeId, state: Option<LocalRoot>) {
+        let before = match state {
+            Some(state) => self.roots.insert(root, state),
+            None => self.roots.remove(&root),
+        };
+        // A new leader needs all undecided reports again.
+        if before.and_then(|root| root.leader) != state.and_then(|root| root.leader) {
+            self.mark_data_ranges_of(root);
         }
     }
 
@@ -142,7 +189,7 @@ impl Writes {
     }
 }
 
-impl<E: Engine> Core<E> {
+impl<E: Engine> Shard<E> {
     /// Connects a state that was just opened or installed with the other ranges of its keyspace. A data range has a `root`.
     pub(in crate::core) fn connect_range(
         &mut self,
@@ -160,6 +207,9 @@ impl<E: Engine> Core<E> {
             self.shared.writes.awake.insert((root, range));
             self.wake(now, root)?;
             self.show_root(root, [range]);
+            if let Some(root) = self.groups.get(root) {
+                self.shared.writes.announce(root, self.shared.config.node);
+            }
         } else if group.machine.layout().is_some() {
             match group.range_role.root_mut() {
                 // The snapshot may contain a compaction.
@@ -178,6 +228,7 @@ impl<E: Engine> Core<E> {
     /// The state of a range was closed.
     pub(in crate::core) fn disconnect_range(&mut self, group: &Group<E>) {
         self.shared.writes.awake.remove(&(group.first_range(), group.range));
+        self.shared.writes.send(SplitMessage::Root(group.range, None));
         if group.is_root() {
             // The responses that wait for this root leave without it.
             self.shared.writes.router.check_root(group.range);
@@ -211,10 +262,12 @@ impl<E: Engine> Core<E> {
         // Each step produces the input of the next one. So a report reaches a local root in the turn in which its write is committed.
         //
         // 1. Data ranges apply decided writes, answer them, and report new ones.
+        self.deliver_split_messages(now)?;
         while let Some(range) = self.shared.writes.due_data.pop_first() {
             self.advance_data(now, range)?;
         }
-        // 2. Their answers reach clients and coordinators.
+        // 2. Their reports reach the roots, and their answers reach clients and coordinators.
+        self.deliver_split_messages(now)?;
         self.take_answers(now)?;
         // 3. Roots decide, and their coordinators begin the next rounds.
         while let Some(root) = self.shared.writes.due_roots.pop_first() {
@@ -227,6 +280,26 @@ impl<E: Engine> Core<E> {
         // 4. The router sends the new calls, and those that a node has refused.
         for call in self.shared.writes.router.take_unsent() {
             self.send_call(now, call)?;
+        }
+        self.deliver_split_messages(now)
+    }
+
+    fn deliver_split_messages(&mut self, now: Duration) -> Result<(), Fatal> {
+        while let Some(message) = self.shared.writes.messages.pop_front() {
+            match message {
+                SplitMessage::Call(call, range, command) => {
+                    self.request(now, RangeRef::current(range), Origin::Router(call), command)?
+                }
+                SplitMessage::Answer(call, answer) => {
+                    self.shared.writes.router.answered(now, call, answer)
+                }
+                SplitMessage::Report(root, report) => self.receive_report(now, root, report)?,
+                SplitMessage::Checkpoint(root) if self.groups.contains(root) => {
+                    self.write_soon(root)
+                }
+                SplitMessage::Checkpoint(_) => {}
+                SplitMessage::Root(root, state) => self.shared.writes.root_announces(root, state),
+            }
         }
         Ok(())
     }
@@ -242,6 +315,7 @@ impl<E: Engine> Core<E> {
         let result = work(&mut turn)?;
         turn.begin_reads(now)?;
         turn.begin_transfer(now)?;
+        turn.shared.writes.announce(turn.group, turn.shared.config.node);
         self.touched.remove(range);
         Ok(result)
     }
@@ -250,7 +324,7 @@ impl<E: Engine> Core<E> {
         let Some(root) = self.groups.get(range).map(Group::first_range) else { return Ok(()) };
         self.wake(now, root)?;
         let own = self.shared.config.node;
-        let local = self.groups.get(root).map(|group| LocalRoot::of(group, own));
+        let local = self.shared.writes.roots.get(&root).copied();
         let (reports, needs_checkpoint) = self.complete_turn(now, range, |turn| {
             let reports = turn.advance_data(now, local)?;
             let needs_checkpoint = match local {
@@ -260,23 +334,28 @@ impl<E: Engine> Core<E> {
             Ok((reports, needs_checkpoint))
         })?;
         if needs_checkpoint {
-            self.write_soon(root);
+            self.shared.writes.send(SplitMessage::Checkpoint(root));
         }
         // Without a leader the reports are lost. The range repeats them for the next one.
         let Some(leader) = local.and_then(|local| Some(local.leader?.node)) else { return Ok(()) };
         for report in reports {
             if leader == own {
-                self.receive_report(now, root, report)?;
+                self.shared.writes.send(SplitMessage::Report(root, report));
             } else {
                 let report = pb::WriteReport { root: root.0, report };
-                self.shared.frames.first(leader, report.encoded_len()).write_reports.push(report);
+                let address = self.groups[range].address();
+                self.shared
+                    .frames
+                    .first(leader, address, report.encoded_len())
+                    .write_reports
+                    .push(report);
             }
         }
         Ok(())
     }
 
     /// Takes the report of a data range, if this node leads its root.
-    pub(in crate::core) fn receive_report(
+    fn receive_report(
         &mut self,
         now: Duration,
         root: RangeId,
@@ -294,11 +373,8 @@ impl<E: Engine> Core<E> {
 
     /// Passes the answers of data ranges through the router, to clients and coordinators.
     fn take_answers(&mut self, now: Duration) -> Result<(), Fatal> {
-        let Writes { router, answers, due_roots, .. } = &mut self.shared.writes;
-        for (call, answer) in answers.drain(..) {
-            router.answered(now, call, answer);
-        }
-        let follows = !self.shared.space.log_refuses() && self.shared.removed_until.is_none();
+        let Writes { router, due_roots, .. } = &mut self.shared.writes;
+        let follows = !self.shared.node.marks.log_refuses && !self.shared.node.marks.is_removed;
         for root in router.take_roots_to_check().into_iter().chain(due_roots.iter().copied()) {
             match self.groups.get(root) {
                 Some(group) if follows && !group.is_removed => {
@@ -366,32 +442,39 @@ impl<E: Engine> Core<E> {
             return Ok(());
         }
         // Without a node, the router tries again after a pause.
-        let Some(node) = self.choose_node(now, call) else { return Ok(()) };
-        if node != self.shared.config.node {
-            self.shared.forward_call(now, call, node);
-            return Ok(());
+        let Some(to) = self.choose_destination(now, call) else { return Ok(()) };
+        if to.peer == self.shared.config.node {
+            let (command, _) = self.shared.writes.router.sent(call, to.peer, None);
+            self.shared.writes.send(SplitMessage::Call(call, to.range, command));
+        } else {
+            self.shared.forward_call(now, call, to);
         }
-        self.shared.writes.router.sent(call, node, None);
-        let Call { range, command, .. } = self.shared.writes.router.call(call);
-        self.request(now, RangeRef::current(*range), Origin::Router(call), command.clone())
+        Ok(())
     }
 
-    fn choose_node(&mut self, now: Duration, call: CallId) -> Option<NodeId> {
-        let catalog = &self.groups[catalog::SYSTEM_RANGE].machine;
-        let NodeState { writes, store, config, unreachable, links, .. } = &mut self.shared;
-        let Call { range, ref command, .. } = *writes.router.call(call);
-        let bytes_max = forwarded_bytes_max(&command.request);
+    fn choose_destination(&mut self, now: Duration, call: CallId) -> Option<Destination> {
+        let catalog = self.catalog();
+        let ShardState { writes, store, config, contacts, forwarder, node: view, .. } =
+            &mut self.shared;
+        let Call { root, range, .. } = *writes.router.call(call);
+        let address = self.groups[root].address();
+        let at = |peer| Destination { peer, range, root: Some(root), address };
         let leader =
             store.replica(range).and_then(|replica| replica.node_of(replica.raft().leader()?));
         // Most calls go to a known leader, so the iterator reads the catalog only when it gets that far.
-        let replicas = std::iter::once_with(|| placed_on(&catalog.view(), range)).flatten();
-        let is_usable =
-            |node| node == config.node || !(unreachable.contains(&node) || links.is_cut_off(node));
-        writes.router.choose(now, call, leader.into_iter().chain(replicas), is_usable, bytes_max)
+        let replicas = std::iter::once_with(|| placed_on(&catalog, range)).flatten();
+        let is_usable = |node| {
+            node == config.node || !(contacts.is_unreachable(node) || view.links.is_cut_off(node))
+        };
+        let has_room = |peer, command: &Command| forwarder.has_room(at(peer), &command.request);
+        writes
+            .router
+            .choose(now, call, leader.into_iter().chain(replicas), is_usable, has_room)
+            .map(at)
     }
 
     /// Lets leaders report new sizes, and follow compactions. The core calls this regularly.
-    pub(in crate::core) fn settle_writes_regularly(&mut self, now: Duration) -> Result<(), Fatal> {
+    pub(in crate::core) fn settle_writes(&mut self, now: Duration) -> Result<(), Fatal> {
         for (root, range) in self.shared.writes.awake.clone() {
             if range == root {
                 self.wake_uncompacted(now, root)?;
@@ -432,12 +515,12 @@ impl<E: Engine> Core<E> {
     fn describe_stalled(&self, ranges: Vec<RangeId>, what: &str) -> Result<Vec<Problem>, Fatal> {
         let has_leader =
             |root| self.shared.store.replica(root).is_some_and(|own| own.raft().leader().is_some());
-        let catalog = self.machine().view();
+        let catalog = self.catalog();
         let mut by_root = BTreeMap::<_, Vec<_>>::new();
         for range in ranges {
             if let Some(range) = catalog.descriptor(range).map_err(state_error)?
                 && let Some(root) = range.root().filter(|&root| has_leader(root))
-                && !range.placement.is_lost(&self.shared.nodes.all)
+                && !range.placement.is_lost(&self.shared.node.nodes.all)
             {
                 by_root.entry(root).or_default().push(range);
             }
@@ -468,18 +551,28 @@ impl<E: Engine> Core<E> {
     }
 }
 
-impl<E: Engine> NodeState<E> {
-    fn forward_call(&mut self, now: Duration, call: CallId, node: NodeId) {
-        let Call { range, ref command, .. } = *self.writes.router.call(call);
-        let command = command.clone();
+impl<E: Engine> ShardState<E> {
+    fn forward_call(&mut self, now: Duration, call: CallId, to: Destination) {
         // The local replica may be cut off in an old term. So a node that has refused this term gets the call without one.
-        let after = self.position_before(range, node);
+        let after = self.position_before(to.range, to.peer);
         let after =
-            after.filter(|after| !self.writes.router.has_refused_term(call, node, after.term));
+            after.filter(|after| !self.writes.router.has_refused_term(call, to.peer, after.term));
+        let (command, route_by) =
+            self.writes.router.sent(call, to.peer, after.map(|after| after.term));
+        let process = self.contacts.process(to.peer);
         // A data range needs no generation, because it compares the keys with its own span.
-        let sent =
-            self.forward(now, &Destination { node, range, generation: None, after }, &command);
-        self.writes.router.sent(call, node, Some(sent));
+        self.forward(
+            now,
+            Forward {
+                origin: Origin::Router(call),
+                command,
+                to,
+                process,
+                generation: None,
+                after,
+                route_by,
+            },
+        );
     }
 
     fn begin_call(&mut self, now: Duration, call: Call<Recipient>) {

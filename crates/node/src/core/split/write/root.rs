@@ -101,7 +101,7 @@ impl<E: Engine> Turn<'_, E> {
             now,
             work,
             client,
-            deadline.unwrap_or(now + self.shared.config.request_timeout),
+            deadline.unwrap_or(now + self.shared.config.settings.request_timeout),
         );
     }
 

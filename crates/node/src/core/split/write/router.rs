@@ -4,7 +4,7 @@
 //! longer leads and refuses, so the router tries b, which answers with revision 41. The router keeps the response until the
 //! root on d has reached 41, so that the headers of d never go back (R3). If all nodes refuse, it pauses and begins again.
 //!
-//! INVARIANT: The router sends a write again only with a [proof](crate::core::range::forward) that it has had no effect (W9).
+//! INVARIANT: The router sends a write again only with a [proof](crate::core::peers::forwarder) that it has had no effect (W9).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,55 +12,13 @@ use std::time::Duration;
 use etcd::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::Revision;
-use raft::{LogPosition, Term};
+use raft::Term;
 
-use crate::core::range::forward::Sent;
+use crate::core::peers::forwarder::Outcome;
 
 /// The first and the longest pause before a call is sent again.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-
-/// The calls of one keyspace, and all calls at one peer, may exceed the limit for a peer by these factors. Together with the
-/// entries of Raft, they fit into the queue of the transport.
-const KEYSPACE_FACTOR: usize = 2;
-const PEER_FACTOR: usize = 3;
-
-/// The size of the calls that one peer has not answered.
-#[derive(Default)]
-struct Unanswered {
-    all: usize,
-    /// By data range, and by root.
-    of: BTreeMap<RangeId, usize>,
-}
-
-impl Unanswered {
-    /// A range without a quorum keeps its calls until their timeout. So a range gets half of the limit, and beyond the limit
-    /// each other range can still send one call at a time.
-    fn has_room(&self, [root, range]: [RangeId; 2], bytes_max: usize) -> bool {
-        let of = |range| self.of.get(&range).copied().unwrap_or(0);
-        match of(range) {
-            0 => of(root) < KEYSPACE_FACTOR * bytes_max && self.all < PEER_FACTOR * bytes_max,
-            bytes => bytes < bytes_max / 2 && self.all < bytes_max,
-        }
-    }
-
-    fn add(&mut self, ranges: [RangeId; 2], bytes: usize) {
-        self.all += bytes;
-        for range in ranges {
-            *self.of.entry(range).or_default() += bytes;
-        }
-    }
-
-    fn remove(&mut self, ranges: [RangeId; 2], bytes: usize) {
-        self.all -= bytes;
-        for range in ranges {
-            let left = self.of.remove(&range).expect("the call was added") - bytes;
-            if left > 0 {
-                self.of.insert(range, left);
-            }
-        }
-    }
-}
 
 /// Identifies a call in its router. Later calls have greater ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,11 +35,11 @@ pub(super) struct Call<C> {
 struct Pending<C> {
     call: Call<C>,
     began: Duration,
-    /// Its entry in the timers. A replica on this node has a deadline of its own.
+    /// Its entry in the timers. The forwarder and the replicas on this node have their own deadlines.
     timer: Option<Duration>,
     /// The nodes that have refused since the last pause.
     refused: Vec<NodeId>,
-    /// The last term of [`Sent::after`] with which each peer has refused.
+    /// The last term in which each peer has refused.
     refused_terms: BTreeMap<NodeId, Term>,
     place: Place,
 }
@@ -90,8 +48,8 @@ struct Pending<C> {
 enum Place {
     /// No node has it, and it has had no effect.
     Unsent,
-    /// A peer has it, or the replica on this node.
-    Node(NodeId, Option<Sent>),
+    /// A peer has it, or the replica on this node. A peer may be limited to a term.
+    Node(NodeId, Option<Term>),
     /// The response waits until the root has this revision.
     Answered(Revision, Box<Response>),
 }
@@ -104,9 +62,7 @@ pub(in crate::core) struct Router<C> {
     /// The number of calls for each range.
     counts: BTreeMap<RangeId, usize>,
     timers: BTreeSet<(Duration, CallId)>,
-    /// The forwarded calls, by peer and [`Sent::id`].
-    forwarded: BTreeMap<(NodeId, u64), CallId>,
-    bytes: BTreeMap<NodeId, Unanswered>,
+
     /// The answered calls, by root and revision.
     answered: BTreeSet<(RangeId, Revision, CallId)>,
     /// The node that has last answered for each range.
@@ -127,8 +83,7 @@ impl<C> Router<C> {
             calls: BTreeMap::new(),
             counts: BTreeMap::new(),
             timers: BTreeSet::new(),
-            forwarded: BTreeMap::new(),
-            bytes: BTreeMap::new(),
+
             answered: BTreeSet::new(),
             leaders: BTreeMap::new(),
             stalled: BTreeMap::new(),
@@ -197,15 +152,13 @@ impl<C> Router<C> {
         id: CallId,
         candidates: impl Iterator<Item = NodeId>,
         is_usable: impl Fn(NodeId) -> bool,
-        bytes_max: usize,
+        has_room: impl Fn(NodeId, &Command) -> bool,
     ) -> Option<NodeId> {
         let pending = self.calls.get_mut(&id).expect("the call is pending");
         let mut nodes =
             self.leaders.get(&pending.call.range).copied().into_iter().chain(candidates);
         let node = nodes.find(|node| !pending.refused.contains(node) && is_usable(*node));
-        let has_room =
-            |sent: &Unanswered| sent.has_room([pending.call.root, pending.call.range], bytes_max);
-        if node.is_some_and(|node| self.bytes.get(&node).is_none_or(has_room)) {
+        if node.is_some_and(|node| has_room(node, &pending.call.command)) {
             return node;
         }
         // The pause is as long as the call has waited so far, so it doubles.
@@ -215,16 +168,17 @@ impl<C> Router<C> {
         None
     }
 
-    /// A call is at a peer, or without `sent` at the replica of this node.
-    pub(super) fn sent(&mut self, id: CallId, node: NodeId, sent: Option<Sent>) {
-        if let Some(sent) = sent {
-            self.forwarded.insert((node, sent.id), id);
-            let Call { root, range, .. } = *self.call(id);
-            self.bytes.entry(node).or_default().add([root, range], sent.bytes);
-        }
-        let before =
-            self.set_place(id, Place::Node(node, sent), sent.map(|sent| sent.at + self.timeout));
+    /// A call is at a node, which may evaluate it up to this term. Returns its command, and the deadline for sending it again.
+    pub(super) fn sent(
+        &mut self,
+        id: CallId,
+        node: NodeId,
+        term: Option<Term>,
+    ) -> (Command, Duration) {
+        let before = self.set_place(id, Place::Node(node, term), None);
         assert!(matches!(before, Place::Unsent), "W9: at most one node has a write");
+        let pending = &self.calls[&id];
+        (pending.call.command.clone(), pending.began + self.timeout)
     }
 
     /// Returns the previous place, and removes the call from its indexes.
@@ -238,16 +192,8 @@ impl<C> Router<C> {
         }
         pending.timer = timer;
         let before = std::mem::replace(&mut pending.place, place);
-        match before {
-            Place::Node(node, Some(sent)) => {
-                self.forwarded.remove(&(node, sent.id));
-                let Call { root, range, .. } = pending.call;
-                self.bytes.entry(node).or_default().remove([root, range], sent.bytes);
-            }
-            Place::Answered(revision, _) => {
-                self.answered.remove(&(pending.call.root, revision, id));
-            }
-            Place::Unsent | Place::Node(_, None) => {}
+        if let Place::Answered(revision, _) = before {
+            self.answered.remove(&(pending.call.root, revision, id));
         }
         before
     }
@@ -262,9 +208,30 @@ impl<C> Router<C> {
         self.ended.push((call, answer));
     }
 
-    /// The call that was forwarded to a peer with this [`Sent::id`].
-    pub(in crate::core) fn forwarded_as(&self, peer: NodeId, sent: u64) -> Option<CallId> {
-        self.forwarded.get(&(peer, sent)).copied()
+    /// The forwarder has ended a call that was at a peer.
+    pub(in crate::core) fn forward_ended(&mut self, now: Duration, id: CallId, outcome: Outcome) {
+        match outcome {
+            Outcome::Answered(answer, _) => self.answered(now, id, answer),
+            Outcome::Unknown(error) => self.answered(now, id, Err(error)),
+            Outcome::MayRepeat => self.try_next_node(now, id),
+        }
+    }
+
+    /// The node that has a call will not execute it.
+    fn try_next_node(&mut self, now: Duration, id: CallId) {
+        let Place::Node(node, term) = self.set_place(id, Place::Unsent, None) else {
+            unreachable!("W9: a node answers once")
+        };
+        let pending = self.calls.get_mut(&id).expect("the call is pending");
+        self.leaders.remove(&pending.call.range);
+        if now >= pending.began + self.timeout {
+            return self.end(id, Err(Error::Timeout));
+        }
+        pending.refused.push(node);
+        if let Some(term) = term {
+            pending.refused_terms.insert(node, term);
+        }
+        self.unsent.push(id);
     }
 
     /// The node that has a call has answered it.
@@ -275,45 +242,24 @@ impl<C> Router<C> {
         id: CallId,
         answer: Result<Response, Error>,
     ) {
-        // The call may have timed out.
-        let Some(pending) = self.calls.get_mut(&id) else { return };
-        let Place::Node(node, sent) = pending.place else { return };
+        let pending = &self.calls[&id];
+        let Place::Node(node, _) = pending.place else { unreachable!("W9: a node answers once") };
         let Call { root, range, .. } = pending.call;
-        // Only these errors permit another node: the call has had no effect, or a second one does no harm (W9).
-        let is_refused = match &answer {
+        // Only a leader gives a definite answer.
+        if answer.as_ref().is_err_and(|error| error.effect() == etcd::Effect::Unknown) {
+            self.leaders.remove(&range);
+        } else {
+            self.leaders.insert(range, node);
+        }
+        match answer {
+            // Only these errors prove that the call has had no effect (W9).
             Err(
                 Error::NotLeader
                 | Error::NoReplica
                 | Error::LeaderChanged
                 | Error::RangeChanged
                 | Error::KeyspaceNotFound,
-            ) => true,
-            Err(Error::TimeoutDueToConnectionLost) => {
-                let is_safe = pending.call.command.request.may_be_repeated();
-                // broken RoutesLostWriteAgain: let is_safe = true;
-                is_safe && now < pending.began + self.timeout
-            }
-            _ => false,
-        };
-        // Only a leader gives a definite answer.
-        if is_refused || answer.as_ref().is_err_and(|error| error.effect() == etcd::Effect::Unknown)
-        {
-            self.leaders.remove(&range);
-        } else {
-            self.leaders.insert(range, node);
-        }
-        match answer {
-            Err(_) if is_refused && now >= pending.began + self.timeout => {
-                self.end(id, Err(Error::Timeout))
-            }
-            Err(_) if is_refused => {
-                pending.refused.push(node);
-                if let Some(after) = sent.and_then(|sent| sent.after) {
-                    pending.refused_terms.insert(node, after.term);
-                }
-                self.set_place(id, Place::Unsent, None);
-                self.unsent.push(id);
-            }
+            ) => self.try_next_node(now, id),
             Err(error) => self.end(id, Err(error)),
             Ok(mut response) => {
                 let revision = response.header_mut().map_or(0, |header| header.revision);
@@ -336,48 +282,9 @@ impl<C> Router<C> {
         self.calls[&id].refused_terms.get(&peer) == Some(&term)
     }
 
-    /// The local replica of a range has applied the first entry of a term. The calls that this overtakes go to the new leader.
-    pub(in crate::core) fn term_begins(
-        &mut self,
-        now: Duration,
-        range: RangeId,
-        entry: LogPosition,
-    ) {
+    /// The local replica of a range has applied the first entry of a term, so it knows the leader better than the router does.
+    pub(in crate::core) fn term_begins(&mut self, range: RangeId) {
         self.leaders.remove(&range);
-        // Thousands of ranges may have an election at once, and most have no calls.
-        if self.counts.get(&range).is_none_or(|&count| count == 0) {
-            return;
-        }
-        let mut overtaken = Vec::new();
-        for (&id, pending) in &self.calls {
-            if let Place::Node(_, Some(sent)) = pending.place
-                && pending.call.range == range
-                && sent.is_overtaken_by(entry)
-            {
-                overtaken.push(id);
-            }
-        }
-        for id in overtaken {
-            self.answered(now, id, Err(Error::LeaderChanged));
-        }
-    }
-
-    /// Answers those calls at a peer for which `is_affected` holds.
-    pub(in crate::core) fn fail_at(
-        &mut self,
-        now: Duration,
-        peer: NodeId,
-        error: &Error,
-        is_affected: impl Fn(Sent, &Command) -> bool,
-    ) {
-        let keys = self.forwarded.range((peer, 0)..=(peer, u64::MAX)).map(|(_, &id)| id);
-        let affected = keys.filter(|id| {
-            let Pending { place, call, .. } = &self.calls[id];
-            matches!(place, Place::Node(_, Some(sent)) if is_affected(*sent, &call.command))
-        });
-        for id in affected.collect::<Vec<_>>() {
-            self.answered(now, id, Err(error.clone()));
-        }
     }
 
     /// Ends the calls whose responses have waited for this revision of a root.
@@ -455,19 +362,13 @@ mod tests {
         router.begin(NOW, Call { client: (), root: ROOT, range: RANGE, command }, 2);
     }
 
-    fn position(term: u64, index: u64) -> LogPosition {
-        LogPosition { term: Term(term), index: raft::LogIndex(index) }
-    }
-
     /// Sends the only unsent call to node 1 or 2.
     fn send(router: &mut Router<()>) -> Option<u64> {
         let id = router.unsent.pop().unwrap();
-        let node = router.choose(NOW, id, [1, 2].map(NodeId).into_iter(), |_| true, 10)?;
-        router.sent(
-            id,
-            node,
-            Some(Sent { id: id.0, process: 1, at: NOW, bytes: 10, after: Some(position(3, 7)) }),
-        );
+        let is_alone = router.calls.len() == 1;
+        let node =
+            router.choose(NOW, id, [1, 2].map(NodeId).into_iter(), |_| true, |_, _| is_alone)?;
+        router.sent(id, node, None);
         Some(node.0)
     }
 
@@ -499,41 +400,13 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_sent_again_only_if_the_log_of_its_range_has_no_place_for_it() {
-        let mut router = Router::new(TIMEOUT);
-        begin(&mut router);
-        send(&mut router);
-        for (range, entry) in
-            [(RangeId(5), position(4, 8)), (RANGE, position(3, 6)), (RANGE, position(4, 9))]
-        {
-            router.term_begins(NOW, range, entry);
-            assert!(router.unsent.is_empty(), "{range:?} {entry:?}");
-        }
-        router.term_begins(NOW, RANGE, position(4, 8));
-        assert_eq!(send(&mut router), Some(2));
-    }
-
-    #[test]
     fn a_write_that_may_have_arrived_is_not_sent_again() {
         let mut router = Router::new(TIMEOUT);
         begin(&mut router);
         send(&mut router);
-        router.fail_at(NOW, NodeId(1), &Error::TimeoutDueToConnectionLost, |_, _| true);
+        router.forward_ended(NOW, CallId(1), Outcome::Unknown(Error::TimeoutDueToConnectionLost));
         assert!(router.unsent.is_empty());
         assert_eq!(router.ended[0].1, Err(Error::TimeoutDueToConnectionLost));
-    }
-
-    #[test]
-    fn ranges_without_a_quorum_leave_room_for_other_ranges_and_keyspaces() {
-        let mut sent = Unanswered::default();
-        let mut fill = |root, range| {
-            let ranges = [RangeId(root), RangeId(range)];
-            std::iter::from_fn(|| sent.has_room(ranges, 8).then(|| sent.add(ranges, 2))).count()
-        };
-        assert!((11..=17).map(|range| fill(10, range)).eq([2, 2, 1, 1, 1, 1, 0]));
-        assert_eq!(fill(20, 21), 1);
-        sent.remove([RangeId(20), RangeId(21)], 2);
-        assert_eq!((sent.all, sent.of.len()), (16, 7));
     }
 
     #[test]
@@ -547,6 +420,7 @@ mod tests {
         assert_eq!(router.ended.pop().unwrap().1, Err(Error::TooManyRequests));
         assert_eq!(router.stalled(TIMEOUT, TIMEOUT), [RANGE]);
         router.tick(TIMEOUT);
+        router.forward_ended(TIMEOUT, CallId(1), Outcome::MayRepeat);
         assert!(
             router.ended.len() == 2
                 && router.ended.iter().all(|(_, end)| *end == Err(Error::Timeout))

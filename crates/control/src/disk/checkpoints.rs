@@ -14,7 +14,7 @@ use std::time::Duration;
 use multiraft::NodeId;
 
 /// With a full disk, checkpoints are at least this frequent, because they allow the log to be truncated.
-pub(in crate::core) const INTERVAL_IF_FULL: Duration = Duration::from_millis(500);
+pub const INTERVAL_IF_FULL: Duration = Duration::from_millis(500);
 
 /// There are few writes if no checkpoint was due for this time.
 const FEW_WRITES_AFTER: Duration = Duration::from_secs(15);
@@ -45,25 +45,25 @@ pub struct CheckpointConfig {
 
 /// What the core knows about checkpoints.
 #[derive(Default)]
-pub(in crate::core) struct Checkpoints {
+pub(crate) struct Checkpoints {
     /// When this member began its last checkpoint.
     begun_at: Duration,
     /// The progress of this member at the last flush.
-    pub(in crate::core) progress: u32,
+    pub(crate) progress: u32,
     /// The last progress that a peer has reported as leader.
-    pub(in crate::core) leader: Option<(NodeId, u32)>,
+    pub(crate) leader: Option<(NodeId, u32)>,
     /// The reported size of the state engine.
-    pub(in crate::core) state_bytes: u64,
+    pub(crate) state_bytes: u64,
 }
 
 impl Checkpoints {
     /// Whether the memtables fill so slowly that there is time for thorough merges.
-    pub(in crate::core) fn has_few_writes(&self, now: Duration) -> bool {
+    pub(crate) fn has_few_writes(&self, now: Duration) -> bool {
         now >= self.begun_at + FEW_WRITES_AFTER
     }
 
     /// The size of the memtables at which a checkpoint is due.
-    pub(in crate::core) fn due_bytes(&self, facts: &CheckpointFacts) -> usize {
+    pub(crate) fn due_bytes(&self, facts: &CheckpointFacts) -> usize {
         let CheckpointConfig { bytes_min, bytes_max, .. } = facts.config;
         let by_size =
             usize::try_from(self.state_bytes / CHECKPOINTS_PER_STATE).unwrap_or(bytes_max);
@@ -72,7 +72,7 @@ impl Checkpoints {
 
     /// Whether to begin a round of checkpoints. A follower passes its `leader`, and its [turn](turn_after).
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(in crate::core) fn is_due(
+    pub(crate) fn is_due(
         &self,
         now: Duration,
         facts: &CheckpointFacts,
@@ -89,12 +89,12 @@ impl Checkpoints {
     }
 
     /// A round of checkpoints begins. It is empty if nothing has changed since the last one.
-    pub(in crate::core) fn begin(&mut self, now: Duration) {
+    pub(crate) fn begin(&mut self, now: Duration) {
         self.begun_at = now;
     }
 
     /// How much of the way to its next checkpoint this node has covered. More than [`WHOLE`] if it is late.
-    pub(in crate::core) fn progress_at(&self, now: Duration, facts: &CheckpointFacts) -> u32 {
+    pub(crate) fn progress_at(&self, now: Duration, facts: &CheckpointFacts) -> u32 {
         let interval = facts.config.interval;
         let interval = if facts.is_disk_full { interval.min(INTERVAL_IF_FULL) } else { interval };
         let of = |part: u128, whole: u128| {
@@ -106,15 +106,15 @@ impl Checkpoints {
 }
 
 /// What the time of the next checkpoint depends on.
-pub(in crate::core) struct CheckpointFacts {
-    pub(in crate::core) config: CheckpointConfig,
-    pub(in crate::core) memtable_bytes: usize,
-    pub(in crate::core) ranges_awake: usize,
-    pub(in crate::core) is_disk_full: bool,
+pub(crate) struct CheckpointFacts {
+    pub(crate) config: CheckpointConfig,
+    pub(crate) memtable_bytes: usize,
+    pub(crate) ranges_awake: usize,
+    pub(crate) is_disk_full: bool,
 }
 
 /// The progress of the leader at which it is the turn of the follower `own`.
-pub(in crate::core) fn turn_after(leader: NodeId, own: NodeId, nodes: &[placement::Node]) -> u32 {
+pub(crate) fn turn_after(leader: NodeId, own: NodeId, nodes: &[placement::Node]) -> u32 {
     let place = 1 + nodes.iter().filter(|node| node.id != leader.0 && node.id < own.0).count();
     u32::try_from(WHOLE as usize * place / (1 + place).max(nodes.len())).unwrap_or(WHOLE)
 }

@@ -12,9 +12,10 @@ use std::fmt;
 use std::time::Duration;
 
 use multiraft::NodeId;
-use raft::{Raft, ReplicaId};
+use raft::quorum::{Joint, Verdict};
+use raft::{Membership, ReplicaId};
 
-use crate::core::cluster::nodes::Nodes;
+use crate::Context;
 
 /// The interval between reports during the first [`REPORTS_INTERVAL_MAX`] without a leader.
 const REPORTS_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -55,7 +56,7 @@ pub struct MissingMember {
 
 /// Observes whether there is a leader, and which peers send messages.
 #[derive(Default)]
-pub(in crate::core) struct QuorumWatch {
+pub(crate) struct QuorumWatch {
     /// When each peer has sent its last frame.
     heard: BTreeMap<NodeId, Duration>,
     /// The current time without a leader.
@@ -79,30 +80,30 @@ impl Outage {
 
 impl QuorumWatch {
     /// A frame of this peer has arrived.
-    pub(in crate::core) fn heard(&mut self, now: Duration, from: NodeId) {
+    pub(crate) fn heard(&mut self, now: Duration, from: NodeId) {
         self.heard.insert(from, now);
     }
 
-    pub(in crate::core) fn leaderless_since(&self) -> Option<Duration> {
+    pub(crate) fn leaderless_since(&self) -> Option<Duration> {
         self.outage.map(|outage| outage.began)
     }
 
     /// When the next report is due.
-    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.outage.as_ref().map(Outage::next_report)
     }
 
-    /// Returns a report if one is due. `raft` is the replica of the system range.
-    pub(in crate::core) fn observe(
+    /// Returns a report if one is due. `membership` is that of the system range.
+    pub(crate) fn observe(
         &mut self,
-        now: Duration,
-        raft: &Raft,
-        nodes: &Nodes,
+        context: Context<'_>,
+        membership: &Membership,
     ) -> Option<QuorumReport> {
-        if let Some(leader) = raft.leader() {
+        let Context { now, view, leadership, .. } = context;
+        if let Some(leader) = leadership.leader {
             let ended = self.outage.take().filter(|outage| outage.reported.is_some())?;
             return Some(QuorumReport::LeaderIsBack {
-                leader: NodeId(leader.get()),
+                leader,
                 lasted: now.saturating_sub(ended.began),
             });
         }
@@ -112,18 +113,23 @@ impl QuorumWatch {
         }
         let since = outage.reported.replace(now).unwrap_or(outage.began);
         let heard = |id: ReplicaId| self.heard.get(&NodeId(id.get())).copied();
-        let is_here = |id| id == raft.id() || heard(id).is_some_and(|heard| heard >= since);
-        let voters =
-            raft.membership().members().into_iter().filter(|&id| raft.membership().is_voter(id));
+        let is_here =
+            |id: ReplicaId| id.get() == view.id.0 || heard(id).is_some_and(|heard| heard >= since);
+        let voters = membership.members().into_iter().filter(|&id| membership.is_voter(id));
         let missing = voters.filter(|&id| !is_here(id)).map(|id| MissingMember {
             node: NodeId(id.get()),
-            name: nodes.get(NodeId(id.get())).map(|node| node.name.clone()).unwrap_or_default(),
+            name: view
+                .nodes
+                .get(NodeId(id.get()))
+                .map(|node| node.name.clone())
+                .unwrap_or_default(),
             silent: heard(id).map(|heard| now.saturating_sub(heard)),
         });
+        let quorums = Joint { incoming: &membership.voters, outgoing: &membership.voters_outgoing };
         let lasts = now.saturating_sub(outage.began);
         Some(QuorumReport::NoLeader {
             lasts,
-            has_quorum: raft.is_quorum(is_here),
+            has_quorum: quorums.verdict(|id| Some(is_here(id))) == Verdict::Won,
             missing: missing.collect(),
         })
     }
@@ -131,7 +137,7 @@ impl QuorumWatch {
 
 impl QuorumReport {
     /// Writes the report to the log.
-    pub(crate) fn log(&self) {
+    pub fn log(&self) {
         match self {
             QuorumReport::NoLeader { lasts, has_quorum, missing } => {
                 let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();

@@ -126,7 +126,7 @@ impl Findings {
                 return isolated.without_quorum.add_range(keyspace, range);
             }
             KeyspaceState::NoQuorum => return self.without_quorum.add(placed),
-            KeyspaceState::Corrupt => self.refusals.push(corruption(&keyspace.name)),
+            KeyspaceState::Corrupt => self.refusals.push(Problem::corruption(&keyspace.name)),
             KeyspaceState::NoSpace => {
                 self.without_space.add(placed);
                 let is_short = |node: &&Node| {
@@ -208,12 +208,6 @@ fn catalog_outage(nodes: &[Node], remedy: &str) -> Option<Problem> {
         Problem::new(ProblemKind::NoQuorum, SYSTEM_KEYSPACE, text.to_owned(), remedy)
             .of([SYSTEM_KEYSPACE])
     })
-}
-
-pub(super) fn corruption(name: &str) -> Problem {
-    let text = format!("keyspace {name} has the alarm CORRUPT, so it refuses writes");
-    let remedy = "start its other replicas, or see \"The correct copy is unclear\" in docs/guides/runbooks.md";
-    Problem::new(ProblemKind::Corruption, name, text, remedy).of([name])
 }
 
 fn over_quota(name: &str) -> Problem {

@@ -11,16 +11,16 @@ use placement::Health;
 
 /// What is seen of a node at one moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::core) struct Seen {
-    pub(in crate::core) is_up: bool,
-    pub(in crate::core) has_slow_disk: bool,
-    pub(in crate::core) is_catching_up: bool,
+pub(crate) struct Seen {
+    pub(crate) is_up: bool,
+    pub(crate) has_slow_disk: bool,
+    pub(crate) is_catching_up: bool,
     /// Whether a failure that begins now says nothing about the node: it was drained, or the observer reaches few nodes.
-    pub(in crate::core) is_excused: bool,
+    pub(crate) is_excused: bool,
 }
 
 /// The recent past of a node.
-pub(in crate::core) struct History {
+pub(crate) struct History {
     /// Whether it is up, and since when that is so.
     is_up: (bool, Duration),
     /// Since when it is up and fast, if it is.
@@ -30,12 +30,12 @@ pub(in crate::core) struct History {
 }
 
 impl History {
-    pub(in crate::core) fn new(now: Duration) -> Self {
+    pub(crate) fn new(now: Duration) -> Self {
         Self { is_up: (false, now), good_since: None, failures: 0 }
     }
 
     /// Adds an observation. A node counts as steady, or as down, after the time `settle`.
-    pub(in crate::core) fn observe(
+    pub(crate) fn observe(
         &mut self,
         now: Duration,
         seen: Seen,

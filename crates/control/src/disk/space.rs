@@ -10,7 +10,7 @@
 //! | those of a minority | accepts writes; the full members follow as long as their reserve lasts |
 //! | so many that no quorum runs and has free space | refuses writes, before all of these members use up their reserve |
 //!
-//! Before a disk is full, it counts as full for the keyspaces that have [grown most](super::growth).
+//! Before a disk is full, it counts as full for the keyspaces that have grown most.
 //!
 //! A refused write is not proposed, so the refusal is definite. Only requests that make the state grow are refused.
 //!
@@ -21,11 +21,11 @@
 //! etcd ends such a member; this one continues when there is space.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use multiraft::NodeId;
 
-use super::growth::REFUSED_KEYSPACES_MAX;
+/// The maximum number of keyspaces that a node refuses. Each of its reports lists them.
+pub const REFUSED_KEYSPACES_MAX: usize = 64;
 
 /// The maximum space in the state engine for each byte in the memtable. A checkpoint also copies the version that a
 /// write replaces.
@@ -34,12 +34,6 @@ pub const ENGINE_BYTES_A_BYTE: u64 = 2;
 /// A full disk is full until this fraction of the reserve is free in addition. Otherwise each checkpoint, which turns
 /// an estimated size into the real one, could change the decision.
 const RESERVE_TO_RESUME: u64 = 3;
-
-/// How often the driver measures disks and the wall-clock time.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The driver also measures after this amount of data has been applied.
-const MEASURE_BYTES: usize = 4 << 20;
 
 /// The free space of a member, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +66,8 @@ impl FullDisk {
 }
 
 /// What the core knows about free space.
-#[derive(Default)]
-pub(in crate::core) struct Space {
+#[derive(Clone, Default)]
+pub struct Space {
     /// Whether the log has refused an entry, and has accepted none since.
     log_refuses: bool,
     /// Whether the running task of the state engine waits for space.
@@ -84,19 +78,11 @@ pub(in crate::core) struct Space {
     peers: BTreeSet<NodeId>,
     /// The keyspaces that peers refuse, for the peers that refuse any.
     refused_by_peers: BTreeMap<NodeId, Vec<u64>>,
-    /// The time of the next regular measurement.
-    measures_at: Duration,
-    /// The size of the memtables at the last measurement.
-    measured_bytes: usize,
 }
 
 impl Space {
-    pub(in crate::core) fn measures_at(&self) -> Duration {
-        self.measures_at
-    }
-
     /// The full disk of this member, if there is one.
-    pub(in crate::core) fn full_disk(&self) -> Option<FullDisk> {
+    pub fn full_disk(&self) -> Option<FullDisk> {
         if self.log_refuses {
             Some(FullDisk::Log)
         } else {
@@ -105,25 +91,25 @@ impl Space {
     }
 
     /// Whether this member falls behind because its log has no space.
-    pub(in crate::core) fn log_refuses(&self) -> bool {
+    pub(crate) fn log_refuses(&self) -> bool {
         self.log_refuses
     }
 
     /// Whether the running task of the state engine waits for space.
-    pub(in crate::core) fn state_refuses(&self) -> bool {
+    pub fn state_refuses(&self) -> bool {
         self.state_refuses
     }
 
-    pub(in crate::core) fn set_log_refuses(&mut self, refuses: bool) {
+    pub(crate) fn set_log_refuses(&mut self, refuses: bool) {
         self.log_refuses = refuses;
     }
 
-    pub(in crate::core) fn set_state_refuses(&mut self, refuses: bool) {
+    pub(crate) fn set_state_refuses(&mut self, refuses: bool) {
         self.state_refuses = refuses;
     }
 
     /// The free space that a disk needs so that it is not full.
-    pub(in crate::core) fn needed_bytes(
+    pub(crate) fn needed_bytes(
         &self,
         disk: FullDisk,
         reserve_bytes: u64,
@@ -134,28 +120,9 @@ impl Space {
         reserve_bytes + more_bytes + ENGINE_BYTES_A_BYTE * memtable_bytes
     }
 
-    /// Whether the driver must measure now.
-    pub(in crate::core) fn is_measurement_due(
-        &mut self,
-        now: Duration,
-        memtable_bytes: usize,
-    ) -> bool {
-        let is_due =
-            now >= self.measures_at || memtable_bytes > self.measured_bytes + MEASURE_BYTES;
-        if is_due {
-            (self.measures_at, self.measured_bytes) = (now + MEASURE_INTERVAL, memtable_bytes);
-        }
-        is_due
-    }
-
     /// The driver has measured the free space.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(in crate::core) fn measured(
-        &mut self,
-        found: DiskSpace,
-        reserve_bytes: u64,
-        memtable_bytes: usize,
-    ) {
+    pub(crate) fn measured(&mut self, found: DiskSpace, reserve_bytes: u64, memtable_bytes: usize) {
         let free = [(FullDisk::Log, found.log_bytes), (FullDisk::State, found.state_bytes)];
         let short = free
             .into_iter()
@@ -165,32 +132,28 @@ impl Space {
     }
 
     /// The peers that have reported a full disk.
-    pub(in crate::core) fn full_peers(&self) -> &BTreeSet<NodeId> {
+    pub fn full_peers(&self) -> &BTreeSet<NodeId> {
         &self.peers
     }
 
     /// Whether this peer has free space, as far as this member knows.
-    pub(in crate::core) fn has_peer_space(&self, peer: NodeId) -> bool {
+    pub(crate) fn has_peer_space(&self, peer: NodeId) -> bool {
         !self.peers.contains(&peer)
     }
 
     /// The ids of the keyspaces for which the disk of a peer counts as full.
-    pub(in crate::core) fn refused_by(&self, peer: NodeId) -> &[u64] {
+    pub(crate) fn refused_by(&self, peer: NodeId) -> &[u64] {
         self.refused_by_peers.get(&peer).map_or(&[], Vec::as_slice)
     }
 
     /// Whether all peers have space for all keyspaces.
-    pub(in crate::core) fn have_all_peers_space(&self) -> bool {
+    #[inline]
+    pub(crate) fn have_all_peers_space(&self) -> bool {
         self.peers.is_empty() && self.refused_by_peers.is_empty()
     }
 
     /// A peer has reported whether its disk is full, and which keyspaces it refuses.
-    pub(in crate::core) fn peer_reports(
-        &mut self,
-        peer: NodeId,
-        is_full: bool,
-        mut refused: Vec<u64>,
-    ) {
+    pub(crate) fn peer_reports(&mut self, peer: NodeId, is_full: bool, mut refused: Vec<u64>) {
         refused.truncate(REFUSED_KEYSPACES_MAX);
         if refused.is_empty() {
             self.refused_by_peers.remove(&peer);

@@ -21,16 +21,18 @@ use std::time::Duration;
 
 use multiraft::NodeId;
 
-use crate::wire::pb::LinkReport;
+use crate::LinkReport;
 
 /// The way around a broken link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::core) struct Relay {
-    pub(in crate::core) node: NodeId,
+pub struct Relay {
+    /// The node that passes the frames on.
+    pub node: NodeId,
     /// Since when the frames take any relay.
-    pub(in crate::core) since: Duration,
+    pub since: Duration,
 }
 
+#[derive(Clone)]
 struct Link {
     /// When the last frame has arrived directly.
     heard_at: Duration,
@@ -38,8 +40,8 @@ struct Link {
 }
 
 /// The links of this node to its peers.
-#[derive(Default)]
-pub(in crate::core) struct Links {
+#[derive(Clone, Default)]
+pub struct Links {
     peers: BTreeMap<NodeId, Link>,
     own: LinkReport,
     relays: BTreeMap<NodeId, Relay>,
@@ -48,7 +50,7 @@ pub(in crate::core) struct Links {
 
 impl Links {
     /// A new peer counts as heard now.
-    pub(in crate::core) fn set_peers(&mut self, now: Duration, peers: &[NodeId]) {
+    pub(crate) fn set_peers(&mut self, now: Duration, peers: &[NodeId]) {
         self.peers.retain(|peer, _| peers.contains(peer));
         self.relays.retain(|peer, relay| peers.contains(peer) && peers.contains(&relay.node));
         for &peer in peers {
@@ -56,12 +58,13 @@ impl Links {
         }
     }
 
-    pub(in crate::core) fn has_peer(&self, peer: NodeId) -> bool {
+    /// Whether a node is another member of the cluster.
+    pub fn has_peer(&self, peer: NodeId) -> bool {
         self.peers.contains_key(&peer)
     }
 
     /// A frame has arrived on the link itself.
-    pub(in crate::core) fn heard(&mut self, now: Duration, peer: NodeId) {
+    pub(crate) fn heard(&mut self, now: Duration, peer: NodeId) {
         match self.peers.get_mut(&peer) {
             Some(link) => link.heard_at = now,
             None => drop(self.relays.remove(&peer)),
@@ -69,44 +72,46 @@ impl Links {
     }
 
     /// A frame has arrived through a relay. A node that has no peers, because it has no catalog yet, answers on the same way.
-    pub(in crate::core) fn relayed(&mut self, now: Duration, origin: NodeId, relay: NodeId) {
+    pub(crate) fn relayed(&mut self, now: Duration, origin: NodeId, relay: NodeId) {
         if self.peers.is_empty() {
             self.relays.entry(origin).or_insert(Relay { node: relay, since: now }).node = relay;
         }
     }
 
     /// A report has arrived, on any way.
-    pub(in crate::core) fn reported(&mut self, peer: NodeId, report: LinkReport) {
+    pub(crate) fn reported(&mut self, peer: NodeId, report: LinkReport) {
         self.peers.entry(peer).and_modify(|link| link.report = report);
     }
 
-    pub(in crate::core) fn report(&self) -> &LinkReport {
+    /// What this node tells its peers.
+    pub fn report(&self) -> &LinkReport {
         &self.own
     }
 
     /// The peers that a peer does not hear. For any other id, those that this node does not hear.
-    pub(in crate::core) fn unheard_by(&self, node: NodeId) -> &[u64] {
+    pub(crate) fn unheard_by(&self, node: NodeId) -> &[u64] {
         &self.peers.get(&node).map_or(&self.own, |link| &link.report).unheard
     }
 
-    pub(in crate::core) fn relays(&self) -> &BTreeMap<NodeId, Relay> {
+    /// The relay for each peer whose frames take one.
+    pub fn relays(&self) -> &BTreeMap<NodeId, Relay> {
         &self.relays
     }
 
     /// Whether a peer is heard, but receives nothing from this node on any way.
-    pub(in crate::core) fn is_deaf(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_deaf(&self, peer: NodeId) -> bool {
         self.own.unreached.contains(&peer.0) && !self.relays.contains_key(&peer)
     }
 
     /// Whether the link to a peer is broken, and no node can relay. The transport may not have noticed that yet.
-    pub(in crate::core) fn is_cut_off(&self, peer: NodeId) -> bool {
+    pub fn is_cut_off(&self, peer: NodeId) -> bool {
         !self.own.is_whole(peer.0) && !self.relays.contains_key(&peer)
     }
 
     /// Chooses the relays, at most once in each `interval`. A link is broken after `silence` without a frame. Returns the peers
     /// whose link the caller must probe now, and whether their way has changed.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(in crate::core) fn check(
+    pub(crate) fn check(
         &mut self,
         now: Duration,
         own: NodeId,

@@ -12,20 +12,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::{Catalog as _, KeyspacePhase, Placed, RangeChange, RangeStep, Survey};
-use etcd::Error;
+use catalog::{
+    Catalog as _, JobAction, JobChange, KeyspacePhase, NodeAction, NodeChange, Placed, RangeChange,
+    RangeChanges, RangeStep, Survey,
+};
+use etcd::{Error, Request};
 use multiraft::RangeId;
 use mvcc::View;
-use placement::{Duty, Node, ReplicaState};
+use placement::{Duty, Health, Node, ReplicaState, VoterChange};
+use proto::etcdserverpb::CompactionRequest;
 
-use crate::wire::pb;
+use crate::nodes::STEADY_AFTER_TIMEOUTS;
+use crate::{Command, Context, Finished, Found, RangeLoad};
+
+/// The catalog keeps between one and two times this number of revisions, for its watchers.
+const CATALOG_REVISIONS: i64 = 1000;
 
 /// The pause after a plan is at least this long, and this many times as long as the plan took.
 const PLAN_PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_PER_PLAN: u32 = 4;
 
 /// How often a member measures the load of the ranges that it leads.
-const LOAD_INTERVAL: Duration = Duration::from_secs(5);
+pub const LOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The controller remembers a load for this time. A new leader needs a while to measure it again.
 const LOAD_AGE_MAX: Duration = Duration::from_secs(30);
@@ -47,100 +55,173 @@ const CLIENT_FIRST: Duration = Duration::from_secs(1);
 
 /// When the controller plans next, and what it knows in addition to the catalog.
 #[derive(Default)]
-pub(in crate::core) struct Controller {
-    /// Whether this node leads the system range.
-    is_active: bool,
+pub(crate) struct Controller {
+    /// Since when this node leads the system range, if it does.
+    active_since: Option<Duration>,
+    survey: Survey,
     /// Whether anything has changed since the last plan began.
-    pub(in crate::core) is_outdated: bool,
+    pub(crate) is_outdated: bool,
     is_planning: bool,
     plans_from: Duration,
     /// The loads of the busy and the large ranges, and when each was reported.
-    loads: BTreeMap<RangeId, (pb::Load, Duration)>,
+    loads: BTreeMap<RangeId, (RangeLoad, Duration)>,
     /// When to ask for the removal of each empty node.
     removals: BTreeMap<u64, Duration>,
-    /// When this member has last measured its load.
-    measured_at: Duration,
 }
 
 impl Controller {
-    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
-        (self.is_active && self.is_outdated && !self.is_planning).then_some(self.plans_from)
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        (self.active_since.is_some() && self.is_outdated && !self.is_planning)
+            .then_some(self.plans_from)
     }
 
-    /// Returns whether this node has begun or ended to lead the system range.
-    pub(in crate::core) fn set_active(&mut self, is_active: bool) -> bool {
-        let has_changed = std::mem::replace(&mut self.is_active, is_active) != is_active;
-        self.is_outdated |= has_changed;
-        has_changed
+    pub(crate) fn set_active(&mut self, now: Duration, is_active: bool) {
+        if self.active_since.is_some() != is_active {
+            self.active_since = is_active.then_some(now);
+            self.survey = Survey::default();
+            self.is_outdated = true;
+        }
     }
 
-    /// The work for another thread. The plan `must_be_repeated` if it rests on assumptions about the nodes.
-    pub(in crate::core) fn begin_plan(
-        &mut self,
-        catalog: View,
-        nodes: Vec<Node>,
-        must_be_repeated: bool,
-    ) -> impl FnOnce() -> Result<Plan, Error> + use<> {
-        (self.is_planning, self.is_outdated) = (true, must_be_repeated);
+    pub(crate) fn survey(&self) -> &Survey {
+        &self.survey
+    }
+
+    /// A new controller takes no node for down. It may have been cut off for long, and their messages have yet to arrive.
+    pub(crate) fn trusted_nodes(
+        &self,
+        Context { now, config, view, .. }: Context<'_>,
+    ) -> Vec<Node> {
+        let patience = STEADY_AFTER_TIMEOUTS * config.election_timeout;
+        let is_new = self.active_since.is_none_or(|since| now < since + patience);
+        let worst = if is_new { Health::Silent } else { Health::Dead };
+        view.nodes
+            .all
+            .iter()
+            .map(|node| Node { health: node.health.min(worst), ..node.clone() })
+            .collect()
+    }
+
+    pub(crate) fn begin_plan(&mut self, context: Context<'_>) -> Command {
+        let nodes = self.trusted_nodes(context);
+        self.is_planning = true;
+        // A plan that rests on assumptions about the nodes must be repeated.
+        self.is_outdated = nodes != context.view.nodes.all;
         let loads = self.loads.clone();
-        move || plan(&catalog, &nodes, &loads)
+        let catalog = context.catalog.view();
+        let began = context.now;
+        Command::Run(Box::new(move || Finished {
+            began,
+            result: plan(&catalog, &nodes, &loads).map(|plan| Found::Plan(plan.into())),
+        }))
     }
 
-    pub(in crate::core) fn planned(&mut self, now: Duration, took: Duration, plan: &Plan) {
-        (self.is_planning, self.plans_from) =
-            (false, now + (PAUSE_PER_PLAN * took).clamp(PLAN_PAUSE_MIN, LOAD_INTERVAL));
-        // The proposal may be lost.
-        self.is_outdated |= !plan.changes.is_empty();
-    }
-
-    /// Those of the `empty` nodes whose removal the controller should complete now. It asks again after the pause.
-    pub(in crate::core) fn due_removals(
+    pub(crate) fn planned(
         &mut self,
         now: Duration,
-        empty: &BTreeSet<u64>,
-        pause: Duration,
-    ) -> Vec<u64> {
-        self.removals.retain(|node, _| empty.contains(node));
-        let is_due = |node: &u64| {
-            let at = self.removals.entry(*node).or_insert(now + CLIENT_FIRST);
-            (*at <= now).then(|| *at = now + pause).is_some()
-        };
-        empty.iter().copied().filter(is_due).collect()
+        took: Duration,
+        plan: Plan,
+        commands: &mut Vec<Command>,
+    ) {
+        self.is_planning = false;
+        self.plans_from = now + (PAUSE_PER_PLAN * took).clamp(PLAN_PAUSE_MIN, LOAD_INTERVAL);
+        if self.active_since.is_none() {
+            return;
+        }
+        self.survey = plan.survey;
+        if !plan.changes.is_empty() {
+            // The proposal may be lost.
+            self.is_outdated = true;
+            commands.push(Command::Ask(RangeChanges { changes: plan.changes }.into()));
+        }
+        commands.push(Command::Ask(JobChange::new(JobAction::Advance, 0).into()));
     }
 
-    /// If a measurement is due, returns the time since the last one.
-    pub(in crate::core) fn begin_measurement(&mut self, now: Duration) -> Option<Duration> {
-        let before = self.loads.len();
+    /// The duties that are not urgent.
+    pub(crate) fn tend(
+        &mut self,
+        context: Context<'_>,
+        commands: &mut Vec<Command>,
+    ) -> Result<(), Error> {
+        let Context { now, config, .. } = context;
+        let known_loads = self.loads.len();
         self.loads.retain(|_, (_, at)| now < *at + LOAD_AGE_MAX);
-        self.is_outdated |= self.loads.len() < before;
-        let elapsed =
-            Some(now.saturating_sub(self.measured_at)).filter(|&time| time >= LOAD_INTERVAL);
-        elapsed.inspect(|_| self.measured_at = now)
+        self.is_outdated |= self.loads.len() < known_loads;
+        if !context.leadership.may_propose {
+            return Ok(());
+        }
+        let mut ask = |request: Request| commands.push(Command::Ask(request));
+
+        self.removals.retain(|node, _| self.survey.empty.contains(node));
+        for &node in &self.survey.empty {
+            let due = self.removals.entry(node).or_insert(now + CLIENT_FIRST);
+            if *due <= now {
+                *due = now + config.request_timeout;
+                ask(NodeChange::new(NodeAction::Remove, node).into());
+            }
+        }
+        let catalog = context.catalog.view();
+        if catalog.counts()?.running_jobs > 0 {
+            ask(JobChange::new(JobAction::Advance, 0).into());
+        }
+        if catalog.revision().0 - catalog.compacted().0 > 2 * CATALOG_REVISIONS {
+            let revision = catalog.revision().0 - CATALOG_REVISIONS;
+            ask(Request::Compact(CompactionRequest { revision, physical: false }));
+        }
+        // The voters depend on the tiers in the rules, which only a survey knows.
+        if self.survey.revision > 0 {
+            match placement::plan_voters(
+                &self.trusted_nodes(context),
+                config.node.0,
+                &self.survey.tiers,
+            ) {
+                Some(VoterChange::Promote(id)) => {
+                    ask(NodeChange::new(NodeAction::AddVote, id).into())
+                }
+                Some(VoterChange::Demote(id)) => {
+                    ask(NodeChange::new(NodeAction::RemoveVote, id).into())
+                }
+                None => {}
+            }
+        }
+        commands.extend(leave_if_unwanted(context));
+        Ok(())
     }
 
-    pub(in crate::core) fn loads_reported(&mut self, now: Duration, loads: Vec<pb::Load>) {
-        let loads = loads.into_iter().take(BUSY_RANGES_MAX + LARGE_RANGES_MAX);
-        for load in loads.filter(|_| self.is_active) {
+    pub(crate) fn loads_reported(&mut self, now: Duration, loads: Vec<RangeLoad>) {
+        if self.active_since.is_none() {
+            return;
+        }
+        for load in loads.into_iter().take(BUSY_RANGES_MAX + LARGE_RANGES_MAX) {
             let before = self.loads.insert(RangeId(load.range), (load, now));
             self.is_outdated |= before.is_none_or(|(before, _)| before != load);
         }
     }
 }
 
-pub(in crate::core) fn is_large(bytes: u64) -> bool {
+/// Gives up the leadership of the catalog if the operator wants no leaders on this node, or if its disk is slow.
+pub(crate) fn leave_if_unwanted(Context { view, leadership, .. }: Context<'_>) -> Option<Command> {
+    let duty = view.nodes.get(view.id).map(|node| node.duty);
+    let is_unwanted =
+        matches!(duty, Some(Duty::Draining | Duty::Leaving)) || view.nodes.own.has_slow_disk;
+    (is_unwanted && leadership.may_propose).then_some(Command::HandOverCatalog)
+}
+
+/// Whether the controller balances a range of this size by its bytes.
+pub fn is_large(bytes: u64) -> bool {
     bytes >= LARGE_BYTES
 }
 
 /// The busiest and the largest of these ranges, each of which comes with its requests per second, its size, and whether it is
 /// a data range.
-pub(in crate::core) fn notable(mut ranges: Vec<(RangeId, u64, u64, bool)>) -> Vec<pb::Load> {
+pub fn notable(mut ranges: Vec<(RangeId, u64, u64, bool)>) -> Vec<RangeLoad> {
     ranges.retain(|&(_, per_s, bytes, _)| per_s >= DATA_RANGE_PER_S || is_large(bytes));
     ranges.sort_by_key(|&(_, per_s, ..)| Reverse(per_s));
     let load = |(rank, (range, per_s, bytes, is_data)): (usize, (RangeId, u64, u64, bool))| {
         let is_busy = (rank < BUSY_RANGES_MAX && per_s >= BUSY_PER_S)
             || (is_data && per_s >= DATA_RANGE_PER_S);
         let requests_per_s = if is_busy { per_s.try_into().unwrap_or(u32::MAX) } else { 0 };
-        pb::Load { range: range.0, requests_per_s, bytes: if is_large(bytes) { bytes } else { 0 } }
+        RangeLoad { range: range.0, requests_per_s, bytes: if is_large(bytes) { bytes } else { 0 } }
     };
     let mut loads: Vec<_> = ranges.into_iter().enumerate().map(load).collect();
     loads.retain(|load| load.requests_per_s > 0 || load.bytes > 0);
@@ -150,9 +231,9 @@ pub(in crate::core) fn notable(mut ranges: Vec<(RangeId, u64, u64, bool)>) -> Ve
 }
 
 /// The result of the worker thread.
-pub(in crate::core) struct Plan {
-    pub(in crate::core) changes: Vec<RangeChange>,
-    pub(in crate::core) survey: Survey,
+pub(crate) struct Plan {
+    pub(crate) changes: Vec<RangeChange>,
+    pub(crate) survey: Survey,
 }
 
 /// The node with the only replica of a range, if no other node could take it.
@@ -169,7 +250,7 @@ fn only_home(placed: &Placed, nodes: &[Node]) -> Option<u64> {
 fn plan(
     view: &View,
     nodes: &[Node],
-    loads: &BTreeMap<RangeId, (pb::Load, Duration)>,
+    loads: &BTreeMap<RangeId, (RangeLoad, Duration)>,
 ) -> Result<Plan, Error> {
     let leaving = nodes.iter().filter(|node| node.duty == Duty::Leaving);
     let empty = leaving.map(|node| node.id).collect();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use catalog::{Event, REPORTED_EVENTS_MAX};
 
 /// The maximum number of problems of one kind. A node lists the first ones, and adds the keyspaces of the others to the last.
-pub(in crate::core) const PROBLEMS_OF_KIND_MAX: usize = 100;
+pub const PROBLEMS_OF_KIND_MAX: usize = 100;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
@@ -45,6 +45,8 @@ kinds! {
     LostData = "lost_data",
     /// Some replicas do not run, because they have crashed their nodes.
     Isolated = "isolated",
+    /// A core thread of this node does not answer, so the node gives up its leaderships.
+    StuckShard = "stuck_shard",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
     /// The disk of this node is full or almost, or refuses some keyspaces.
@@ -113,6 +115,14 @@ impl Problem {
         Self { kind, subject, keyspaces: BTreeSet::new(), text, remedy: remedy.into(), since_s: 0 }
     }
 
+    /// The problem of a keyspace with the alarm `CORRUPT`.
+    #[must_use]
+    pub fn corruption(name: &str) -> Self {
+        let text = format!("keyspace {name} has the alarm CORRUPT, so it refuses writes");
+        let remedy = "start its other replicas, or see \"The correct copy is unclear\" in docs/guides/runbooks.md";
+        Self::new(ProblemKind::Corruption, name, text, remedy).of([name])
+    }
+
     /// The same problem, for these keyspaces.
     #[must_use]
     pub fn of(self, keyspaces: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -122,7 +132,7 @@ impl Problem {
 
 /// The problems of a node, and the events that the catalog should record about them.
 #[derive(Default)]
-pub(in crate::core) struct ProblemList {
+pub(crate) struct ProblemList {
     all: BTreeMap<ProblemKind, BTreeMap<String, Problem>>,
     /// Whether the driver has the current list.
     is_published: bool,
@@ -131,7 +141,7 @@ pub(in crate::core) struct ProblemList {
 
 impl ProblemList {
     /// Replaces the problems of one kind, and logs those that begin or end.
-    pub(in crate::core) fn set(&mut self, now_s: u64, kind: ProblemKind, mut found: Vec<Problem>) {
+    pub(crate) fn set(&mut self, now_s: u64, kind: ProblemKind, mut found: Vec<Problem>) {
         let unlisted = found.split_off(found.len().min(PROBLEMS_OF_KIND_MAX));
         if let Some(last) = found.last_mut() {
             last.keyspaces.extend(unlisted.into_iter().flat_map(|problem| problem.keyspaces));
@@ -165,18 +175,18 @@ impl ProblemList {
     }
 
     /// All problems in the order of their urgency.
-    pub(in crate::core) fn all(&self) -> impl Iterator<Item = &Problem> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Problem> {
         self.all.values().flat_map(BTreeMap::values)
     }
 
     /// All problems in the order of their urgency, if they have changed since the last call.
-    pub(in crate::core) fn take_changed(&mut self) -> Option<Vec<Problem>> {
+    pub(crate) fn take_changed(&mut self) -> Option<Vec<Problem>> {
         (!std::mem::replace(&mut self.is_published, true)).then(|| self.all().cloned().collect())
     }
 
     /// The events that this node reports, now that the catalog has a leader. That leader reports what all nodes see, because a
     /// node that was cut off has seen the others fail. But only the survivors know of an outage of the catalog.
-    pub(in crate::core) fn take_events(&mut self, is_leader: bool) -> Vec<Event> {
+    pub(crate) fn take_events(&mut self, is_leader: bool) -> Vec<Event> {
         let is_own = |Problem { kind, subject, .. }: &Problem| {
             let is_outage = *kind == ProblemKind::NoQuorum && subject == catalog::SYSTEM_KEYSPACE;
             is_leader || is_outage || !kind.is_seen_by_all()

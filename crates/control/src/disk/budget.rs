@@ -6,7 +6,7 @@
 //!
 //! | situation | budget |
 //! |---|---|
-//! | clients are active | [`CoreConfig::background_percent`](crate::core::CoreConfig::background_percent) |
+//! | clients are active | [`Settings::background_percent`](crate::Settings::background_percent) |
 //! | no client is active | unlimited |
 //! | checkpoints fall behind, the disk is full, or a range splits | unlimited, because clients would soon wait for this work |
 //!
@@ -22,27 +22,27 @@ const CHECKPOINTS_BEHIND: usize = 2;
 
 /// The current budget, and whether clients are active.
 #[derive(Default)]
-pub(in crate::core) struct Budget {
+pub(crate) struct Budget {
     active_until: Duration,
     percent: Option<u32>,
 }
 
 impl Budget {
-    pub(in crate::core) fn clients_active(&mut self, now: Duration) {
+    pub(crate) fn clients_active(&mut self, now: Duration) {
         self.active_until = now + ACTIVE_FOR;
     }
 
-    pub(in crate::core) fn are_clients_active(&self, now: Duration) -> bool {
+    pub(crate) fn are_clients_active(&self, now: Duration) -> bool {
         now < self.active_until
     }
 
-    pub(in crate::core) fn percent(&self) -> u32 {
+    pub(crate) fn percent(&self) -> u32 {
         self.percent.unwrap_or(100)
     }
 
     /// Decides on the budget until the next turn. `memtables` is their size, counted in checkpoints.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(in crate::core) fn decide(
+    pub(crate) fn decide(
         &mut self,
         now: Duration,
         memtables: usize,

@@ -15,29 +15,34 @@ use catalog::{Job, JobAction, JobChange, JobState, KeyspaceId, Load, LoadedState
 use etcd::Error;
 use multiraft::{NodeId, RangeId};
 
-use super::LoadError;
+use crate::LoadError;
 
 /// The maximum number of copies that a node writes at a time, and the same for keyspaces without data.
 const LOADS_AT_ONCE: usize = 4;
 
-/// What the core shares with the thread that writes.
+/// What control shares with the thread that writes.
 #[derive(Default)]
-pub(super) struct Progress {
-    pub(super) bytes: AtomicU64,
-    /// The load fails beyond this. See [`Loads::set_room`].
-    pub(super) bytes_max: AtomicU64,
-    pub(super) is_cancelled: AtomicBool,
+pub struct Progress {
+    /// What the thread has written.
+    pub bytes: AtomicU64,
+    /// The load must fail beyond this, because the disk has no more room for it.
+    pub bytes_max: AtomicU64,
+    /// Whether the job has ended.
+    pub is_cancelled: AtomicBool,
     /// The revision and the size of the complete range.
-    pub(super) result: OnceLock<(u64, u64)>,
+    pub result: OnceLock<(u64, u64)>,
     /// What the other ranges of the job, and the replicas of its source, must know.
-    pub(super) state: OnceLock<LoadedState>,
+    pub state: OnceLock<LoadedState>,
 }
 
 /// Allows one thread to write the data of a range.
-pub(super) struct Permit {
-    pub(super) range: RangeId,
-    pub(super) load: Load,
-    pub(super) progress: Arc<Progress>,
+pub struct Permit {
+    /// The new range.
+    pub range: RangeId,
+    /// The record of its job.
+    pub load: Load,
+    /// Where the thread reports.
+    pub progress: Arc<Progress>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,7 +79,7 @@ impl Drop for Attempt {
 
 /// The attempts that the catalog has assigned to this node.
 #[derive(Default)]
-pub(in crate::core) struct Loads {
+pub(crate) struct Loads {
     attempts: BTreeMap<u64, Attempt>,
     /// The ranges that threads write. Their jobs may have ended.
     written: BTreeSet<RangeId>,
@@ -83,17 +88,21 @@ pub(in crate::core) struct Loads {
 }
 
 impl Loads {
-    pub(super) fn jobs(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn jobs(&self) -> impl Iterator<Item = u64> {
         self.attempts.keys().copied()
     }
 
-    pub(in crate::core) fn writes(&self, range: RangeId) -> bool {
-        self.written.contains(&range)
+    pub(crate) fn is_idle(&self) -> bool {
+        self.attempts.is_empty()
+    }
+
+    pub(crate) fn written(&self) -> &BTreeSet<RangeId> {
+        &self.written
     }
 
     /// The disk can take this much before it is full. Until its next measurement, all loads together may take half of that. So a load
     /// that does not fit fails before the clients of other keyspaces do.
-    pub(in crate::core) fn set_room(&mut self, room_bytes: u64) {
+    pub(crate) fn set_room(&mut self, room_bytes: u64) {
         self.room_bytes = Some(room_bytes);
         self.share_room();
     }
@@ -109,7 +118,7 @@ impl Loads {
     }
 
     /// The record of a job has changed. `own` is this node and its process.
-    pub(super) fn observe(&mut self, now: Duration, id: u64, job: Option<Job>, own: (NodeId, u32)) {
+    pub(crate) fn observe(&mut self, now: Duration, id: u64, job: Option<Job>, own: (NodeId, u32)) {
         let load = match job.filter(|job| job.state() == JobState::Running).and_then(|job| job.work)
         {
             Some(Work::Load(load)) if load.node == own.0.0 && !load.is_loaded => load,
@@ -145,7 +154,7 @@ impl Loads {
     }
 
     /// The jobs that should obtain a read index for their sources. A data range needs none, because its root has had one.
-    pub(super) fn next_copies(&mut self) -> Vec<(u64, Option<KeyspaceId>)> {
+    pub(crate) fn next_copies(&mut self) -> Vec<(u64, Option<KeyspaceId>)> {
         let next = self.next(true);
         let read = |id| {
             let attempt = self.attempts.get_mut(&id)?;
@@ -156,19 +165,19 @@ impl Loads {
     }
 
     /// The jobs without data that should [begin](Loads::begin).
-    pub(super) fn next_empty(&self) -> Vec<u64> {
+    pub(crate) fn next_empty(&self) -> Vec<u64> {
         self.next(false)
     }
 
     /// The keyspace whose first range a job must read on this node.
-    pub(super) fn source(&self, job: u64) -> Option<KeyspaceId> {
+    pub(crate) fn source(&self, job: u64) -> Option<KeyspaceId> {
         self.attempts
             .get(&job)
             .filter(|attempt| attempt.load.written == 0)
             .map(|attempt| KeyspaceId(attempt.load.source))
     }
 
-    pub(super) fn source_failed(&mut self, job: u64, error: &Error) {
+    pub(crate) fn source_failed(&mut self, job: u64, error: &Error) {
         if let Some(attempt) = self.attempts.get_mut(&job).filter(|one| one.stage == Stage::Reading)
         {
             attempt.end(JobAction::Retry, error);
@@ -176,7 +185,7 @@ impl Loads {
     }
 
     /// Permits the write, unless the job has ended or has another attempt.
-    pub(super) fn begin(&mut self, job: u64, total_bytes: u64) -> Option<Permit> {
+    pub(crate) fn begin(&mut self, job: u64, total_bytes: u64) -> Option<Permit> {
         let attempt = self.attempts.get_mut(&job)?;
         match attempt.stage {
             Stage::Waiting(_) if attempt.load.source == 0 => {}
@@ -194,7 +203,7 @@ impl Loads {
         Some(permit)
     }
 
-    pub(super) fn ended(&mut self, range: RangeId, result: Result<(), LoadError>) {
+    pub(crate) fn ended(&mut self, range: RangeId, result: Result<(), LoadError>) {
         let was_written = self.written.remove(&range);
         assert!(was_written, "the core has permitted this load");
         let Some(attempt) = self.attempts.values_mut().find(|one| one.load.range == range.0) else {
@@ -211,7 +220,7 @@ impl Loads {
     }
 
     /// Ends the restores whose client has not begun to send within this time.
-    pub(super) fn expire(&mut self, now: Duration, patience: Duration) {
+    pub(crate) fn expire(&mut self, now: Duration, patience: Duration) {
         for attempt in self.attempts.values_mut().filter(|one| one.load.is_streamed) {
             if matches!(attempt.stage, Stage::Waiting(since) if since + patience <= now) {
                 attempt.end(JobAction::Fail, Error::LoadInterrupted);
@@ -220,7 +229,7 @@ impl Loads {
     }
 
     /// The reports to send now.
-    pub(super) fn reports(
+    pub(crate) fn reports(
         &mut self,
         now: Duration,
         pause: Duration,
@@ -309,8 +318,10 @@ mod tests {
         assert_eq!(loads.next_copies().len(), LOADS_AT_ONCE);
         let permit = loads.begin(0, 0).unwrap();
         loads.observe(NOW, 0, None, OWN);
-        assert!(permit.progress.is_cancelled.load(Relaxed) && loads.writes(permit.range));
+        assert!(
+            permit.progress.is_cancelled.load(Relaxed) && loads.written.contains(&permit.range)
+        );
         loads.ended(permit.range, Err(Error::JobCancelled.into()));
-        assert!(!loads.writes(permit.range));
+        assert!(!loads.written.contains(&permit.range));
     }
 }

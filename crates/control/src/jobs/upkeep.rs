@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The value of the last request, and when to repeat it.
-pub(super) struct Upkeep<T>(Option<(T, Duration)>);
+pub struct Upkeep<T>(Option<(T, Duration)>);
 
 impl<T> Default for Upkeep<T> {
     fn default() -> Self {
@@ -13,7 +13,7 @@ impl<T> Default for Upkeep<T> {
 
 impl<T: Clone + PartialEq> Upkeep<T> {
     /// Whether to send a value that the catalog lacks: a new one at once, and the same one after a pause.
-    pub(super) fn is_due(&mut self, now: Duration, value: &T, pause: Duration) -> bool {
+    pub fn is_due(&mut self, now: Duration, value: &T, pause: Duration) -> bool {
         let is_due = self.0.as_ref().is_none_or(|(sent, again)| sent != value || *again <= now);
         if is_due {
             self.0 = Some((value.clone(), now + pause));

@@ -20,12 +20,12 @@ const SUSPECT_FOR_TIMEOUTS: u32 = 2;
 /// The number of election timeouts after which a slow sync is forgotten, and after which a write hangs.
 const FORGET_AFTER_TIMEOUTS: u32 = 10;
 const HANGS_AFTER_TIMEOUTS: u32 = 3;
-/// The number of election timeouts after which a write that hangs makes its node count as down.
-const STUCK_AFTER_TIMEOUTS: u32 = 10;
+/// The number of election timeouts after which a write or a shard that hangs makes its node count as down.
+pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 10;
 
 /// The times of the recent writes to the log.
 #[derive(Default)]
-pub(in crate::core) struct Latency {
+pub(crate) struct Latency {
     /// The writes that are not durable yet, and when each began.
     pending: VecDeque<(WriteId, Duration)>,
     slow_syncs: u32,
@@ -33,12 +33,12 @@ pub(in crate::core) struct Latency {
 }
 
 impl Latency {
-    pub(in crate::core) fn begins(&mut self, now: Duration, id: WriteId) {
+    pub(crate) fn begins(&mut self, now: Duration, id: WriteId) {
         self.pending.push_back((id, now));
     }
 
     /// This write and all earlier ones are durable.
-    pub(in crate::core) fn ends(&mut self, now: Duration, id: WriteId, election_timeout: Duration) {
+    pub(crate) fn ends(&mut self, now: Duration, id: WriteId, election_timeout: Duration) {
         let limit = election_timeout * SLOW_PERCENT / 100;
         let Some(&(_, began)) = self.pending.front().filter(|first| first.0 <= id) else { return };
         self.pending.drain(..self.pending.partition_point(|write| write.0 <= id));
@@ -52,20 +52,20 @@ impl Latency {
     }
 
     /// Whether the disk may be about to count as slow. Its node may already lose leaderships, and should not get them back.
-    pub(in crate::core) fn is_suspect(&self, now: Duration, election_timeout: Duration) -> bool {
+    pub(crate) fn is_suspect(&self, now: Duration, election_timeout: Duration) -> bool {
         self.slow_syncs > 0 && now < self.last_slow_at + SUSPECT_FOR_TIMEOUTS * election_timeout
     }
 
-    pub(in crate::core) fn is_slow(&self, now: Duration, election_timeout: Duration) -> bool {
+    pub(crate) fn is_slow(&self, now: Duration, election_timeout: Duration) -> bool {
         let is_recent = now < self.last_slow_at + FORGET_AFTER_TIMEOUTS * election_timeout;
         (self.slow_syncs >= SLOW_SYNCS && is_recent) || self.hangs(now, election_timeout)
     }
 
-    pub(in crate::core) fn hangs(&self, now: Duration, election_timeout: Duration) -> bool {
+    pub(crate) fn hangs(&self, now: Duration, election_timeout: Duration) -> bool {
         self.has_write_older_than(now, HANGS_AFTER_TIMEOUTS * election_timeout)
     }
 
-    pub(in crate::core) fn is_stuck(&self, now: Duration, election_timeout: Duration) -> bool {
+    pub(crate) fn is_stuck(&self, now: Duration, election_timeout: Duration) -> bool {
         self.has_write_older_than(now, STUCK_AFTER_TIMEOUTS * election_timeout)
     }
 

@@ -1,0 +1,46 @@
+//! The errors of loads. They decide whether another node tries again.
+
+use etcd::{Error, StateError};
+use mvcc::ImportError;
+use mvcc::engine::EngineError;
+
+/// Why the data of a keyspace could not be loaded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoadError {
+    /// The cluster has refused or not completed a step, or the disk is full.
+    #[error(transparent)]
+    Cluster(#[from] Error),
+    /// The chunks are not a complete state.
+    #[error("quorate: the data for the keyspace is invalid: {0}")]
+    Invalid(String),
+    /// A range of the keyspace to copy has not answered.
+    #[error(transparent)]
+    Source(Error),
+}
+
+impl From<EngineError> for LoadError {
+    fn from(error: EngineError) -> Self {
+        match error {
+            EngineError::Full { .. } => Error::NoSpace.into(),
+            error => Error::Storage(error.to_string()).into(),
+        }
+    }
+}
+
+impl From<ImportError> for LoadError {
+    fn from(error: ImportError) -> Self {
+        match error {
+            ImportError::Engine(error) => error.into(),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl From<StateError> for LoadError {
+    fn from(error: StateError) -> Self {
+        match error {
+            StateError::Read(error) => Error::from(error).into(),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}

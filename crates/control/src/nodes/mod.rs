@@ -1,0 +1,98 @@
+//! What this node knows about all nodes: their records in the catalog, and what it observes of them.
+//!
+//! | part | decides |
+//! |---|---|
+//! | `observer` | which nodes are up, and what this one reports about itself |
+//! | `health` | when a node is trusted again |
+//! | `links` | which node relays around a broken link |
+//! | `quorum` | when the log reports that the catalog has no leader |
+
+mod health;
+pub(crate) mod links;
+pub(crate) mod observer;
+pub(crate) mod quorum;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft::NodeId;
+use placement::{Duty, Health, Node};
+
+/// The number of election timeouts after which a node counts as steady, or as down.
+pub(crate) const STEADY_AFTER_TIMEOUTS: u32 = 2;
+
+/// What a node reports about itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Condition {
+    pub(crate) has_slow_disk: bool,
+    /// Whether a write or a shard has hung for long. Its peers then count the node as down, although it answers them.
+    is_stuck: bool,
+    pub(crate) is_catching_up: bool,
+}
+
+/// The records of the nodes, and their conditions.
+#[derive(Clone, Default)]
+pub struct Nodes {
+    /// All nodes that were not removed, including this one.
+    pub all: Vec<Node>,
+    /// Whether all nodes send each other heartbeats. Otherwise a node may not notice that another one is up.
+    pub send_heartbeats: bool,
+    /// Whether a write to the log of this node hangs.
+    pub has_hung_disk: bool,
+    /// The size of the smallest disk that a node has reported, or 0.
+    pub smallest_disk_bytes: u64,
+    pub(crate) own: Condition,
+    pub(crate) settings: catalog::Settings,
+    conditions: BTreeMap<NodeId, Condition>,
+    /// The peers that have asked not to receive leaderships.
+    declining: BTreeSet<NodeId>,
+    /// The number of keyspaces whose deletion each peer has applied.
+    deleted_by_peers: BTreeMap<NodeId, u64>,
+}
+
+impl Nodes {
+    pub(crate) fn new(send_heartbeats: bool) -> Self {
+        Self { send_heartbeats, ..Self::default() }
+    }
+
+    /// A node, unless it is unknown or was removed.
+    pub fn get(&self, id: NodeId) -> Option<&Node> {
+        self.all.iter().find(|node| node.id == id.0)
+    }
+
+    /// Whether this node can reach a node on any way.
+    pub fn is_up(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(Node::is_up)
+    }
+
+    /// Whether the operator allows leaders on a node.
+    pub fn is_serving(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(|node| node.duty == Duty::Serving)
+    }
+
+    fn has_slow_disk(&self, id: NodeId) -> bool {
+        self.conditions.get(&id).is_some_and(|condition| condition.has_slow_disk)
+    }
+
+    /// Whether a leader that may stay should keep its leadership instead of giving it to `to`. A node with a slow disk would
+    /// soon lose it again, so not even a drained node gives it one.
+    pub fn is_worse(&self, to: NodeId, own: NodeId) -> bool {
+        let is_slower = self.has_slow_disk(to) && !self.own.has_slow_disk;
+        is_slower || (self.is_doubted(to) && self.is_serving(own) && !self.is_doubted(own))
+    }
+
+    /// Whether a node should get no leaders for now. The controller may have wished that before it knew.
+    pub fn is_doubted(&self, id: NodeId) -> bool {
+        self.has_slow_disk(id) || self.get(id).is_some_and(|node| node.health == Health::Doubted)
+    }
+
+    /// Whether a peer could serve requests immediately if it became a leader.
+    pub fn accepts_leadership(&self, id: NodeId) -> bool {
+        self.is_up(id) && !self.declining.contains(&id)
+    }
+
+    /// Whether a peer has deleted more than this number of keyspaces.
+    pub fn misses_deletion(&self, deleted_keyspaces: u64) -> bool {
+        let mut peers = self.deleted_by_peers.iter();
+        peers.any(|(&peer, &count)| count > deleted_keyspaces && self.get(peer).is_some())
+    }
+}

@@ -1,0 +1,112 @@
+//! What control learns from the shards of its node, and from other nodes.
+
+use std::time::Duration;
+
+/// What a node tells its peers about itself.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NodeReport {
+    #[prost(bool, tag = "1")]
+    pub(crate) is_disk_full: bool,
+    /// How much of the way to its next checkpoint the node has covered, in thousandths.
+    #[prost(uint32, tag = "2")]
+    pub(crate) checkpoint_progress: u32,
+    /// Whether the node would be a bad leader now.
+    #[prost(bool, tag = "3")]
+    pub(crate) declines_leadership: bool,
+    #[prost(uint32, tag = "4")]
+    pub(crate) disk_percent: u32,
+    #[prost(uint64, tag = "5")]
+    pub(crate) disk_mib: u64,
+    /// The number of keyspaces whose deletion the node has applied.
+    #[prost(uint64, tag = "6")]
+    pub(crate) deleted_keyspaces: u64,
+    #[prost(bool, tag = "7")]
+    pub(crate) has_slow_disk: bool,
+    #[prost(bool, tag = "8")]
+    pub(crate) is_stuck: bool,
+    #[prost(bool, tag = "9")]
+    pub(crate) is_catching_up: bool,
+    /// The ids of the keyspaces for which its disk counts as full.
+    #[prost(uint64, repeated, tag = "10")]
+    pub(crate) refused_keyspaces: Vec<u64>,
+}
+
+/// What a node tells its peers about its links. Both lists are usually empty.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct LinkReport {
+    /// The peers from which no frame arrives directly.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub(crate) unheard: Vec<u64>,
+    /// The other peers that report the same about this node.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub(crate) unreached: Vec<u64>,
+}
+
+/// What the leader of a busy or large range tells the placement controller.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct RangeLoad {
+    #[prost(uint64, tag = "1")]
+    pub(crate) range: u64,
+    #[prost(uint32, tag = "2")]
+    pub(crate) requests_per_s: u32,
+    /// The size of the range, if it is large.
+    #[prost(uint64, tag = "3")]
+    pub(crate) bytes: u64,
+}
+
+/// What one or several shards use of the resources of their node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The approximate size of the memtables.
+    pub memtable_bytes: usize,
+    /// The number of ranges with applied entries that the engine does not contain.
+    pub changed_ranges: usize,
+    /// The number of ranges that are awake.
+    pub ranges_awake: usize,
+    /// The log that is kept for snapshots, as it counts for its limit.
+    pub pinned_bytes: usize,
+    /// The number of writes to the engine. After each, all ranges must replace their snapshots of it.
+    pub engine_writes: u64,
+    /// The requests to leaders in the last interval of the load measurement.
+    pub requests: u64,
+    /// When the last request has arrived.
+    pub request_at: Option<Duration>,
+    /// When a write was last applied.
+    pub applied_at: Option<Duration>,
+    /// Whether a range waits for the write of a split or a merge.
+    pub is_resizing: bool,
+    /// Whether a range has many committed entries to apply.
+    pub is_behind: bool,
+    /// Whether a range lacks entries that were committed before the process started.
+    pub is_catching_up: bool,
+    /// Whether a range applies the entries that its log had at the start.
+    pub is_replaying: bool,
+}
+
+impl Usage {
+    /// Adds the usage of other shards.
+    #[inline]
+    pub fn add(&mut self, other: &Self) {
+        self.memtable_bytes += other.memtable_bytes;
+        self.changed_ranges += other.changed_ranges;
+        self.ranges_awake += other.ranges_awake;
+        self.pinned_bytes += other.pinned_bytes;
+        self.engine_writes += other.engine_writes;
+        self.requests += other.requests;
+        self.request_at = self.request_at.max(other.request_at);
+        self.applied_at = self.applied_at.max(other.applied_at);
+        self.is_resizing |= other.is_resizing;
+        self.is_behind |= other.is_behind;
+        self.is_catching_up |= other.is_catching_up;
+        self.is_replaying |= other.is_replaying;
+    }
+
+    /// Whether the other shards should not wait for the next regular report, because they still know an `earlier` usage. They
+    /// may be wrong about the memtables by `tolerance_bytes`.
+    #[must_use]
+    pub fn is_news(&self, earlier: &Self, tolerance_bytes: usize) -> bool {
+        self.memtable_bytes.abs_diff(earlier.memtable_bytes) > tolerance_bytes
+            || self.engine_writes != earlier.engine_writes
+            || self.is_resizing != earlier.is_resizing
+    }
+}

@@ -1,0 +1,96 @@
+//! What control tells the ranges of its node.
+
+use multiraft::NodeId;
+use mvcc::engine::Merging;
+
+use crate::{Config, Links, Nodes, Space};
+
+/// What the ranges of a node may rely on. The first shard reads the original, and the others get copies.
+#[derive(Clone)]
+pub struct NodeView {
+    pub(crate) id: NodeId,
+    /// All nodes and their health.
+    pub nodes: Nodes,
+    /// The ways to the peers.
+    pub links: Links,
+    /// Which disks are full.
+    pub space: Space,
+    /// The ids of the keyspaces for which the disk of this node counts as full, in order.
+    pub refused_keyspaces: Vec<u64>,
+    /// What the disks could take at their last measurement before one is full.
+    pub room_bytes: u64,
+    /// The size of the state and the free space beside it.
+    pub disk_bytes: u64,
+    /// How eagerly the engine should merge its files.
+    pub merging: Merging,
+    /// The times of the placement controller.
+    pub patience: catalog::Patience,
+    /// The wall-clock time, in seconds since 1970. Safety does not depend on it.
+    pub unix_time_s: u64,
+    /// What a shard must react to.
+    pub marks: Marks,
+}
+
+/// The events to which ranges react, as counters and flags. A shard compares them with those that it has seen, so it may skip views.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Marks {
+    /// Increases when a node changes, or accepts leaderships again.
+    pub nodes: u64,
+    /// Increases when the frames for a peer take a new relay.
+    pub relays: u64,
+    /// The number of measurements of the disks.
+    pub measurements: u64,
+    /// The number of rounds of checkpoints. In a round, each range with new data writes it.
+    pub rounds: u64,
+    /// Whether a disk of this node is full.
+    pub is_disk_full: bool,
+    /// Whether this node falls behind because its log has no space.
+    pub log_refuses: bool,
+    /// Whether this node was removed from the cluster.
+    pub is_removed: bool,
+}
+
+impl NodeView {
+    pub(crate) fn new(config: &Config) -> Self {
+        let nodes = Nodes::new(config.heartbeat_interval.is_some());
+        Self {
+            id: config.node,
+            patience: nodes.settings.patience(config.settings.dead_after),
+            nodes,
+            links: Links::default(),
+            space: Space::default(),
+            refused_keyspaces: Vec::new(),
+            room_bytes: u64::MAX,
+            disk_bytes: u64::MAX,
+            merging: Merging::default(),
+            unix_time_s: 0,
+            marks: Marks::default(),
+        }
+    }
+
+    pub(crate) fn mark_space(&mut self) {
+        self.marks.is_disk_full = self.space.full_disk().is_some();
+        self.marks.log_refuses = self.space.log_refuses();
+    }
+
+    /// Whether the disk of a node is not full, as far as this one knows.
+    #[must_use]
+    pub fn has_space(&self, node: NodeId) -> bool {
+        if node == self.id { !self.marks.is_disk_full } else { self.space.has_peer_space(node) }
+    }
+
+    /// Whether all nodes have space for all keyspaces.
+    #[must_use]
+    #[inline]
+    pub fn have_all_space(&self) -> bool {
+        !self.marks.is_disk_full
+            && self.refused_keyspaces.is_empty()
+            && self.space.have_all_peers_space()
+    }
+
+    /// The ids of the keyspaces for which the disk of a node counts as full.
+    #[must_use]
+    pub fn refused_by(&self, node: NodeId) -> &[u64] {
+        if node == self.id { &self.refused_keyspaces } else { self.space.refused_by(node) }
+    }
+}
