@@ -240,6 +240,8 @@ impl<E: Engine> Turn<'_, E> {
         match self.group.machine.end_long(now, done) {
             Evaluated::Propose { write_batch, outcome } => {
                 busy.stage = Stage::Proposed;
+                // From now on the proposal answers. If the replica ends, the outcome is unknown, and the request must not be refused.
+                busy.origin = Origin::None;
                 let again = busy.deadline.take().zip(busy.command.take().map(|command| *command));
                 let payload = raft::Payload::Data(write_batch);
                 self.propose_request(now, payload, (origin, outcome), again);
