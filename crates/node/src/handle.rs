@@ -8,6 +8,7 @@ mod nodes;
 mod queries;
 mod rate;
 mod served;
+mod shards;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

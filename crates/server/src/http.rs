@@ -126,11 +126,12 @@ impl Check {
     }
 }
 
-/// A core that waits for the disk itself cannot report that, so it must also answer in time.
+/// A shard that waits for the disk itself cannot report that, so each must also answer in time.
 async fn check_disk(node: &Handle) -> Result<(), String> {
     const PATIENCE_TIMEOUTS: u32 = 3;
-    let answer = node.describe(Vec::new());
-    if tokio::time::timeout(PATIENCE_TIMEOUTS * node.election_timeout(), answer).await.is_err() {
+    let answer =
+        tokio::time::timeout(PATIENCE_TIMEOUTS * node.election_timeout(), node.ping_shards());
+    if matches!(answer.await, Err(_) | Ok(Err(etcd::Error::Timeout))) {
         return Err("the node does not answer, probably because it waits for its disk".to_owned());
     }
     if node.status().has_hung_disk { Err("a write to the log hangs".to_owned()) } else { Ok(()) }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use catalog::{Catalog as _, Placed, SYSTEM_RANGE};
 use etcd::{Code, Error};
 use mvcc::{KeySpan, View};
-use node::{Handle, NodeId, RangeId, RangeReport};
+use node::{Handle, NodeId, RangeId, RangeReport, ShardId};
 use prost::Message;
 use proto::quoratepb as pb;
 
@@ -95,14 +95,16 @@ pub(crate) fn node_of(context: &Context) -> Result<&Handle, Failure> {
     Ok(&context.keyspace.node)
 }
 
-/// Reports on replicas of this node, without blocking its core for long.
+/// Reports on replicas of this node, without blocking its core for long. The report is empty for a range in a stuck shard.
 pub(crate) async fn describe(
     handle: &Handle,
     ranges: &[RangeId],
 ) -> Result<Vec<(RangeId, RangeReport)>, Error> {
     let mut reports = Vec::new();
     for some in ranges.chunks(RANGES_AT_ONCE) {
-        reports.extend(some.iter().copied().zip(handle.describe(some.to_vec()).await?));
+        for (&range, report) in some.iter().zip(handle.describe_unless_stuck(some).await?) {
+            reports.push((range, report.unwrap_or_default()));
+        }
     }
     Ok(reports)
 }
@@ -134,8 +136,14 @@ pub(crate) async fn replicas(
         let (last_term, last_index) = last.map_or((0, 0), |last| (last.term.0, last.index.0));
         pb::ReplicaReport { keyspace: Some(keyspace), last_term, last_index, has_quorum }
     };
-    let reports = describe(node_of(&context)?, &ranges).await?;
-    Ok(pb::PeerReplicasResponse { replicas: reports.into_iter().map(convert).collect() })
+    // A stuck shard makes this call fail, because a recovery would conclude from an empty report that this node has no data.
+    let handle = node_of(&context)?;
+    let mut replicas = Vec::new();
+    for some in ranges.chunks(RANGES_AT_ONCE) {
+        let reports = handle.describe(some.to_vec()).await?;
+        replicas.extend(some.iter().copied().zip(reports).map(convert));
+    }
+    Ok(pb::PeerReplicasResponse { replicas })
 }
 
 /// Keeps the `count` items with the highest amounts, in order.
@@ -192,8 +200,20 @@ pub(super) fn own_node(handle: &Handle) -> pb::Node {
         calls_per_s: handle.busy_ranges().iter().map(|&(_, rate)| rate).sum(),
         disk_used_bytes,
         disk_free_bytes,
+        shards: shard_loads(handle),
         ..pb::Node::default()
     }
+}
+
+fn shard_loads(handle: &Handle) -> Vec<pb::ShardLoad> {
+    let convert = |(shard, load): (usize, node::ShardLoad)| pb::ShardLoad {
+        busy_percent: load.busy_percent,
+        queued_events: load.queued as u64,
+        replicas: load.ranges as u64,
+        leaders: load.ranges_led as u64,
+        is_stuck: handle.is_stuck(ShardId(shard)),
+    };
+    handle.shard_loads().into_iter().enumerate().map(convert).collect()
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the ranking has whole numbers")]

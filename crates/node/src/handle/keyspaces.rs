@@ -1,6 +1,5 @@
 //! Opens and manages keyspaces.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,11 +7,10 @@ use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspaceId, Keyspace
 use etcd::{Caller, Command, Error};
 use multiraft::RangeId;
 use mvcc::View;
-use tokio::sync::oneshot;
 
 use super::Handle;
-use crate::core::{Input, RangeReport};
-use crate::runtime::{Event, Reply};
+use crate::core::Input;
+use crate::runtime::Reply;
 
 /// The longest time between two checks whether a new keyspace has a leader.
 const POLL: Duration = Duration::from_millis(20);
@@ -185,34 +183,5 @@ impl Handle {
         self.wait_for_voters(&keyspace.rules.survive).await;
         // Replicas may have moved in the meantime.
         self.shared.catalog.view().placed_keyspace(keyspace.id())
-    }
-
-    /// Reports on the replicas of this member. The report is empty for a range that has none.
-    ///
-    /// # Errors
-    /// If the member has stopped, or cannot read a state.
-    pub async fn describe(&self, ranges: Vec<RangeId>) -> Result<Vec<RangeReport>, Error> {
-        let catalog = self.shared.catalog.view();
-        let mut places = BTreeMap::<_, Vec<usize>>::new();
-        for (place, &range) in ranges.iter().enumerate() {
-            places.entry(self.inbox.shards().of_range(&catalog, range)).or_default().push(place);
-        }
-        let mut all = vec![RangeReport::default(); ranges.len()];
-        for (shard, places) in places {
-            let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, 1);
-            let permits = permits.ok_or(Error::TooManyRequests)?;
-            let (sender, reports) = oneshot::channel();
-            self.inbox.of(shard).send(Event::Describe(
-                places.iter().map(|&place| ranges[place]).collect(),
-                sender,
-                permits,
-            ));
-            for (place, report) in
-                places.into_iter().zip(reports.await.unwrap_or(Err(Error::Stopped))?)
-            {
-                all[place] = report;
-            }
-        }
-        Ok(all)
     }
 }

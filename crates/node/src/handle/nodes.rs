@@ -7,14 +7,14 @@ use std::sync::{Arc, PoisonError};
 use catalog::Catalog as _;
 use env::RealDisk;
 use etcd::Error;
-use multiraft::{NodeId, RangeId};
+use multiraft::NodeId;
 use placement::{Node, Placement};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::Handle;
 use crate::core::NodeInput;
 use crate::core::{Problem, ProblemKind};
-use crate::runtime::{Event, Reply};
+use crate::runtime::Reply;
 
 /// The maximum number of forwarded connections that wait for the frontend.
 const FORWARDED_LEN: usize = 1024;
@@ -102,21 +102,6 @@ impl Handle {
         let (sender, receiver) = mpsc::channel(FORWARDED_LEN);
         *self.shared.forwarded.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
         receiver
-    }
-
-    /// The ranges that this member leads, in order.
-    ///
-    /// # Errors
-    /// If the member has stopped.
-    pub async fn ranges_led(&self) -> Result<Vec<RangeId>, Error> {
-        let mut all = Vec::new();
-        for shard in self.inbox.shards().all() {
-            let (sender, ranges) = oneshot::channel();
-            self.inbox.of(shard).send(Event::RangesLed(sender));
-            all.extend(ranges.await.map_err(|_| Error::Stopped)?);
-        }
-        all.sort_unstable();
-        Ok(all)
     }
 
     /// The space that the state uses on the disk, and the space that remains for it, in bytes.

@@ -646,7 +646,7 @@ pub struct NodeDecommissionRequest {
     pub force: bool,
 }
 /// A node. The fields from version on are empty if it has not responded.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
     /// Its id, which is also its id as a member.
     #[prost(uint64, tag = "1")]
@@ -696,6 +696,28 @@ pub struct Node {
     /// "ample", "low" (it is almost full, or refuses the keyspaces that have grown most) or "full" (it refuses all writes).
     #[prost(string, tag = "16")]
     pub disk: ::prost::alloc::string::String,
+    /// Its shards, in order. Empty if it has not reported. Of n shards, number (k - 1) mod n has the keyspace with the id k.
+    #[prost(message, repeated, tag = "17")]
+    pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+}
+/// The load of one core thread of a node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardLoad {
+    /// The share of the last second in which the thread has had work, from 0 to 100.
+    #[prost(uint32, tag = "1")]
+    pub busy_percent: u32,
+    /// The number of events that wait for it.
+    #[prost(uint64, tag = "2")]
+    pub queued_events: u64,
+    /// The number of its replicas. The first shard also counts that of the catalog.
+    #[prost(uint64, tag = "3")]
+    pub replicas: u64,
+    /// How many of them lead.
+    #[prost(uint64, tag = "4")]
+    pub leaders: u64,
+    /// Whether it does not answer. The numbers of replicas and leaders are then outdated.
+    #[prost(bool, tag = "5")]
+    pub is_stuck: bool,
 }
 /// A key in a ranking.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
