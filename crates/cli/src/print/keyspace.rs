@@ -7,7 +7,7 @@ use proto::quoratepb::{KeyspaceState, SplitMode};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, running_move};
-use super::{Show, Style, text};
+use super::{Show, Style, shards, text};
 
 const HEADINGS: &[&str] =
     &["NAME", "STATE", "KEYS", "REVISION", "SIZE", "QUOTA", "LEADER", "VOTERS"];
@@ -174,6 +174,7 @@ impl Show for KeyspaceDetails {
             ("only in", rules.constraints.join(",")),
             ("leader in", rules.leader_preferences.join(", or else ")),
             ("survives", rules.survive),
+            ("shard", shards::homes_text(keyspace, nodes)),
             ("move", running_move(keyspace, nodes)),
         ];
         let places = keyspace.prefix_rules.iter().map(|one| ("place", place(one)));
@@ -199,7 +200,9 @@ impl Show for KeyspaceDetails {
     }
 
     fn json(&self, _: Style) -> Json {
-        object(&self.keyspace).into()
+        object(&self.keyspace)
+            .with("shards", shards::homes_json(&self.keyspace, &self.nodes))
+            .into()
     }
 
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {

@@ -13,6 +13,7 @@ pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod node;
+mod shards;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod text;

@@ -7,7 +7,7 @@ use proto::quoratepb::{Event, NodeListResponse, Observer, PlacementSettings, Pro
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, node_object, write_all};
-use super::{Show, Style, text};
+use super::{Show, Style, shards, text};
 
 /// The output of `quorate status`.
 pub(crate) struct Status(pub(crate) NodeListResponse);
@@ -99,6 +99,10 @@ impl Show for Status {
             *out += "No problems.\n";
         }
         write_problems(&self.0, out);
+        if !out.ends_with("\n\n") {
+            out.push('\n');
+        }
+        *out += &shards::table(nodes);
     }
 
     fn fields(&self, _: Style, out: &mut String) {

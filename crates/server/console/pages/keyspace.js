@@ -5,6 +5,7 @@ import { SYSTEM, call } from '../api.js';
 import { fromWire, parentOf, showKey, toWire } from '../bytes.js';
 import { count, cut, namer, number, plural, rate, size, span } from '../format.js';
 import { HeatMap } from '../parts/heat.js';
+import { shardOf } from '../parts/shards.js';
 import { Bar, Card, Figures, Heading, Pager, Pending, Table, WindowChoice, html, link, usePoll, useState } from '../ui.js';
 import { ClientRanking } from './clients.js';
 import { keyLink } from './key.js';
@@ -27,6 +28,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
   const { keyspace: first, ranges = [], nodes = [], missing, busiest_keys: keys } = poll.data;
   const { settings = {} } = first;
   const nameOf = namer(nodes);
+  const hosts = (cluster?.nodes ?? []).map(({ node }) => node).filter((node) => node.shards && nodes.some(({ id }) => id === node.id));
   const mover = (range) => cluster && range.voters?.length > 1 && html`<button class="small" onClick=${() => act(moveLeader(range, nameOf))}>Move leader…</button>`;
   return html`
     <${Heading} title="Keyspace ${keyspace}">
@@ -55,6 +57,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
       ...(first.prefix_rules ?? []).map(({ prefix, rules }) => [`Keys under ${showKey(fromWire(prefix))}`, describeRules(rules)]),
       ['Splits', settings.split === 'NEVER' || keyspace === 'default' ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
       ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
+      ...(hosts.length > 0 ? [['Shard', hosts.map((node) => `${shardOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>
     <${Card} title="Ranges">
       <${Table} rows=${[first, ...ranges.slice(0, RANGES_PER_PAGE)]} rowKey=${(range) => range.range} columns=${[

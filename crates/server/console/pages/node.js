@@ -1,7 +1,8 @@
-// One node: its state, its charts, its links and its clients.
+// One node: its state, its shards, its charts, its links and its clients.
 
 import { drainNode } from '../actions.js';
 import { count, latency, namer, number, rate, sentence, size } from '../format.js';
+import { ShardList } from '../parts/shards.js';
 import { Badge, Bar, Card, Figures, Heading, Table, WindowChoice, html, link } from '../ui.js';
 import { Connections } from './clients.js';
 import { EventTable, useEvents } from './events.js';
@@ -42,6 +43,9 @@ export function NodePage({ cluster, id, act, windowS, setWindowS }) {
       ['Replicas', count(node.replicas)], ['Leaders', count(node.leaders)], ['Requests', isStale ? '–' : rate(node.calls_per_s)],
       ['Disk', age === undefined ? '–' : html`<${DiskUse} node=${node} />`],
     ]} />
+    ${!isStale && node.shards && html`<${Card} title="Shards" tools=${html`<small>Each has one thread. Shard 0 also counts the range of the catalog.</small>`}>
+      <${ShardList} shards=${node.shards} />
+    <//>`}
     <${Charts} cluster=${cluster} events=${events} windowS=${windowS} note=${age === undefined && 'no report'} />
     <${Connections} scope=${{ cluster, node: id }} act=${act} />
     <div class="columns">

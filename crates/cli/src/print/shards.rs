@@ -1,0 +1,67 @@
+//! Formats the shards of nodes.
+
+use catalog::KeyspaceId;
+use node::ShardCount;
+use proto::quoratepb::{Keyspace, Node, ShardLoad};
+
+use super::json::{Json, Object, list};
+use super::text;
+
+/// One row for each node that has reported, and one column for each shard. Empty if no node has.
+pub(super) fn table(nodes: &[Node]) -> String {
+    let count = nodes.iter().map(|node| node.shards.len()).max().unwrap_or(0);
+    if count == 0 {
+        return String::new();
+    }
+    let mut headings = vec!["NODE".to_owned(), "SHARD 0".to_owned()];
+    headings.extend((1..count).map(|shard| shard.to_string()));
+    let mut rows = Vec::new();
+    for node in nodes.iter().filter(|node| !node.shards.is_empty()) {
+        let mut row = vec![node.name.clone()];
+        row.extend(node.shards.iter().map(cell));
+        row.resize(headings.len(), String::new());
+        rows.push(row);
+    }
+    let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
+    format!("Load of the core threads:\n{}", text::columns(&headings, rows))
+}
+
+fn cell(load: &ShardLoad) -> String {
+    if load.is_stuck { "STUCK".to_owned() } else { format!("{}%", load.busy_percent) }
+}
+
+pub(super) fn loads_json(node: &Node) -> Json {
+    list((0_u32..).zip(&node.shards).map(|(shard, load)| {
+        Object::default()
+            .with("shard", shard)
+            .with("busy_percent", load.busy_percent)
+            .with("queued_events", load.queued_events)
+            .with("replicas", load.replicas)
+            .with("leaders", load.leaders)
+            .with("is_stuck", load.is_stuck)
+    }))
+}
+
+/// The name of each node that has a replica of the keyspace and has reported, and the shard with this replica.
+fn homes<'a>(keyspace: &Keyspace, nodes: &'a [Node]) -> Vec<(&'a str, u64)> {
+    let mut homes = Vec::new();
+    for node in nodes {
+        let has_replica =
+            keyspace.voters.contains(&node.id) || keyspace.learners.contains(&node.id);
+        if has_replica && let Some(count) = ShardCount::new(node.shards.len()) {
+            homes.push((node.name.as_str(), count.of(KeyspaceId(keyspace.id)).0 as u64));
+        }
+    }
+    homes
+}
+
+/// For example `0 on a, 3 on b`.
+pub(super) fn homes_text(keyspace: &Keyspace, nodes: &[Node]) -> String {
+    let homes = homes(keyspace, nodes).into_iter();
+    homes.map(|(node, shard)| format!("{shard} on {node}")).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn homes_json(keyspace: &Keyspace, nodes: &[Node]) -> Json {
+    let homes = homes(keyspace, nodes).into_iter();
+    list(homes.map(|(node, shard)| Object::default().with("node", node).with("shard", shard)))
+}
