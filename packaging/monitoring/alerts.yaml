@@ -109,6 +109,13 @@ groups:
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has crashed nodes, which no longer run its replicas. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-isolated
+      - alert: QuorateStuckShard
+        expr: quorate_problems{job="quorate",kind="stuck_shard"} > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "A core thread of {{ $labels.instance }} does not answer, so the node gives up its leaders. See `quorate status`."
+          runbook: runbooks.md#a-shard-is-stuck
       - alert: QuorateStalledRange
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="stalled_range"})
@@ -202,6 +209,13 @@ groups:
         annotations:
           summary: "One in 100 syncs of the log on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}."
           runbook: operations.md#monitor-the-cluster
+      - alert: QuorateShardSaturated
+        expr: rate(quorate_shard_busy_seconds_total{job="quorate"}[5m]) > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} is busy {{ $value | humanizePercentage }} of the time, so its keyspaces wait."
+          runbook: operations.md#core-threads
       - alert: QuorateCallsFail
         expr: >-
           sum by (instance) (rate(grpc_server_handled_total{job="quorate",grpc_type="unary",grpc_code=~"Internal|Unavailable|DataLoss|DeadlineExceeded|ResourceExhausted"}[5m]))
