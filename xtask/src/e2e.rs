@@ -82,7 +82,10 @@ pub(crate) fn plain_binary_serves(suite: &Suite, profile: &str) -> Result<()> {
     plain_build(profile).run()?;
     let directory = if profile == "dev" { "debug" } else { profile };
     let server = target_dir().join(directory).join("quorate");
-    runner(suite, &server)?.check(vec![suite.test(SMOKE_TEST)?]).map(drop)
+    let mut runner = runner(suite, &server)?;
+    // As in the README, the server chooses its number of shards.
+    runner.environment.push(("QUORATE_CORE_THREADS", OsString::new()));
+    runner.check(vec![suite.test(SMOKE_TEST)?]).map(drop)
 }
 
 /// The command that builds the binary without features.

@@ -137,7 +137,7 @@ pub fn subject() -> Result<Program> {
     ensure!(path.is_file(), "QUORATE_BIN: {} is not a file", path.display());
     let is_etcd = path.file_name().is_some_and(|name| name == "etcd");
     let extra = if is_etcd { quiet(version_of(&path)?) } else { Vec::new() };
-    Ok(Program { extra, ..Program::new(path, is_etcd) })
+    Ok(Program { extra, ..Program::for_tests(path, is_etcd) })
 }
 
 /// Returns the server under test for a test of behaviour that etcd does not have. Fails if `QUORATE_BIN` is a real

@@ -18,6 +18,10 @@ const TERMINATION_MAX: Duration = Duration::from_secs(60);
 /// The time within which a server must be ready.
 pub const READY_SECONDS_MAX: u64 = 30;
 
+/// The variable for the number of shards, and its value in tests. The default of a small machine would be one shard.
+const SHARDS_VARIABLE: &str = "QUORATE_CORE_THREADS";
+const SHARDS_IN_TESTS: usize = 3;
+
 /// The number of lines of a log that error messages contain.
 const LOG_LINES: usize = 15;
 
@@ -56,6 +60,21 @@ impl Program {
     pub fn new(path: impl Into<PathBuf>, is_etcd: bool) -> Self {
         let subcommand = (!is_etcd).then_some("start");
         Self { path: path.into(), subcommand, extra: Vec::new(), wrapper: Vec::new() }
+    }
+
+    /// Like [`Program::new`], but Quorate has three shards unless `QUORATE_CORE_THREADS` or a flag sets another number. If this
+    /// variable is empty, Quorate chooses the number itself.
+    #[must_use]
+    pub fn for_tests(path: impl Into<PathBuf>, is_etcd: bool) -> Self {
+        let program = Self::new(path, is_etcd);
+        if is_etcd {
+            return program;
+        }
+        match std::env::var_os(SHARDS_VARIABLE) {
+            None => program.under(&["env", &format!("{SHARDS_VARIABLE}={SHARDS_IN_TESTS}")]),
+            Some(count) if count.is_empty() => program.under(&["env", "-u", SHARDS_VARIABLE]),
+            Some(_) => program,
+        }
     }
 
     /// Adds flags.
@@ -289,6 +308,21 @@ impl Server {
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
+    }
+
+    /// Returns the ID that Linux has given to the thread of a shard.
+    pub fn core_thread(&self, shard: usize) -> Result<u32> {
+        let pid = self.pid().with_context(|| format!("{} does not run", self.settings.name))?;
+        let wanted = format!("core-{shard}");
+        for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+            let task = task?;
+            // Another thread may have ended meanwhile.
+            let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+            if name.trim_end() == wanted {
+                return Ok(task.file_name().to_string_lossy().parse()?);
+            }
+        }
+        bail!("{} has no thread {wanted}", self.settings.name)
     }
 
     /// Sends SIGKILL and waits until the process has ended.

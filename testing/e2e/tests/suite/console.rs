@@ -213,6 +213,35 @@ fn a_killed_node_appears_within_five_seconds() {
 
 #[test]
 #[ignore = "ci: needs a browser"]
+fn the_console_shows_one_shard_and_sixteen() {
+    check((|| {
+        let mut cluster = Cluster::spawn_with(&quorate()?, 2, |node| {
+            let count = if node.name == "m1" { 1 } else { 16 };
+            node.program.extra.push(format!("--core-threads={count}"));
+        })?;
+        cluster.wait_ready()?;
+        run(&cluster.endpoints(), "keyspace create shop --replicas 2")?;
+        let visitor = Visitor::open(&cluster.servers[0].settings.client_url())?;
+        visitor.sees("nav", "Map")?;
+        for width in [390, 1280] {
+            visitor.0.resize(width, 900)?;
+            visitor.goes_to("cluster")?;
+            visitor.sees("[aria-label=m1]", "Load of its shard")?;
+            visitor.sees("[aria-label=m2]", "Busiest of 16 shards")?;
+            visitor.takes_picture(&format!("shards-cluster-{width}"))?;
+            visitor.types("[aria-label=m2] a", "m2", ENTER)?;
+            visitor.sees(".shards", "Shard 15")?;
+            visitor.waits(&format!("document.documentElement.scrollWidth <= {width}"))?;
+            visitor.takes_picture(&format!("shards-node-{width}"))?;
+        }
+        visitor.goes_to("keyspace?keyspace=shop")?;
+        visitor.sees(".figures", "0 on m1, 1 on m2")?;
+        visitor.has_no_errors()
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
 fn actions_show_their_consequences_and_are_audited() {
     check((|| {
         let site = Site::start(3)?;

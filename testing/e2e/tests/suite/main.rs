@@ -47,6 +47,7 @@ mod ranges;
 mod resizes;
 mod restarts;
 mod scale;
+mod shards;
 mod slow_range;
 mod snapshot_files;
 mod split_limits;
