@@ -58,6 +58,7 @@ Measurements:
   auth-cost [OPTION VALUE]...  throughput and CPU time with 1,000 users, next to a real etcd (--help)
   large [OPTION VALUE]...      one member with 10 GiB: restart, memory, lists (--help)
   ranges [OPTION VALUE]...     the cost of many ranges on three members (--help)
+  shards [OPTION VALUE]...     the puts of four core threads against one; needs root (--help)
   split [OPTION VALUE]...      latency, and throughput over nodes, of a keyspace in many ranges; needs root (--help)
   failover [--rounds N] [--server ours|etcd]
                                how long clients wait when the leader is killed (--help)
@@ -123,7 +124,8 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "failover" => e2e::failover(rest),
         "blackbox" => e2e::program("blackbox", rest),
         "lab-speed" => e2e::program("lab_speed", rest),
-        "compare" | "stalls" | "footprint" | "auth-cost" | "large" | "ranges" | "split" => {
+        "compare" | "stalls" | "footprint" | "auth-cost" | "large" | "ranges" | "shards"
+        | "split" => {
             let measure = ["run", "--quiet", "--locked", "--package", "quorate-measure", "--"];
             run::cargo(&measure).args(args).run()
         }

@@ -1,6 +1,7 @@
 //! Measures real servers, mostly next to a real etcd. `cargo xtask` lists the measurements, and starts this program.
 
 mod compare;
+mod cpu_limit;
 mod given;
 mod large;
 mod process;
@@ -24,6 +25,7 @@ fn dispatch(args: &[String]) -> Result<()> {
         "auth-cost" => compare::auth::run(rest),
         "large" => large::run(rest),
         "ranges" => ranges::run(rest),
+        "shards" => ranges::shards::run(rest),
         "split" => ranges::split::run(rest),
         other => bail!("there is no measurement {other:?}; `cargo xtask` lists them"),
     }

@@ -30,6 +30,14 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     parse_cpu(&std::fs::read_to_string(format!("/proc/{pid}/stat"))?)
 }
 
+/// Returns the CPU time that one thread has used so far. Clock ticks would be too coarse for a thread with a small limit.
+pub(crate) fn thread_cpu_seconds(thread: u32) -> Result<f64> {
+    let path = format!("/proc/{thread}/schedstat");
+    let stat = std::fs::read_to_string(&path).context(path)?;
+    let nanos: f64 = stat.split(' ').next().unwrap_or_default().parse()?;
+    Ok(nanos / 1e9)
+}
+
 fn parse_cpu(stat: &str) -> Result<f64> {
     // The second field is the program's name in parentheses. It may contain spaces and parentheses.
     let (_, rest) = stat.rsplit_once(')').context("/proc/PID/stat has no program name")?;

@@ -21,6 +21,7 @@
 //! - All members use loopback and one disk, so the results do not show the effects of a real network.
 
 mod memory;
+pub(crate) mod shards;
 pub(crate) mod split;
 mod tenant;
 

@@ -12,7 +12,7 @@
 //! - All nodes use loopback and one disk.
 //! - A node that has used its CPU time stops until the next period. So latencies under the limit mean nothing.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
@@ -23,6 +23,7 @@ use serde_json::Value;
 
 use super::{LEADERS_TIMEOUT, Table, pid, to_f64};
 use crate::compare::chart::{self, Panel, Row};
+use crate::cpu_limit::CpuLimit;
 use crate::given::Given;
 use crate::process::cpu_seconds;
 
@@ -48,7 +49,6 @@ const SIZES: [(u64, &str); 3] = [(3, "3 nodes"), (6, "6 nodes"), (9, "9 nodes")]
 const KEYS: u64 = 9000;
 /// For how long the step `growth` runs its load with three nodes, and with nine, in seconds.
 const GROWTH_SECONDS: [u64; 2] = [60, 120];
-const PERIOD_US: u64 = 100_000;
 
 struct Options {
     rounds: usize,
@@ -250,7 +250,7 @@ impl<'a> Testbed<'a> {
 
     fn limit_new_nodes(&mut self) -> Result<()> {
         for server in &self.cluster.servers[self.limits.len()..] {
-            self.limits.push(CpuLimit::new(pid(server)?, self.options.millicores)?);
+            self.limits.push(CpuLimit::of_process(pid(server)?, self.options.millicores)?);
         }
         Ok(())
     }
@@ -320,37 +320,5 @@ impl<'a> Testbed<'a> {
         let (puts, per_s) = (number(&report, "/operations")?, number(&report, "/per_second")?);
         eprintln!("{nodes} nodes: {per_s:.0} puts/s");
         Ok([per_s, (after[0] - before[0]) * 1e6 / puts, (after[1] - before[1]) * 1e6 / puts])
-    }
-}
-
-/// The control group of one process.
-struct CpuLimit(PathBuf);
-
-impl CpuLimit {
-    fn new(pid: u32, millicores: u64) -> Result<Self> {
-        let (top, quota_us) = (Path::new("/sys/fs/cgroup"), PERIOD_US * millicores / 1000);
-        let (parent, settings) = if top.join("cgroup.controllers").exists() {
-            (top.to_owned(), vec![("cpu.max", format!("{quota_us} {PERIOD_US}"))])
-        } else {
-            (
-                top.join("cpu"),
-                vec![
-                    ("cpu.cfs_period_us", PERIOD_US.to_string()),
-                    ("cpu.cfs_quota_us", quota_us.to_string()),
-                ],
-            )
-        };
-        let group = Self(parent.join(format!("quorate-{pid}")));
-        std::fs::create_dir_all(&group.0).context("a control group needs root")?;
-        for (file, value) in settings.into_iter().chain([("cgroup.procs", pid.to_string())]) {
-            std::fs::write(group.0.join(file), value).context(file)?;
-        }
-        Ok(group)
-    }
-}
-
-impl Drop for CpuLimit {
-    fn drop(&mut self) {
-        let _may_not_exist = std::fs::remove_dir(&self.0);
     }
 }
