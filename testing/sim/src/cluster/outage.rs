@@ -200,10 +200,16 @@ impl Cluster {
         let mut problems = self.core(node)?.first().control().problems();
         let named = problems.find(|one| one.kind.is_critical() && one.keyspaces.contains(name));
         let is_split = self.ranges_of(keyspace.range).nth(1).is_some();
+        let lacks_quorum = |range| {
+            let voters = self.voters_of(range);
+            2 * voters.iter().filter(|&&id| self.core(id).is_some()).count() <= voters.len()
+        };
+        let has_lost_part = is_split && self.ranges_of(keyspace.range).any(lacks_quorum);
         match named {
             None if fails => Some("a problem names each keyspace that refuses its clients"),
             // The clients write only to some ranges.
             Some(problem) if problem.kind == ProblemKind::NoSpace && is_split => None,
+            Some(problem) if problem.kind == ProblemKind::NoQuorum && has_lost_part => None,
             Some(_) if !fails => Some("a critical problem means that some client fails"),
             _ => None,
         }
