@@ -254,13 +254,16 @@ fn plan(
 ) -> Result<Plan, Error> {
     let leaving = nodes.iter().filter(|node| node.duty == Duty::Leaving);
     let empty = leaving.map(|node| node.id).collect();
-    let (revision, last_event) = (view.revision().0, view.counts()?.last_event);
+    let revision = view.revision().0;
+    let last_event = view.counts()?.last_event;
     let mut survey = Survey { revision, last_event, empty, ..Survey::default() };
-    let (mut ranges, mut dependents) = (Vec::new(), catalog::Dependents::default());
+    let mut ranges = Vec::new();
+    let mut dependents = catalog::Dependents::default();
     let all = view.all_placed()?;
     let examined = all.iter().filter(|placed| placed.range.recovery.is_some());
     let recovering: BTreeSet<_> = examined.map(|placed| placed.keyspace.id()).collect();
-    let (mut changes, mut resized) = (Vec::new(), BTreeSet::new());
+    let mut changes = Vec::new();
+    let mut resized = BTreeSet::new();
     for placed in all {
         dependents.add(&placed);
         changes.extend(advance_resizes(view, &placed, nodes)?);
@@ -277,7 +280,8 @@ fn plan(
         survey.indispensable.extend(only_home(&placed, nodes));
         let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready && !placement.is_lost(nodes);
         survey.under_replicated += u64::from(is_ready && placed.lacks_replicas(nodes));
-        let (Placed { keyspace, range }, tier) = (&placed, &placed.rules().survive);
+        let Placed { keyspace, range } = &placed;
+        let tier = &placed.rules().survive;
         if !tier.is_empty() && !survey.tiers.contains(tier) {
             survey.tiers.insert(tier.clone());
         }
@@ -289,8 +293,10 @@ fn plan(
             // A sleeping root reports the size of its data ranges.
             let bytes = if placed.is_root() { 0 } else { load.bytes.min(1 << 50) };
             let load = load.requests_per_s.into();
-            for replica in placement.wanted().filter(|_| load > 0 && !placed.is_root()) {
-                *survey.loads.entry(replica.node).or_default() += load;
+            if load > 0 && !placed.is_root() {
+                for replica in placement.wanted() {
+                    *survey.loads.entry(replica.node).or_default() += load;
+                }
             }
             ranges.push(placement::Range { load, bytes, ..placed.for_planner() });
         }

@@ -245,15 +245,11 @@ impl Control {
             self.commands.push(Command::ShowNodes);
             self.commands.extend(controller::leave_if_unwanted(self.known.at(now)));
         }
-        if self.next_plan().is_some_and(|at| at <= now) {
+        if self.controller.next_deadline().is_some_and(|at| at <= now) {
             self.commands.push(self.controller.begin_plan(self.known.at(now)));
         }
         self.jobs.run(self.known.at(now), &mut self.commands)?;
         Ok(std::mem::take(&mut self.commands))
-    }
-
-    fn next_plan(&self) -> Option<Duration> {
-        self.controller.next_deadline()
     }
 
     /// When the first shard needs another turn.
@@ -262,7 +258,7 @@ impl Control {
         if !self.commands.is_empty() {
             return Some(Duration::ZERO);
         }
-        self.next_plan().into_iter().chain(self.quorum.next_deadline()).min()
+        self.controller.next_deadline().into_iter().chain(self.quorum.next_deadline()).min()
     }
 
     /// Continues after a [`Command::Run`].
@@ -354,6 +350,12 @@ impl Control {
     /// The shards that do not answer, each with the time since when.
     pub fn set_stuck_shards(&mut self, stuck: BTreeMap<usize, Duration>) {
         self.observer.stuck_shards = stuck;
+    }
+
+    /// Since when a shard is stuck, if it is.
+    #[must_use]
+    pub fn stuck_since(&self, shard: usize) -> Option<Duration> {
+        self.observer.stuck_shards.get(&shard).copied()
     }
 
     /// Returns a message for the log if one is due. `membership` is that of the catalog.

@@ -191,10 +191,14 @@ impl Handle {
         self.shared.shard_loads.load().to_vec()
     }
 
-    /// The status of this member's replica of the keyspace.
+    /// The status of this member's replica of the keyspace. In a stuck shard it has no leader, so the frontends try other nodes.
     #[must_use]
     pub fn range_status(&self) -> RangeStatus {
-        self.served.status()
+        let mut status = self.served.status();
+        if self.inbox.stuck_since().is_some() {
+            status.leader = None;
+        }
+        status
     }
 
     /// The ids of the members whose disks are full, as far as this member knows.
@@ -297,6 +301,14 @@ impl Handle {
         reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
+        // A stuck shard would keep the request and its permits for ever. One that is only overloaded recovers earlier.
+        if self
+            .inbox
+            .stuck_since()
+            .is_some_and(|since| self.now() >= since + self.shared.request_timeout)
+        {
+            return Err(Error::NoReplica);
+        }
         let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, count);
         let permits = permits.ok_or(Error::TooManyRequests)?;
         self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))

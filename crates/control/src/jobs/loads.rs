@@ -67,7 +67,8 @@ struct Attempt {
 
 impl Attempt {
     fn end(&mut self, action: JobAction, error: impl ToString) {
-        (self.stage, self.report_at) = (Stage::Ended(action, error.to_string()), Duration::ZERO);
+        self.stage = Stage::Ended(action, error.to_string());
+        self.report_at = Duration::ZERO;
     }
 }
 
@@ -125,7 +126,8 @@ impl Loads {
             _ => return drop(self.attempts.remove(&id)),
         };
         if self.attempts.get(&id).is_none_or(|attempt| attempt.load.range != load.range) {
-            let (stage, progress) = (Stage::Claiming, Arc::default());
+            let stage = Stage::Claiming;
+            let progress = Arc::default();
             self.attempts.insert(
                 id,
                 Attempt { load: load.clone(), stage, progress, total_bytes: 0, report_at: now },
@@ -192,7 +194,8 @@ impl Loads {
             Stage::Reading => {}
             _ => return None,
         }
-        (attempt.stage, attempt.total_bytes) = (Stage::Writing, total_bytes);
+        attempt.stage = Stage::Writing;
+        attempt.total_bytes = total_bytes;
         attempt.report_at = Duration::ZERO;
         let range = RangeId(attempt.load.range);
         let is_new = self.written.insert(range);
@@ -245,7 +248,9 @@ impl Loads {
                 _ => return None,
             };
             attempt.report_at = now + pause;
-            let (range, total, error) = (attempt.load.range, attempt.total_bytes, error.to_owned());
+            let range = attempt.load.range;
+            let total = attempt.total_bytes;
+            let error = error.to_owned();
             let (revision, size_bytes) = attempt.progress.result.get().copied().unwrap_or_default();
             Some(JobChange {
                 revision,

@@ -130,7 +130,8 @@ impl Links {
                 self.own.unreached.push(peer.0);
             }
         }
-        let (before, mut probes) = (std::mem::take(&mut self.relays), Vec::new());
+        let before = std::mem::take(&mut self.relays);
+        let mut probes = Vec::new();
         for &peer in self.own.unheard.iter().chain(&self.own.unreached) {
             let can_relay = |(node, link): &(&NodeId, &Link)| {
                 self.own.is_whole(node.0) && link.report.is_whole(peer)

@@ -69,6 +69,11 @@ impl Nodes {
         self.get(id).is_some_and(|node| node.duty == Duty::Serving)
     }
 
+    /// Whether the last report of a node has said that a write or a shard hangs.
+    pub(crate) fn is_stuck(&self, id: NodeId) -> bool {
+        self.conditions.get(&id).is_some_and(|condition| condition.is_stuck)
+    }
+
     fn has_slow_disk(&self, id: NodeId) -> bool {
         self.conditions.get(&id).is_some_and(|condition| condition.has_slow_disk)
     }

@@ -141,7 +141,8 @@ impl QuorumReport {
         match self {
             QuorumReport::NoLeader { lasts, has_quorum, missing } => {
                 let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-                let (seconds, missing) = (lasts.as_secs(), missing.join(", "));
+                let seconds = lasts.as_secs();
+                let missing = missing.join(", ");
                 match has_quorum {
                     false => tracing::warn!(
                         seconds,

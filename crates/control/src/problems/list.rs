@@ -153,7 +153,8 @@ impl ProblemList {
             let is_different = known.as_ref() != Some(&problem);
             self.is_published &= !is_different;
             if known.is_none_or(|known| kind.is_critical() && known.text != problem.text) {
-                let (kind, Problem { text, remedy, .. }) = (kind.name(), &problem);
+                let kind = kind.name();
+                let Problem { text, remedy, .. } = &problem;
                 tracing::warn!(kind, problem = text, remedy, "a problem has begun");
                 self.note(now_s, &problem, "problem", text.clone());
             }
@@ -161,7 +162,8 @@ impl ProblemList {
         }
         for ended in before.into_values() {
             self.is_published = false;
-            let (kind, seconds) = (kind.name(), now_s.saturating_sub(ended.since_s));
+            let kind = kind.name();
+            let seconds = now_s.saturating_sub(ended.since_s);
             tracing::info!(kind, problem = ended.text, seconds, "a problem has ended");
             self.note(now_s, &ended, "resolved", ended.text.clone());
         }

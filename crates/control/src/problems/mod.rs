@@ -138,6 +138,13 @@ impl Problems {
     ) {
         self.is_searching = false;
         self.search_from = now + (PAUSE_PER_SEARCH * took).min(config.request_timeout);
+        for problem in found.iter_mut().filter(|one| one.kind == ProblemKind::NodeDown) {
+            let node = view.nodes.all.iter().find(|node| node.label() == problem.subject);
+            if node.is_some_and(|node| view.nodes.is_stuck(NodeId(node.id))) {
+                problem.text.push_str(": it has reported that its disk or a shard hangs");
+                problem.remedy = format!("read its log, stop it, and {}", problem.remedy);
+            }
+        }
         for kind in cluster::KINDS {
             let mut of_kind = found.extract_if(.., |one| one.kind == kind).collect();
             if kind == ProblemKind::Corruption {
@@ -167,7 +174,8 @@ impl Problems {
     fn lost_data_problems(&self, view: &NodeView) -> Vec<Problem> {
         let problem = |(&member, &(witness, _)): (&NodeId, &(NodeId, Duration))| {
             let [member, witness] = [member, witness].map(|id| view.nodes.get(id).map(Node::label));
-            let (member, witness) = (member?, witness?);
+            let member = member?;
+            let witness = witness?;
             let text = format!(
                 "node {member} has lost its data, and has started again. Node {witness} runs, and refuses it"
             );

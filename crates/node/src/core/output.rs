@@ -145,7 +145,7 @@ pub struct Output<E: Engine> {
     pub ready: Vec<(Token, Result<(), Error>)>,
     /// The results of [`Input::Query`](super::Input::Query).
     pub answers: Vec<(Token, Result<etcd::split::Answer, Error>)>,
-    /// Answers to [`Input::LoadBegins`](super::Input::LoadBegins). `None` if the job no longer waits for data.
+    /// Answers to [`NodeInput::LoadBegins`](super::NodeInput::LoadBegins). `None` if the job no longer waits for data.
     pub loaders: Vec<(Token, Option<super::Loader<E>>)>,
     /// The applied commits, in order, for watchers.
     pub published: Vec<(RangeId, Arc<mvcc::Commit>)>,

@@ -8,20 +8,17 @@ use multiraft::RangeId;
 use tokio::sync::oneshot;
 
 use super::Handle;
-use crate::core::{ProblemKind, RangeReport, ShardId};
+use crate::core::{RangeReport, ShardId};
 use crate::runtime::Event;
 
 /// How often a waiting call checks whether its shard has become stuck.
 const POLL: Duration = Duration::from_millis(100);
 
 impl Handle {
-    /// Whether this node has the problem [`ProblemKind::StuckShard`] for a shard. The first shard never has it.
+    /// Whether a shard of this node does not answer the first one.
     #[must_use]
     pub fn is_stuck(&self, shard: ShardId) -> bool {
-        self.problems().iter().any(|problem| {
-            problem.kind == ProblemKind::StuckShard
-                && problem.subject.ends_with(&format!("/{}", shard.0))
-        })
+        self.inbox.all().nth(shard.0).is_some_and(|inbox| inbox.stuck_since().is_some())
     }
 
     /// Waits for an answer of each shard.

@@ -75,6 +75,9 @@ impl Gauges {
         shard: &mut Shard<Engine>,
         now: Duration,
     ) -> Result<(), Fatal> {
+        for one in self.inbox.all() {
+            one.queue().meter.set_stuck_since(shard.control().stuck_since(one.shard.0));
+        }
         if let Some(loads) =
             self.loads.advance(now, self.inbox.all().map(|one| one.load(now)).collect())
         {

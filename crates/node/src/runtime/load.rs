@@ -21,7 +21,7 @@ pub struct ShardLoad {
     pub ranges_led: usize,
 }
 
-/// What the thread of a shard shows to the others. Only that thread writes it. Times are in nanoseconds on the clock of the node.
+/// What the thread of a shard shows to the others. Each field has one writer. Times are in nanoseconds on the clock of the node.
 #[derive(Default)]
 pub(super) struct Meter {
     /// The duration of all complete turns.
@@ -30,6 +30,8 @@ pub(super) struct Meter {
     turn_ended: AtomicU64,
     ranges: AtomicUsize,
     ranges_led: AtomicUsize,
+    /// The first shard writes this. It is 0 unless this shard is stuck.
+    stuck_since: AtomicU64,
 }
 
 fn nanos(time: Duration) -> u64 {
@@ -52,8 +54,16 @@ impl Meter {
         self.ranges_led.store(led, Relaxed);
     }
 
+    pub(super) fn set_stuck_since(&self, since: Option<Duration>) {
+        self.stuck_since.store(since.map_or(0, nanos), Relaxed);
+    }
+
+    pub(super) fn stuck_since(&self) -> Option<Duration> {
+        Some(self.stuck_since.load(Relaxed)).filter(|&since| since > 0).map(Duration::from_nanos)
+    }
+
     /// The time since the last turn has begun.
-    pub(super) fn silence(&self, now: Duration) -> Duration {
+    fn silence(&self, now: Duration) -> Duration {
         now.saturating_sub(Duration::from_nanos(self.turn_began.load(Relaxed)))
     }
 

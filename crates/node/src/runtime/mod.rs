@@ -68,9 +68,6 @@ const INBOX_PEERS_MAX: usize = 1 << 14;
 /// The same limit for the total size of the waiting frames. Each shard has an equal part of it.
 const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 
-/// A shard that has begun no turn for this time loses the frames for which it has no room. They would block the connections of all shards.
-const DROPS_FRAMES_AFTER: Duration = Duration::from_secs(1);
-
 /// Receives the answer of the core to an input.
 pub(crate) enum Reply {
     Response(oneshot::Sender<Result<Response, Error>>),
@@ -186,6 +183,11 @@ impl Inbox {
         self.input_for(ShardId::FIRST, input.into());
     }
 
+    /// Since when this shard has not answered the first one, if it is stuck.
+    pub(crate) fn stuck_since(&self) -> Option<Duration> {
+        self.queue().meter.stuck_since()
+    }
+
     fn load(&self, now: Duration) -> ShardLoad {
         self.queue().meter.read(now, self.queue().sender.len())
     }
@@ -250,7 +252,8 @@ impl Inbox {
             if queue.sender.len() >= INBOX_PEERS_MAX
                 || queue.frame_bytes.load(Ordering::Relaxed) >= bytes_max
             {
-                if shard == ShardId::FIRST || queue.meter.silence(now) < DROPS_FRAMES_AFTER {
+                // A stuck shard loses its frames instead. They would block the connections of all shards.
+                if queue.meter.stuck_since().is_none() {
                     return Err(frame);
                 }
                 skipped.push(shard);

@@ -1,4 +1,4 @@
-//! Enforces the budget for background work that the core has decided (`core/disk/budget.rs`).
+//! Enforces the budget for background work that the core has decided (`control/src/disk/budget.rs`).
 //!
 //! A piece of work that has taken the time t occupies the budget for t × 100 / percent. Its thread sleeps until the budget
 //! is free again. All threads occupy the same budget, one after the other.

@@ -238,7 +238,7 @@ fn freeze_a_shard() -> Result<()> {
     println!("outages: {:?}", tenants.outages()?);
 
     // 3. Later they count the node as down, and no longer ask it. The node itself still reports the shard.
-    prints(1, "status", "node m1 is down")?;
+    prints(1, "status", "node m1 is down: it has reported that its disk or a shard hangs")?;
     prints(1, "events", problem)?;
     prints(0, "status", problem)?;
     println!("{}", prints(0, "status", "STUCK")?);
@@ -250,6 +250,7 @@ fn freeze_a_shard() -> Result<()> {
     page_has("/readyz", "[-]disk failed")?;
     ensure!(!cluster.servers[0].log_with(problem).is_empty());
     eventually(|| run(&endpoints[0], "--keyspace b get counter"))?;
+    eventually(|| run(&endpoints[0], "--keyspace a put forwarded yes"))?;
     tenants.outages()?;
 
     // 4. The shard catches up, and leads again.

@@ -182,7 +182,7 @@ impl LogQueue {
         Some(Appended { groups, liveness: None, result })
     }
 
-    /// The value for [`Input::LogFull`](crate::core::Input::LogFull), if it has changed since the last call.
+    /// The value for [`NodeInput::LogFull`](crate::core::NodeInput::LogFull), if it has changed since the last call.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn report(&mut self) -> Option<bool> {
         assert!(!self.is_full || !self.writes.is_empty(), "a refused write waits for space");

@@ -28,7 +28,7 @@ pub(super) enum NewRange {
 }
 
 /// The permission to write the data of a new keyspace. A driver that has received one must send the result with
-/// [`Input::LoadEnded`](crate::core::Input::LoadEnded).
+/// [`NodeInput::LoadEnded`](crate::core::NodeInput::LoadEnded).
 pub struct Loader<E: Engine> {
     pub(super) target: ImportTarget<E>,
     pub(super) limits: etcd::Limits,

@@ -72,7 +72,8 @@ pub(in crate::core) struct Pins(BTreeMap<(RangeId, ReplicaId), Pin>);
 impl Pins {
     /// Keeps the log after `position`, at which the state for the snapshot was read.
     pub(in crate::core) fn pin(&mut self, now: Duration, out: &SnapshotOut, position: LogIndex) {
-        let (node, term) = (out.node, out.send.term);
+        let node = out.node;
+        let term = out.send.term;
         let pin =
             Pin { node, term, position, bytes: 0, sending: out.is_move.then_some((now, None)) };
         self.0.insert((out.range, out.send.to), pin);

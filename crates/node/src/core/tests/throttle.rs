@@ -78,6 +78,7 @@ fn one_range_that_fills_the_memtables_does_not_stop_a_light_one() {
         (config.checkpoints.bytes_max, config.checkpoints.memtable_bytes_max) =
             (bytes_max / 4, bytes_max);
     }
+    let mut cluster = cluster.and_ranges();
     cluster.elect(1, &NODES);
     let mut put = |range, token: u64| {
         let (key, value) = (token.to_string().into(), vec![0; 2_000].into());
