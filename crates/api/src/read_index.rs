@@ -1,6 +1,6 @@
 //! Batches linearizable reads, so that many of them share one ReadIndex request (Raft thesis §6.4).
 //!
-//! A ReadIndex request must pass through the node's core thread, and on a follower also through the leader. Its
+//! A ReadIndex request must pass through the shard of its keyspace, and on a follower also through the leader. Its
 //! result is valid for all reads that started before it. So while a request is in progress, new reads wait. Then a
 //! single request is sent for all of them. etcd does the same (`linearizableReadLoop`). With hundreds of clients, a
 //! linearizable read costs only a little more than a serializable one.

@@ -381,7 +381,7 @@ impl Metrics {
             ),
             (
                 "etcd_server_apply_duration_seconds",
-                "Duration of a turn of the core thread in which it has applied changes of keys",
+                "Duration of a turn of a core thread in which it has applied changes of keys",
                 &self.apply_seconds,
             ),
             (

@@ -278,9 +278,15 @@ impl Show for Overview {
                 .map(|one| vec![one.keyspace.clone(), amount(one.amount), text::quoted(&one.key)])
                 .collect()
         };
+        let busiest_headings = [&RANGE_HEADINGS[..7], &["SHARD"]].concat();
+        let mut busiest = range_rows(&self.0.busiest, nodes);
+        for (row, keyspace) in busiest.iter_mut().zip(&self.0.busiest) {
+            row.truncate(7);
+            row.push(shards::of_leader(keyspace, nodes));
+        }
         let sections: [(&str, &[&str], Rows); 5] = [
             ("Moves and problems", RANGE_HEADINGS, range_rows(&self.0.unsettled, nodes)),
-            ("Busiest keyspaces", &RANGE_HEADINGS[..7], range_rows(&self.0.busiest, nodes)),
+            ("Busiest keyspaces", &busiest_headings[..], busiest),
             ("Largest keyspaces", &RANGE_HEADINGS[..7], range_rows(&self.0.largest, nodes)),
             (
                 "Busiest keys",

@@ -55,6 +55,13 @@ fn homes<'a>(keyspace: &Keyspace, nodes: &'a [Node]) -> Vec<(&'a str, u64)> {
     homes
 }
 
+/// The shard of a keyspace on the node of its leader. Empty if that node has not reported.
+pub(super) fn of_leader(keyspace: &Keyspace, nodes: &[Node]) -> String {
+    let leader = nodes.iter().find(|node| node.id == keyspace.leader);
+    let count = leader.and_then(|node| ShardCount::new(node.shards.len()));
+    count.map(|count| count.of(KeyspaceId(keyspace.id)).0.to_string()).unwrap_or_default()
+}
+
 /// For example `0 on a, 3 on b`.
 pub(super) fn homes_text(keyspace: &Keyspace, nodes: &[Node]) -> String {
     let homes = homes(keyspace, nodes).into_iter();

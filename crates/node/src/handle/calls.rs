@@ -12,7 +12,7 @@ use super::Handle;
 /// The rates are averages of this time.
 const RATE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The calls of all keyspaces. The core thread updates them.
+/// The calls of all keyspaces. The core threads update them.
 #[derive(Default)]
 pub(crate) struct Calls {
     total: BTreeMap<RangeId, u64>,

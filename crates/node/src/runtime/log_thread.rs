@@ -166,7 +166,7 @@ pub(super) fn spawn_reader(
     })
 }
 
-/// The queues through which the core thread uses the log.
+/// The queues through which the core threads use the log.
 pub(super) struct LogThreads {
     pub(super) commands: Sender<LogCommand>,
     pub(super) fetches: FetchSender<Fetch>,

@@ -89,7 +89,7 @@ pub(crate) struct Asked {
     _permits: Option<[Permit; 2]>,
 }
 
-/// An event for the core thread.
+/// An event for a core thread.
 pub(crate) enum Event {
     /// An input for the core, and the recipient of the answer with this token.
     Input(Input<Engine>, Option<(Token, Asked)>),

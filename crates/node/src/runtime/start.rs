@@ -143,6 +143,7 @@ impl Node {
         };
         let Memory { engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, .. } = config.memory;
         tracing::info!(engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, "memory");
+        tracing::info!(core_threads = config.core.shards.get(), "shards");
         let parts = restore(config, &data, identity)?;
         run(config, data, identity, (links, ports), parts)
     }
@@ -162,7 +163,7 @@ impl Node {
             Ok(Ended::Removed) => Outcome::Removed,
             Ok(Ended::Damaged(reason)) => Outcome::Damaged(reason),
             Ok(Ended::Fatal(reason)) => Outcome::Failed(reason),
-            Err(_) => Outcome::Failed("the core thread panicked".to_owned()),
+            Err(_) => Outcome::Failed("a core thread panicked".to_owned()),
         }
     }
 

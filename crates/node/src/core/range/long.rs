@@ -1,6 +1,6 @@
 //! Long-running work on worker threads, so that only its own range waits for it.
 //!
-//! A request may read a million keys, and its entry may name thousands. A member has one core thread for all ranges,
+//! A request may read a million keys, and its entry may name thousands. A shard has one thread for all its ranges,
 //! and must send heartbeats in time. So the core returns such requests and entries as a [`Task`](crate::core::Task).
 //!
 //! - **Evaluation.** The range stops evaluating other requests. When none of its proposals is in flight, the worker

@@ -18,12 +18,10 @@
 //! | `slots` | lets the shards take turns where a node does one thing at a time |
 //! | `first` | connects the first shard with control |
 //!
-//! A shard sees the catalog later than the first one, like a node that lags. Three rules order the shards:
+//! A shard sees the catalog later than the first one, like a node that lags. `docs/internals/shards.md` lists the rules that order the shards.
 //!
-//! - INVARIANT: The driver passes the writes of a turn to the log before it sends the messages of this turn. So the log has a
-//!   cause before its effect: the creation of a keyspace precedes its first entry.
-//! - INVARIANT: A keyspace with the name of a deleted one begins only when all shards have reported that deletion (`lifecycle`).
-//! - INVARIANT: A bulletin has the support of a peer together with its number of deletions, which can end a lease (`reads`).
+//! INVARIANT: The driver passes the writes of a turn to the log before it sends the messages of this turn. So the log has a
+//! cause before its effect: the creation of a keyspace precedes its first entry.
 
 pub(super) mod address;
 mod first;
