@@ -52,7 +52,7 @@ pub use nodes::links::{Links, Relay};
 pub use nodes::observer::Contact;
 pub use nodes::quorum::{MissingMember, QuorumReport};
 pub use problems::list::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
-pub use reports::{LinkReport, NodeReport, RangeLoad, Usage};
+pub use reports::{LinkReport, NodeReport, RangeLoad, Usage, shard_address};
 pub use view::{Marks, NodeView};
 
 /// What an operator can choose for [`Control`].
@@ -86,6 +86,8 @@ pub struct Config {
     pub node: NodeId,
     /// A number that no earlier process of this node has used.
     pub process: u32,
+    /// The number of its shards, at most 64.
+    pub shards: usize,
     /// The interval of the heartbeats between all nodes. `None` if they send none.
     pub heartbeat_interval: Option<Duration>,
     /// Most times are multiples of this one.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use catalog::KeyspaceId;
+
 /// What a node tells its peers about itself.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct NodeReport {
@@ -23,12 +25,40 @@ pub struct NodeReport {
     #[prost(bool, tag = "7")]
     pub(crate) has_slow_disk: bool,
     #[prost(bool, tag = "8")]
-    pub(crate) is_stuck: bool,
+    pub(crate) has_stuck_disk: bool,
     #[prost(bool, tag = "9")]
     pub(crate) is_catching_up: bool,
     /// The ids of the keyspaces for which its disk counts as full.
     #[prost(uint64, repeated, tag = "10")]
     pub(crate) refused_keyspaces: Vec<u64>,
+    #[prost(message, optional, tag = "11")]
+    pub(crate) stuck_shards: Option<StuckShards>,
+}
+
+/// The shards of a node that have been stuck for a while.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct StuckShards {
+    /// One bit for each.
+    #[prost(uint64, tag = "1")]
+    pub(crate) bits: u64,
+    /// The number of all its shards.
+    #[prost(uint64, tag = "2")]
+    pub(crate) of: u64,
+}
+
+impl StuckShards {
+    pub(crate) fn have(self, keyspace: KeyspaceId) -> bool {
+        let shard = shard_address(keyspace).checked_rem(self.of);
+        shard.is_some_and(|shard| shard < u64::BITS.into() && self.bits >> shard & 1 == 1)
+    }
+}
+
+/// A keyspace lives in the shard with this number, modulo the shards of the node. Keyspaces get their ids in sequence, so they take
+/// the shards in turn. The catalog and `default` are in the first.
+#[must_use]
+#[inline]
+pub fn shard_address(keyspace: KeyspaceId) -> u64 {
+    keyspace.0.saturating_sub(KeyspaceId::DEFAULT.0)
 }
 
 /// What a node tells its peers about its links. Both lists are usually empty.

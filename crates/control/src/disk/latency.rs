@@ -20,8 +20,8 @@ const SUSPECT_FOR_TIMEOUTS: u32 = 2;
 /// The number of election timeouts after which a slow sync is forgotten, and after which a write hangs.
 const FORGET_AFTER_TIMEOUTS: u32 = 10;
 const HANGS_AFTER_TIMEOUTS: u32 = 3;
-/// The number of election timeouts after which a write or a shard that hangs makes its node count as down.
-pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 10;
+/// The number of election timeouts after which a write that hangs makes its node count as down.
+const STUCK_AFTER_TIMEOUTS: u32 = 10;
 
 /// The times of the recent writes to the log.
 #[derive(Default)]

@@ -13,7 +13,8 @@ use placement::Health;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) is_up: bool,
-    pub(crate) has_slow_disk: bool,
+    /// Whether it has a slow disk or a stuck shard.
+    pub(crate) is_slow: bool,
     pub(crate) is_catching_up: bool,
     /// Whether a failure that begins now says nothing about the node: it was drained, or the observer reaches few nodes.
     pub(crate) is_excused: bool,
@@ -44,7 +45,7 @@ impl History {
         if self.is_up.0 != seen.is_up {
             self.is_up = (seen.is_up, now);
         }
-        if seen.is_up && !seen.has_slow_disk {
+        if seen.is_up && !seen.is_slow {
             self.good_since.get_or_insert(now);
         } else if let Some(since) = self.good_since.take() {
             let is_forgotten = now.saturating_sub(since) >= patience.dead_after.saturating_mul(2);
@@ -72,8 +73,7 @@ impl History {
 mod tests {
     use super::*;
 
-    const UP: Seen =
-        Seen { is_up: true, has_slow_disk: false, is_catching_up: false, is_excused: false };
+    const UP: Seen = Seen { is_up: true, is_slow: false, is_catching_up: false, is_excused: false };
 
     /// A node that is observed once a second.
     struct Observed(History, u64);
@@ -120,7 +120,7 @@ mod tests {
         let mut node = Observed::new();
         node.until(UP, Health::Steady);
         let delays = [(); 2].map(|()| {
-            assert_eq!(node.until(Seen { has_slow_disk: true, ..UP }, Health::Doubted), 0);
+            assert_eq!(node.until(Seen { is_slow: true, ..UP }, Health::Doubted), 0);
             node.until(UP, Health::Steady)
         });
         assert_eq!(delays, [2, 8]);

@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use multiraft::NodeId;
 use placement::{Duty, Health, Node};
 
+use crate::reports::StuckShards;
+
 /// The number of election timeouts after which a node counts as steady, or as down.
 pub(crate) const STEADY_AFTER_TIMEOUTS: u32 = 2;
 
@@ -24,8 +26,10 @@ pub(crate) const STEADY_AFTER_TIMEOUTS: u32 = 2;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Condition {
     pub(crate) has_slow_disk: bool,
-    /// Whether a write or a shard has hung for long. Its peers then count the node as down, although it answers them.
-    is_stuck: bool,
+    /// Whether a write has hung for long. Its peers then count the node as down, although it answers them.
+    has_stuck_disk: bool,
+    /// Such a node is only doubted, because its other replicas still count for their quorums.
+    stuck_shards: Option<StuckShards>,
     pub(crate) is_catching_up: bool,
 }
 
@@ -69,9 +73,12 @@ impl Nodes {
         self.get(id).is_some_and(|node| node.duty == Duty::Serving)
     }
 
-    /// Whether the last report of a node has said that a write or a shard hangs.
-    pub(crate) fn is_stuck(&self, id: NodeId) -> bool {
-        self.conditions.get(&id).is_some_and(|condition| condition.is_stuck)
+    /// The nodes whose last report has named stuck shards.
+    pub(crate) fn stuck_shards(&self) -> BTreeMap<NodeId, StuckShards> {
+        self.conditions
+            .iter()
+            .filter_map(|(&id, condition)| Some((id, condition.stuck_shards?)))
+            .collect()
     }
 
     fn has_slow_disk(&self, id: NodeId) -> bool {

@@ -9,8 +9,12 @@ use placement::{Disk, Duty};
 use super::health::{History, Seen};
 use super::{Condition, Nodes, STEADY_AFTER_TIMEOUTS};
 use crate::disk::DiskUse;
-use crate::disk::latency::{Latency, STUCK_AFTER_TIMEOUTS};
+use crate::disk::latency::Latency;
+use crate::reports::StuckShards;
 use crate::{Config, NodeReport, NodeView};
+
+/// A node reports a shard that has been stuck for this many election timeouts. An overloaded one recovers earlier.
+const REPORTED_AFTER_TIMEOUTS: u32 = 2;
 
 /// What store liveness knows about a peer from which frames arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,22 +74,31 @@ impl Observer {
         nodes: &mut Nodes,
     ) {
         self.latency.ends(now, id, config.election_timeout);
-        self.observe_self(now, config.election_timeout, nodes);
+        self.observe_self(now, config, nodes);
     }
 
     /// A node whose disk is known to be slow does not decline leaderships, because all disks may be.
-    fn observe_self(&mut self, now: Duration, timeout: Duration, nodes: &mut Nodes) {
-        let has_lost_shard =
-            self.stuck_shards.values().any(|&since| now >= since + STUCK_AFTER_TIMEOUTS * timeout);
+    fn observe_self(&mut self, now: Duration, config: &Config, nodes: &mut Nodes) {
+        let timeout = config.election_timeout;
+        let reported = self
+            .stuck_shards
+            .iter()
+            .filter(|&(_, &since)| now >= since + REPORTED_AFTER_TIMEOUTS * timeout);
+        let bits: u64 = reported.map(|(shard, _)| 1 << shard).sum();
+        self.is_changed |= update(
+            &mut nodes.own.stuck_shards,
+            (bits != 0).then_some(StuckShards { bits, of: config.shards as u64 }),
+        );
         nodes.has_hung_disk = self.latency.hangs(now, timeout);
         nodes.own.has_slow_disk = self.latency.is_slow(now, timeout);
-        nodes.own.is_stuck = has_lost_shard || self.latency.is_stuck(now, timeout);
+        nodes.own.has_stuck_disk = self.latency.is_stuck(now, timeout);
         self.has_suspect_disk = !nodes.own.has_slow_disk && self.latency.is_suspect(now, timeout);
     }
 
     /// The report of this node, without its checkpoints.
     pub(crate) fn report(&self, view: &NodeView) -> NodeReport {
-        let Condition { has_slow_disk, is_stuck, is_catching_up } = view.nodes.own;
+        let Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up } =
+            view.nodes.own;
         NodeReport {
             is_disk_full: view.marks.is_disk_full,
             checkpoint_progress: 0,
@@ -95,7 +108,8 @@ impl Observer {
             disk_mib: self.own_disk.size_mib,
             deleted_keyspaces: self.deleted_keyspaces,
             has_slow_disk,
-            is_stuck,
+            has_stuck_disk,
+            stuck_shards,
             is_catching_up,
             refused_keyspaces: view.refused_keyspaces.clone(),
         }
@@ -106,7 +120,7 @@ impl Observer {
     }
 
     pub(crate) fn peer_reports(&mut self, peer: NodeId, report: NodeReport, view: &mut NodeView) {
-        let NodeReport { has_slow_disk, is_stuck, is_catching_up, .. } = report;
+        let NodeReport { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up, .. } = report;
         view.space.peer_reports(peer, report.is_disk_full, report.refused_keyspaces);
         self.disks
             .insert(peer, DiskUse { percent: report.disk_percent, size_mib: report.disk_mib });
@@ -119,9 +133,12 @@ impl Observer {
         } else {
             self.is_changed |= nodes.declining.remove(&peer);
         }
-        let before =
-            nodes.conditions.insert(peer, Condition { has_slow_disk, is_stuck, is_catching_up });
+        let before = nodes.conditions.insert(
+            peer,
+            Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up },
+        );
         self.is_changed |= before.is_some_and(|before| before.has_slow_disk && !has_slow_disk);
+        self.is_changed |= before.and_then(|before| before.stuck_shards) != stuck_shards;
     }
 
     /// Updates the health and the disks of all nodes.
@@ -134,7 +151,7 @@ impl Observer {
     ) {
         let own = config.node;
         let settle = STEADY_AFTER_TIMEOUTS * config.election_timeout;
-        self.observe_self(now, config.election_timeout, &mut view.nodes);
+        self.observe_self(now, config, &mut view.nodes);
         view.nodes.conditions.insert(own, view.nodes.own);
         self.disks.insert(own, self.own_disk);
 
@@ -154,11 +171,12 @@ impl Observer {
         let mut all = std::mem::take(&mut view.nodes.all);
         for (node, is_reached) in all.iter_mut().zip(reached) {
             let id = NodeId(node.id);
-            let Condition { has_slow_disk, is_stuck, is_catching_up } =
+            let Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up } =
                 view.nodes.conditions.get(&id).copied().unwrap_or_default();
             let is_excused = is_cut_off || node.duty != Duty::Serving;
-            let is_up = is_reached && (id == own || !is_stuck);
-            let seen = Seen { is_up, has_slow_disk, is_catching_up, is_excused };
+            let is_up = is_reached && (id == own || !has_stuck_disk);
+            let is_slow = has_slow_disk || stuck_shards.is_some();
+            let seen = Seen { is_up, is_slow, is_catching_up, is_excused };
             let history = self.histories.entry(id).or_insert_with(|| History::new(now));
             let percent = self.disks.get(&id).map_or(0, |disk| disk.percent);
             let disk = if view.has_space(id) { Disk::of_percent(percent) } else { Disk::Full };

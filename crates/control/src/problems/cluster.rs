@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Catalog as _, KeyspaceState, Placed, SYSTEM_KEYSPACE, Sample};
 use etcd::Error;
+use multiraft::NodeId;
 use mvcc::View;
 use placement::{Disk, Health, Node};
 
 use super::{Problem, ProblemKind};
+use crate::reports::StuckShards;
 
 /// The kinds that [`find`] returns.
 pub(super) const KINDS: [ProblemKind; 9] = [
@@ -96,6 +98,8 @@ struct Findings {
     lost: Affected,
     lost_in_part: Affected,
     without_quorum: Affected,
+    /// The keyspaces that would have a quorum without their stuck shards.
+    stuck: Affected,
     without_space: Affected,
     /// The nodes that have no space for those keyspaces.
     short_nodes: BTreeSet<String>,
@@ -163,6 +167,13 @@ impl Findings {
         let needs_recovery = !all.is_empty();
         all.extend(down.iter().map(|node| node_down(node, needs_recovery)));
 
+        let restart = "restart the nodes with stuck shards. See \"A shard is stuck\" in docs/guides/runbooks.md";
+        all.extend(self.stuck.problem(
+            NoQuorum,
+            "stuck shards",
+            "stuck shards leave no quorum in",
+            restart,
+        ));
         let restore = "restore them from a backup, after deleting them unless it is default";
         all.extend(self.lost.problem(LostRange, "", "no replica is left of", restore));
         let refill = "run `quorate recover --refill KEYSPACE` with `--from BACKUP` or `--empty`, unless `quorate job list` shows that it runs. The keys of the other ranges stay";
@@ -189,15 +200,38 @@ impl Findings {
 }
 
 /// Reads all descriptors. A node that has just become silent still counts as up, because that may be a restart.
-pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>, Error> {
+pub(super) fn find(
+    catalog: &View,
+    mut nodes: Vec<Node>,
+    stuck: &BTreeMap<NodeId, StuckShards>,
+) -> Result<Vec<Problem>, Error> {
     for node in nodes.iter_mut().filter(|node| node.health == Health::Silent) {
         node.health = Health::Returned;
     }
     let mut findings = Findings::default();
     for placed in catalog.all_placed()? {
         findings.add(&placed, &nodes);
+        if is_stopped_by(stuck, &placed, &nodes) {
+            findings.stuck.add(&placed);
+        }
     }
     Ok(findings.into_problems(&nodes))
+}
+
+/// Whether a range has a quorum of running nodes, but not of working shards.
+fn is_stopped_by(stuck: &BTreeMap<NodeId, StuckShards>, placed: &Placed, nodes: &[Node]) -> bool {
+    let has_keyspace = |shards: &StuckShards| shards.have(placed.keyspace.id());
+    if !stuck.values().any(has_keyspace) {
+        return false;
+    }
+    let mut working = nodes.to_vec();
+    for node in
+        working.iter_mut().filter(|node| stuck.get(&NodeId(node.id)).is_some_and(has_keyspace))
+    {
+        node.health = Health::Down;
+    }
+    placed.state(&working) == KeyspaceState::NoQuorum
+        && placed.state(nodes) != KeyspaceState::NoQuorum
 }
 
 fn catalog_outage(nodes: &[Node], remedy: &str) -> Option<Problem> {

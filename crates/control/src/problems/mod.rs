@@ -124,9 +124,10 @@ impl Problems {
         self.is_searching = true;
         let catalog = catalog.view();
         let nodes = view.nodes.all.clone();
+        let stuck = view.nodes.stuck_shards();
         Some(Command::Run(Box::new(move || Finished {
             began: now,
-            result: cluster::find(&catalog, nodes).map(Found::Problems),
+            result: cluster::find(&catalog, nodes, &stuck).map(Found::Problems),
         })))
     }
 
@@ -138,13 +139,6 @@ impl Problems {
     ) {
         self.is_searching = false;
         self.search_from = now + (PAUSE_PER_SEARCH * took).min(config.request_timeout);
-        for problem in found.iter_mut().filter(|one| one.kind == ProblemKind::NodeDown) {
-            let node = view.nodes.all.iter().find(|node| node.label() == problem.subject);
-            if node.is_some_and(|node| view.nodes.is_stuck(NodeId(node.id))) {
-                problem.text.push_str(": it has reported that its disk or a shard hangs");
-                problem.remedy = format!("read its log, stop it, and {}", problem.remedy);
-            }
-        }
         for kind in cluster::KINDS {
             let mut of_kind = found.extract_if(.., |one| one.kind == kind).collect();
             if kind == ProblemKind::Corruption {

@@ -131,7 +131,7 @@ pub enum Message {
     /// Refuses the support that a heartbeat has asked for.
     Refusal {
         /// The lowest epoch in which the sender may give support. If it is not higher than the epoch of the
-        /// heartbeat, the sender does not have the other store in its list of peers yet.
+        /// heartbeat, the sender does not have the other store in its list of peers yet, or only shows that it is up.
         epoch: Epoch,
     },
 }
@@ -468,6 +468,9 @@ impl Liveness {
     /// Adds a heartbeat to `node` to the waiting messages.
     fn ask(&mut self, node: NodeId) {
         if !self.asks {
+            // This refuses nothing. Two stores that do not ask would otherwise take each other for gone.
+            self.waiting.entry(node).or_default().heartbeat =
+                Some(Message::Refusal { epoch: Epoch(0) });
             return;
         }
         let Some(asked) = self.asked.get(&node) else { return };

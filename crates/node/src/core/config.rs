@@ -102,6 +102,7 @@ impl CoreConfig {
             settings: self.settings.control,
             node: self.node,
             process: self.process,
+            shards: self.settings.shards.get(),
             heartbeat_interval: self.replica.fortify.then_some(self.replica.heartbeat_interval),
             election_timeout: self.replica.election_timeout,
             request_timeout: self.settings.request_timeout,

@@ -603,7 +603,7 @@ impl<E: Engine> Shard<E> {
     fn run_timer(&mut self, now: Duration, timer: Timer) -> Result<(), Fatal> {
         match timer {
             Timer::MeasureDisks => self.shared.output.measure = true,
-            Timer::WatchShards => self.watch_shards(now),
+            Timer::WatchShards => self.watch_shards(now)?,
             Timer::WatchNodes => self.watch_nodes(now),
             Timer::TendCatalog => {
                 self.informed_control(now).tend_catalog(now).map_err(state_error)?

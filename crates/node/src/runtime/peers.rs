@@ -36,7 +36,8 @@ impl Inbound for FromPeers {
     fn unreachable(&self, peer: NodeId, lane: Lane, undelivered: Vec<Bytes>) {
         // Requests are only sent on the bulk lane.
         let lost_at = if lane == Lane::Bulk { self.inbox.now() } else { Duration::ZERO };
-        for inbox in self.inbox.all() {
+        // These inputs have no limit. A stuck shard does without them: its requests time out instead.
+        for inbox in self.inbox.all().filter(|inbox| inbox.stuck_since().is_none()) {
             for frame in &undelivered {
                 inbox.input(Input::Undelivered(peer, frame.clone()));
             }

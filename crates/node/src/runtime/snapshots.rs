@@ -166,6 +166,10 @@ impl Receiving {
         };
         let (range, position) = (envelope.range, snapshot.position);
         let inbox = self.inbox.of(self.inbox.shards().of_range(&self.shared.catalog.view(), range));
+        // The sender has one snapshot at a time for this node, so a wait would delay those of all shards.
+        if inbox.stuck_since().is_some() {
+            return Err("the shard of the range is stuck".to_owned());
+        }
         let offer = inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
         let target = offer.blocking_recv().ok().flatten();
         let target =

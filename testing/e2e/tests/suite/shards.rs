@@ -237,8 +237,7 @@ fn freeze_a_shard() -> Result<()> {
     prints(1, "status", problem)?;
     println!("outages: {:?}", tenants.outages()?);
 
-    // 3. Later they count the node as down, and no longer ask it. The node itself still reports the shard.
-    prints(1, "status", "node m1 is down: it has reported that its disk or a shard hangs")?;
+    // 3. The node reports the shard, and still serves all keyspaces.
     prints(1, "events", problem)?;
     prints(0, "status", problem)?;
     println!("{}", prints(0, "status", "STUCK")?);
@@ -253,7 +252,20 @@ fn freeze_a_shard() -> Result<()> {
     eventually(|| run(&endpoints[0], "--keyspace a put forwarded yes"))?;
     tenants.outages()?;
 
-    // 4. The shard catches up, and leads again.
+    // 4. With the same shard stuck on a second node, only `a` has no quorum.
+    let second = Frozen::new(cluster.servers[1].core_thread(1)?)?;
+    let status = || {
+        let printed = Command::new(&cluster.servers[2].settings.program.path)
+            .args(["--endpoints", &endpoints[2], "status"])
+            .output()?;
+        Ok(String::from_utf8(printed.stdout)?)
+    };
+    let status = wait_for_text("stuck shards leave no quorum in keyspace a", status)?;
+    ensure!(!status.contains("is down") && !status.contains("quorate recover"), "{status}");
+    eventually(|| run(&endpoints[1], "--keyspace b put still works"))?;
+    drop(second);
+
+    // 5. The shard catches up, and leads again.
     drop(frozen);
     prints(1, "status", "No problems.")?;
     page_has("/readyz", "200 OK")?;

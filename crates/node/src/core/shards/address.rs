@@ -29,9 +29,8 @@ impl ShardId {
 pub(crate) struct Address(pub(crate) u64);
 
 impl Address {
-    /// Keyspaces get their ids in sequence, so they take the shards in turn. The catalog and `default` are in the first.
     pub(crate) fn of(keyspace: KeyspaceId) -> Self {
-        Self(keyspace.0.saturating_sub(KeyspaceId::DEFAULT.0))
+        Self(control::shard_address(keyspace))
     }
 
     /// The address of a range in the catalog. Any other range belongs to the first shard.

@@ -328,14 +328,21 @@ impl<E: Engine> Shard<E> {
 
     /// Lets all shards get a bulletin, and gives up the leaderships of the node while one of them is stuck.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(in crate::core) fn watch_shards(&mut self, now: Duration) {
+    pub(in crate::core) fn watch_shards(&mut self, now: Duration) -> Result<(), Fatal> {
         let raft::Config { heartbeat_interval, election_timeout, .. } = self.shared.config.replica;
         let beats = election_timeout.as_nanos() / heartbeat_interval.as_nanos();
         let stuck = self.siblings.beat(now, u32::try_from(beats).unwrap_or(u32::MAX));
         let are_all_working = stuck.is_empty();
         // broken StuckShardKeepsLeaders: let are_all_working = true;
         self.shared.store.set_asks_for_support(are_all_working);
+        for &shard in stuck.keys() {
+            for (to, slot) in self.arbiter.revoke(ShardId(shard)) {
+                self.tell(now, to, Body::Granted(slot))?;
+            }
+        }
         self.shared.node.control_mut().set_stuck_shards(stuck);
+        self.follow_siblings();
+        Ok(())
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
@@ -377,9 +384,13 @@ impl<E: Engine> Shard<E> {
         self.lifecycle.needs_durable =
             self.lifecycle.needs_durable.max(report.progress.needs_durable);
         self.siblings.reported(from, report, bulletins);
+        self.follow_siblings();
+        self.collect_refusals(now)
+    }
+
+    fn follow_siblings(&mut self) {
         let deleted = self.siblings.deleted_without(ShardId::FIRST, self.shared.deleted_keyspaces);
         self.follow_others(self.siblings.usage_without(ShardId::FIRST), deleted);
-        self.collect_refusals(now)
     }
 
     pub(super) fn receive_notice(&mut self, now: Duration, from: ShardId, notice: Notice) {

@@ -115,8 +115,14 @@ impl Siblings {
     /// The sum of the siblings other than `shard`.
     pub(super) fn usage_without(&self, shard: ShardId) -> Usage {
         let mut sum = Usage::default();
-        for report in self.reports_without(shard) {
-            sum.add(&report.usage);
+        for (_, sibling) in self.all.iter().filter(|&(&id, _)| id != shard) {
+            let mut usage = sibling.report.usage;
+            // No checkpoint can free the memtables of a stuck shard. They would pause all writes, and make each round due at once.
+            if sibling.stuck_since.is_some() {
+                usage.memtable_bytes = 0;
+                usage.changed_ranges = 0;
+            }
+            sum.add(&usage);
         }
         sum
     }
@@ -212,11 +218,14 @@ mod tests {
     #[test]
     fn a_silent_shard_is_stuck_and_misses_nothing_although_its_queue_is_bounded() {
         let mut siblings = Siblings::new(ShardCount::new(2).unwrap());
+        let usage = Usage { memtable_bytes: 7, ..Usage::default() };
+        siblings.reported(SECOND, Report { usage, ..Report::default() }, 0);
         for beat in 0..UNANSWERED_MAX + 5 {
             let range = RangeId(beat as u64);
             siblings.assign(range, SECOND).changes.ranges.insert(range);
             assert_eq!(siblings.beat(Duration::ZERO, 10).len(), usize::from(beat >= 10));
             assert_eq!(siblings.have_written(1), beat >= 10);
+            assert_eq!(siblings.usage_without(ShardId::FIRST).memtable_bytes == 0, beat >= 10);
             assert_eq!(send(&mut siblings), (beat < UNANSWERED_MAX).then_some(1));
         }
         siblings.reported(SECOND, Report::default(), UNANSWERED_MAX);

@@ -2,7 +2,7 @@
 //!
 //! A shard asks the [`Arbiter`] in the first shard for a slot, uses it once, and releases it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use multiraft::{NodeId, RangePriority};
 
@@ -93,11 +93,29 @@ impl Slots {
     }
 }
 
-/// The shards that want each slot, in the order of their requests. The first one has it.
+/// Grants each slot to one shard at a time.
 #[derive(Default)]
-pub(in crate::core) struct Arbiter(BTreeMap<Slot, VecDeque<ShardId>>);
+pub(in crate::core) struct Arbiter {
+    /// The shards that want each slot, in the order of their requests. The first one has it.
+    queues: BTreeMap<Slot, VecDeque<ShardId>>,
+    /// The slots that were taken from stuck shards, which have yet to release them.
+    revoked: BTreeSet<(ShardId, Slot)>,
+}
 
 impl Arbiter {
+    /// Takes its slots from a stuck shard, and returns the shards that get them. A slot only limits load, so two users do no harm.
+    pub(super) fn revoke(&mut self, stuck: ShardId) -> Vec<(ShardId, Slot)> {
+        let mut granted = Vec::new();
+        for (&slot, queue) in &mut self.queues {
+            if queue.len() > 1 && queue[0] == stuck {
+                queue.pop_front();
+                self.revoked.insert((stuck, slot));
+                granted.push((queue[0], slot));
+            }
+        }
+        granted
+    }
+
     /// Returns the shard that gets a slot now.
     pub(super) fn handle(
         &mut self,
@@ -106,16 +124,17 @@ impl Arbiter {
     ) -> Option<(ShardId, Slot)> {
         match request {
             SlotRequest::Acquire(slot) => {
-                let queue = self.0.entry(slot).or_default();
+                let queue = self.queues.entry(slot).or_default();
                 assert!(!queue.contains(&from), "a shard asks once");
                 queue.push_back(from);
                 (queue.len() == 1).then_some((from, slot))
             }
+            SlotRequest::Release(slot) if self.revoked.remove(&(from, slot)) => None,
             SlotRequest::Release(slot) => {
-                let mut queue = self.0.remove(&slot).unwrap_or_default();
+                let mut queue = self.queues.remove(&slot).unwrap_or_default();
                 assert_eq!(queue.pop_front(), Some(from), "only its holder releases a slot");
                 let next = *queue.front()?;
-                self.0.insert(slot, queue);
+                self.queues.insert(slot, queue);
                 Some((next, slot))
             }
         }
@@ -125,6 +144,18 @@ impl Arbiter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stuck_shard_loses_its_slot_and_may_release_it_later() {
+        let mut arbiter = Arbiter::default();
+        for shard in [1, 2, 0] {
+            arbiter.handle(ShardId(shard), SlotRequest::Acquire(Slot::Hash));
+        }
+        assert_eq!(arbiter.revoke(ShardId(1)), [(ShardId(2), Slot::Hash)]);
+        let next =
+            [1, 2].map(|shard| arbiter.handle(ShardId(shard), SlotRequest::Release(Slot::Hash)));
+        assert_eq!(next, [None, Some((ShardId(0), Slot::Hash))]);
+    }
 
     #[test]
     fn shards_take_turns_and_return_what_they_do_not_need() {
