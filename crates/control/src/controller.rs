@@ -240,7 +240,10 @@ pub(crate) struct Plan {
 fn only_home(placed: &Placed, nodes: &[Node]) -> Option<u64> {
     let placement = placed.ruled();
     let mut serving = placement.serving();
-    let (only, None) = (serving.next()?.node, serving.next()) else { return None };
+    let only = serving.next()?.node;
+    if serving.next().is_some() {
+        return None;
+    }
     let rules = placed.rules();
     let could_take =
         |node: &Node| node.id != only && node.duty != Duty::Leaving && rules.allow(&node.locality);
