@@ -130,7 +130,7 @@ fn collect_names(directory: &Path, names: &mut BTreeSet<String>) {
 fn the_list_contains_all_variants_of_the_sources() {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
     let mut names = BTreeSet::new();
-    for name in ["raft", "storage", "multiraft", "placement", "catalog", "node"] {
+    for name in ["raft", "storage", "multiraft", "placement", "catalog", "control", "node"] {
         collect_names(&crates.join(name).join("src"), &mut names);
     }
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
