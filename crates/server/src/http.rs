@@ -134,7 +134,13 @@ async fn check_disk(node: &Handle) -> Result<(), String> {
     if matches!(answer.await, Err(_) | Ok(Err(etcd::Error::Timeout))) {
         return Err("the node does not answer, probably because it waits for its disk".to_owned());
     }
-    if node.status().has_hung_disk { Err("a write to the log hangs".to_owned()) } else { Ok(()) }
+    // A write that waits for space does not hang. The check for replicas that fall behind reports it.
+    let status = node.status();
+    if status.has_hung_disk && !status.turns_clients_away {
+        Err("a write to the log hangs".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether the readiness of this node is independent of `default`. As long as that follows the members, the node is like one of etcd.

@@ -375,9 +375,18 @@ fn idle_connections_leave_enough_descriptors_for_a_checkpoint() -> Result<()> {
         wait_for("the server closes the connections above its limit", EXIT_TIMEOUT, || {
             (idle.iter().filter(is_closed).count() > 300 - 256).then_some(())
         })?;
-        let done: Result<pb::DefragmentResponse, _> =
-            client.call(method::maintenance::DEFRAGMENT, &pb::DefragmentRequest {}).await;
-        ensure!(done.is_ok(), "{done:?}\n{}", server.log_end());
-        Ok(())
+        // The flood may also have displaced the connection of this client, which then opens another.
+        let end = std::time::Instant::now() + EXIT_TIMEOUT;
+        loop {
+            let done: Result<pb::DefragmentResponse, _> =
+                client.call(method::maintenance::DEFRAGMENT, &pb::DefragmentRequest {}).await;
+            let Err(error) = done else { return Ok(()) };
+            ensure!(
+                error.message.contains("transport error") && std::time::Instant::now() < end,
+                "{error:?}\n{}",
+                server.log_end()
+            );
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
     })
 }

@@ -219,18 +219,27 @@ fn a_restored_keyspace_never_uses_a_revision_again() {
         run(&first, "keyspace create whole; keyspace create split --split-at l")?;
         run(&first, "--keyspace whole put k old; --keyspace split put k old")?;
         run(&first, &format!("keyspace backup {backup}"))?;
+        // The floor of a name includes the put of an earlier round, if the leader has just reported its revision.
+        let check_bumps = |name, bumps: i64| {
+            let revision = show(&first, name)?["revision"].as_i64().unwrap_or_default();
+            ensure!(
+                (2..2 + bumps).contains(&(revision - bumps * BUMP)),
+                "{name}: {revision} after {bumps} bumps"
+            );
+            Ok(())
+        };
         for round in 1..=2 {
             run(&first, "keyspace delete whole split --yes")?;
             run(&first, &format!("keyspace restore-all {backup} --reuse-names"))?;
             for name in ["whole", "split"] {
-                ensure!(show(&first, name)?["revision"] == 2 + round * BUMP, "round {round}");
+                check_bumps(name, round)?;
                 ensure!(run(&first, &format!("--keyspace {name} get k"))? == "k\nold");
                 refused(run(&first, &format!("--keyspace {name} watch k --rev 3")), "compacted")?;
                 run(&first, &format!("--keyspace {name} put k new"))?;
             }
         }
         run(&first, "keyspace delete whole --yes; keyspace copy split whole --reuse-name")?;
-        ensure!(show(&first, "whole")?["revision"] == 3 + 3 * BUMP);
+        check_bumps("whole", 3)?;
         run(&first, &format!("keyspace restore other {backup}/whole.db"))?;
         ensure!(show(&first, "other")?["revision"] == 2, "a new name has had no clients");
         Ok(())
