@@ -34,7 +34,12 @@ impl Catalog {
         Keyspace { id: KeyspaceId::DEFAULT.0, range: catalog::FIRST_DEFAULT_RANGE };
 
     pub(crate) fn of(core: &Core) -> Self {
-        Self(core.first().machine().view())
+        Self::of_shard(core.first())
+    }
+
+    /// The records that one shard knows. They may be older than those of its node.
+    pub(crate) fn of_shard(shard: &node::core::Shard<super::host::Engine>) -> Self {
+        Self(shard.catalog())
     }
 
     /// The index of the last entry that these records include.

@@ -441,9 +441,13 @@ impl Cluster {
             at.0, range.0
         );
         self.trace.story(self.now, line);
+        // A list with large answers asks its ranges one after the other. The probes of a healed cluster must outlast that.
+        let is_probe = self.healed && matches!(op.request, etcd::Request::Range(_));
+        let ranges = if is_probe { self.ranges_of(op.range()).count() as u64 } else { 0 };
         self.clients.busy.insert(client);
         self.clients.ops.push(op);
-        let timeout = Duration::from_micros(self.plan.profile.request_timeout_us) * 2;
+        let timeout =
+            Duration::from_micros(self.plan.profile.request_timeout_us * (2 + ranges / 4));
         self.post(self.now + timeout, Action::ClientTimeout(number));
         self.enter(number).map(|()| number)
     }

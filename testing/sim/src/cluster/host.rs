@@ -291,12 +291,6 @@ impl Host {
         Some(self.process.as_ref()?.core.replica(range)?.raft())
     }
 
-    /// The ranges of which the process has a replica.
-    pub(crate) fn ranges(&self) -> Vec<RangeId> {
-        let replicas = self.process.iter().flat_map(|process| process.core.replicas());
-        replicas.map(|(range, _)| range).collect()
-    }
-
     /// When the range lease of this node ends according to its own clock, if it has one.
     pub(crate) fn lease(&mut self, range: RangeId, now: Duration) -> Option<Duration> {
         self.process.as_mut()?.core.with_mut(range).lease(range, self.clock.monotonic(now))

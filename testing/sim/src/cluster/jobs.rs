@@ -14,6 +14,7 @@ use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use mvcc::engine::mem::MemEngine;
 use node::core::NodeInput;
+use node::core::ShardId;
 use node::core::{Input, Loader, Token};
 use raft::{RoleKind, Term};
 
@@ -284,9 +285,10 @@ impl Cluster {
     }
 
     /// Observes the ranges and the jobs of a node after a flush.
-    pub(super) fn check_jobs(&mut self, id: NodeId) -> Result<(), Finding> {
-        let Some(catalog) = self.catalog(id) else { return Ok(()) };
-        for range in self.hosts[&id].ranges() {
+    pub(super) fn check_jobs(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
+        let Some(flushed) = self.core(id).map(|core| core.shard(shard)) else { return Ok(()) };
+        let catalog = Catalog::of_shard(flushed);
+        for range in flushed.store().replicas().map(|(range, _)| range).collect::<Vec<_>>() {
             let Some(view) = self.view(id, range) else { continue };
             self.jobs.compacted.entry(range).or_default().insert(view.compacted().0);
             if view.applied().index > 0
@@ -295,6 +297,9 @@ impl Cluster {
             {
                 self.check_loaded(&catalog, range, &view).map_err(in_range(id, range))?;
             }
+        }
+        if shard != ShardId::FIRST {
+            return Ok(());
         }
         self.check_loaders(id, &catalog)?;
         self.continue_restores(id, &catalog)?;

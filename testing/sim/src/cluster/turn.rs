@@ -354,9 +354,7 @@ impl Cluster {
         shard: ShardId,
         mut output: Output<Engine>,
     ) -> Result<(), Finding> {
-        if shard == ShardId::FIRST {
-            self.check_jobs(id)?;
-        }
+        self.check_jobs(id, shard)?;
         self.publish(id, &mut output)?;
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
