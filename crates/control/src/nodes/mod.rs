@@ -73,6 +73,12 @@ impl Nodes {
         self.get(id).is_some_and(|node| node.duty == Duty::Serving)
     }
 
+    /// Whether a node has reported that its shard with this keyspace is stuck.
+    pub fn is_stuck_for(&self, id: NodeId, keyspace: catalog::KeyspaceId) -> bool {
+        let stuck = self.conditions.get(&id).and_then(|condition| condition.stuck_shards);
+        stuck.is_some_and(|shards| shards.have(keyspace))
+    }
+
     /// The nodes whose last report has named stuck shards.
     pub(crate) fn stuck_shards(&self) -> BTreeMap<NodeId, StuckShards> {
         self.conditions

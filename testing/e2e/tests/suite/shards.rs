@@ -249,7 +249,7 @@ fn freeze_a_shard() -> Result<()> {
     page_has("/readyz", "[-]disk failed")?;
     ensure!(!cluster.servers[0].log_with(problem).is_empty());
     eventually(|| run(&endpoints[0], "--keyspace b get counter"))?;
-    eventually(|| run(&endpoints[0], "--keyspace a put forwarded yes"))?;
+    eventually(|| run(&endpoints[0], "--keyspace a lease grant 600"))?;
     tenants.outages()?;
 
     // 4. With the same shard stuck on a second node, only `a` has no quorum.
@@ -262,7 +262,7 @@ fn freeze_a_shard() -> Result<()> {
     };
     let status = wait_for_text("stuck shards leave no quorum in keyspace a", status)?;
     ensure!(!status.contains("is down") && !status.contains("quorate recover"), "{status}");
-    eventually(|| run(&endpoints[1], "--keyspace b put still works"))?;
+    eventually(|| run(&endpoints[1], "--keyspace b lease grant 600"))?;
     drop(second);
 
     // 5. The shard catches up, and leads again.

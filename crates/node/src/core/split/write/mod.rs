@@ -463,8 +463,13 @@ impl<E: Engine> Shard<E> {
             store.replica(range).and_then(|replica| replica.node_of(replica.raft().leader()?));
         // Most calls go to a known leader, so the iterator reads the catalog only when it gets that far.
         let replicas = std::iter::once_with(|| placed_on(&catalog, range)).flatten();
+        // A stuck shard refuses nothing, so without a local replica the router would not learn of its successor.
+        let keyspace = self.groups[root].keyspace_id;
         let is_usable = |node| {
-            node == config.node || !(contacts.is_unreachable(node) || view.links.is_cut_off(node))
+            node == config.node
+                || !(contacts.is_unreachable(node)
+                    || view.links.is_cut_off(node)
+                    || view.nodes.is_stuck_for(node, keyspace))
         };
         let has_room = |peer, command: &Command| forwarder.has_room(at(peer), &command.request);
         writes
