@@ -220,7 +220,7 @@ pub trait Catalog {
         records(self, keys::EVENTS, keys::numbered(keys::EVENTS, after.saturating_add(1)), limit)
     }
 
-    /// The keyspaces that have a [port](Keyspace::port).
+    /// The keyspaces that have a [port](Keyspace::settings).
     fn keyspaces_with_ports(&self) -> Result<Vec<Keyspace>, Error> {
         let names = all::<String>(self, keys::PORTS)?.into_iter();
         names.map(|name| self.keyspace_named(&name)?.ok_or_else(|| invalid("a port"))).collect()
