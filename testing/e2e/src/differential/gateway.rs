@@ -34,6 +34,9 @@ const PATHS: &[(&str, &str)] = &[
     (lease::LEASES, "/v3/lease/leases"),
 ];
 
+/// Quorate stops reading a longer body. So its error has the status and code of etcd's, but cannot name the size of the message.
+const BODY_BYTES_MAX: usize = 4 << 20;
+
 /// An HTTP/1.1 connection to the gateway of one server.
 #[derive(Debug)]
 pub struct Gateway {
@@ -61,13 +64,17 @@ impl Gateway {
             let types = types(method)?;
             let request =
                 DynamicMessage::decode(types.input(), request.encode_to_vec().as_slice())?;
-            let (status, body) = self.post(method, to_json(&request)?.to_string()).await?;
+            let sent = to_json(&request)?.to_string();
+            let is_read_to_end = sent.len() <= BODY_BYTES_MAX;
+            let (status, body) = self.post(method, sent).await?;
             let value: Value = serde_json::from_slice(&body)
                 .with_context(|| format!("{status} {}", String::from_utf8_lossy(&body)))?;
             if status != 200 {
                 let code = value["code"].as_i64().and_then(|code| i32::try_from(code).ok());
                 let code = code.map_or(Code::Unknown, Code::from);
-                return Ok(Err(RpcError { code, message: format!("{status} {value}") }));
+                let message =
+                    if is_read_to_end { format!("{status} {value}") } else { status.to_string() };
+                return Ok(Err(RpcError { code, message }));
             }
             let response = DynamicMessage::deserialize(types.output(), &value)?;
             ensure!(to_json(&response)? == value, "an unusual form of JSON: {value}");
