@@ -6,6 +6,7 @@
 //! The deterministic [`core`] makes the decisions about replicas, requests and jobs. The threads in `runtime` wait for disks,
 //! peers and clocks. A [`Handle`] only submits requests, and waits for their results.
 
+mod allocations;
 pub mod boot;
 mod config;
 pub mod core;
@@ -25,6 +26,7 @@ mod transport;
 pub mod versions;
 mod wire;
 
+pub use allocations::CountingAllocator;
 pub use config::{Config, InitialState};
 pub use core::{
     AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, RangeReport, RangeStatus,

@@ -134,6 +134,7 @@ impl<E: Engine> Shard<E> {
         }
         self.shared.frames.liveness(output.support);
         for (node, envelopes) in output.messages {
+            self.shared.raft_messages += envelopes.len() as u64;
             for envelope in envelopes {
                 let address = self.address_of(envelope.range);
                 self.shared.frames.message(node, address, envelope);
@@ -217,6 +218,7 @@ impl<E: Engine> Shard<E> {
         frames.add(write.support, FramesOut::liveness);
         frames.add(write.then, |frames, outbox| {
             for (node, envelopes) in outbox {
+                self.shared.raft_messages += envelopes.len() as u64;
                 for envelope in envelopes {
                     frames.message(node, self.address_of(envelope.range), envelope);
                 }

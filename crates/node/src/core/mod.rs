@@ -662,6 +662,7 @@ impl<E: Engine> ShardState<E> {
             ),
             ranges_awake: 0,
             proposals_failed: 0,
+            raft_messages: 0,
             confirmed_by_lease: 0,
             confirmed_by_quorum: 0,
         }

@@ -10,19 +10,19 @@ const ROW: f64 = 40.0;
 const COLOURS: [&str; 2] = ["#9aa4b1", "#1f6feb"];
 
 /// Bars with the same scale.
-pub(crate) struct Panel {
-    pub(crate) title: &'static str,
-    pub(crate) rows: Vec<Row>,
+pub(crate) struct Panel<'a> {
+    pub(crate) title: &'a str,
+    pub(crate) rows: Vec<Row<'a>>,
 }
 
 /// Two bars, each with its value and its label.
-pub(crate) struct Row {
-    pub(crate) name: &'static str,
+pub(crate) struct Row<'a> {
+    pub(crate) name: &'a str,
     pub(crate) bars: [(f64, String); 2],
 }
 
 /// Draws the panels one below the other. Texts must not contain markup.
-pub(crate) fn draw(legend: [&str; 2], panels: &[Panel]) -> String {
+pub(crate) fn draw(legend: [&str; 2], panels: &[Panel<'_>]) -> String {
     let (mut body, mut y) = (String::new(), 30.0);
     let mut add = |element: String| body.extend([&element, "\n"]);
     let bar = |x: f64, y: f64, width: f64, colour: &str, label: &str| {

@@ -1,9 +1,10 @@
 //! `split`: compares a keyspace of many ranges with a keyspace of one range.
 //!
 //! 1. The median latency of one client, on three nodes without limits. It calls the node that leads all ranges.
-//! 2. The puts per second with one range on three nodes, and with as many data ranges as nodes on 3, 6 and 9 nodes. A
+//! 2. The puts and gets per second with one range on three nodes, and with as many data ranges as nodes on 3, 6 and 9 nodes. A
 //!    control group limits the CPU time of each node, so that more nodes have more of it, although they share a machine.
 //! 3. The puts per second of a keyspace that splits by itself, before and after six such nodes join three.
+//! 4. The frames, Raft messages, syncs and allocations of all nodes. These counts depend little on the machine.
 //!
 //! The clusters take turns, and all figures are the medians of the rounds. The planner places all replicas and leaders.
 //!
@@ -30,7 +31,8 @@ use crate::process::cpu_seconds;
 const HELP: &str = "\
 Usage: cargo xtask split [OPTION VALUE]...
 
-  --only STEP         latency, throughput or growth [default: all]
+  --only STEP         latency, counts, puts, gets, throughput (puts and gets) or growth [default: all]
+  --sizes N,..        the nodes of the clusters with a split keyspace [default: 3,6,9]
   --rounds N          [default: 3]
   --seconds N         length of each load under the limit; loads for latency take a quarter [default: 12]
   --warm-seconds N    length of the first load, during which leaders spread [default: 20]
@@ -44,13 +46,28 @@ Usage: cargo xtask split [OPTION VALUE]...
 Needs root, for control groups of version 1 or 2.
 ";
 
-/// The clusters with a split keyspace.
-const SIZES: [(u64, &str); 3] = [(3, "3 nodes"), (6, "6 nodes"), (9, "9 nodes")];
+/// The kinds of load: the step, the name in the table, and the arguments of `quorate bench`.
+const LOADS: [(&str, &str, &str); 3] = [
+    ("puts", "puts", "put"),
+    ("gets", "serializable gets", "get --no-fill --serializable"),
+    ("gets", "linearizable gets", "get --no-fill"),
+];
+/// The metrics whose growth the task divides by the number of requests.
+const COUNTED: [&str; 4] = [
+    "quorate_peer_sent_frames_total",
+    "quorate_peer_sent_raft_messages_total",
+    "etcd_disk_wal_fsync_duration_seconds_count",
+    "quorate_allocations_total",
+];
+const COUNTS: &str = "frames, Raft messages, syncs, allocations";
+/// Nodes under a limit stop for a part of each period, so they need longer timeouts.
+const PATIENT: &[&str] = &["--heartbeat-interval=300", "--election-timeout=3000"];
 const KEYS: u64 = 9000;
 /// For how long the step `growth` runs its load with three nodes, and with nine, in seconds.
 const GROWTH_SECONDS: [u64; 2] = [60, 120];
 
 struct Options {
+    sizes: Vec<u64>,
     rounds: usize,
     seconds: u64,
     warm_seconds: u64,
@@ -70,7 +87,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         return Ok(());
     }
     let mut given = Given::parse(args, HELP)?;
+    let sizes = given.take("--sizes").unwrap_or("3,6,9").split(',').map(str::parse);
     let options = Options {
+        sizes: sizes.collect::<Result<_, _>>().context("--sizes")?,
         rounds: given.number("--rounds", 3)?,
         seconds: given.number("--seconds", 12)?,
         warm_seconds: given.number("--warm-seconds", 20)?,
@@ -83,7 +102,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let only = given.take("--only");
     given.finish()?;
     ensure!(
-        matches!(only, None | Some("latency" | "throughput" | "growth")),
+        matches!(
+            only,
+            None | Some("latency" | "counts" | "puts" | "gets" | "throughput" | "growth")
+        ),
         "no such step\n{HELP}"
     );
     let runs = |step| only.is_none_or(|only| only == step);
@@ -97,7 +119,13 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     if runs("latency") {
         latencies(&options, &mut table)?;
     }
-    let chart = runs("throughput").then(|| throughput(&options, &mut table)).transpose()?;
+    if runs("counts") {
+        counts(&options, &mut table)?;
+    }
+    let loads: Vec<_> =
+        LOADS.into_iter().filter(|(step, ..)| runs(step) || runs("throughput")).collect();
+    let chart =
+        if loads.is_empty() { None } else { Some(throughput(&options, &loads, &mut table)?) };
     if runs("growth") {
         growth(&options, &mut table)?;
     }
@@ -150,9 +178,43 @@ fn latencies(options: &Options, table: &mut Table) -> Result<()> {
     Ok(())
 }
 
+/// Counts the work of idle nodes, of a lone client, and of many keyspaces. The nodes have no limit, and the default timeouts.
+fn counts(options: &Options, table: &mut Table) -> Result<()> {
+    for (nodes, ranges) in [(3, 1), (9, 9)] {
+        let bed = Testbed::start_with(options, nodes, ranges, &[])?;
+        let before = bed.counted()?;
+        std::thread::sleep(std::time::Duration::from_secs(options.seconds));
+        let idle = bed.counted_since(before, to_f64(options.seconds))?;
+        table.row(&format!("{nodes} idle nodes, per second: {COUNTS}"), &idle, 0);
+        // The client calls each node in turn.
+        let before = bed.counted()?;
+        for server in &bed.cluster.servers {
+            bed.bench(&server.settings.endpoint(), "put --clients 1 --connections 1 --total 300")?;
+        }
+        table.row("  a lone put", &bed.counted_since(before, to_f64(300 * nodes))?, 1);
+    }
+    let mut bed = Testbed::start(options, 3, 1)?;
+    let names: Vec<_> = (1..=1000).map(|number| format!("bench-{number}")).collect();
+    bed.administer(&format!("keyspace create {}", names.join(" ")))?;
+    bed.limit_new_nodes()?;
+    bed.saturate("put --keyspaces 1000", options.warm_seconds)?;
+    let [per_s, _, all_us, counts @ ..] = bed.saturate("put --keyspaces 1000", options.seconds)?;
+    table.row(
+        "1,000 busy keyspaces on 3 nodes: puts/s, CPU time for each in us",
+        &[per_s, all_us],
+        0,
+    );
+    table.row(&format!("  {COUNTS}"), &counts, 3);
+    Ok(())
+}
+
 /// Returns the chart.
-fn throughput(options: &Options, table: &mut Table) -> Result<String> {
-    let shapes = [(3, 1)].into_iter().chain(SIZES.map(|(nodes, _)| (nodes, nodes)));
+fn throughput(
+    options: &Options,
+    loads: &[(&str, &str, &str)],
+    table: &mut Table,
+) -> Result<String> {
+    let shapes = [(3, 1)].into_iter().chain(options.sizes.iter().map(|&nodes| (nodes, nodes)));
     let mut beds = Vec::new();
     for (nodes, ranges) in shapes.clone() {
         let mut bed = Testbed::start(options, nodes, ranges)?;
@@ -167,24 +229,37 @@ fn throughput(options: &Options, table: &mut Table) -> Result<String> {
         eprintln!("{}", bed.administer("range list --keyspace bench")?);
         beds.push(bed);
     }
-    let medians = alternate(&beds, |bed| bed.puts(options.seconds))?;
-    let one = medians[0][0];
-    for ((nodes, ranges), &[puts, root_us, all_us]) in shapes.zip(&medians) {
-        let noun = if ranges == 1 { "range" } else { "ranges" };
-        table.row(&format!("{ranges} {noun} on {nodes} nodes: puts/s"), &[puts], 0);
-        table.row("  relative to one range", &[puts / one], 2);
-        table.row(
-            "  CPU time per put on the keyspace's leader, on all nodes, us",
-            &[root_us, all_us],
-            1,
-        );
+    let names: Vec<_> = options.sizes.iter().map(|nodes| format!("{nodes} nodes")).collect();
+    let titles: Vec<_> = loads
+        .iter()
+        .map(|(_, name, _)| {
+            format!("{name} per second: one range on 3 nodes, or a range for each node")
+        })
+        .collect();
+    let mut panels = Vec::new();
+    for ((_, name, load), title) in loads.iter().zip(&titles) {
+        let medians = alternate(&beds, |bed| bed.saturate(load, options.seconds))?;
+        let one = medians[0][0];
+        for ((nodes, ranges), &[per_s, root_us, all_us, ref counts @ ..]) in
+            shapes.clone().zip(&medians)
+        {
+            let noun = if ranges == 1 { "range" } else { "ranges" };
+            table.row(&format!("{ranges} {noun} on {nodes} nodes: {name}/s"), &[per_s], 0);
+            table.row("  relative to one range", &[per_s / one], 2);
+            table.row(
+                "  CPU time for each on the keyspace's leader, on all nodes, us",
+                &[root_us, all_us],
+                1,
+            );
+            table.row(&format!("  {COUNTS}"), counts, 3);
+        }
+        let bar = |per_s: f64| (per_s, format!("{per_s:.0}"));
+        let rows = names.iter().zip(&medians[1..]);
+        let rows =
+            rows.map(|(name, figures)| Row { name, bars: [bar(one), bar(figures[0])] }).collect();
+        panels.push(Panel { title, rows });
     }
-    let bar = |puts: f64| (puts, format!("{puts:.0}"));
-    let rows = SIZES.iter().zip(&medians[1..]);
-    let rows =
-        rows.map(|(&(_, name), figures)| Row { name, bars: [bar(one), bar(figures[0])] }).collect();
-    let title = "Puts per second: one range on 3 nodes, or a range for each node";
-    Ok(chart::draw(["one", "many"], &[Panel { title, rows }]))
+    Ok(chart::draw(["one", "many"], &panels))
 }
 
 /// Each figure is the median of the last rounds before the time is over. Only the joins need commands.
@@ -228,8 +303,12 @@ struct Testbed<'a> {
 
 impl<'a> Testbed<'a> {
     fn start(options: &'a Options, nodes: u64, ranges: u64) -> Result<Self> {
-        let flags = ["--log-level=warn", "--heartbeat-interval=300", "--election-timeout=3000"];
-        let program = Program::new(&options.ours, false).with(&flags);
+        Self::start_with(options, nodes, ranges, PATIENT)
+    }
+
+    fn start_with(options: &'a Options, nodes: u64, ranges: u64, flags: &[&str]) -> Result<Self> {
+        let program =
+            Program::new(&options.ours, false).with(&[&["--log-level=warn"], flags].concat());
         let mut cluster =
             Cluster::spawn_in(&options.dir, &program, nodes.try_into()?, |_| {}, |_| Ok(()))?;
         cluster.wait_ready()?;
@@ -306,19 +385,42 @@ impl<'a> Testbed<'a> {
         Ok(report)
     }
 
-    /// The puts per second, and the microseconds of CPU time for each: on the leader of the root, and on all nodes.
-    fn puts(&self, seconds: u64) -> Result<[f64; 3]> {
-        let (servers, root) = (&self.cluster.servers, self.leaders()?[0]);
+    /// The sums of [`COUNTED`] over all nodes. A count is not a number if the binary lacks its metric.
+    fn counted(&self) -> Result<[f64; 4]> {
+        let all = self.cluster.servers.iter().map(super::metrics).collect::<Result<Vec<_>>>()?;
+        Ok(COUNTED.map(|name| all.iter().map(|node| node.get(name).unwrap_or(&f64::NAN)).sum()))
+    }
+
+    fn counted_since(&self, before: [f64; 4], divisor: f64) -> Result<[f64; 4]> {
+        let after = self.counted()?;
+        Ok(std::array::from_fn(|nth| (after[nth] - before[nth]) / divisor))
+    }
+
+    fn puts(&self, seconds: u64) -> Result<[f64; 7]> {
+        self.saturate("put", seconds)
+    }
+
+    /// Returns the requests per second; the microseconds of CPU time for each, on the leader of the root and on all nodes; and
+    /// the [`COUNTS`] for each.
+    fn saturate(&self, load: &str, seconds: u64) -> Result<[f64; 7]> {
+        let servers = &self.cluster.servers;
+        let root = self.leaders()?[0];
         let used = |server| cpu_seconds(pid(server)?);
         let cpu = || anyhow::Ok([used(root)?, servers.iter().map(used).sum::<Result<f64>>()?]);
-        let (nodes, before) = (servers.len() as u64, cpu()?);
-        let load = format!(
-            "put --clients {} --connections {nodes} --duration {seconds}s",
-            self.options.clients * nodes
-        );
-        let (report, after) = (self.bench(&self.cluster.endpoints(), &load)?, cpu()?);
-        let (puts, per_s) = (number(&report, "/operations")?, number(&report, "/per_second")?);
-        eprintln!("{nodes} nodes: {per_s:.0} puts/s");
-        Ok([per_s, (after[0] - before[0]) * 1e6 / puts, (after[1] - before[1]) * 1e6 / puts])
+        let nodes = servers.len() as u64;
+        let clients = self.options.clients * nodes;
+        let line =
+            format!("{load} --clients {clients} --connections {nodes} --duration {seconds}s");
+
+        let counted = self.counted()?;
+        let before = cpu()?;
+        let report = self.bench(&self.cluster.endpoints(), &line)?;
+        let after = cpu()?;
+        let requests = number(&report, "/operations")?;
+        let per_s = number(&report, "/per_second")?;
+        let [frames, messages, syncs, allocations] = self.counted_since(counted, requests)?;
+        let [root_us, all_us] = [0, 1].map(|nth| (after[nth] - before[nth]) * 1e6 / requests);
+        eprintln!("{nodes} nodes, {load}: {per_s:.0}/s");
+        Ok([per_s, root_us, all_us, frames, messages, syncs, allocations])
     }
 }

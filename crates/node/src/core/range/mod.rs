@@ -295,6 +295,7 @@ pub(super) struct ShardState<E: Engine> {
 
     /// See [`MemberStatus`](crate::core::MemberStatus).
     pub(super) proposals_failed: u64,
+    pub(super) raft_messages: u64,
     /// How often a range lease, and how often a quorum, confirmed leadership for reads.
     pub(super) confirmed_by_lease: u64,
     pub(super) confirmed_by_quorum: u64,

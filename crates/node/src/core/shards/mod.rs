@@ -171,6 +171,8 @@ pub struct Counts {
     pub proposals_failed: u64,
     /// The number of splits and merges that this process has applied.
     pub resizes: u64,
+    /// The number of consensus messages for other nodes.
+    pub raft_messages: u64,
     /// How often a range lease confirmed leadership for reads.
     pub confirmed_by_lease: u64,
     /// How often a quorum confirmed leadership for reads.
@@ -185,6 +187,7 @@ impl Counts {
         self.ranges_unclear += other.ranges_unclear;
         self.hashes_computed += other.hashes_computed;
         self.proposals_failed += other.proposals_failed;
+        self.raft_messages += other.raft_messages;
         self.resizes += other.resizes;
         self.confirmed_by_lease += other.confirmed_by_lease;
         self.confirmed_by_quorum += other.confirmed_by_quorum;
@@ -286,6 +289,7 @@ impl<E: Engine> Shard<E> {
             ranges_unclear: self.shared.checks.unclear().len(),
             hashes_computed: self.shared.checks.hashes_computed(),
             proposals_failed: self.shared.proposals_failed,
+            raft_messages: self.shared.raft_messages,
             resizes: self.shared.resizing.applied,
             confirmed_by_lease: self.shared.confirmed_by_lease,
             confirmed_by_quorum: self.shared.confirmed_by_quorum,
