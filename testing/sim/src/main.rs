@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use sim::batch::{Batch, Results, run_batch};
 use sim::claims::{self, CLAIMS};
+use sim::cluster::scale::{self, CalmCluster, Costs};
 use sim::variants::{self, VARIANTS, Variant};
 use sim::{Detail, Plan};
 
@@ -26,6 +27,7 @@ Usage: quorate-sim COMMAND
   plan SEED                     prints the plan of a seed as JSON
   shrink SEED|FILE [--runs N]   prints the smallest plan that violates the same rule as JSON; its story goes to stderr
   trace SEED|FILE [--out FILE]  writes all events as JSON; quorate lab --trace FILE shows them
+  costs [--nodes N]             counts the frames, Raft messages and syncs of 3, 9, 27 and 50 nodes without faults
 
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.
 All commands accept --moves: then every seed has keyspaces whose replicas move, instead of every fourth.
@@ -58,6 +60,7 @@ fn dispatch() -> Result<ExitCode> {
     }
     match command {
         "run" => run(rest),
+        "costs" => costs(rest),
         "plan" => {
             println!("{}", serde_json::to_string_pretty(&plan(rest)?)?);
             Ok(ExitCode::SUCCESS)
@@ -162,6 +165,31 @@ fn run(args: &[String]) -> Result<ExitCode> {
     } else {
         ExitCode::FAILURE
     })
+}
+
+/// Prints a table in Markdown.
+fn costs(args: &[String]) -> Result<ExitCode> {
+    let sizes = match value(args, "--nodes")? {
+        Some(_) => vec![number(args, "--nodes", 0)?],
+        None => scale::SIZES.to_vec(),
+    };
+    if sizes.iter().any(|nodes| !(3..=100).contains(nodes)) {
+        bail!("--nodes must be from 3 to 100");
+    }
+    println!("| nodes | for | frames | Raft messages | syncs |\n|---|---|---|---|---|");
+    for nodes in sizes {
+        let broken = |(rule, what)| anyhow!("{nodes} nodes break the rule \"{rule}\": {what}");
+        let mut cluster = CalmCluster::start(nodes, nodes).map_err(broken)?;
+        let print = |what, Costs { frames, raft_messages, syncs }, digits| {
+            println!(
+                "| {nodes} | {what} | {frames:.digits$} | {raft_messages:.digits$} | {syncs:.digits$} |"
+            );
+        };
+        print("an idle second", cluster.idle().map_err(broken)?, 0);
+        print("a lone put", cluster.lone_put().map_err(broken)?, 1);
+        print("a put under load", cluster.busy_put().map_err(broken)?, 2);
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the results of a run. Returns whether it has succeeded.

@@ -149,7 +149,7 @@ pub enum UserChange {
 }
 
 /// The parameters of a watch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchRequest {
     /// The first key.
     pub from: u64,

@@ -19,6 +19,7 @@ mod record;
 mod repair;
 mod resizes;
 mod routes;
+pub mod scale;
 mod shards;
 pub mod showcase;
 mod split;

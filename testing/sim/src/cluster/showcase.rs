@@ -107,7 +107,7 @@ pub fn record() -> Result<Vec<Step>, (&'static str, String)> {
     Ok(recorder.steps)
 }
 
-fn calm() -> Profile {
+pub(super) fn calm() -> Profile {
     let mut profile = Profile {
         members: 3,
         keys: 30,

@@ -465,6 +465,8 @@ impl Cluster {
             self.tally.add("frame relayed", inner.is_some().into());
             let (recipient, content) =
                 inner.as_ref().map_or((to, &outer), |(to, inner)| (*to, inner));
+            self.tally.count("frame sent");
+            self.tally.add("raft message sent", content.messages.len() as u64);
             let is_traced = |range| self.trace.wants_data() && range == Catalog::RANGE;
             let traced = outer.messages.iter().filter(|one| is_traced(one.range));
             let messages: Vec<_> = traced.map(|one| one.message.clone()).collect();

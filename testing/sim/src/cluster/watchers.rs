@@ -136,6 +136,11 @@ impl Watchers {
         self.0.iter().map(|watcher| watcher.keyspace)
     }
 
+    /// Whether all watches have received this revision.
+    pub(super) fn have_received(&self, revision: i64) -> bool {
+        self.0.iter().all(|watcher| watcher.next > Some(revision))
+    }
+
     pub(crate) fn records(&self, keyspace: Keyspace) -> Vec<Watch> {
         let watchers = self.0.iter().filter(|watcher| watcher.keyspace == keyspace);
         watchers.map(|watcher| watcher.record.clone()).collect()
@@ -153,10 +158,19 @@ fn broken(error: impl std::error::Error) -> Finding {
 impl Cluster {
     /// A client of the plan creates a watch.
     pub(super) fn watch(&mut self, at: MemberIndex, request: WatchRequest) -> Result<(), Finding> {
-        let range_end = if request.single { bytes::Bytes::new() } else { end(request.to) };
-        let number = self.watchers.0.len();
         let at = self.member_at(at);
         let keyspace = self.draw_keyspace(at)?;
+        self.watch_keyspace(at, keyspace, request)
+    }
+
+    pub(super) fn watch_keyspace(
+        &mut self,
+        at: NodeId,
+        keyspace: Keyspace,
+        request: WatchRequest,
+    ) -> Result<(), Finding> {
+        let range_end = if request.single { bytes::Bytes::new() } else { end(request.to) };
+        let number = self.watchers.0.len();
         let next = request.back.map(|back| (self.clients.newest(keyspace) - back).max(1));
         self.watchers.0.push(Watcher {
             keyspace,
