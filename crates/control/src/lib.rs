@@ -55,6 +55,12 @@ pub use problems::list::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
 pub use reports::{LinkReport, NodeReport, RangeLoad, Usage, shard_address};
 pub use view::{Marks, NodeView};
 
+/// A peer becomes distant when no shard has needed it for this many election timeouts. A starting or stalled shard has that long to
+/// name its partners.
+const DISTANT_AFTER_TIMEOUTS: u32 = 10;
+/// Shards name them twice a second, however short the election timeout is.
+const DISTANT_AFTER_MIN: Duration = Duration::from_secs(5);
+
 /// What an operator can choose for [`Control`].
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
@@ -310,6 +316,16 @@ impl Control {
     /// A peer has reported whom it hears.
     pub fn links_reported(&mut self, peer: NodeId, report: LinkReport) {
         self.known.view.links.reported(peer, report);
+    }
+
+    /// A shard needs the support of these nodes, and repeats that regularly. Returns the peers that this node need not ask.
+    pub fn choose_distant(
+        &mut self,
+        now: Duration,
+        partners: BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        let linger = DISTANT_AFTER_TIMEOUTS * self.known.config.election_timeout;
+        self.known.view.links.choose_distant(now, partners, linger.max(DISTANT_AFTER_MIN))
     }
 
     /// A peer has reported on itself.

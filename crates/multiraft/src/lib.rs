@@ -29,6 +29,7 @@ mod elections;
 pub mod liveness;
 mod output;
 mod pages;
+mod partners;
 mod replica;
 mod siblings;
 mod support;
@@ -40,6 +41,7 @@ use std::time::Duration;
 
 use elections::Elections;
 use liveness::{Liveness, Record};
+use partners::Partners;
 use raft::multi::Hosted as _;
 use raft::{Body, Input, Raft, ReplicaId, Stopped, WriteToken};
 use replica::NodeLists;
@@ -79,8 +81,9 @@ pub struct Store {
     liveness_write: Option<liveness::Write>,
     /// Messages of store liveness that need no write.
     liveness_messages: Vec<(NodeId, liveness::Message)>,
-    /// Other stores that do not support this one, each with the time of its last message since then.
+    /// Other stores that do not support this one, each with the time until which its last message shows that it is up.
     gone: BTreeMap<NodeId, Option<Duration>>,
+    partners: Partners,
     waves: Waves,
     elections: Elections,
     /// Responses on behalf of replicas that this store does not have.
@@ -129,6 +132,7 @@ impl Store {
             liveness_write: None,
             liveness_messages: Vec::new(),
             gone: BTreeMap::new(),
+            partners: Partners::default(),
             waves: Waves::default(),
             elections: Elections::default(),
             answers: Outbox::new(),
@@ -151,6 +155,7 @@ impl Store {
         let own = nodes.get(&raft.id());
         assert!(own.is_none_or(|&node| node == self.node), "the replica is on this store");
         let replica = Replica::new(raft, self.node_lists.share(nodes));
+        self.partners.add(&replica);
         let before = self.replicas.insert(range, replica);
         assert!(before.is_none(), "range {range:?} has a replica here already");
         self.touched.insert(range);
@@ -185,6 +190,7 @@ impl Store {
             self.deadlines.remove(&(deadline, range));
         }
         self.waves.urgent.remove(&range);
+        self.partners.may_have_left();
         Some(replica.raft)
     }
 
@@ -223,7 +229,15 @@ impl Store {
             let stays = |(&id, &node)| replica.node_of(id).is_none_or(|known| known == node);
             assert!(nodes.iter().all(stays), "the id of a replica is never used on a second node");
             replica.nodes = self.node_lists.share(nodes);
+            self.partners.add(replica);
+            self.partners.may_have_left();
         }
+    }
+
+    /// The nodes that share a range with this store in which one of the two votes. Only they need each other's support. The result
+    /// includes the own node, and for some seconds also former partners.
+    pub fn partners(&mut self, now: Duration) -> &BTreeSet<NodeId> {
+        self.partners.current(now, self.replicas.iter().map(|(_, replica)| replica))
     }
 
     /// Lets the voter on `node` rank first in the elections of a range. The current leader remains.

@@ -152,8 +152,8 @@ impl Store {
         }
         // This store may have heard of a node later than the first one has.
         let mut gone = view.gone.clone();
-        for (node, heard) in &mut gone {
-            *heard = self.gone.get(node).copied().flatten().max(*heard);
+        for (node, until) in &mut gone {
+            *until = self.gone.get(node).copied().flatten().max(*until);
         }
         self.gone = gone;
         *known = view;

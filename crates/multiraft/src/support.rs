@@ -57,6 +57,9 @@ use crate::waves::{News, Retry, mixed};
 /// For each replica that a wave may notify, it looks at up to this many replicas.
 const LOOKED_AT_PER_CAMPAIGN: usize = 64;
 
+/// A distant store is gone when it has been silent for this many of its intervals.
+const PRESENCES_MISSED_MAX: u32 = 3;
+
 /// The state of the stores that a replica needs while its output is collected.
 pub(crate) struct Surroundings<'a> {
     pub(crate) now: Duration,
@@ -111,17 +114,48 @@ impl Store {
         // A new store is not gone before it had some time to send a message.
         for node in peers {
             if self.support_from(node).is_none() {
-                self.gone.entry(node).or_insert(Some(self.now));
+                let until = self.now + self.patience_with(node);
+                self.gone.entry(node).or_insert(Some(until));
             }
         }
         self.unpark();
     }
 
+    /// Sets the peers that this store does not ask for support. None should be a [partner](Store::partners) of this store or
+    /// of a sibling: its ranges would need Raft's own heartbeats, and would have no leases.
+    pub fn set_distant_peers(&mut self, now: Duration, distant: BTreeSet<NodeId>) {
+        self.now = self.now.max(now);
+        let Some(liveness) = self.liveness.as_ref().and_then(SupportSource::own) else { return };
+        let changed = liveness.distant().symmetric_difference(&distant).copied();
+        let up: Vec<NodeId> = changed.filter(|&node| !self.is_gone(node)).collect();
+        self.step_liveness(liveness::Input::Distant(distant));
+        // Each of them now has the time for one message at its new pace.
+        for node in up {
+            self.heard_of(node);
+        }
+    }
+
+    fn is_distant(&self, node: NodeId) -> bool {
+        let own = self.liveness.as_ref().and_then(SupportSource::own);
+        own.is_some_and(|liveness| liveness.distant().contains(&node))
+    }
+
+    /// For how long a message shows that a store is up, if it does not support this one.
+    fn patience_with(&self, node: NodeId) -> Duration {
+        match &self.liveness {
+            Some(SupportSource::Own(liveness)) if self.is_distant(node) => {
+                PRESENCES_MISSED_MAX * liveness.config().presence_interval()
+            }
+            Some(liveness) => 2 * liveness.support_duration(),
+            None => Duration::ZERO,
+        }
+    }
+
     /// Handles a message of store liveness from `node`. `now` must be read after the message was received.
     pub fn receive_liveness(&mut self, now: Duration, node: NodeId, message: liveness::Message) {
         self.now = self.now.max(now);
-        if matches!(message, liveness::Message::Refusal { .. }) {
-            // The other store is up and receives messages from this one.
+        if matches!(message, liveness::Message::Refusal { .. }) || self.is_distant(node) {
+            // The other store is up, although it gives no support.
             self.heard_of(node);
         }
         let is_support = matches!(message, liveness::Message::Support { .. });
@@ -197,10 +231,11 @@ impl Store {
 
     /// Handles the arrival of any message from `node`: the store is not gone, even if it does not support this one.
     pub(crate) fn heard_of(&mut self, node: NodeId) {
-        let was_gone = self.is_gone(node);
-        if let Some(heard) = self.gone.get_mut(&node) {
-            *heard = Some(self.now);
+        if !self.gone.contains_key(&node) {
+            return;
         }
+        let was_gone = self.is_gone(node);
+        self.gone.insert(node, Some(self.now + self.patience_with(node)));
         if was_gone {
             self.unpark();
         }
@@ -209,10 +244,8 @@ impl Store {
     /// Whether `node` does not support this store and has sent no message for a while.
     #[must_use]
     pub fn is_gone(&self, node: NodeId) -> bool {
-        let Some(liveness) = &self.liveness else { return false };
-        let patience = 2 * liveness.support_duration();
-        let lately = |heard: Duration| self.now < heard + patience;
-        self.gone.get(&node).is_some_and(|heard| !heard.is_some_and(lately))
+        let has_passed = |until: &Option<Duration>| until.is_none_or(|until| until <= self.now);
+        self.liveness.is_some() && self.gone.get(&node).is_some_and(has_passed)
     }
 
     /// Notifies the replica of `range` if it supports a leader whose store this store no longer supports. A wave may

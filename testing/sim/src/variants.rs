@@ -176,6 +176,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "RepeatsAfterLostConnection", mistake: None, prepare: |_| () },
     Variant { name: "RepeatsInNextTerm", mistake: None, prepare: |_| () },
     Variant { name: "NeverRelays", mistake: None, prepare: with_heartbeats },
+    Variant { name: "IgnoresReportsOnDistantPeers", mistake: None, prepare: with_heartbeats },
     Variant { name: "KeepsRefusalForEver", mistake: None, prepare: with_heartbeats },
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
     Variant { name: "ReusesNameBeforeOtherShard", mistake: None, prepare: with_moves },

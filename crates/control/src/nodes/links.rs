@@ -12,11 +12,15 @@
 //! A probe carries the report, too. Otherwise two nodes could each choose a relay that does not work, and the reports that
 //! would tell them so would be lost on the same ways.
 //!
+//! A peer is *distant* while no range needs its support, and no node has trouble with its links. It then sends a frame only every
+//! second or two, so its link counts as broken much later. But its partners soon report that it has failed. That ends the
+//! distance, and each node checks the peer itself (as in Das et al., *SWIM*, DSN 2002, §4.2).
+//!
 //! A relay may lose frames or change their order, like any connection. It never duplicates one.
 //!
 //! Source: Alfatafta et al., *Toward a Generic Fault Tolerance Technique for Partial Network Partitioning*, OSDI 2020, §6.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use multiraft::NodeId;
@@ -32,11 +36,35 @@ pub struct Relay {
     pub since: Duration,
 }
 
+/// The silence after which a link is broken is this many times as long for a distant peer. It must miss two of its frames.
+const DISTANT_SILENCE_FACTOR: u32 = 9;
+
 #[derive(Clone)]
 struct Link {
     /// When the last frame has arrived directly.
     heard_at: Duration,
     report: LinkReport,
+    /// When the peer has last been a partner, or has had a broken link.
+    needed_at: Duration,
+    /// Since when this node asks the peer in each heartbeat interval. `None` while it is distant.
+    close_since: Option<Duration>,
+}
+
+impl Link {
+    fn new(now: Duration) -> Self {
+        Self {
+            heard_at: now,
+            report: LinkReport::default(),
+            needed_at: now,
+            close_since: Some(now),
+        }
+    }
+
+    fn is_silent(&self, now: Duration, silence: Duration) -> bool {
+        let is_late = |since: Duration| now >= self.heard_at.max(since) + silence;
+        now >= self.heard_at + DISTANT_SILENCE_FACTOR * silence
+            || self.close_since.is_some_and(is_late)
+    }
 }
 
 /// The links of this node to its peers.
@@ -54,8 +82,36 @@ impl Links {
         self.peers.retain(|peer, _| peers.contains(peer));
         self.relays.retain(|peer, relay| peers.contains(peer) && peers.contains(&relay.node));
         for &peer in peers {
-            self.peers.entry(peer).or_insert(Link { heard_at: now, report: LinkReport::default() });
+            self.peers.entry(peer).or_insert_with(|| Link::new(now));
         }
+    }
+
+    /// A shard needs the support of these nodes. Returns the peers that no shard has needed for the time `linger`.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn choose_distant(
+        &mut self,
+        now: Duration,
+        mut needed: BTreeSet<NodeId>,
+        linger: Duration,
+    ) -> BTreeSet<NodeId> {
+        // The last report of a node that has failed would otherwise count for ever.
+        let heard = self.peers.iter().filter(|(peer, _)| !self.own.unheard.contains(&peer.0));
+        let reports = heard.map(|(_, link)| &link.report).chain([&self.own]);
+        for report in reports {
+            // broken IgnoresReportsOnDistantPeers: if !std::ptr::eq(report, &self.own) { continue; }
+            needed.extend(report.unheard.iter().chain(&report.unreached).map(|&id| NodeId(id)));
+        }
+        let mut distant = BTreeSet::new();
+        for (&peer, link) in &mut self.peers {
+            if needed.contains(&peer) {
+                link.needed_at = now;
+                link.close_since.get_or_insert(now);
+            } else if now >= link.needed_at + linger {
+                link.close_since = None;
+                distant.insert(peer);
+            }
+        }
+        distant
     }
 
     /// Whether a node is another member of the cluster.
@@ -124,7 +180,7 @@ impl Links {
         self.next_check = now + interval;
         self.own = LinkReport::default();
         for (peer, link) in &self.peers {
-            if now >= link.heard_at + silence {
+            if link.is_silent(now, silence) {
                 self.own.unheard.push(peer.0);
             } else if link.report.unheard.contains(&own.0) {
                 self.own.unreached.push(peer.0);
@@ -192,6 +248,25 @@ mod tests {
         let links = after(&[(2, &[1]), (3, &[]), (4, &[2])]);
         assert_eq!((relays(&links), links.is_deaf(NodeId(2))), (vec![(2, 3)], false));
         assert!(after(&[(2, &[1]), (3, &[2]), (4, &[2])]).is_deaf(NodeId(2)));
+    }
+
+    #[test]
+    fn a_distant_peer_may_be_silent_until_another_node_misses_it() {
+        let at = Duration::from_secs;
+        let mut links = after(&[(2, &[]), (3, &[]), (4, &[])]);
+        let mut step = |now, unheard: &[u64]| {
+            for peer in [2, 3].map(NodeId) {
+                links.heard(now, peer);
+                links.reported(peer, LinkReport { unheard: unheard.to_vec(), unreached: vec![] });
+            }
+            let distant = links.choose_distant(now, [NodeId(2), NodeId(3)].into(), at(6));
+            links.check(now, NodeId(1), TIMES);
+            (distant.len(), links.report().unheard.clone())
+        };
+        assert_eq!(step(at(6), &[]), (1, vec![]));
+        assert_eq!(step(at(20), &[]), (1, vec![]));
+        assert_eq!(step(at(21), &[4]), (0, vec![]), "it gets the time to answer");
+        assert_eq!(step(at(24), &[4]), (0, vec![4]));
     }
 
     #[test]

@@ -72,6 +72,12 @@ impl LivenessConfig {
         u64::try_from(margin * 1_000_000 / (2 * duration - margin)).unwrap_or(u64::MAX)
     }
 
+    /// How often a store shows a distant peer that it is up.
+    #[must_use]
+    pub fn presence_interval(&self) -> Duration {
+        2 * self.support_duration
+    }
+
     /// How long a store relies on support, from the time at which it sent the request.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn counted(&self) -> Duration {

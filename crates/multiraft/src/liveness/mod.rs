@@ -19,6 +19,13 @@
 //! Each pair of stores has its own epoch. If store B withdraws its support from A, this does not affect the support
 //! that A receives from C.
 //!
+//! # What it costs
+//!
+//! - *An answer waits for the next heartbeat* to the same store, so two stores exchange two frames in an interval instead of four.
+//!   The requester permits that only while it has enough support left. Safety is not affected, because only the stamp counts.
+//! - *Distant stores exchange no support.* The driver names them ([`Input::Distant`]). They only show from time to time that they
+//!   are up, so the heartbeats of a large cluster grow with its ranges, and not with the square of its nodes.
+//!
 //! # Why it is safe
 //!
 //! *Promise.* If A relies on B's support in epoch e at some true time, then B has not acted on a withdrawal of e by
@@ -83,6 +90,8 @@
 
 mod config;
 mod record;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -99,6 +108,13 @@ pub use record::{Record, RecordError, Supported};
 /// the epoch by one, so a larger difference can only come from a faulty message. Accepting it could exhaust the
 /// epochs.
 const EPOCH_JUMP_MAX: u64 = 1 << 32;
+
+/// A requester lets an answer wait if its support lasts for more than this many heartbeat intervals. One passes until the answer
+/// leaves. The others remain for its way, and for pauses of the supporter.
+const SPARE_INTERVALS: u32 = 4;
+
+/// Refuses nothing, and only shows that its sender is up.
+const PRESENCE: Message = Message::Refusal { epoch: Epoch(0) };
 
 fn is_plausible(epoch: Epoch, known: Epoch) -> bool {
     epoch.0 >= 1 && epoch.0.saturating_sub(known.0) <= EPOCH_JUMP_MAX
@@ -120,6 +136,8 @@ pub enum Message {
         stamp: Duration,
         /// The duration of the support, beginning when the message is received.
         duration: Duration,
+        /// Whether the answer may wait for the next heartbeat of the receiver.
+        may_wait: bool,
     },
     /// Promises the support that a heartbeat has asked for.
     Support {
@@ -127,6 +145,8 @@ pub enum Message {
         epoch: Epoch,
         /// The stamp of the heartbeat.
         stamp: Duration,
+        /// For how long the answer has waited for a heartbeat. That is no part of the round trip.
+        waited: Duration,
     },
     /// Refuses the support that a heartbeat has asked for.
     Refusal {
@@ -143,6 +163,8 @@ pub enum Input {
     Timeout,
     /// The new list of stores to exchange support with. Promises to other stores remain valid until they end.
     Peers(BTreeSet<NodeId>),
+    /// The peers whose support this store does not need. It still supports them if they ask.
+    Distant(BTreeSet<NodeId>),
     /// A message from another store. Invalid messages are ignored.
     Receive(NodeId, Message),
     /// The write with this token is durable.
@@ -230,6 +252,14 @@ struct Waiting {
     answer: Option<Message>,
 }
 
+/// A promise whose [`Message::Support`] leaves with the next heartbeats.
+#[derive(Clone, Copy, Debug)]
+struct Postponed {
+    epoch: Epoch,
+    stamp: Duration,
+    since: Duration,
+}
+
 #[derive(Debug)]
 struct UnderWay {
     token: WriteToken,
@@ -246,6 +276,9 @@ pub struct Liveness {
     /// The latest time that the driver has passed in. Never decreases.
     now: Duration,
     peers: BTreeSet<NodeId>,
+    distant: BTreeSet<NodeId>,
+    /// When the distant peers next hear of this store.
+    next_presence: Duration,
     /// The first epoch in which this store asks for support since its start.
     first_epoch: Epoch,
     /// The highest epoch in which this store has asked for support.
@@ -259,6 +292,7 @@ pub struct Liveness {
     /// Whether the record must be written although no message waits for it.
     unwritten: bool,
     waiting: BTreeMap<NodeId, Waiting>,
+    postponed: BTreeMap<NodeId, Postponed>,
     /// The write that is under way. There is only one at a time. Meanwhile, a new heartbeat replaces one that waits,
     /// so a hanging disk does not make the queue grow.
     under_way: Option<UnderWay>,
@@ -299,6 +333,8 @@ impl Liveness {
             config,
             now,
             peers: BTreeSet::new(),
+            distant: BTreeSet::new(),
+            next_presence: now,
             first_epoch,
             last_epoch: first_epoch,
             asked: BTreeMap::new(),
@@ -308,6 +344,7 @@ impl Liveness {
             late_heartbeats: 0,
             unwritten: false,
             waiting: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             under_way: None,
             next_token: WriteToken(1),
             durable: record,
@@ -351,11 +388,14 @@ impl Liveness {
         match input {
             Input::Timeout => {}
             Input::Peers(peers) => self.on_peers(peers),
+            Input::Distant(distant) => self.on_distant(distant),
             Input::Receive(from, message) if self.peers.contains(&from) => match message {
-                Message::Heartbeat { epoch, stamp, duration } => {
-                    self.on_heartbeat(from, epoch, stamp, duration);
+                Message::Heartbeat { epoch, stamp, duration, may_wait } => {
+                    self.on_heartbeat(from, epoch, stamp, duration, may_wait);
                 }
-                Message::Support { epoch, stamp } => self.on_support(from, epoch, stamp),
+                Message::Support { epoch, stamp, waited } => {
+                    self.on_support(from, epoch, stamp, waited);
+                }
                 Message::Refusal { epoch } => self.on_refusal(from, epoch),
             },
             // A store that was just added may not know its peers yet. It responds, so that the sender knows it is up.
@@ -429,6 +469,12 @@ impl Liveness {
         supported.promise.map(|_| supported.epoch)
     }
 
+    /// The peers that this store does not ask for support.
+    #[must_use]
+    pub fn distant(&self) -> &BTreeSet<NodeId> {
+        &self.distant
+    }
+
     pub(crate) fn given(&self) -> impl Iterator<Item = (NodeId, Epoch)> {
         self.durable.supported.keys().filter_map(|&node| Some((node, self.support_for(node)?)))
     }
@@ -454,6 +500,8 @@ impl Liveness {
         self.events.extend(ended.map(|(&node, _)| Event::Lapsed(node)));
         self.asked.retain(|node, _| peers.contains(node));
         self.waiting.retain(|node, _| peers.contains(node));
+        self.postponed.retain(|node, _| peers.contains(node));
+        self.distant.retain(|node| peers.contains(node));
         // Ask new peers immediately.
         for &node in peers.difference(&self.peers.clone()) {
             self.asked.insert(
@@ -465,25 +513,50 @@ impl Liveness {
         self.peers = peers;
     }
 
+    fn on_distant(&mut self, mut distant: BTreeSet<NodeId>) {
+        distant.retain(|node| self.peers.contains(node));
+        let before = std::mem::replace(&mut self.distant, distant);
+        for node in self.distant.difference(&before) {
+            let asked = self.asked.get_mut(node).expect("this store knows each peer");
+            asked.until = None;
+            if std::mem::take(&mut asked.live) {
+                self.events.push(Event::Lapsed(*node));
+            }
+        }
+        for node in before {
+            if !self.distant.contains(&node) {
+                self.ask(node);
+            }
+        }
+    }
+
     /// Adds a heartbeat to `node` to the waiting messages.
     fn ask(&mut self, node: NodeId) {
-        if !self.asks {
-            // This refuses nothing. Two stores that do not ask would otherwise take each other for gone.
-            self.waiting.entry(node).or_default().heartbeat =
-                Some(Message::Refusal { epoch: Epoch(0) });
+        if !self.asks || self.distant.contains(&node) {
+            // Two stores that do not ask would otherwise take each other for gone.
+            self.waiting.entry(node).or_default().heartbeat = Some(PRESENCE);
             return;
         }
         let Some(asked) = self.asked.get(&node) else { return };
         assert!(asked.epoch <= self.last_epoch, "the record contains every epoch asked in");
+        let spare = SPARE_INTERVALS * self.config.heartbeat_interval;
         let heartbeat = Message::Heartbeat {
             epoch: asked.epoch,
             stamp: self.now,
             duration: self.config.support_duration,
+            may_wait: asked.until.is_some_and(|until| until > self.now + spare),
         };
         self.waiting.entry(node).or_default().heartbeat = Some(heartbeat);
     }
 
-    fn on_heartbeat(&mut self, from: NodeId, epoch: Epoch, stamp: Duration, duration: Duration) {
+    fn on_heartbeat(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        stamp: Duration,
+        duration: Duration,
+        may_wait: bool,
+    ) {
         let known = self.granted.get(&from).map_or(Epoch(0), |granted| granted.epoch);
         let sane = is_plausible(epoch, known)
             && !duration.is_zero()
@@ -502,16 +575,21 @@ impl Liveness {
                 longest: earlier.map_or(duration, |promise| promise.longest.max(duration)),
                 until: earlier.map_or(until, |promise| promise.until.max(until)),
             });
-            Message::Support { epoch, stamp }
+            if may_wait && earlier.is_some() {
+                self.postponed.insert(from, Postponed { epoch, stamp, since: self.now });
+                return;
+            }
+            self.postponed.remove(&from);
+            Message::Support { epoch, stamp, waited: Duration::ZERO }
         };
         self.waiting.entry(from).or_default().answer = Some(answer);
     }
 
-    fn on_support(&mut self, from: NodeId, epoch: Epoch, stamp: Duration) {
+    fn on_support(&mut self, from: NodeId, epoch: Epoch, stamp: Duration, waited: Duration) {
         let until = stamp.saturating_add(self.config.counted());
         let now = self.now;
         let Some(asked) = self.asked.get_mut(&from) else { return };
-        if epoch != asked.epoch || stamp > now {
+        if epoch != asked.epoch || stamp > now || self.distant.contains(&from) {
             return;
         }
         assert!(
@@ -519,7 +597,8 @@ impl Liveness {
             "this store relies on no more than it has asked for"
         );
         asked.until = asked.until.max(Some(until));
-        asked.round_trip = Some(recent_minimum(asked.round_trip, now - stamp));
+        let took = (now - stamp).saturating_sub(waited);
+        asked.round_trip = Some(recent_minimum(asked.round_trip, took));
         if !asked.live && now < until {
             asked.live = true;
             self.events.push(Event::Gained(from, epoch));
@@ -544,9 +623,7 @@ impl Liveness {
     fn on_time(&mut self) {
         let now = self.now;
         if now >= self.next_heartbeat && !self.peers.is_empty() {
-            for node in self.peers.clone() {
-                self.ask(node);
-            }
+            self.beat();
             self.due.get_or_insert(self.next_heartbeat);
             self.next_heartbeat = now + self.config.heartbeat_interval;
         }
@@ -561,6 +638,23 @@ impl Liveness {
                 asked.live = false;
                 self.events.push(Event::Lapsed(node));
             }
+        }
+    }
+
+    /// Adds the regular heartbeats to the waiting messages, and the answers that have waited for them.
+    fn beat(&mut self) {
+        let shows_presence = self.now >= self.next_presence;
+        if shows_presence {
+            self.next_presence = self.now + self.config.presence_interval();
+        }
+        for node in self.peers.clone() {
+            if shows_presence || !self.distant.contains(&node) {
+                self.ask(node);
+            }
+        }
+        for (node, Postponed { epoch, stamp, since }) in std::mem::take(&mut self.postponed) {
+            let support = Message::Support { epoch, stamp, waited: self.now - since };
+            self.waiting.entry(node).or_default().answer = Some(support);
         }
     }
 
@@ -657,112 +751,5 @@ impl Liveness {
         }
         self.version += u64::from(self.durable != record);
         self.durable = record;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft::Synced;
-
-    use super::*;
-
-    /// A store does not support a node that is not its peer. After a restart, a replica that supports a leader there
-    /// could not find out which node the leader is on.
-    #[test]
-    fn an_unknown_store_gets_a_response_but_no_support() {
-        let mut liveness = Liveness::new(Duration::ZERO, LivenessConfig::default(), None).unwrap();
-        let duration = LivenessConfig::default().support_duration;
-        let heartbeat = Message::Heartbeat { epoch: Epoch(3), stamp: Duration::ZERO, duration };
-        liveness.step(Duration::ZERO, Input::Receive(NodeId(2), heartbeat));
-        let write = liveness.ready().and_then(|ready| ready.write).expect("it responds");
-        let refusal = (NodeId(2), Message::Refusal { epoch: Epoch(0) });
-        assert_eq!(write.then, AfterSync::new(vec![refusal]));
-        assert!(write.record.supported.is_empty());
-    }
-
-    /// A heartbeat leaves when the write before it is durable. If the disk is slow, it is late.
-    #[test]
-    fn late_heartbeats_are_counted() {
-        let interval = LivenessConfig::default().heartbeat_interval;
-        let mut liveness = Liveness::new(Duration::ZERO, LivenessConfig::default(), None).unwrap();
-        // A store without peers sends none, so none is late.
-        let mut now = 100 * interval;
-        liveness.step(now, Input::Peers([NodeId(2)].into()));
-        for (write_duration, late) in [(interval / 2, 0), (interval, 0), (interval * 2, 1)] {
-            let write = liveness.ready().and_then(|ready| ready.write).expect("a heartbeat");
-            liveness.step(now + write_duration, Input::Written(write.token));
-            assert_eq!(liveness.late_heartbeats(), late, "after {write_duration:?}");
-            if liveness.next_deadline() > Some(now + write_duration) {
-                now = liveness.next_deadline().unwrap();
-                liveness.step(now, Input::Timeout);
-            } else {
-                now += write_duration;
-            }
-        }
-    }
-
-    /// Returns how often a store with four peers writes its record in 100 intervals.
-    fn writes_in_100_intervals(has_other_writes: bool) -> u64 {
-        let LivenessConfig { heartbeat_interval, support_duration: duration, .. } =
-            LivenessConfig::default();
-        let mut liveness = Liveness::new(Duration::ZERO, LivenessConfig::default(), None).unwrap();
-        liveness.step(Duration::ZERO, Input::Peers((1..=4).map(NodeId).collect()));
-        let (mut writes, mut sent) = (0, 0);
-        for step in 0..400 {
-            let now = heartbeat_interval / 4 * step;
-            if has_other_writes {
-                liveness.disk_has_written(now);
-            }
-            let heartbeat = Message::Heartbeat { epoch: Epoch(1), stamp: now, duration };
-            liveness.step(now, Input::Receive(NodeId(u64::from(step % 4) + 1), heartbeat));
-            liveness.step(now, Input::Timeout);
-            while let Some(Ready { write, messages, .. }) = liveness.ready() {
-                sent += messages.len();
-                let Some(write) = write else { continue };
-                writes += 1;
-                sent += write.then.release(&Synced::in_memory()).len();
-                liveness.step(now, Input::Written(write.token));
-            }
-        }
-        assert_eq!(sent, 800, "a heartbeat and a response for each peer and interval");
-        writes
-    }
-
-    #[test]
-    fn only_new_promises_and_an_idle_disk_need_writes() {
-        assert_eq!(writes_in_100_intervals(true), 4);
-        assert_eq!(writes_in_100_intervals(false), 4 + 99);
-    }
-
-    /// The store ignores a heartbeat with an impossible epoch, and still accepts correct ones afterwards.
-    #[test]
-    fn an_impossible_epoch_is_ignored() {
-        let peer = NodeId(2);
-        let mut liveness = Liveness::new(Duration::ZERO, LivenessConfig::default(), None).unwrap();
-        liveness.step(Duration::ZERO, Input::Peers([peer].into()));
-        let stamp = Duration::ZERO;
-        let duration = LivenessConfig::default().support_duration;
-        let mut answers = Vec::new();
-        for epoch in [Epoch(1), Epoch(u64::MAX), Epoch(1 << 40), Epoch(2)] {
-            let heartbeat = Message::Heartbeat { epoch, stamp, duration };
-            liveness.step(Duration::ZERO, Input::Receive(peer, heartbeat));
-            liveness.step(Duration::ZERO, Input::Receive(peer, Message::Refusal { epoch }));
-            while let Some(Ready { write, mut messages, .. }) = liveness.ready() {
-                if let Some(write) = write {
-                    liveness.step(Duration::ZERO, Input::Written(write.token));
-                    messages.extend(write.then.release(&Synced::in_memory()));
-                }
-                let answer = |(_, message)| match message {
-                    Message::Support { epoch, .. } => Some(epoch),
-                    Message::Heartbeat { epoch, .. } => {
-                        assert!(epoch <= Epoch(2), "asks under {epoch:?}");
-                        None
-                    }
-                    Message::Refusal { .. } => None,
-                };
-                answers.extend(messages.into_iter().filter_map(answer));
-            }
-        }
-        assert_eq!(answers, [Epoch(1), Epoch(2)]);
     }
 }

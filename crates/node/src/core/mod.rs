@@ -605,6 +605,10 @@ impl<E: Engine> Shard<E> {
             Timer::MeasureDisks => self.shared.output.measure = true,
             Timer::WatchShards => self.watch_shards(now)?,
             Timer::WatchNodes => self.watch_nodes(now),
+            Timer::ReportPartners => {
+                let partners = self.shared.store.partners(now).clone();
+                self.notify(now, shards::Notice::Partners(partners));
+            }
             Timer::TendCatalog => {
                 self.informed_control(now).tend_catalog(now).map_err(state_error)?
             }

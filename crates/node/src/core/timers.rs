@@ -19,6 +19,8 @@ pub(super) enum Timer {
     WatchShards,
     /// Judges the health of all nodes.
     WatchNodes,
+    /// Tells control whose support the ranges need.
+    ReportPartners,
     /// On the leader of the catalog: removes empty nodes, advances jobs, compacts, and chooses the voters.
     TendCatalog,
     /// Keeps the description of the node and the administrators in the catalog, and ends abandoned restores.
@@ -57,10 +59,11 @@ enum Rhythm {
     WithGrowth,
 }
 
-const TABLE: [(Timer, Scope, Rhythm); 13] = [
+const TABLE: [(Timer, Scope, Rhythm); 14] = [
     (Timer::MeasureDisks, Scope::FirstShard, Rhythm::WithGrowth),
     (Timer::WatchShards, Scope::FirstShard, Rhythm::Heartbeat),
     (Timer::WatchNodes, Scope::FirstShard, Rhythm::WithGrowth),
+    (Timer::ReportPartners, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::TendCatalog, Scope::FirstShard, Rhythm::Every(REGULAR)),
     (Timer::TendJobs, Scope::FirstShard, Rhythm::Every(REGULAR)),
     (Timer::MeasureLoad, Scope::EachShard, Rhythm::Every(control::LOAD_INTERVAL)),
@@ -148,8 +151,8 @@ mod tests {
         let due = |timers: &mut Timers, now| Vec::from_iter(std::iter::from_fn(|| timers.pop(now)));
         let mut timers = Timers::new(REGULAR);
         timers.start_duties(Duration::ZERO, false);
-        assert_eq!(due(&mut timers, Duration::ZERO).len(), 7);
-        assert_eq!(due(&mut timers, REGULAR).len(), 6);
+        assert_eq!(due(&mut timers, Duration::ZERO).len(), 8);
+        assert_eq!(due(&mut timers, REGULAR).len(), 7);
         timers.observe_memtables(REGULAR, GROWTH_BYTES);
         assert_eq!(timers.next_deadline(), Some(2 * REGULAR));
         timers.observe_memtables(REGULAR, GROWTH_BYTES + 1);

@@ -50,12 +50,12 @@ pub(crate) const OUTBOUND_FRAMES_MAX: usize = 4096;
 /// The maximum size of these frames. Consensus sends dropped entries again when the peer reports what it has.
 pub(crate) const OUTBOUND_BYTES_MAX: usize = 64 << 20;
 
-/// The interval at which an idle connection sends an empty frame.
-pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which an idle connection sends an empty frame. Each node has two connections to each other one.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A connection is closed if nothing arrives for this duration. The peer's machine may have failed, and its next
-/// process must be able to connect. This is as long as requests wait by default, so a pause of the peer fails none early.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(7);
+/// process must be able to connect. This is longer than requests wait by default, so a pause of the peer fails none early.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(8);
 
 /// How long the connections with a removed member stay open. The member must still receive the commit index that
 /// includes its removal, and the responses to its requests.

@@ -285,7 +285,7 @@ impl Connector {
 }
 
 /// Writes frames until the connection is lost or the peer is dropped. On this connection, the peer only sends the
-/// answers to empty frames. If `measures` is set, there is such a frame every second, even if the connection is busy.
+/// answers to empty frames. If `measures` is set, there is such a frame in each keep-alive interval, even if the connection is busy.
 async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool) -> io::Result<()> {
     let (mut answers, out) = tokio::io::split(stream);
     let mut writer = Writer::new(out, sent.clone());

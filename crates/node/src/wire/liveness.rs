@@ -10,15 +10,19 @@ use super::{Malformed, pb};
 pub(crate) fn encode(message: Message) -> pb::Liveness {
     let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
     let body = match message {
-        Message::Heartbeat { epoch, stamp, duration } => pb::LivenessBody::Heartbeat(pb::Asked {
+        Message::Heartbeat { epoch, stamp, duration, may_wait } => {
+            pb::LivenessBody::Heartbeat(pb::Asked {
+                epoch: epoch.0,
+                stamp_ns: nanos(stamp),
+                duration_ns: nanos(duration),
+                may_wait,
+            })
+        }
+        Message::Support { epoch, stamp, waited } => pb::LivenessBody::Support(pb::Asked {
             epoch: epoch.0,
             stamp_ns: nanos(stamp),
-            duration_ns: nanos(duration),
-        }),
-        Message::Support { epoch, stamp } => pb::LivenessBody::Support(pb::Asked {
-            epoch: epoch.0,
-            stamp_ns: nanos(stamp),
-            duration_ns: 0,
+            duration_ns: nanos(waited),
+            may_wait: false,
         }),
         Message::Refusal { epoch } => pb::LivenessBody::Refusal(epoch.0),
     };
@@ -36,10 +40,13 @@ pub(crate) fn decode(message: pb::Liveness) -> Result<Message, Malformed> {
             epoch: Epoch(asked.epoch),
             stamp: nanos(asked.stamp_ns),
             duration: nanos(asked.duration_ns),
+            may_wait: asked.may_wait,
         },
-        pb::LivenessBody::Support(asked) => {
-            Message::Support { epoch: Epoch(asked.epoch), stamp: nanos(asked.stamp_ns) }
-        }
+        pb::LivenessBody::Support(asked) => Message::Support {
+            epoch: Epoch(asked.epoch),
+            stamp: nanos(asked.stamp_ns),
+            waited: nanos(asked.duration_ns),
+        },
         pb::LivenessBody::Refusal(epoch) => Message::Refusal { epoch: Epoch(epoch) },
     })
 }

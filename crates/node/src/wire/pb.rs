@@ -137,8 +137,12 @@ pub(crate) struct Asked {
     /// The time of the request on the clock of its sender.
     #[prost(uint64, tag = "2")]
     pub(crate) stamp_ns: u64,
+    /// In a heartbeat, the duration of the support. In its answer, for how long that has waited.
     #[prost(uint64, tag = "3")]
     pub(crate) duration_ns: u64,
+    /// Only in a heartbeat.
+    #[prost(bool, tag = "4")]
+    pub(crate) may_wait: bool,
 }
 
 /// A client request that a member forwards to the leader.

@@ -80,8 +80,13 @@ pub(crate) fn envelopes() -> Vec<Envelope> {
 pub(crate) fn between_stores() -> [liveness::Message; 3] {
     let (epoch, stamp) = (Epoch(7), Duration::from_nanos(u64::MAX - 1));
     [
-        liveness::Message::Heartbeat { epoch, stamp, duration: Duration::from_millis(700) },
-        liveness::Message::Support { epoch, stamp },
+        liveness::Message::Heartbeat {
+            epoch,
+            stamp,
+            duration: Duration::from_millis(700),
+            may_wait: true,
+        },
+        liveness::Message::Support { epoch, stamp, waited: Duration::from_millis(40) },
         liveness::Message::Refusal { epoch: Epoch(u64::MAX) },
     ]
 }

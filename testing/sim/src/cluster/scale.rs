@@ -203,6 +203,34 @@ impl CalmCluster {
         Ok(longest)
     }
 
+    /// Cuts all links of a node without a vote in the catalog, as if its machine had failed. Returns the time until all other nodes know that.
+    pub fn time_to_notice_a_failure(&mut self) -> Result<Duration, Finding> {
+        self.pass(2 * QUIET_AFTER)?;
+        let learners = self.nodes.iter().rev().filter(|&node| {
+            self.cluster.hosts[node]
+                .raft()
+                .is_some_and(|raft| !raft.membership().is_voter(raft.id()))
+        });
+        let failed = learners.copied().next().unwrap_or(FIRST);
+        let others: Vec<NodeId> =
+            self.nodes.iter().copied().filter(|&node| node != failed).collect();
+        let sees_it = |cluster: &Cluster, node| {
+            cluster.core(node).is_some_and(|core| core.first().control().view().nodes.is_up(failed))
+        };
+        if !others.iter().all(|&node| sees_it(&self.cluster, node)) {
+            return Err(("a running node is up", format!("n{:x}", failed.0)));
+        }
+        for &other in &others {
+            self.cluster.net.block(failed, other);
+            self.cluster.net.block(other, failed);
+        }
+        let began = self.cluster.now;
+        self.cluster.repeat_until("all nodes notice the failure", SECOND / 50, |cluster| {
+            Ok(!others.iter().any(|&node| sees_it(cluster, node)))
+        })?;
+        Ok(self.cluster.now - began)
+    }
+
     fn event_latency(&mut self) -> Result<Duration, Finding> {
         let key = self.cluster.net.draw(KEYS);
         let (revision, _) = self.call(self.node(0), put(key))?;
@@ -229,7 +257,8 @@ impl CalmCluster {
     ) -> Result<Costs, Finding> {
         let before = COUNTED.map(|name| self.cluster.tally.of(name));
         let divisor = work(self)? as f64;
-        let each = |nth: usize| (self.cluster.tally.of(COUNTED[nth]) - before[nth]) as f64 / divisor;
+        let each =
+            |nth: usize| (self.cluster.tally.of(COUNTED[nth]) - before[nth]) as f64 / divisor;
         Ok(Costs { frames: each(0), raft_messages: each(1), syncs: each(2) })
     }
 
@@ -238,8 +267,9 @@ impl CalmCluster {
         let began = self.cluster.now;
         let op = self.cluster.call(0, (node, self.keyspace), request)?;
         let op = op.ok_or(("liveness", format!("n{:x} is down", node.0)))?;
-        self.cluster
-            .repeat_until("a response", Duration::ZERO, |cluster| Ok(cluster.clients.is_over(op)))?;
+        self.cluster.repeat_until("a response", Duration::ZERO, |cluster| {
+            Ok(cluster.clients.is_over(op))
+        })?;
         Ok((self.revision_of(op)?, self.cluster.now - began))
     }
 

@@ -399,6 +399,10 @@ impl<E: Engine> Shard<E> {
             Notice::Problems(found) => {
                 self.shared.node.control_mut().set_range_problems(from.0, found)
             }
+            Notice::Partners(partners) => {
+                let distant = self.shared.node.control_mut().choose_distant(now, partners);
+                self.shared.store.set_distant_peers(now, distant);
+            }
             Notice::Loads(loads) => self.shared.node.control_mut().loads_measured(now, loads),
         }
     }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use catalog::RangeRef;
 use control::{Control, NodeView, Problem, RangeLoad, Usage};
 use etcd::{Error, Request};
-use multiraft::{RangeId, SupportView};
+use multiraft::{NodeId, RangeId, SupportView};
 use mvcc::View;
 use mvcc::engine::Engine;
 
@@ -91,6 +91,8 @@ pub(super) enum Notice {
     Ask(Box<Request>),
     Problems(Vec<Problem>),
     Loads(Vec<RangeLoad>),
+    /// See [`multiraft::Store::partners`].
+    Partners(BTreeSet<NodeId>),
 }
 
 /// What the first shard tells another one.

@@ -1,0 +1,53 @@
+//! The nodes whose support a store needs.
+//!
+//! A leader needs the support of all its followers, and each voter may become the leader. So two nodes are *partners* if they share
+//! a range in which at least one of them votes. Two learners are not, although every node is a learner of some ranges.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::replica::Replica;
+use crate::types::NodeId;
+
+/// Only a look at all replicas shows that a node is no partner any more. A store with 100,000 needs milliseconds for that.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// See the [module](self).
+#[derive(Default)]
+pub(crate) struct Partners {
+    nodes: BTreeSet<NodeId>,
+    has_surplus: bool,
+    next_recount: Duration,
+}
+
+impl Partners {
+    /// A replica is new, or has a new membership.
+    pub(crate) fn add(&mut self, replica: &Replica) {
+        let membership = replica.raft.membership();
+        let votes = membership.is_voter(replica.raft.id());
+        for (id, node) in replica.nodes() {
+            if membership.is_voter(id) || (votes && membership.contains(id)) {
+                self.nodes.insert(node);
+            }
+        }
+    }
+
+    /// A replica has ended, or has a new membership.
+    pub(crate) fn may_have_left(&mut self) {
+        self.has_surplus = true;
+    }
+
+    pub(crate) fn current<'a>(
+        &mut self,
+        now: Duration,
+        replicas: impl Iterator<Item = &'a Replica>,
+    ) -> &BTreeSet<NodeId> {
+        if self.has_surplus && now >= self.next_recount {
+            *self = Self { next_recount: now + RECOUNT_INTERVAL, ..Self::default() };
+            for replica in replicas {
+                self.add(replica);
+            }
+        }
+        &self.nodes
+    }
+}
