@@ -330,18 +330,20 @@ impl DataRange {
         }
         let mut writes = Vec::new();
         let mut bytes = 0;
-        for write in self.unapplied.report(self.last_reported) {
+        while bytes < REPORT_BYTES
+            && let Some(run) = self.unapplied.run_after(self.last_reported)
+        {
+            self.last_reported = run.last();
             assert!(
-                write.id <= self.unapplied.committed,
+                self.last_reported <= self.unapplied.committed,
                 "W8: a leader reports only committed writes"
             );
-            bytes += write.encoded_len();
-            writes.push(write);
-            if bytes >= REPORT_BYTES {
-                break;
-            }
+            bytes += run.encoded_len();
+            writes.push(run);
         }
-        self.last_reported = writes.last()?.id;
+        if writes.is_empty() {
+            return None;
+        }
         Some(Report {
             range: self.span.id,
             term: facts.term,

@@ -125,6 +125,23 @@ impl Decisions {
         self.runs.push(Run { first: id, more: 0, after, increases: false });
     }
 
+    /// Adds the decisions about a write and `more` entries after it. If they `change_keys`, each follows the revision of the previous one.
+    pub(super) fn push_run(
+        &mut self,
+        first: WriteId,
+        more: u32,
+        decision: Decision,
+        change_keys: bool,
+    ) {
+        if more == 0 {
+            return self.push(first, decision);
+        }
+        self.runs.push(match decision {
+            Decision::Void => Run { first, more, after: VOID, increases: false },
+            Decision::After(base) => Run { first, more, after: base.0, increases: change_keys },
+        });
+    }
+
     /// Adds decisions that follow all others.
     pub(super) fn append(&mut self, later: Self) {
         self.runs.extend(later.runs);

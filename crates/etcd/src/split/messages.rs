@@ -49,6 +49,14 @@ pub(crate) struct Summary {
     pub(super) attempt: Option<AttemptId>,
 }
 
+impl Summary {
+    /// Whether the root decides on consecutive writes with this summary alike. It does, unless that depends on the revision before
+    /// each, on other ranges, or on an alarm that the first one activates.
+    pub(super) fn may_repeat(&self) -> bool {
+        self.assumed.revision_max.is_none() && self.attempt.is_none() && !self.exceeds_quota
+    }
+}
+
 /// The beginning of a log entry of a data range.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Preamble {
@@ -63,7 +71,9 @@ pub(crate) struct Preamble {
     pub(super) resize: Option<Box<Resize>>,
 }
 
-/// A committed write that waits for its decision.
+/// A committed write that waits for its decision, or a *run* of them: consecutive entries of one term with the same summary.
+///
+/// The root decides a run in one step, so its work does not grow with the number of plain puts (Scalog §4.1).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct ReportedWrite {
     #[prost(message, required, tag = "1")]
@@ -76,6 +86,46 @@ pub(super) struct ReportedWrite {
     /// Whether an earlier write of its epoch changes keys and is void. After a recovery, the root may not know that.
     #[prost(bool, tag = "4")]
     pub(super) follows_void: bool,
+    /// The number of writes after the first, at most [`ReportedWrite::MORE_MAX`].
+    #[prost(uint32, tag = "5")]
+    pub(super) more: u32,
+}
+
+impl ReportedWrite {
+    pub(super) const MORE_MAX: u32 = 1023;
+
+    /// The last write of the run.
+    pub(super) fn last(&self) -> WriteId {
+        WriteId { index: self.id.index.saturating_add(self.more.into()), ..self.id }
+    }
+
+    /// Whether a leader can have sent this.
+    pub(super) fn is_possible(&self) -> bool {
+        let fits = self.id.index.checked_add(self.more.into()).is_some();
+        self.more == 0 || (self.more <= Self::MORE_MAX && fits && self.summary.may_repeat())
+    }
+
+    /// Adds the next undecided write of the range, if it continues the run.
+    pub(super) fn extend(&mut self, id: WriteId, summary: &Summary) -> bool {
+        let is_next = id.term == self.id.term && id.index == self.last().index + 1;
+        let continues = is_next
+            && self.more < Self::MORE_MAX
+            && *summary == self.summary
+            && summary.may_repeat();
+        self.more += u32::from(continues);
+        continues
+    }
+
+    /// The writes after `decided`. A repeated report may have divided them into other runs than the one that the root has decided.
+    pub(super) fn beyond(&self, decided: WriteId) -> Self {
+        assert!(decided < self.last(), "W8: the run has an undecided write");
+        let mut rest = self.clone();
+        if decided >= self.id {
+            rest.id.index = decided.index + 1;
+            rest.more = u32::try_from(self.last().index - rest.id.index).expect("it is shorter");
+        }
+        rest
+    }
 }
 
 /// The state of a data range on its leader.

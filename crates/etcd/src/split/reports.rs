@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::messages::{RangeState, Report, ReportedWrite};
 use super::{Coordinator, Layout, RangeId, WriteId};
 
-/// The maximum number of writes that wait in the root for one range. Its leader reports the others again.
+/// The maximum number of runs that wait in the root for one range. Its leader reports the others again.
 const WAITING_MAX: usize = 1 << 14;
 
 /// The reports that the leader of a root has received and not decided yet. They may be dropped at any time.
@@ -105,7 +105,7 @@ impl Reports {
         let Some(known) = self.ranges.get_mut(&range) else { return };
         let is_possible =
             state.revision <= mvcc::NUMBER_MAX && (0..=state.revision).contains(&state.compacted);
-        if term < known.term || !is_possible {
+        if term < known.term || !is_possible || !writes.iter().all(ReportedWrite::is_possible) {
             return;
         }
         if term > known.term {
@@ -156,21 +156,21 @@ impl Reports {
         self.ranges.get(&range).is_some_and(|known| !known.writes.is_empty())
     }
 
-    /// The write that directly follows `decided`, if it was reported. Forgets the earlier ones.
+    /// The run that directly follows `decided`, if it was reported. Forgets the earlier ones.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn write_after(
         &mut self,
         range: RangeId,
         decided: WriteId,
-    ) -> Option<&ReportedWrite> {
+    ) -> Option<ReportedWrite> {
         let writes = &mut self.ranges.get_mut(&range)?.writes;
-        while writes.first_key_value().is_some_and(|(&id, _)| id <= decided) {
+        while writes.first_key_value().is_some_and(|(_, run)| run.last() <= decided) {
             writes.pop_first();
         }
         let first = writes.values().next()?;
         let has_gap = first.previous.is_some_and(|previous| previous > decided);
         // broken SkipsUnreportedWrites: let has_gap = false;
-        if has_gap { None } else { Some(first) }
+        if has_gap { None } else { Some(first.beyond(decided)) }
     }
 }
 
@@ -206,6 +206,30 @@ mod tests {
         receive(&mut reports, 1, 7);
         assert_eq!(reports.write_after(RANGE, id(6)).unwrap().id, id(7));
         assert_eq!(reports.write_after(RANGE, id(7)).unwrap().id, id(8));
+    }
+
+    fn receive_run(reports: &mut Reports, index: u64, more: u32) {
+        let run = ReportedWrite { id: id(index), more, ..Default::default() };
+        let report = Report { range: RANGE.0, term: 1, writes: vec![run], ..Report::default() };
+        let mut coordinator = Coordinator::<()>::new(Duration::ZERO, crate::Limits::default());
+        reports.receive(Duration::ZERO, report, &mut coordinator);
+    }
+
+    #[test]
+    fn a_repeated_run_loses_the_writes_that_are_decided() {
+        let mut reports = reports();
+        receive_run(&mut reports, 7, 5);
+        let rest = reports.write_after(RANGE, id(9)).unwrap();
+        assert_eq!((rest.id, rest.last()), (id(10), id(12)));
+        assert_eq!(reports.write_after(RANGE, id(12)), None);
+    }
+
+    #[test]
+    fn an_impossible_run_is_ignored() {
+        let mut reports = reports();
+        receive_run(&mut reports, 7, ReportedWrite::MORE_MAX + 1);
+        receive_run(&mut reports, u64::MAX, 1);
+        assert!(!reports.has_writes(RANGE));
     }
 
     #[test]

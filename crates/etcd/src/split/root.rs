@@ -33,7 +33,7 @@ use super::messages::{AttemptId, LeaseWork, ReportedWrite, Summary};
 use super::transaction::{Accepted, LEASES_MAX, Purpose};
 use super::{
     Coordinator, Decision, DistributedTxn, Holders, Layout, LayoutChange, RangeRow, Role, Totals,
-    WriteId, rows,
+    rows,
 };
 use crate::error::Error;
 use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
@@ -214,7 +214,7 @@ impl<C> EntryBuilder<'_, C> {
 
     /// Decides the writes of a range in order, up to a gap or a part.
     fn decide_range(&mut self, range: RangeId) -> Result<(), Error> {
-        while let Some(write) = self.next_write(range)?.cloned() {
+        while let Some(write) = self.next_write(range)? {
             if self.is_full() {
                 self.reports.mark_due(range);
                 break;
@@ -235,8 +235,8 @@ impl<C> EntryBuilder<'_, C> {
         Ok(())
     }
 
-    /// The next undecided write of a range, if it was reported.
-    fn next_write(&mut self, range: RangeId) -> Result<Option<&ReportedWrite>, Error> {
+    /// The next undecided run of a range, if it was reported.
+    fn next_write(&mut self, range: RangeId) -> Result<Option<ReportedWrite>, Error> {
         self.take_reported_state(range)?;
         let decided = self.row(range)?.decided;
         Ok(self.reports.write_after(range, decided))
@@ -276,18 +276,25 @@ impl<C> EntryBuilder<'_, C> {
         Ok(is_current && has_leases && is_only_holder && is_early && has_history)
     }
 
-    /// Lets one write take effect, or all parts of an attempt together.
+    /// Lets one run take effect, or all parts of an attempt together.
+    #[cfg_attr(feature = "broken", broken::variants)]
     fn accept(&mut self, writes: &[(RangeId, ReportedWrite)]) -> Result<(), Error> {
         for (range, write) in writes {
             assert_eq!(write.summary.epoch, self.epoch(*range)?, "W2: no write outlives its epoch");
         }
         let base = self.revision;
         let mut attached = BTreeMap::<LeaseId, Vec<RangeId>>::new();
-        for (range, ReportedWrite { id, summary, .. }) in writes {
-            let row = self.record(*range, *id, Decision::After(base))?;
+        for (range, write @ ReportedWrite { summary, more, .. }) in writes {
+            assert!(
+                *more == 0 || writes.len() == 1,
+                "T1: the parts of an attempt share a revision"
+            );
+            let row = self.record(*range, write, Decision::After(base))?;
             if summary.changes_keys {
-                row.revision = base.next().0;
-                self.revision = base.next();
+                let last = Revision(base.next().0 + i64::from(*more));
+                // broken GivesRunOneRevision: let last = base.next();
+                row.revision = last.0;
+                self.revision = last;
             }
             for &lease in &summary.attaches {
                 attached.entry(LeaseId(lease)).or_default().push(*range);
@@ -311,7 +318,7 @@ impl<C> EntryBuilder<'_, C> {
             && write.summary.epoch == self.epoch(range)?;
         // broken KeepsEpochAfterVoidWrite: let ends_epoch = false;
         // broken KeepsForgottenEpoch: let ends_epoch = ends_epoch && !write.follows_void;
-        let row = self.record(range, write.id, Decision::Void)?;
+        let row = self.record(range, write, Decision::Void)?;
         if ends_epoch {
             row.epoch += 1;
         }
@@ -322,14 +329,17 @@ impl<C> EntryBuilder<'_, C> {
     fn record(
         &mut self,
         range: RangeId,
-        id: WriteId,
+        run: &ReportedWrite,
         decision: Decision,
     ) -> Result<&mut RangeRow, Error> {
         self.work += 1;
         let row = self.row(range)?;
-        assert!(id > row.decided, "W8: the root decides the writes of a range in order, each once");
-        row.decided = id;
-        row.unnoted.push(id, decision);
+        assert!(
+            run.id > row.decided,
+            "W8: the root decides the writes of a range in order, each once"
+        );
+        row.decided = run.last();
+        row.unnoted.push_run(run.id, run.more, decision, run.summary.changes_keys);
         Ok(row)
     }
 
@@ -373,9 +383,7 @@ impl<C> EntryBuilder<'_, C> {
         let mut parts = Vec::new();
         for range in ranges.collect::<Vec<_>>() {
             match self.next_write(range)? {
-                Some(write) if write.summary.attempt == Some(attempt) => {
-                    parts.push((range, write.clone()))
-                }
+                Some(write) if write.summary.attempt == Some(attempt) => parts.push((range, write)),
                 _ => return Ok(None),
             }
         }

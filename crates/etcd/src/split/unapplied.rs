@@ -121,18 +121,23 @@ impl Unapplied {
         }
     }
 
-    /// The undecided writes after `sent`, for the root.
-    pub(super) fn report(&self, sent: WriteId) -> impl Iterator<Item = ReportedWrite> {
+    /// The first run of undecided writes after `sent`, for the root.
+    pub(super) fn run_after(&self, sent: WriteId) -> Option<ReportedWrite> {
         let first = self.undecided.partition_point(|(id, _)| *id <= sent);
-        (first..self.undecided.len()).map(|at| {
-            let (id, summary) = self.undecided[at].clone();
-            ReportedWrite {
-                id,
-                follows_void: self.voided == Some((id.term, summary.epoch)),
-                previous: at.checked_sub(1).map(|at| self.undecided[at].0),
-                summary,
+        let (id, summary) = self.undecided.get(first)?.clone();
+        let mut run = ReportedWrite {
+            id,
+            follows_void: self.voided == Some((id.term, summary.epoch)),
+            previous: first.checked_sub(1).map(|at| self.undecided[at].0),
+            summary,
+            more: 0,
+        };
+        for (id, summary) in self.undecided.range(first + 1..) {
+            if !run.extend(*id, summary) {
+                break;
             }
-        })
+        }
+        Some(run)
     }
 
     /// A note that makes all undecided writes void.

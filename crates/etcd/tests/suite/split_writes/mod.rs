@@ -79,7 +79,9 @@ fn concurrent_requests_get_the_answers_of_one_etcd() {
 #[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("split writes");
-    for name in ["IgnoresNotes", "SkipsUnreportedWrites", "ForgetsUnnotedDecisions"] {
+    for name in
+        ["IgnoresNotes", "SkipsUnreportedWrites", "ForgetsUnnotedDecisions", "GivesRunOneRevision"]
+    {
         search.variant(name, None, 0..400, |seed| {
             run(seed);
             Ok(())
