@@ -165,6 +165,12 @@ impl Store {
         }
     }
 
+    /// The shortest recent time for a message to the slowest peer, its answer, and a write on each side. Zero if it is unknown.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        self.liveness.as_ref().map_or(Duration::ZERO, SupportSource::round_trip)
+    }
+
     /// The support that `node` has promised to this store.
     #[must_use]
     pub fn support_from(&self, node: NodeId) -> Option<Support> {
@@ -336,8 +342,7 @@ impl Store {
     /// Counts the election of `range` as under way.
     fn election_begins(&mut self, range: RangeId, election_timeout: Duration) {
         // Pre-vote, vote and the first entry of the term take three round trips. The fourth is a reserve.
-        let trip = self.liveness.as_ref().map_or(Duration::ZERO, SupportSource::round_trip);
-        self.elections.begin(self.now, range, trip * 4, election_timeout / 4);
+        self.elections.begin(self.now, range, self.round_trip() * 4, election_timeout / 4);
     }
 
     /// Stops campaigns for `range` until another store returns, because the remaining stores are no quorum. If the

@@ -226,7 +226,10 @@ impl Handle {
     /// the state. Then the subscriber must subscribe again and read the missed commits from the state.
     #[must_use]
     pub fn subscribe(&self) -> mpsc::Receiver<Arc<Commit>> {
-        self.served.subscribe()
+        let feed = self.served.subscribe();
+        // The core thread ends this when the range has no feed any more, so the feed must exist first.
+        self.inbox.input(Input::Watched(self.served.range, true));
+        feed
     }
 
     /// Transfers the leadership to `to`. Only the leader can do this.

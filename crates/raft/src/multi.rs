@@ -8,7 +8,7 @@ use std::time::Duration;
 
 pub use crate::types::ids::{Epoch, GroupId};
 pub use crate::types::io::LeaderSupport;
-use crate::{Config, Raft, ReplicaId, RestoreError, Restored, Term};
+use crate::{Config, LogPosition, Raft, ReplicaId, RestoreError, Restored, Term};
 
 /// What a store tells a replica about the support between stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +76,10 @@ pub trait Hosted: Sized + sealed::Sealed {
     /// Delivers one more batch of committed entries, even above [`Config::applying_bytes_max`](crate::Config::applying_bytes_max).
     /// This is for an application that cannot apply an entry before it has seen a later one.
     fn read_ahead(&mut self);
+
+    /// The application knows from another source that this entry is committed. That has the effect of a commit notice from the
+    /// leader of the entry's term. So it has none if this replica is in another term, does not follow, or lacks the entry.
+    fn learn_commit_in_term(&mut self, now: Duration, entry: LogPosition);
 
     /// Sets the time at which this replica campaigns for the first time, if it receives nothing from a leader until
     /// then.
@@ -159,6 +163,10 @@ impl Hosted for Raft {
 
     fn read_ahead(&mut self) {
         Raft::read_ahead(self)
+    }
+
+    fn learn_commit_in_term(&mut self, now: Duration, entry: LogPosition) {
+        Raft::learn_commit_in_term(self, now, entry)
     }
 
     fn campaign_after(&mut self, now: Duration, after: Duration) {

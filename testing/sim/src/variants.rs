@@ -178,6 +178,8 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "NeverRelays", mistake: None, prepare: with_heartbeats },
     Variant { name: "IgnoresReportsOnDistantPeers", mistake: None, prepare: with_heartbeats },
     Variant { name: "KeepsRefusalForEver", mistake: None, prepare: with_heartbeats },
+    Variant { name: "ReadWaitsForNotice", mistake: None, prepare: with_keyspaces },
+    Variant { name: "WatchWaitsForNotice", mistake: None, prepare: with_keyspaces },
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
     Variant { name: "ReusesNameBeforeOtherShard", mistake: None, prepare: with_moves },
     Variant { name: "ShardActsBeforeCheckpoint", mistake: None, prepare: with_moves },

@@ -222,6 +222,12 @@ impl DataRange {
         Ok(self.unapplied.first_undecided())
     }
 
+    /// The last write that the root has decided, as of the last call of [`DataRange::first_undecided`].
+    #[must_use]
+    pub fn last_decided(&self) -> WriteId {
+        self.row.decided
+    }
+
     pub(super) fn is_resized_by(&self, id: WriteId) -> bool {
         self.unapplied.is_resize(id)
     }

@@ -31,6 +31,9 @@ pub struct CoreSettings {
     pub bytes_at_once: usize,
     /// The maximum number of entries and changes that a range applies before other ranges continue.
     pub apply_at_once: usize,
+    /// While a range has this many writes in flight, or a shard has forwarded that many, further ones wait to share a frame. With
+    /// fewer, the node has time to spare, and waiting would only delay them.
+    pub paced_from: usize,
     /// The amount of log that is kept in addition while snapshots are being sent, for all ranges together. A follower
     /// needs these entries after it has installed the snapshot. If they exceed this limit, it may need another
     /// snapshot.
@@ -55,6 +58,7 @@ impl Default for CoreSettings {
             requests_at_once: 32,
             bytes_at_once: 1 << 20,
             apply_at_once: 4096,
+            paced_from: 64,
             snapshot_pinned_bytes_max: 512 << 20,
             move_bytes_per_s: 32 << 20,
             control: control::Settings::default(),
@@ -108,6 +112,12 @@ impl CoreConfig {
             request_timeout: self.settings.request_timeout,
             checkpoints: self.checkpoints,
         }
+    }
+
+    /// For how long a message is held if nothing waits for it: 20 ms by default. A leader notices a missing answer only with its
+    /// next heartbeat.
+    pub(super) fn message_delay(&self) -> Duration {
+        self.replica.heartbeat_interval / 5
     }
 
     /// By how much the memtables of a shard may change before it tells the others. All shards together then hide at most a small checkpoint.

@@ -4,12 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use multiraft::RangeId;
+use catalog::SYSTEM_RANGE;
+use multiraft::{Envelope, RangeId, RangePriority};
 use mvcc::engine::Engine;
-use raft::{AfterSync, LogIndex, Membership};
+use raft::{AfterSync, Body, LogIndex, Membership};
 
 use super::peers::frames::FramesOut;
+use super::peers::outbox::Urgency;
+use super::peers::subscriptions::Waiter;
 use super::range::Group;
+use super::split::RangeRole;
 use super::{Address, ShardCount};
 use super::{Blame, DurableWrite, Fatal, Output, Shard};
 
@@ -63,15 +67,21 @@ impl<E: Engine> Shard<E> {
         if self.shared.config.settings.shards != ShardCount::ONE {
             self.send_messages(now);
         }
-        let frames = std::mem::take(&mut self.shared.frames).encode(self.shared.sender());
+        let frames = self.shared.take_frames(now);
         self.shared.output.send.extend(frames);
         Ok(std::mem::take(&mut self.shared.output))
     }
 
+    #[cfg_attr(feature = "broken", broken::variants)]
     fn settle(&mut self, now: Duration) {
         while let Some(range) = self.stepped.pop_first() {
             if let Some(group) = self.groups.get_mut(range) {
                 let _blame = Blame::on(range);
+                let is_watched = group.is_watched;
+                // broken WatchWaitsForNotice: let is_watched = false;
+                if is_watched {
+                    self.shared.subscribe(now, group, Waiter::Watch);
+                }
                 let replica = self.shared.replica(range);
                 group.assert_invariants(replica);
                 note_deadline(&mut self.deadlines, group);
@@ -134,14 +144,19 @@ impl<E: Engine> Shard<E> {
         }
         self.shared.frames.liveness(output.support);
         for (node, envelopes) in output.messages {
-            self.shared.raft_messages += envelopes.len() as u64;
             for envelope in envelopes {
                 let address = self.address_of(envelope.range);
-                self.shared.frames.message(node, address, envelope);
+                if let Some(urgency) = self.urgency(&envelope) {
+                    self.shared.outbox.message(now, node, address, envelope, urgency);
+                } else {
+                    self.shared.raft_messages += 1;
+                    self.shared.frames.message(node, address, envelope);
+                }
             }
         }
         let memberships = self.take_events(now, output.events)?;
         for (range, entries) in output.committed {
+            self.shared.subscriptions.commit(now, range, |node| self.shared.outbox.hurry(node));
             if self.apply_while_asleep(now, range, &entries)? {
                 continue;
             }
@@ -167,6 +182,40 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
+    /// How long an append or a commit notice may be held, if nothing waits for it. `None` for all other messages.
+    fn urgency(&self, Envelope { range, message }: &Envelope) -> Option<Urgency> {
+        let is_notice = match &message.body {
+            Body::Commit { .. } => true,
+            Body::Append { entries, commit, .. }
+                if entries.first().is_some_and(|first| first.index > *commit) =>
+            {
+                false
+            }
+            // The follower catches up, or the leader checks for lost messages.
+            Body::Append { .. } => return Some(Urgency::Now),
+            _ => return None,
+        };
+        let group = self.groups.get(*range);
+        let is_learner = || self.raft_of(*range).membership().learners.contains(&message.to);
+        let paced_from = self.shared.config.settings.paced_from;
+        let is_busy = || group.is_some_and(|group| group.routes.in_flight() >= paced_from);
+        Some(match group.map(|group| &group.range_role) {
+            // All nodes act on the catalog.
+            _ if *range == SYSTEM_RANGE => Urgency::Now,
+            // A learner adds nothing to a quorum, and can use an entry only when it is committed.
+            Some(RangeRole::Root(_)) if !is_notice && is_learner() => Urgency::Later,
+            Some(_) if !is_notice && is_busy() => Urgency::Paced,
+            _ if !is_notice => Urgency::Now,
+            // The followers learn from their roots that a write is committed. But they must soon know that a term has begun.
+            Some(RangeRole::Data(_)) if group.is_some_and(|group| group.serving) => Urgency::Later,
+            // Its clients may expect that the members of an etcd apply a write at about the same time.
+            Some(RangeRole::Whole) if self.shared.store.priority(*range) == RangePriority::High => {
+                Urgency::Now
+            }
+            _ => Urgency::Notice,
+        })
+    }
+
     /// Processes events of all ranges. Returns the membership changes by range and index.
     fn take_events(
         &mut self,
@@ -179,6 +228,9 @@ impl<E: Engine> Shard<E> {
             let mut of_range = vec![event];
             while let Some((_, event)) = events.next_if(|&(other, _)| other == range) {
                 of_range.push(event);
+            }
+            if of_range.iter().any(|event| matches!(event, raft::Event::Role { .. })) {
+                self.shared.subscriptions.forget(range);
             }
             if self.ranges.observe(range, &of_range) {
                 self.moves.unsettled.insert(range);

@@ -27,6 +27,8 @@ pub enum Input<E: Engine> {
     /// A frontend wants to read the state of a range. The answer in [`Output::ready`] comes when the range is awake, and has a
     /// state. See [`Shard::keep_open`].
     Open(RangeId, Token),
+    /// Whether frontends follow the commits of an open range, for watches or locks. Closing the range ends that, too.
+    Watched(RangeId, bool),
     /// A request to transfer the leadership of a range to another node.
     MoveLeader(RangeId, Token, NodeId),
     /// An input whose sender has seen the catalog at this index. It waits until the shard knows as much.

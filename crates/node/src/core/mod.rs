@@ -442,6 +442,7 @@ impl<E: Engine> Shard<E> {
             self.refused.as_ref().map(|&(at, _)| at),
             self.shared.throttle.next_deadline(),
             self.shared.forwarder.next_deadline(),
+            self.shared.outbox.next_deadline(),
             self.shared.writes.next_deadline(),
             self.outgoing_queries.next_deadline(),
             self.incoming_queries.next_deadline(),
@@ -470,6 +471,11 @@ impl<E: Engine> Shard<E> {
                 match self.admit(now, RangeRef::current(range), Origin::Local(token))? {
                     Ok(mut turn) => turn.open(now, token, is_confirmed),
                     Err(error) => self.shared.output.ready.push((token, Err(error))),
+                }
+            }
+            Input::Watched(range, is_watched) => {
+                if self.groups.get(range).is_some_and(|group| group.is_watched != is_watched) {
+                    self.turn(range).expect("the range is awake").group.is_watched = is_watched;
                 }
             }
             Input::After(index, input) if index > self.catalog().applied().index => {
@@ -647,11 +653,13 @@ impl<E: Engine> ShardState<E> {
             wakes: 0,
             throttle: Throttle::default(),
             contacts: Contacts::default(),
-            forwarder: Forwarder::new(config.settings.request_timeout, config.settings.shards),
+            forwarder: Forwarder::new(&config.settings),
             asked: BTreeMap::new(),
             received: BTreeMap::new(),
             pins: Pins::default(),
             frames: FramesOut::default(),
+            outbox: peers::outbox::Outbox::new(config.message_delay()),
+            subscriptions: peers::subscriptions::Subscriptions::default(),
             output: Output::default(),
             catalog_changes: CatalogChanges::ALL,
             deleted_keyspaces: 0,

@@ -157,6 +157,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
             requests_at_once: u64::MAX,
             bytes_at_once: usize::MAX,
             apply_at_once: 4096,
+            paced_from: usize::MAX,
             snapshot_pinned_bytes_max: PINNED_BYTES_MAX,
             move_bytes_per_s: 0,
             control: control::Settings {

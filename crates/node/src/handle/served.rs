@@ -127,6 +127,11 @@ impl Served {
         receiver
     }
 
+    pub(crate) fn has_feeds(&self) -> bool {
+        let feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
+        feeds.iter().any(|feed| !feed.is_closed())
+    }
+
     /// Sends applied commits to the subscribers. Removes those that are too slow.
     pub(crate) fn publish(&self, commits: &[(RangeId, Arc<Commit>)]) {
         let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);

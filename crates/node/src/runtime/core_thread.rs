@@ -209,7 +209,7 @@ impl CoreThread {
             self.shard.step(now, Input::Tick)?;
         }
         if now >= self.tidies_at {
-            self.tidy(now);
+            self.tidy(now)?;
         }
         self.turn_by = self.tidies_at;
         // This time is later than all processed events, as reads require.
@@ -441,7 +441,7 @@ impl CoreThread {
     }
 
     /// Counts the calls and the ranges, and lets the ranges sleep that no frontend uses any more.
-    fn tidy(&mut self, now: Duration) {
+    fn tidy(&mut self, now: Duration) -> Result<(), Fatal> {
         self.tidies_at = now + TIDY_INTERVAL;
         let counts = self.shard.counts();
         self.inbox.queue().meter.set_ranges(counts.ranges, counts.ranges_led);
@@ -459,5 +459,9 @@ impl CoreThread {
             }
             is_used
         });
+        for (&range, served) in &self.served {
+            self.shard.step(now, Input::Watched(range, served.has_feeds()))?;
+        }
+        Ok(())
     }
 }

@@ -59,6 +59,18 @@ pub(crate) struct Section {
     pub(crate) queries: Vec<super::query::QueryMessage>,
     #[prost(message, repeated, tag = "10")]
     pub(crate) query_replies: Vec<super::query::QueryReply>,
+    #[prost(message, repeated, tag = "12")]
+    pub(crate) subscriptions: Vec<Subscribe>,
+}
+
+/// From a follower to its leader: something on this node waits for the next commits.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Subscribe {
+    #[prost(uint64, tag = "1")]
+    pub(crate) range: u64,
+    /// Whether that is a watch, and not a single request.
+    #[prost(bool, tag = "2")]
+    pub(crate) is_watch: bool,
 }
 
 /// A frame on its way to a relay, which has only `to`, or from there, which has only `from`.

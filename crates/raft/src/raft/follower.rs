@@ -138,6 +138,15 @@ impl Raft {
         Ok(())
     }
 
+    /// See [`Hosted::learn_commit_in_term`](crate::multi::Hosted::learn_commit_in_term).
+    pub(crate) fn learn_commit_in_term(&mut self, now: Duration, entry: LogPosition) {
+        let follows = matches!(self.role, Role::Follower(_)) && entry.term == self.term;
+        if follows && entry.index > self.log.committed() && self.log.holds(entry) {
+            self.advance_to(now);
+            self.log.commit_to(entry.index);
+        }
+    }
+
     /// Acknowledges all entries up to `matched` with the next [`Ready`](crate::Ready).
     pub(super) fn acknowledge(&mut self, to: ReplicaId, session: Session, matched: LogIndex) {
         let Role::Follower(follower) = &mut self.role else {

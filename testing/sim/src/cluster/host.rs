@@ -472,6 +472,7 @@ impl Host {
                 range_sleep_after: Duration::from_millis(200),
                 requests_at_once: 2,
                 bytes_at_once: 512,
+                paced_from: 3,
                 apply_at_once: profile.workers.apply_at_once,
                 snapshot_pinned_bytes_max: 2 * profile.segment_bytes as usize,
                 // With this limit some simulations give up pins and others do not.

@@ -54,9 +54,10 @@ pub(crate) struct Observed {
     opens: BTreeMap<(NodeId, u64, Token), (RangeId, ReplicaId, Duration)>,
 }
 
-/// Tries all ways to divide the replicas into two groups.
+/// Tries all ways to divide the voters into two groups. Learners count for no quorum, and a root can have dozens.
 fn quorums_intersect(old: &Membership, new: &Membership) -> bool {
-    let all: Vec<ReplicaId> = old.members().union(&new.members()).copied().collect();
+    let mut all: Vec<ReplicaId> = old.members().union(&new.members()).copied().collect();
+    all.retain(|&id| old.is_voter(id) || new.is_voter(id));
     (0_u32..1 << all.len()).all(|side| {
         let is_left = |id: &ReplicaId| all.binary_search(id).is_ok_and(|at| side >> at & 1 == 1);
         !(is_quorum(old, is_left) && is_quorum(new, |id| !is_left(id)))

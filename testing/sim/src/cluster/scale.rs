@@ -25,7 +25,8 @@ pub const SIZES: [u64; 4] = [3, 9, 27, 50];
 const COUNTED: [&str; 3] = ["frame sent", "raft message sent", "sync"];
 /// The node that receives the requests of the operator.
 const FIRST: NodeId = NodeId(1);
-const KEYS: u64 = 1000;
+/// With this number, the profile has neither corruption checks nor compactions.
+const KEYS: u64 = 999;
 /// The clients of each node under load.
 const CLIENTS_PER_NODE: u64 = 32;
 /// A cluster without clients does nothing but its regular duties after this time.

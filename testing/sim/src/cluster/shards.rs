@@ -121,6 +121,7 @@ impl Core {
             Input::Client(range, ..) | Input::ReadIndex(range, _) => self.owner(range.id),
             Input::Query(range, ..)
             | Input::Open(range, _)
+            | Input::Watched(range, _)
             | Input::MoveLeader(range, ..)
             | Input::SnapshotOffered(range, _)
             | Input::ImportFailed(range) => self.owner(*range),

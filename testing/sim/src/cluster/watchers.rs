@@ -19,6 +19,7 @@ use history::record::{
     Connection, Filters, Incarnation, Revision, Span, Watch, WatchContent, WatchMessage,
 };
 use multiraft::{NodeId, RangeId};
+use node::core::Input;
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 use proto::wire;
@@ -258,6 +259,7 @@ impl Cluster {
             start: start.map(Revision),
             told: Vec::new(),
         });
+        self.step(at, Input::Watched(range, true))?;
         self.frontend_turn(at, range)
     }
 

@@ -500,6 +500,7 @@ impl<E: Engine> Shard<E> {
         self.drop_group(range);
         self.shared.store.remove(range);
         self.shared.pins.remove_range(range);
+        self.shared.subscriptions.forget(range);
 
         self.ranges.forget(range);
         self.isolation.forget(range);

@@ -25,8 +25,8 @@ use multiraft::{NodeId, RangeId};
 use prost::Message as _;
 use raft::{LogIndex, LogPosition};
 
-use super::frames::FramesOut;
-use crate::core::{Address, Origin, ShardCount, ShardId};
+use super::outbox::{Outbox, Urgency};
+use crate::core::{Address, CoreSettings, Origin, ShardCount, ShardId};
 use crate::transport::OUTBOUND_BYTES_MAX;
 use crate::wire::{self, pb};
 
@@ -105,6 +105,7 @@ struct Unanswered {
 pub(in crate::core) struct Forwarder {
     timeout: Duration,
     shards: ShardCount,
+    paced_from: usize,
     /// By id, which is also the order of their deadlines.
     pending: BTreeMap<u64, (Forward, Charge)>,
     late: BTreeMap<u64, Charge>,
@@ -112,10 +113,11 @@ pub(in crate::core) struct Forwarder {
 }
 
 impl Forwarder {
-    pub(in crate::core) fn new(timeout: Duration, shards: ShardCount) -> Self {
+    pub(in crate::core) fn new(settings: &CoreSettings) -> Self {
         Self {
-            timeout,
-            shards,
+            timeout: settings.request_timeout,
+            shards: settings.shards,
+            paced_from: settings.paced_from,
             pending: BTreeMap::new(),
             late: BTreeMap::new(),
             unanswered: BTreeMap::new(),
@@ -153,7 +155,7 @@ impl Forwarder {
         now: Duration,
         id: u64,
         forward: Forward,
-        frames: &mut FramesOut,
+        outbox: &mut Outbox,
     ) {
         assert!(!matches!(forward.origin, Origin::Peer(..)), "a request is forwarded only once");
         assert!(self.pending.last_key_value().is_none_or(|(&last, _)| last < id), "ids increase");
@@ -170,7 +172,14 @@ impl Forwarder {
             term: forward.after.map_or(pb::Forward::ANY, |after| after.term.0),
         };
         let bytes = message.encoded_len();
-        frames.bulk(to.peer, to.address, bytes).forwards.push(message);
+        // Other requests keep leases alive, or hold up the writes of a range while they are under way (T3).
+        let is_plain = matches!(
+            forward.command.request,
+            Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)
+        );
+        let is_paced = is_plain && self.pending.len() >= self.paced_from;
+        let urgency = if is_paced { Urgency::Paced } else { Urgency::Now };
+        outbox.forward(now, to.peer, to.address, message, urgency);
         let sent = self.unanswered.entry(to.peer).or_default();
         sent.all += bytes;
         *sent.by_range.entry(to.range).or_default() += bytes;
@@ -405,7 +414,7 @@ mod tests {
                 Duration::ZERO,
                 16 * (forwarder.pending.len() as u64 + 1),
                 forward,
-                &mut FramesOut::default(),
+                &mut Outbox::new(Duration::ZERO),
             );
         }
         forwarder.pending.len() - before
@@ -413,7 +422,7 @@ mod tests {
 
     /// It has the ids 16, 32, 48 and 64.
     fn with_four_puts() -> Forwarder {
-        let mut forwarder = Forwarder::new(TIMEOUT, ShardCount::ONE);
+        let mut forwarder = Forwarder::new(&CoreSettings::default());
         assert_eq!(fill(&mut forwarder, None, RANGE), 4);
         forwarder
     }
@@ -448,7 +457,7 @@ mod tests {
 
     #[test]
     fn ranges_without_a_quorum_leave_room_for_other_ranges_and_keyspaces() {
-        let mut forwarder = Forwarder::new(TIMEOUT, ShardCount::ONE);
+        let mut forwarder = Forwarder::new(&CoreSettings::default());
         assert!(
             (11..=17)
                 .map(|range| fill(&mut forwarder, Some(10), RangeId(range)))

@@ -89,6 +89,11 @@ impl FramesOut {
         sections.last_mut().expect("there is one")
     }
 
+    /// Whether a frame for a node leaves on the bulk lane.
+    pub(super) fn has_bulk(&self, node: NodeId) -> bool {
+        self.0.contains_key(&(node, Lane::Bulk))
+    }
+
     /// Removes the frames for a node, and returns their sections.
     pub(in crate::core) fn take_sections(
         &mut self,

@@ -3,6 +3,7 @@
 //! | part | work |
 //! |---|---|
 //! | `frames` | collects the outgoing messages |
+//! | `outbox`, `subscriptions` | hold back the messages for which nothing waits |
 //! | `contacts` | knows which peers can be reached |
 //! | `forwarder`, `received` | the two ends of forwarded requests |
 //! | `outgoing`, `incoming`, `pins` | decide which snapshots are sent and received next, and keep the log for them |
@@ -14,9 +15,11 @@ pub(super) mod forwarder;
 pub(super) mod frames;
 pub(super) mod incoming;
 pub(super) mod inspect;
+pub(super) mod outbox;
 pub(super) mod outgoing;
 pub(super) mod pins;
 mod received;
+pub(super) mod subscriptions;
 pub(super) mod urls;
 
 use std::mem::take;
@@ -200,20 +203,27 @@ impl<E: Engine> Shard<E> {
                 }
                 Ok(envelope) if has_entries(&envelope) && self.ignores_entries(envelope.range) => {}
                 Ok(envelope) => {
+                    if let Body::AppendAccepted { matched, .. } = envelope.message.body {
+                        self.shared.outbox.acknowledged(from, envelope.range, matched);
+                    }
                     self.catch_up.observe(&envelope);
                     self.receive(now, from, envelope)?;
                 }
                 Err(error) => self.not_understood(from, &error),
             }
         }
+        for subscription in section.subscriptions {
+            self.shared.subscribed(now, from, subscription);
+        }
         for forward in section.forwards {
             self.forwarded(now, (from, process), forward)?;
         }
         for pb::WriteReport { root, report } in section.write_reports {
-            self.shared.writes.send(SplitMessage::Report(RangeId(root), report));
+            self.shared.writes.send(SplitMessage::Report(RangeId(root), from, report));
         }
         for reply in section.forward_replies {
             let range = RangeId(reply.range);
+            self.shared.outbox.answered(from, reply.id);
             match self.shared.forwarder.replied(from, reply) {
                 Some(ended) => self.end_forwards(now, [ended]),
                 None => self.forward_unsent(now, range),
@@ -409,7 +419,8 @@ impl<E: Engine> Shard<E> {
             let after = self.shared.received.remove(&peer).unwrap_or_default().close();
             self.report_missed(peer, after, None);
         }
-        let mut frames = take(&mut self.shared.frames).encode(self.shared.sender());
+        self.shared.outbox.hurry_all();
+        let mut frames = self.shared.take_frames(Duration::ZERO);
         frames.retain(|frame| frame.to != self.shared.config.node);
         frames
     }

@@ -11,8 +11,8 @@ use raft::encoding::Encode as _;
 use raft::multi::Hosted as _;
 use raft::{Entry, Event, LogIndex, LogPosition, Membership, Payload, RoleKind};
 
-use crate::core::range::Turn;
 use crate::core::range::table::state_error;
+use crate::core::range::{ShardState, Turn};
 use crate::core::{Fatal, Origin};
 use etcd::split::WriteId;
 
@@ -245,6 +245,9 @@ impl<E: Engine> Turn<'_, E> {
         applied: etcd::Applied,
     ) -> Result<(), Fatal> {
         let range = self.group.range;
+        if self.group.serving {
+            self.hurry_notices(&applied);
+        }
         if let Some(root) = self.group.range_role.root_mut() {
             root.is_unsettled |= applied.compacted.is_some();
             self.shared.writes.root_applied(range, &applied);
@@ -266,6 +269,24 @@ impl<E: Engine> Turn<'_, E> {
         self.proposal_applied(position.index, position.term, applied.decision);
         self.repeat_overtaken(now, position);
         Ok(())
+    }
+
+    /// The leader has applied an entry. Tells the nodes at once that need it without having subscribed.
+    fn hurry_notices(&mut self, applied: &etcd::Applied) {
+        let ShardState { store, outbox, config, .. } = &mut *self.shared;
+        let root = self.group.range_role.root();
+        // Each node checks users. In a split keyspace, a write becomes void if its leader has missed a lease or an alarm (W3).
+        let is_only_decisions = !applied.ranges.is_empty() && !applied.ends_epochs;
+        if applied.changes_users || (root.is_some() && !is_only_decisions) {
+            let replica = store.replica(self.group.range).expect("a group has its replica");
+            for (_, node) in replica.nodes().filter(|&(_, node)| node != config.node) {
+                outbox.hurry(node);
+            }
+        } else if let Some(root) = root {
+            for node in applied.ranges.iter().filter_map(|range| root.reporters.get(range)) {
+                outbox.hurry(*node);
+            }
+        }
     }
 
     /// Reads the latest corruption check, and acts on its result. If it `may_begin` with the last applied entry, this is the

@@ -41,13 +41,15 @@ use crate::core::jobs::Checks;
 use crate::core::peers::contacts::Contacts;
 use crate::core::peers::forwarder::{Forward, Forwarder};
 use crate::core::peers::frames::{FramesOut, Sender};
+use crate::core::peers::outbox::Outbox;
 use crate::core::peers::pins::Pins;
+use crate::core::peers::subscriptions::{Subscribed, Subscriptions};
 use crate::core::shards::NodeAccess;
 use crate::core::split::RangeRole;
 use crate::core::split::resize::{PlannedSpan, Resizing, SplitPolicy};
 use crate::core::split::write::Writes;
 use crate::core::{Address, SHARDS_MAX, ShardId};
-use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
+use crate::core::{CoreConfig, Frames, Origin, Output, RangeLimits, RangeStatus};
 
 /// The state of one range in the core.
 pub(super) struct Group<E: Engine> {
@@ -101,6 +103,9 @@ pub(super) struct Group<E: Engine> {
     pub(super) rate_limit: u32,
     /// Whether frontends read the state, so that the range must stay awake.
     pub(super) is_open: bool,
+    /// Whether watches or locks on this node wait for its commits.
+    pub(super) is_watched: bool,
+    pub(super) subscribed: Option<Subscribed>,
     /// Whether the range has removed this replica, so that it receives no more entries.
     pub(super) is_removed: bool,
     /// The number of requests since the last measurement of the load.
@@ -153,6 +158,8 @@ impl<E: Engine> Group<E> {
             is_damaged: false,
             rate_limit: 0,
             is_open: false,
+            is_watched: false,
+            subscribed: None,
             is_removed: false,
             requests: 0,
             used_at: now,
@@ -278,6 +285,9 @@ pub(super) struct ShardState<E: Engine> {
     pub(super) pins: Pins,
     /// Frames that have not been sent yet.
     pub(super) frames: FramesOut,
+    /// Messages that may wait for a later frame.
+    pub(super) outbox: Outbox,
+    pub(super) subscriptions: Subscriptions,
     pub(super) output: Output<E>,
     /// The number of keyspaces whose deletion this shard has followed.
     pub(super) deleted_keyspaces: u64,
@@ -320,6 +330,12 @@ impl<E: Engine> ShardState<E> {
         Sender { process: self.config.process, links: &self.node.links, control }
     }
 
+    /// Encodes the frames of a turn.
+    pub(super) fn take_frames(&mut self, now: Duration) -> Frames {
+        self.outbox.release(now, || self.store.round_trip(), &mut self.frames);
+        std::mem::take(&mut self.frames).encode(self.sender())
+    }
+
     /// Whether an address names this shard.
     pub(super) fn is_own(&self, address: Address) -> bool {
         self.config.settings.shards.at(address) == self.shard
@@ -343,7 +359,7 @@ impl<E: Engine> ShardState<E> {
     /// Sends a request to a peer.
     pub(super) fn forward(&mut self, now: Duration, forward: Forward) {
         let id = self.id();
-        self.forwarder.send(now, id, forward, &mut self.frames);
+        self.forwarder.send(now, id, forward, &mut self.outbox);
     }
 
     /// Ids increase, so a queue that is ordered by id is also ordered by deadline. An id also [names its shard](ShardId::of_request).

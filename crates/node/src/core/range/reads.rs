@@ -495,6 +495,7 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Reports whether the client or peer may read the state.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(in crate::core) fn answer_read(&mut self, origin: Origin, result: Result<(), Error>) {
         match origin {
             Origin::Local(token) => self.shared.output.ready.push((token, result)),
@@ -507,6 +508,9 @@ impl<E: Engine> Turn<'_, E> {
                     .first(node, Address::of_reply(id), bytes)
                     .read_index_replies
                     .push(reply);
+                // The peer must apply this index before it reads.
+                // broken ReadWaitsForNotice: return;
+                self.shared.outbox.hurry(node);
             }
             // The router sends only requests, and asks for no read index.
             Origin::Router(_) | Origin::None => {}

@@ -170,6 +170,7 @@ impl<E: Engine> Shard<E> {
         }
         let group = self.groups.get_mut(range).filter(|group| !(is_open && group.is_damaged))?;
         group.is_open = is_open;
+        group.is_watched &= is_open;
         Some(group.status(self.shared.replica(range)))
     }
 

@@ -291,7 +291,7 @@ impl<E: Engine> Shard<E> {
             ranges_unclear: self.shared.checks.unclear().len(),
             hashes_computed: self.shared.checks.hashes_computed(),
             proposals_failed: self.shared.proposals_failed,
-            raft_messages: self.shared.raft_messages,
+            raft_messages: self.shared.raft_messages + self.shared.outbox.messages_sent,
             resizes: self.shared.resizing.applied,
             confirmed_by_lease: self.shared.confirmed_by_lease,
             confirmed_by_quorum: self.shared.confirmed_by_quorum,

@@ -168,6 +168,11 @@ impl<E: Engine> Shard<E> {
     /// Keeps a query until its replica has caught up, or refuses it.
     fn postpone_query(&mut self, now: Duration, from: NodeId, asked: RangeQuery) {
         let id = asked.id;
+        // A data range applies a write only when its root has the decision.
+        if let Some(root) = self.groups.get(asked.range).map(|group| group.first_range()) {
+            self.subscribe(now, asked.range);
+            self.subscribe(now, root);
+        }
         if !self.incoming_queries.hold(now, from, asked) {
             self.reply_to_query(now, from, id, Reply::Refused);
         }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use etcd::Request;
-use etcd::split::{LeaderFacts, Report};
+use etcd::split::{LeaderFacts, Report, WriteId};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
-use raft::{LogIndex, Payload, RoleKind, Term};
+use raft::multi::Hosted as _;
+use raft::{LogIndex, LogPosition, Payload, RoleKind, Term};
 
 use super::patience;
 use crate::core::Fatal;
@@ -119,6 +120,7 @@ impl<E: Engine> Turn<'_, E> {
     ) -> Result<Vec<Report>, Fatal> {
         // 1. Each replica applies the decided writes. Requests may have waited for that (W1).
         self.continue_applying(now)?;
+        self.commit_decided(now);
         if std::mem::take(&mut self.group.data_mut().has_waiting) {
             self.route_waiting(now);
         }
@@ -165,6 +167,16 @@ impl<E: Engine> Turn<'_, E> {
             self.group.data_mut().report_at = Some(now + interval);
         }
         Ok(reports)
+    }
+
+    /// The root decides only committed writes (W8). So a follower need not wait for the commit notice of its leader.
+    fn commit_decided(&mut self, now: Duration) {
+        let Some(writes) = self.group.machine.data_range() else { return };
+        let WriteId { term, index } = writes.last_decided();
+        let decided = LogPosition::new(index, term);
+        if decided.index > self.raft().committed() && decided.index <= self.raft().last().index {
+            self.raft_mut().learn_commit_in_term(now, decided);
+        }
     }
 
     fn propose_note(&mut self, now: Duration) -> Result<(), Fatal> {

@@ -42,6 +42,7 @@ pub(in crate::core) use self::router::CallId;
 use self::router::{Call, Router};
 use super::RangeRole;
 use crate::core::peers::forwarder::{Destination, Forward};
+use crate::core::peers::subscriptions::Waiter;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, ShardState, Turn};
 use crate::core::{CoreConfig, Fatal, Origin, Problem, ProblemKind, Shard, Token};
@@ -74,8 +75,8 @@ pub(in crate::core) enum SplitMessage {
     Call(CallId, RangeId, Command),
     /// Its answer.
     Answer(CallId, Result<Response, Error>),
-    /// From the leader of a data range to the leader of this root.
-    Report(RangeId, Report),
+    /// To the leader of this root, from the node that leads a data range.
+    Report(RangeId, NodeId, Report),
     /// From a data range to this local root: it should write a checkpoint soon.
     Checkpoint(RangeId),
     /// From this root to its local data ranges. `None` if its replica has ended.
@@ -293,7 +294,9 @@ impl<E: Engine> Shard<E> {
                 SplitMessage::Answer(call, answer) => {
                     self.shared.writes.router.answered(now, call, answer)
                 }
-                SplitMessage::Report(root, report) => self.receive_report(now, root, report)?,
+                SplitMessage::Report(root, from, report) => {
+                    self.receive_report(now, root, from, report)?
+                }
                 SplitMessage::Checkpoint(root) if self.groups.contains(root) => {
                     self.write_soon(root)
                 }
@@ -333,6 +336,10 @@ impl<E: Engine> Shard<E> {
             };
             Ok((reports, needs_checkpoint))
         })?;
+        let waits = |group: &Group<E>| group.range_role.data().is_some_and(|data| data.has_waiting);
+        if self.groups.get(range).is_some_and(waits) {
+            self.subscribe(now, root);
+        }
         if needs_checkpoint {
             self.shared.writes.send(SplitMessage::Checkpoint(root));
         }
@@ -340,7 +347,7 @@ impl<E: Engine> Shard<E> {
         let Some(leader) = local.and_then(|local| Some(local.leader?.node)) else { return Ok(()) };
         for report in reports {
             if leader == own {
-                self.shared.writes.send(SplitMessage::Report(root, report));
+                self.shared.writes.send(SplitMessage::Report(root, own, report));
             } else {
                 let report = pb::WriteReport { root: root.0, report };
                 let address = self.groups[range].address();
@@ -354,20 +361,41 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
+    /// A request waits until the local replica of a range has applied more.
+    pub(in crate::core) fn subscribe(&mut self, now: Duration, range: RangeId) {
+        if let Some(group) = self.groups.get_mut(range) {
+            self.shared.subscribe(now, group, Waiter::Request);
+        }
+    }
+
     /// Takes the report of a data range, if this node leads its root.
     fn receive_report(
         &mut self,
         now: Duration,
         root: RangeId,
+        from: NodeId,
         report: Report,
     ) -> Result<(), Fatal> {
         self.wake(now, root)?;
-        if let Some(RootReplica { reports: Some(reports), coordinator, .. }) =
-            self.groups.get_mut(root).and_then(|group| group.range_role.root_mut())
-        {
-            reports.receive(now, report, coordinator);
-            self.shared.writes.due_roots.insert(root);
+        let Some(Group { range_role, machine, .. }) = self.groups.get_mut(root) else {
+            return Ok(());
+        };
+        let (
+            Some(RootReplica { reports: Some(reports), reporters, coordinator, .. }),
+            Some(layout),
+        ) = (range_role.root_mut(), machine.layout())
+        else {
+            return Ok(());
+        };
+        if from == self.shared.config.node {
+            reporters.remove(&report.range());
+        } else if reporters.insert(report.range(), from) != Some(from) {
+            // The range may have been merged. A new leader may wait for decisions that only the previous one was told.
+            reporters.retain(|&range, _| layout.range(range).is_some());
+            self.shared.outbox.hurry(from);
         }
+        reports.receive(now, report, coordinator);
+        self.shared.writes.due_roots.insert(root);
         Ok(())
     }
 
@@ -605,6 +633,8 @@ impl<E: Engine> Turn<'_, E> {
         };
         // It is load for the data range.
         self.group.requests -= 1;
+        // The response will wait for the decision (R3).
+        self.shared.subscribe(now, self.group, Waiter::Request);
         self.shared.begin_call(
             now,
             Call { client: Recipient::Client(token), root: self.group.range, range, command },

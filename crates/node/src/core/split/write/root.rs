@@ -1,12 +1,13 @@
 //! Drives the root of a split keyspace: its leader proposes decisions, and coordinates transactions.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etcd::split::{
     Coordinator, CoordinatorAction, DistributedTxn, Layout, RangeRow, Reports, SubrequestId,
 };
 use etcd::{Command, Error};
-use multiraft::RangeId;
+use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 use raft::{LogIndex, Payload};
 
@@ -37,6 +38,8 @@ pub(in crate::core) struct RootReplica {
     pub(in crate::core) coordinator: Coordinator<TxnClient>,
     /// Only a leader that serves has any.
     pub(super) reports: Option<Reports>,
+    /// The peer from which each data range has last reported. Its leader there waits for the decisions.
+    pub(in crate::core) reporters: BTreeMap<RangeId, NodeId>,
     /// The last entries of the latest rounds, the oldest first.
     rounds: [LogIndex; ROUNDS_MAX],
     /// Whether some data ranges may not have followed a compaction. The root does not sleep meanwhile.
@@ -46,7 +49,13 @@ pub(in crate::core) struct RootReplica {
 impl RootReplica {
     pub(super) fn new(config: &CoreConfig) -> Self {
         let coordinator = Coordinator::new(patience(config), config.machine.limits.clone());
-        Self { coordinator, reports: None, rounds: Default::default(), is_unsettled: true }
+        Self {
+            coordinator,
+            reports: None,
+            reporters: BTreeMap::new(),
+            rounds: Default::default(),
+            is_unsettled: true,
+        }
     }
 
     /// See [`Reports::restore_layout`].
@@ -65,6 +74,7 @@ impl RootReplica {
 
     pub(in crate::core) fn follow(&mut self) {
         self.reports = None;
+        self.reporters.clear();
         self.coordinator.follow();
     }
 }

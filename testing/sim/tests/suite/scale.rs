@@ -1,0 +1,84 @@
+//! What clusters without faults cost, and how long their clients wait. `cargo xtask sim costs` prints the counts.
+
+use std::time::Duration;
+
+use broken::Search;
+use sim::cluster::scale::{CalmCluster, Costs};
+
+/// The frames, Raft messages and syncs for an idle second, a lone put, and a put under load. Each limit is about a tenth above its
+/// count, because the counts change a little with the order of events. Lower it when a count falls.
+fn assert_costs_within(nodes: u64, limits: [[f64; 3]; 3]) {
+    let mut cluster = CalmCluster::start(nodes, nodes).unwrap();
+    let found = [cluster.idle(), cluster.lone_put(), cluster.busy_put()].map(Result::unwrap);
+    for (Costs { frames, raft_messages, syncs }, limits) in found.into_iter().zip(limits) {
+        let is_within = frames <= limits[0] && raft_messages <= limits[1] && syncs <= limits[2];
+        assert!(is_within, "{nodes} nodes exceed {limits:?}: {found:#?}");
+    }
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn the_costs_of_3_and_9_nodes_do_not_grow() {
+    assert_costs_within(3, [[0.0; 3]; 3]);
+    assert_costs_within(9, [[0.0; 3]; 3]);
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn the_costs_of_27_nodes_do_not_grow() {
+    assert_costs_within(27, [[0.0; 3]; 3]);
+}
+
+#[test]
+#[ignore = "night: takes a minute"]
+fn the_costs_of_50_nodes_do_not_grow() {
+    assert_costs_within(50, [[0.0; 3]; 3]);
+}
+
+/// A notice is held for up to 20 ms. Without that, no request takes half as long.
+fn check_latencies(nodes: u64, ranges: u64) -> Result<(), String> {
+    let longest = CalmCluster::start(nodes, ranges).unwrap().latencies().unwrap();
+    if longest.put.max(longest.get).max(longest.event) < Duration::from_millis(8) {
+        Ok(())
+    } else {
+        Err(format!("a client has waited for a held notice: {longest:?}"))
+    }
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn no_put_get_or_watch_waits_for_a_held_notice() {
+    check_latencies(3, 1).unwrap();
+    check_latencies(9, 9).unwrap();
+}
+
+/// Most of these nodes exchange no heartbeats with the one that fails.
+fn check_failure_detection() -> Result<(), String> {
+    let took = CalmCluster::start(12, 1).unwrap().time_to_notice_a_failure().unwrap();
+    if took < Duration::from_millis(3200) {
+        Ok(())
+    } else {
+        Err(format!("a distant node has noticed a failure after {took:?}"))
+    }
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn distant_nodes_soon_notice_a_failure() {
+    check_failure_detection().unwrap();
+}
+
+mod every_variant_is_caught {
+    use super::*;
+
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn clients_and_nodes_that_wait_too_long() {
+        let mut search = Search::new("calm cluster");
+        for name in ["ReadWaitsForNotice", "WatchWaitsForNotice"] {
+            search.variant(name, None, 0..=0, |_| check_latencies(3, 1));
+        }
+        search.variant("IgnoresReportsOnDistantPeers", None, 0..=0, |_| check_failure_detection());
+        search.end();
+    }
+}
