@@ -137,7 +137,7 @@ pub(crate) fn failover(args: &[String]) -> Result<()> {
 }
 
 pub(crate) fn differential(args: &[String]) -> Result<()> {
-    let options = options(args, &["requests", "seed", "replay", "users", "ranges"])?;
+    let options = options(args, &["requests", "seed", "replay", "users", "ranges", "split"])?;
     let users = options.iter().find(|(name, _)| name == "users");
     let test = match users.map(|(_, kind)| kind.as_str()) {
         None => "without_users",
@@ -152,6 +152,10 @@ pub(crate) fn differential(args: &[String]) -> Result<()> {
         Some("changing") => "changing_ranges",
         Some(other) => bail!("--ranges {other}: use one, many or changing"),
     };
+    if let Some((_, keyspace)) = options.iter().find(|(name, _)| name == "split") {
+        ensure!(keyspace == "default", "--split {keyspace}: use default");
+        ensure!(prefix != "random_requests", "--split needs --ranges many or --ranges changing");
+    }
     one("differential", &format!("{prefix}_{test}"), &options)
 }
 

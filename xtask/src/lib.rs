@@ -44,7 +44,7 @@ Checks and tests:
                                every decoder under libFuzzer (--help)
   blackbox [--seed S] [--minutes M] [--members 3..6] [--keyspace yes] [--ranges N] | blackbox regions | blackbox judge FILE...
                                real processes under real faults; needs root (--help)
-  differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--replay STEPS]
+  differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--split default] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared
   package                      packages the libraries, builds a store from them outside the repository, and kills it
   crates, sources, links, licenses

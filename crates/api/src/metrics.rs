@@ -390,6 +390,7 @@ pub fn text(keyspace: &Keyspace) -> String {
     let node = keyspace.node.status();
     let jobs = keyspace.node.catalog().view().running_jobs().unwrap_or_default();
     let alarms = maintenance::alarms(keyspace).unwrap_or_default();
+    let in_data_ranges = etcd::split::Totals::of(&view).unwrap_or_default();
     let state = StateNumbers {
         checks: node.counts.hashes_computed,
         damaged_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
@@ -398,7 +399,7 @@ pub fn text(keyspace: &Keyspace) -> String {
             || alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
         revision: view.revision().0,
         compacted: view.compacted().0,
-        keys: view.live_keys(),
+        keys: view.live_keys().saturating_add(in_data_ranges.keys),
         auth_revision: keyspace.permissions.borrow_mut().revision(&view).unwrap_or(0),
     };
     let raft_status = keyspace.raft_status();

@@ -11,10 +11,7 @@ use prost::Message as _;
 
 use crate::change::Editor;
 use crate::read::{record, store};
-use crate::{
-    Catalog as _, DEFAULT_KEYSPACE, Keyspace, KeyspaceSettings, RangeDescriptor, Refusal,
-    SplitMode, keys, ranges,
-};
+use crate::{Catalog as _, Keyspace, KeyspaceSettings, RangeDescriptor, Refusal, keys, ranges};
 
 /// The size from which a range splits, unless its keyspace has another one.
 pub const DEFAULT_RANGE_BYTES: u64 = 512 << 20;
@@ -23,7 +20,7 @@ pub const DEFAULT_RANGE_BYTES: u64 = 512 << 20;
 const RANGE_BYTES_MIN: u64 = 64 << 10;
 
 impl Keyspace {
-    /// The priority of its ranges, which also selects their limits.
+    /// The priority of its first range: see [`Placed::priority`](crate::Placed::priority).
     #[must_use]
     pub fn priority(&self) -> RangePriority {
         if self.settings.has_high_priority() { RangePriority::High } else { RangePriority::Normal }
@@ -113,9 +110,6 @@ fn merge(
     given.has_high_priority = None;
     if let Some(port) = given.port {
         set_port(txn, keyspace, port)?;
-    }
-    if keyspace.name == DEFAULT_KEYSPACE && given.split() == SplitMode::Always {
-        return Err(Error::Unsafe("the keyspace default cannot be split".to_owned()));
     }
     // Protobuf's merge replaces exactly the fields that are present, so this function need not list them.
     keyspace.settings.merge(given.encode_to_vec().as_slice()).expect("an encoded message is valid");

@@ -15,8 +15,8 @@ use crate::change::Editor;
 use crate::read::{count, store};
 use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes};
 use crate::{
-    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, bumps, events, jobs, keys,
-    keyspace_settings, ranges, spans, used_names,
+    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, SplitMode, bumps, events,
+    following, jobs, keys, keyspace_settings, ranges, spans, used_names,
 };
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
@@ -255,15 +255,25 @@ pub(crate) fn add(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<
     store(txn, &keys::named(keys::NAMES, &keyspace.name), &keyspace.id)
 }
 
-/// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
-pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
+/// Deletes the ranges of a keyspace, and all that concerns its boundaries. The caller stores or deletes the keyspace.
+fn delete_ranges(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
     let data_ranges = keyspace
         .data_ranges()
         .len()
         .max(keyspace.split_at.len() + usize::from(keyspace.is_split()))
         as u64;
-    resizes::cancel(txn, &mut keyspace)?;
-    ranges::delete_all(txn, &mut keyspace)?;
+    resizes::cancel(txn, keyspace)?;
+    ranges::delete_all(txn, keyspace)?;
+    keyspace.split_at.clear();
+    keyspace.automatic.clear();
+    keyspace.prefix_rules.clear();
+    keyspace.resizes.queue.clear();
+    count(txn, |counts| counts.data_ranges = counts.data_ranges.saturating_sub(data_ranges))
+}
+
+/// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
+pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
+    delete_ranges(txn, &mut keyspace)?;
     keyspace_settings::set_port(txn, &mut keyspace, 0)?;
     if keyspace.id() == KeyspaceId::DEFAULT {
         return put(txn, &Keyspace { job: 0, ..keyspace });
@@ -273,10 +283,7 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
         used_names::add(txn, &keyspace.name)?;
         bumps::remember(txn, &keyspace)?;
     }
-    count(txn, |counts| {
-        counts.keyspaces = counts.keyspaces.saturating_sub(1);
-        counts.data_ranges = counts.data_ranges.saturating_sub(data_ranges);
-    })?;
+    count(txn, |counts| counts.keyspaces = counts.keyspaces.saturating_sub(1))?;
     txn.delete(&keys::numbered(keys::KEYSPACES, keyspace.id))?;
     txn.delete(&keys::named(keys::NAMES, &keyspace.name))
 }
@@ -305,7 +312,7 @@ pub(crate) fn change(
             for rules in change.prefix_rules.iter().filter_map(|one| one.rules.as_ref()) {
                 rules.check_nodes(&editor.nodes()?).map_err(Error::Unsafe)?;
             }
-            update(editor.txn, keyspace, change)?;
+            update(editor, keyspace, change)?;
         }
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
         KeyspaceAction::Retry => ranges::retry(editor, &keyspace)?,
@@ -331,10 +338,16 @@ pub(crate) fn change(
 }
 
 pub(crate) fn update(
-    txn: &mut Transaction<'_>,
+    editor: &mut Editor<'_, '_>,
     mut keyspace: Keyspace,
     change: KeyspaceChange,
 ) -> Result<(), Error> {
+    let asks_for_splits =
+        change.settings.split() == SplitMode::Always || !change.prefix_rules.is_empty();
+    if asks_for_splits && change.rules.is_none() {
+        following::end_for_split(editor, &mut keyspace)?;
+    }
+    let txn = &mut *editor.txn;
     keyspace_settings::update(txn, &mut keyspace, change.settings)?;
     if change.rules.is_some() || !change.prefix_rules.is_empty() {
         let added = change.prefix_rules.iter().filter(|one| one.rules.is_some());
@@ -347,26 +360,14 @@ pub(crate) fn update(
             )?;
         }
         spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules)?;
-        let has_followed = keyspace.rules.follows_members;
-        keyspace.rules = Rules { follows_members: false, ..change.rules.unwrap_or(keyspace.rules) };
-        for id in keyspace.ranges() {
-            let Some(mut range) = txn.descriptor(id)? else { continue };
-            if has_followed {
-                range.placement.stop_following();
-            }
-            // A plan for the old rules must have no effect.
-            range.placement.generation += 1;
-            ranges::put(txn, &range)?;
-        }
+        let rules = change.rules.unwrap_or_else(|| keyspace.rules.clone());
+        ranges::set_rules(txn, &mut keyspace, rules)?;
     }
     put(txn, &keyspace)
 }
 
 /// Counts the data ranges of a new keyspace.
-fn reserve_ranges(txn: &mut Transaction<'_>, name: &str, ranges: u64) -> Result<(), Error> {
-    if name == DEFAULT_KEYSPACE {
-        return Err(Error::Unsafe("the keyspace default cannot be split".to_owned()));
-    }
+fn reserve_ranges(txn: &mut Transaction<'_>, ranges: u64) -> Result<(), Error> {
     let max = spans::CLUSTER_RANGES_MAX;
     if txn.counts()?.data_ranges.saturating_add(ranges) > max {
         return Err(Error::Unsafe(format!("a cluster can have at most {max} data ranges")));
@@ -374,14 +375,14 @@ fn reserve_ranges(txn: &mut Transaction<'_>, name: &str, ranges: u64) -> Result<
     count(txn, |counts| counts.data_ranges += ranges)
 }
 
-/// Whether a new `default` may replace the one with this placement. An isolated one still has its data, so the restore must be forced.
-fn is_given_up(
-    placement: &placement::Placement,
-    nodes: &[placement::Node],
-    is_forced: bool,
-) -> bool {
-    placement.is_lost(nodes)
-        || (is_forced && placement.has_isolated() && !placement.has_quorum(nodes))
+/// Whether a new `default` may replace the one with these ranges. An isolated one still has its data, so the restore must be forced.
+/// A lost data range is no reason, because a refill keeps the others.
+fn is_given_up(ranges: &[RangeDescriptor], nodes: &[placement::Node], is_forced: bool) -> bool {
+    let is_isolated = |range: &RangeDescriptor| {
+        range.placement.has_isolated() && !range.placement.has_quorum(nodes)
+    };
+    ranges.first().is_none_or(|first| first.placement.is_lost(nodes))
+        || (is_forced && ranges.iter().any(is_isolated))
 }
 
 /// Gives a new keyspace the boundaries and the rules for prefixes of its request. The caller stores the keyspace.
@@ -402,7 +403,7 @@ fn set_boundaries(
         automatic.remove(&key);
     }
     if !change.split_at.is_empty() {
-        reserve_ranges(txn, &keyspace.name, change.split_at.len() as u64 + 1)?;
+        reserve_ranges(txn, change.split_at.len() as u64 + 1)?;
     }
     let places = (0..).zip(&change.split_at).filter(|(_, key)| automatic.contains(key));
     keyspace.automatic = places.map(|(at, _)| at).collect();
@@ -418,7 +419,7 @@ fn take_name(
     change: &KeyspaceChange,
     found: Option<Keyspace>,
 ) -> Result<bool, Error> {
-    let Some(old) = found else {
+    let Some(mut old) = found else {
         let was_used = editor.txn.was_used(&keyspace.name)?;
         if was_used && !change.reuse_name {
             return Err(Error::KeyspaceNameUsed);
@@ -430,14 +431,15 @@ fn take_name(
     };
     let nodes = editor.nodes()?;
     let is_forced = change.reuse_name && change.load.as_ref().is_some_and(|load| load.is_streamed);
-    let first = editor.txn.first_range(&old)?;
-    let is_lost = first.is_none_or(|range| is_given_up(&range.placement, &nodes, is_forced));
-    if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
+    if old.id() != KeyspaceId::DEFAULT
+        || old.job != 0
+        || !is_given_up(&editor.txn.ranges_of(&old)?, &nodes, is_forced)
+    {
         return Err(Error::KeyspaceExists);
     }
     bumps::remember(editor.txn, &old)?;
+    delete_ranges(editor.txn, &mut old)?;
     keyspace.id = old.id;
-    keyspace.ranges = old.ranges;
     keyspace.settings.port = old.settings.port;
     keyspace.settings.has_high_priority = old.settings.has_high_priority;
     Ok(true)

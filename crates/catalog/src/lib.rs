@@ -37,6 +37,7 @@ mod administrators;
 mod bumps;
 mod change;
 mod events;
+mod following;
 mod founding;
 mod jobs;
 mod keys;

@@ -22,7 +22,7 @@ use sha1::{Digest, Sha1};
 
 use crate::change::Editor;
 use crate::nodes::{self, existing};
-use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, ranges};
+use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, following};
 
 /// Computes the ID of a member. `cluster` is the name of the cluster if this is an initial member, and `added_unix_s`
 /// the current time (in seconds since 1970) if it is added later.
@@ -68,7 +68,7 @@ pub(crate) fn add(
     let row = NodeRecord { id, peer_urls, is_learner, votes: !is_learner, ..NodeRecord::default() };
     nodes::put(editor.txn, &row)?;
     row.record(editor, &format!("is added with the peer URLs {}", row.peer_urls.join(", ")))?;
-    ranges::follow_members(editor.txn).map(|()| id)
+    following::adapt(editor.txn).map(|()| id)
 }
 
 /// Takes the next step of a removal. Returns whether the member is removed now.
@@ -106,7 +106,7 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
     row.record(editor, "is leaving: its replicas move to other nodes")?;
     let leaving_since = editor.txn.counts()?.last_event;
     nodes::put(editor.txn, &NodeRecord { is_leaving: true, leaving_since, ..row })?;
-    ranges::follow_members(editor.txn).map(|()| false)
+    following::adapt(editor.txn).map(|()| false)
 }
 
 /// Promotes a learner. The transaction must be able to change votes.
@@ -115,7 +115,7 @@ pub(crate) fn promote(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error>
     if !row.is_learner {
         return Err(Error::MemberNotLearner);
     }
-    let lacks_default = ranges::following(editor.txn)?.is_some_and(|default| {
+    let lacks_default = following::range(editor.txn)?.is_some_and(|default| {
         default.range.placement.on(id).is_none_or(|own| own.state() != ReplicaState::Active)
     });
     // The catalog changes rarely, so a learner that has stopped may still have all of it.
@@ -125,7 +125,7 @@ pub(crate) fn promote(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error>
     Members::of(editor)?.check_promote(id)?;
     editor.votes = Some(VoteChange::AddVoter(id));
     nodes::put(editor.txn, &NodeRecord { is_learner: false, votes: true, ..row })?;
-    ranges::follow_members(editor.txn)
+    following::adapt(editor.txn)
 }
 
 /// Changes the peer URLs of a member. Like etcd, this does not validate them.

@@ -15,8 +15,8 @@ use crate::change::Editor;
 use crate::members::Members;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, KeyspaceChange, VoteChange, Work, events, keys, keyspaces, member_id, members,
-    ranges,
+    Catalog as _, KeyspaceChange, VoteChange, Work, events, following, keys, keyspaces, member_id,
+    members,
 };
 
 /// Increases with each feature that all nodes must know before a cluster uses it.
@@ -317,7 +317,7 @@ fn resume(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
         node.record(editor, what)?;
     }
     put(editor.txn, &NodeRecord { is_draining: false, is_leaving: false, ..node })?;
-    ranges::follow_members(editor.txn)
+    following::adapt(editor.txn)
 }
 
 fn decommission(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
@@ -351,7 +351,7 @@ fn join(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     members.check_urls_unused(id, &peer_urls)?;
     editor.votes = Some(VoteChange::AddLearner(id));
     put(editor.txn, &NodeRecord { id, peer_urls, has_joined: true, ..NodeRecord::default() })?;
-    let Some(default) = ranges::following(editor.txn)? else { return Ok(()) };
+    let Some(default) = following::range(editor.txn)? else { return Ok(()) };
     let ordinary = KeyspaceChange { rules: Some(Rules::default()), ..KeyspaceChange::default() };
-    keyspaces::update(editor.txn, default.keyspace, ordinary)
+    keyspaces::update(editor, default.keyspace, ordinary)
 }

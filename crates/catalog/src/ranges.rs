@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use etcd::split::DataSpan;
 use etcd::{Error, Transaction};
-use multiraft::RangeId;
+use multiraft::{RangeId, RangePriority};
 use placement::{Disk, Duty, Node, Placement, Replica, ReplicaState, Role, Rules};
 use prost::Message;
 
@@ -157,6 +157,13 @@ impl Placed {
     #[must_use]
     pub fn rules(&self) -> &Rules {
         self.keyspace.rules_of(&self.range)
+    }
+
+    /// The priority of the range, which also selects its limits. That of a data range is always normal, so that splits do not
+    /// multiply the limits of a whole node.
+    #[must_use]
+    pub fn priority(&self) -> RangePriority {
+        if self.range.root().is_some() { RangePriority::Normal } else { self.keyspace.priority() }
     }
 
     /// Whether the range is the root of a split keyspace.
@@ -427,24 +434,23 @@ pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<
     )
 }
 
-/// The range of `default`, as long as it follows the members. No other keyspace has this rule.
-pub(crate) fn following(txn: &Transaction<'_>) -> Result<Option<Placed>, Error> {
-    Ok(txn
-        .placed_keyspace(KeyspaceId::DEFAULT)?
-        .filter(|default| default.keyspace.rules.follows_members))
-}
-
-/// Adapts that range to the members. Every transaction that changes a member calls this, so no crash separates the two.
-#[cfg_attr(feature = "broken", broken::variants)]
-pub(crate) fn follow_members(txn: &mut Transaction<'_>) -> Result<(), Error> {
-    // broken IgnoresNewMembers: if txn.nodes()?.iter().all(|node| node.duty != Duty::Leaving) { return Ok(()); }
-    let Some(Placed { mut range, .. }) = following(txn)? else { return Ok(()) };
-    let before = range.placement.clone();
-    if range.recovery.is_none() && txn.counts()?.recovery == 0 {
-        range.placement.follow_members(&txn.nodes()?);
+/// Replaces the rules of a keyspace, which then does not follow the members. The caller stores the keyspace.
+pub(crate) fn set_rules(
+    txn: &mut Transaction<'_>,
+    keyspace: &mut Keyspace,
+    rules: Rules,
+) -> Result<(), Error> {
+    for id in keyspace.ranges() {
+        let Some(mut range) = txn.descriptor(id)? else { continue };
+        if keyspace.rules.follows_members {
+            range.placement.stop_following();
+        }
+        // A plan for the old rules must have no effect.
+        range.placement.generation += 1;
+        put(txn, &range)?;
     }
-    range.placement.generation += u64::from(range.placement != before);
-    put(txn, &range)
+    keyspace.rules = Rules { follows_members: false, ..rules };
+    Ok(())
 }
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Result<(), Error> {
@@ -508,7 +514,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
     for (described, keyspaces) in moves {
         events::record(editor, "move", format!("{keyspaces}: {described}"))?;
     }
-    follow_members(editor.txn)
+    crate::following::adapt(editor.txn)
 }
 
 /// Evaluates a step that does not depend on the placement. Returns false for any other step.

@@ -337,6 +337,8 @@ pub fn check_records(view: &View) -> Result<(), Error> {
     let mut owners = BTreeMap::new();
     for keyspace in &keyspaces {
         require(has_room(keyspace.resizes.last_begun), "a keyspace")?;
+        let has_one_range = !keyspace.is_split() && keyspace.resizes.queue.is_empty();
+        require(has_one_range || !keyspace.rules.follows_members, "the rules of a keyspace")?;
         owners.extend(
             keyspace
                 .ranges()

@@ -149,9 +149,15 @@ fn has_own_readiness(frontend: &Frontend) -> bool {
     default.is_ok_and(|found| found.is_some_and(|one| !one.rules.follows_members))
 }
 
+fn is_default_split(frontend: &Frontend) -> bool {
+    let default = frontend.api.keyspaces.catalog().node.view().keyspace(KeyspaceId::DEFAULT);
+    default.is_ok_and(|found| found.is_some_and(|one| one.is_split()))
+}
+
 /// Why `/health` fails according to the [state](catalog::KeyspaceState) of a keyspace. The reason names no other keyspace.
 ///
-/// The state follows an alarm or an election after about a second. `default` behaves exactly like etcd, so its own checks decide on those.
+/// The state follows an alarm or an election after about a second. With one range, `default` behaves exactly like etcd, so its own
+/// checks decide on those. They would not notice a data range.
 fn refusal(frontend: &Frontend, name: &str, query: &Query<'_>) -> Option<String> {
     let problems = frontend.api.keyspaces.catalog().node.problems();
     let counts_space = query.all("exclude").all(|excluded| excluded != "NOSPACE");
@@ -160,7 +166,7 @@ fn refusal(frontend: &Frontend, name: &str, query: &Query<'_>) -> Option<String>
     own.find_map(|problem| {
         let reason = match problem.kind {
             ProblemKind::NoSpace if counts_space => "ALARM NOSPACE",
-            _ if name == catalog::DEFAULT_KEYSPACE => return None,
+            _ if name == catalog::DEFAULT_KEYSPACE && !is_default_split(frontend) => return None,
             ProblemKind::OverQuota if counts_space => "ALARM NOSPACE",
             ProblemKind::NoQuorum if counts_quorum => "RAFT NO LEADER",
             ProblemKind::LostRange => "RANGE ERROR:all replicas of a range are lost",

@@ -32,6 +32,7 @@ Usage: quorate-sim COMMAND
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.
 All commands accept --moves: then every seed has keyspaces whose replicas move, instead of every fourth.
 With --split, these keyspaces also have several ranges. With --resize, these ranges also split and merge.
+With either, a third of the seeds also split the keyspace default.
 
 A run fails if a rule is violated. It also fails if a kind of event that it should test has never occurred. Runs with
 1,000 seeds or more check this, and runs with 10,000 seeds or more also check for rare events.

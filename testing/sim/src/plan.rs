@@ -363,7 +363,8 @@ impl Plan {
         Self::draw_in(seed, profile)
     }
 
-    /// Like [`Plan::draw`], with keyspaces that have several ranges, whose replicas move.
+    /// Like [`Plan::draw`], with keyspaces that have several ranges, whose replicas move. In a third of the plans, `default`
+    /// splits, too.
     #[must_use]
     pub fn draw_split(seed: u64) -> Self {
         let (mut profile, mut rng) = (Profile::draw(seed), SplitMix64::new(seed ^ 0x5_9117));
@@ -379,6 +380,16 @@ impl Plan {
         if rng.below(8) > 0 {
             (profile.seconds, profile.heartbeat_us) =
                 (3 + profile.seconds / 4, profile.election_us / 5);
+        }
+        // Separate random numbers, so that this choice does not change the other seeds.
+        let of_default = &mut SplitMix64::new(seed ^ 0xdefa_0175);
+        profile.splits_default = of_default.below(3) == 0;
+        if profile.splits_default && of_default.below(2) == 0 {
+            let FaultWeights { add_learner, promote, add_voter, remove, .. } =
+                &mut profile.fault_weights;
+            for weight in [add_learner, promote, add_voter, remove] {
+                *weight += 10;
+            }
         }
         let mut plan = Self::draw_in(seed, profile);
         // Writes must often be in flight together, because they may make each other void.

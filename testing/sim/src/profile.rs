@@ -114,6 +114,9 @@ pub struct Profile {
     /// Whether ranges split and merge.
     #[serde(default)]
     pub resizes: bool,
+    /// Whether the operator splits `default`, which most clients then use. This needs `boundaries`.
+    #[serde(default)]
+    pub splits_default: bool,
     /// Each process draws its number of shards, up to this one. With 0, it has one.
     #[serde(default)]
     pub shards_max: usize,
@@ -505,6 +508,7 @@ impl Profile {
             ranges: 0,
             boundaries: 0,
             resizes: false,
+            splits_default: false,
             shards_max: 4,
             applying_bytes_max: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),

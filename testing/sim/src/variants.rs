@@ -57,6 +57,12 @@ fn with_resizes(plan: &mut Plan) {
     *plan = Plan::draw_resized(plan.seed);
 }
 
+/// `default` is one of them.
+fn with_split_default(plan: &mut Plan) {
+    with_resizes(plan);
+    plan.profile.splits_default = true;
+}
+
 /// A quorum confirms reads.
 fn without_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Timers;
@@ -191,6 +197,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_resizes },
     Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
     // catalog
+    Variant { name: "SplitsWhileFollowing", mistake: None, prepare: with_split_default },
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "AlarmsForOneDeadNode", mistake: None, prepare: with_heartbeats },
     Variant { name: "HidesFullDisks", mistake: None, prepare: with_heartbeats },

@@ -1,5 +1,6 @@
 //! Maintenance: status, alarms, snapshots, and other requests of operators.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -104,18 +105,24 @@ pub(crate) async fn alarm(
             }
             // A damaged replica is not an alarm of the state machine, because the others continue to write.
             if lists(AlarmType::Corrupt) {
-                let handle = &keyspace.node;
-                let range = handle.catalog().view().descriptor(handle.range())?.unwrap_or_default();
-                let damaged = range.placement.replicas.iter().filter(|replica| replica.is_damaged);
                 let alarm = AlarmType::Corrupt as i32;
-                response
-                    .alarms
-                    .extend(damaged.map(|one| pb::AlarmMember { member_id: one.node, alarm }));
+                for member_id in damaged_members(&keyspace.node)? {
+                    response.alarms.push(pb::AlarmMember { member_id, alarm });
+                }
             }
             Ok(response)
         }
         _ => Err(requests::wrong_response_type()),
     }
+}
+
+/// The members with a damaged replica of any range of a keyspace.
+fn damaged_members(handle: &node::Handle) -> Result<BTreeSet<u64>, Error> {
+    let catalog = handle.catalog().view();
+    let record = catalog.keyspace(handle.keyspace_id())?.unwrap_or_default();
+    let ranges = catalog.ranges_of(&record)?;
+    let replicas = ranges.iter().flat_map(|range| &range.placement.replicas);
+    Ok(replicas.filter(|replica| replica.is_damaged).map(|replica| replica.node).collect())
 }
 
 /// The active alarms, as far as this member has applied them. Unlike the call `Alarm`, does not include full disks of other

@@ -341,7 +341,7 @@ fn advance(
     };
     let was_recovery = matches!((&work, &step), (Work::Recovery(_), Step::Done));
     save(editor, Job { work: Some(work), ..job }, step)?;
-    if was_recovery { crate::ranges::follow_members(editor.txn) } else { Ok(()) }
+    if was_recovery { crate::following::adapt(editor.txn) } else { Ok(()) }
 }
 
 /// Each damaged replica has one job, so the limit for jobs does not apply.

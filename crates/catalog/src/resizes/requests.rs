@@ -12,7 +12,7 @@ use prost::Message;
 use crate::change::Editor;
 use crate::{
     CLUSTER_RANGES_MAX, Catalog, KEYSPACE_RANGES_MAX, Keyspace, KeyspaceId, KeyspacePhase,
-    PrefixRules, RangeDescriptor, SplitMode, keyspaces, ranges,
+    PrefixRules, RangeDescriptor, SplitMode, following, keyspaces, ranges,
 };
 
 /// The maximum length of the queue, and the length from which automatic requests are ignored. Their leaders repeat them.
@@ -118,8 +118,6 @@ impl ResizeRequest {
             rules.map(|rules| {
                 format!("the rules of the prefix {} need this boundary", shown_key(&rules.prefix))
             })
-        } else if keyspace.id() == KeyspaceId::DEFAULT {
-            Some("the keyspace default cannot be split: use `quorate keyspace copy`, or select another with --keyspace".to_owned())
         } else if ranges.is_empty() {
             None
         } else if keyspace.data_ranges().len() >= KEYSPACE_RANGES_MAX {
@@ -205,6 +203,10 @@ pub(crate) fn request(editor: &mut Editor<'_, '_>, request: ResizeRequest) -> Re
     if keyspace.phase() != KeyspacePhase::Ready {
         return Err(Error::KeyspaceNotReady);
     }
+    // Only an administrator lets `default` stop following the members.
+    if request.reason().is_automatic() && keyspace.rules.follows_members {
+        return Ok(());
+    }
     if request.reason().is_automatic() && !request.is_wanted(editor, &keyspace)? {
         return Ok(());
     }
@@ -215,6 +217,7 @@ pub(crate) fn request(editor: &mut Editor<'_, '_>, request: ResizeRequest) -> Re
     }
     editor.require_upgrade()?;
     enqueue(editor.txn, &mut keyspace, request)?;
+    following::end_for_split(editor, &mut keyspace)?;
     super::advance(editor, &mut keyspace)?;
     keyspaces::put(editor.txn, &keyspace)
 }

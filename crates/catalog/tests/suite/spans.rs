@@ -26,7 +26,7 @@ fn boundaries_are_checked_and_a_deletion_frees_all_ranges() {
     {
         assert!(matches!(leader.request(split("a", wrong)), Err(Error::Unsafe(_))), "{wrong}");
     }
-    assert!(matches!(leader.request(split("default", "g")), Err(Error::Unsafe(_))));
+    assert_eq!(leader.request(split("default", "g")), Err(Error::KeyspaceExists));
     leader.request(split("a", &many(KEYSPACE_RANGES_MAX - 1))).unwrap();
     let counts =
         |view: View| (view.counts().unwrap().data_ranges, view.all_placed().unwrap().len());

@@ -52,7 +52,8 @@ pub(crate) enum RangeCommand {
     /// Let a new range of --keyspace begin at a key, while clients run
     ///
     /// No automatic merge removes this boundary. After the first split, each write of the keyspace takes two commits; only
-    /// `quorate keyspace copy` can undo that.
+    /// `quorate keyspace copy` can undo that. If the keyspace default still has a replica on each member, that ends: its ranges
+    /// get as many replicas as they need to survive the same number of failures.
     Split {
         /// The key. Write a backslash as \x5c, and any other byte in the same way
         #[arg(value_parser = parse_boundary)]

@@ -246,6 +246,9 @@ fn splitting(keyspace: &Keyspace) -> String {
     match (keyspace.settings().split(), keyspace.settings().range_bytes()) {
         (SplitMode::OnDemand, 0 | catalog::DEFAULT_RANGE_BYTES) => String::new(),
         (SplitMode::Never, _) => split_mode(keyspace).to_owned(),
+        _ if keyspace.rules.as_ref().is_some_and(|rules| rules.follows_members) => {
+            "not by itself, while it has a replica on each member".to_owned()
+        }
         (_, bytes) => format!("{}, at {}", split_mode(keyspace), super::text::size(bytes)),
     }
 }

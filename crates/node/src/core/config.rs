@@ -77,7 +77,7 @@ pub struct CoreConfig {
     pub crashes: BTreeMap<RangeId, Crashes>,
     /// The settings of the state machines. Their quota applies to `default`, unless the catalog has one.
     pub machine: etcd::Config,
-    /// The limits of each range with a high priority: the system range, and that of `default`.
+    /// The limits of each range with a high priority: the system range, and the first range of `default`.
     pub high_priority: RangeLimits,
     /// The limits of each other range. They should be lower, because there may be many such ranges.
     pub normal_priority: RangeLimits,

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspaceId, KeyspacePhase, Placed};
+use catalog::{
+    Catalog as _, KeyspaceAction, KeyspaceChange, KeyspaceId, KeyspacePhase, Placed,
+    RangeDescriptor,
+};
 use etcd::{Caller, Command, Error};
 use multiraft::RangeId;
 use mvcc::View;
@@ -73,12 +76,27 @@ impl Handle {
             Ok(found) => found,
             Err(_) => find(catalog.read_index().await?)?,
         };
+        self.open(name, &found).await
+    }
+
+    /// A handle for one data range of this keyspace, for the requests that concern a single range, such as a corruption check.
+    ///
+    /// # Errors
+    /// [`Error::NoReplica`] if this member does not serve such a range. Errors of a linearizable read, if it uses the range for the
+    /// first time since its start.
+    pub async fn data_range(&self, range: RangeId) -> Result<Handle, Error> {
+        let found = self.shared.catalog.view().descriptor(range)?;
+        let found = found.filter(|found| found.root() == Some(self.range()));
+        self.open(&self.name, &found.ok_or(Error::NoReplica)?).await
+    }
+
+    async fn open(&self, name: &str, found: &RangeDescriptor) -> Result<Handle, Error> {
         if !found.placement.serving().any(|replica| replica.node == self.member_id()) {
             return Err(Error::NoReplica);
         }
         let reply = |sender| Reply::Open(found.id(), sender);
         let inbox = self.inbox.of(self.inbox.shards().of(found.keyspace()));
-        let seen = catalog.view().applied().index;
+        let seen = self.shared.catalog.view().applied().index;
         let opening = Handle { inbox, name: name.into(), id: found.keyspace(), ..self.clone() };
         let served = opening
             .ask(reply, |token| Input::After(seen, Input::Open(found.id(), token).into()))

@@ -95,7 +95,10 @@ impl Gauges {
         let state = shard.machine_of(shard.shown_range()).expect("the range is awake").state();
         let in_use = state.row_bytes();
         let in_use = in_use.map_err(|error| self.damaged(&error.to_string()))?;
-        let total = in_use + state.memtable_bytes() as u64;
+        let in_data_ranges = etcd::split::Totals::of(&state.view());
+        let in_data_ranges = in_data_ranges.map_err(|error| self.damaged(&error.to_string()))?;
+        let in_use = in_use.saturating_add(in_data_ranges.size_bytes);
+        let total = in_use.saturating_add(state.memtable_bytes() as u64);
         let (_, all_ranges) =
             engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
         shard.step(now, NodeInput::StateBytes(all_ranges).into())?;

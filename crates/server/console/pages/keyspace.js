@@ -55,7 +55,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     <${Card} title="Rules"><${Figures} items=${[
       ['Placement', describeRules(first.rules)],
       ...(first.prefix_rules ?? []).map(({ prefix, rules }) => [`Keys under ${showKey(fromWire(prefix))}`, describeRules(rules)]),
-      ['Splits', settings.split === 'NEVER' || keyspace === 'default' ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
+      ['Splits', settings.split === 'NEVER' || first.rules?.follows_members ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
       ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
       ...(hosts.length > 0 ? [['Shard', hosts.map((node) => `${shardOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>

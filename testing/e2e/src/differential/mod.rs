@@ -121,20 +121,27 @@ pub struct Plan {
     pub tokens: Option<users::Tokens>,
     /// The ranges of the server under test.
     pub ranges: Ranges,
+    /// Whether several ranges belong to `default`, instead of a keyspace of their own.
+    pub splits_default: bool,
 }
 
-/// Which keyspace the server under test serves.
+/// Which ranges the keyspace under test has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ranges {
-    /// `default`.
+    /// The only range of `default`.
     One,
-    /// One with fixed boundaries.
+    /// Ranges with fixed boundaries.
     Many,
-    /// One whose ranges split, merge, and move between two nodes. It begins with one range.
+    /// Ranges that split, merge, and move between two nodes. At first there is one.
     Changing,
 }
 
 impl Plan {
+    /// Whether the server under test is like a whole etcd: it has one member, and its clients use `default`.
+    fn compares_cluster(&self) -> bool {
+        self.ranges == Ranges::One || (self.ranges == Ranges::Many && self.splits_default)
+    }
+
     fn step(&self, number: u64) -> Step {
         if self.ranges != Ranges::One && Rng::new(!self.seed, number).one_in(40) {
             // Few of the other watches receive the events of one transaction from several ranges.
@@ -154,7 +161,7 @@ impl Plan {
         let draw = if self.tokens.is_some() { users::step } else { generate::step };
         let mut steps = (0..u64::MAX).map(|attempt| draw(self.seed ^ (attempt << 48), number));
         steps
-            .find(|step| !(self.ranges != Ranges::One && step.concerns_cluster()))
+            .find(|step| self.compares_cluster() || !step.concerns_cluster())
             .expect("few steps concern the cluster")
     }
 }
@@ -244,12 +251,13 @@ async fn report(
     let users = plan.tokens.map(|tokens| format!(" --users {tokens:?}").to_lowercase());
     let _infallible = writeln!(
         text,
-        "to repeat them: cargo xtask differential{}{} --replay {}:{}",
+        "to repeat them: cargo xtask differential{}{}{} --replay {}:{}",
         match plan.ranges {
             Ranges::One => "",
             Ranges::Many => " --ranges many",
             Ranges::Changing => " --ranges changing",
         },
+        if plan.splits_default { " --split default" } else { "" },
         users.unwrap_or_default(),
         plan.seed,
         numbers.join(",")

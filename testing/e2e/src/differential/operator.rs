@@ -1,4 +1,4 @@
-//! An operator who splits, merges and moves the ranges of the keyspace `split` while the comparison runs.
+//! An operator who splits, merges and moves the ranges of a keyspace while the comparison runs.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -8,8 +8,10 @@ use anyhow::Result;
 use proto::method::keyspaces;
 use proto::quoratepb as pb;
 
+use super::users::PASSWORDS;
 use crate::random::Rng;
 use crate::rpc::{Client, block_on};
+use crate::shell::{check, json, run};
 
 /// The time between two commands.
 const PAUSE: Duration = Duration::from_millis(150);
@@ -18,38 +20,61 @@ const PAUSE: Duration = Duration::from_millis(150);
 pub(super) struct Operator(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
 impl Operator {
-    pub(super) fn start(endpoint: String, boundaries: &'static str, seed: u64) -> Self {
+    pub(super) fn start(
+        endpoint: String,
+        keyspace: &'static str,
+        boundaries: &'static str,
+        seed: u64,
+    ) -> Result<Self> {
+        let nodes = json(run(&endpoint, "node list -w json"))?;
+        let nodes: Vec<_> = (0..2).filter_map(|at| nodes["nodes"][at]["id"].as_u64()).collect();
+        let boundaries = Vec::from_iter(boundaries.split(','));
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            crate::shell::check(block_on(async {
-                let (client, mut rng) = (Client::new(&endpoint)?, Rng::new(seed, 0));
-                let nodes = crate::shell::json(crate::shell::run(&endpoint, "node list -w json"))?;
-                let nodes: Vec<_> =
-                    (0..2).filter_map(|at| nodes["nodes"][at]["id"].as_u64()).collect();
+            check(block_on(async {
+                let mut client = Client::new(&endpoint)?;
+                let mut rng = Rng::new(seed, 0);
                 while stopped.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
-                    let _may_be_refused =
-                        act(&client, &mut rng, &Vec::from_iter(boundaries.split(',')), &nodes)
-                            .await;
+                    if act(&client, keyspace, &mut rng, &boundaries, &nodes).await.is_err() {
+                        client = log_in(&client).await;
+                    }
                 }
                 Ok(())
             }));
-            let events = crate::shell::run(&endpoint, "events --last=1000").unwrap_or_default();
+            let as_root = |password| {
+                run(&endpoint, &format!("events --last=1000 --user=root:{password}")).ok()
+            };
+            let events = run(&endpoint, "events --last=1000").ok();
+            let events =
+                events.or_else(|| PASSWORDS.into_iter().find_map(as_root)).unwrap_or_default();
             let [splits, merges, moves] =
                 ["splits at", "is merged", "moves from"].map(|text| events.matches(text).count());
             println!("{splits} splits, {merges} merges, {moves} moves");
         });
-        Self(Some((stop, thread)))
+        Ok(Self(Some((stop, thread))))
     }
+}
+
+/// The steps for `default` change the administrators of the cluster: they switch authentication on and off, and change passwords.
+async fn log_in(client: &Client) -> Client {
+    let anonymous = client.with_token(None);
+    for password in PASSWORDS {
+        if let Ok(token) = anonymous.authenticate("root", password).await {
+            return client.with_token(Some(&token));
+        }
+    }
+    anonymous
 }
 
 async fn act(
     client: &Client,
+    keyspace: &str,
     rng: &mut Rng,
     boundaries: &[&'static str],
     nodes: &[u64],
 ) -> Result<()> {
     let (name, key) =
-        ("split".to_owned(), bytes::Bytes::from(boundaries[rng.index(boundaries.len())]));
+        (keyspace.to_owned(), bytes::Bytes::from(boundaries[rng.index(boundaries.len())]));
     let request = pb::RangeListRequest { name: name.clone(), key: key.clone(), skip: 0 };
     let range = client
         .call::<_, pb::RangeListResponse>(keyspaces::RANGE_LIST, &request)

@@ -68,9 +68,9 @@ struct Side {
 
 impl Side {
     fn start(program: &Program, files: &Arc<Files>, plan: &Plan, ranges: Ranges) -> Result<Self> {
-        let is_split = ranges != Ranges::One;
+        let has_own_keyspace = ranges != Ranges::One && !plan.splits_default;
         let (default_tls_port, split_port) = (ports::free()?, ports::free()?);
-        let tls_port = if is_split { ports::free()? } else { default_tls_port };
+        let tls_port = if has_own_keyspace { ports::free()? } else { default_tls_port };
         let mut cluster = Cluster::spawn_with(program, 1, |settings| {
             settings.program.extra.extend(tls::flags(
                 files,
@@ -82,23 +82,31 @@ impl Side {
             settings
                 .program
                 .extra
-                .extend(is_split.then(|| format!("--listen-keyspace-urls={urls}")));
+                .extend(has_own_keyspace.then(|| format!("--listen-keyspace-urls={urls}")));
             settings.program.extra.extend(plan.tokens.iter().flat_map(|kind| kind.flags(files)));
         })?;
         cluster.wait_ready()?;
         let mut endpoint = cluster.endpoints();
         let operator = match ranges {
             Ranges::One => None,
+            Ranges::Many if plan.splits_default => {
+                for key in BOUNDARIES.split(',') {
+                    crate::shell::run(&endpoint, &format!("range split {key}"))?;
+                }
+                None
+            }
             Ranges::Many => crate::shell::run(
                 &endpoint,
                 &format!("keyspace create split --split-at={BOUNDARIES}"),
             )
             .map(|_| None)?,
             Ranges::Changing => {
-                crate::shell::run(
-                    &endpoint,
-                    "keyspace create split --replicas=1; range move 3 --leader=m1",
-                )?;
+                let (name, commands) = if plan.splits_default {
+                    ("default", "keyspace update default --replicas=1; range move 2 --leader=m1")
+                } else {
+                    ("split", "keyspace create split --replicas=1; range move 3 --leader=m1")
+                };
+                crate::shell::run(&endpoint, commands)?;
                 let token = format!("--token={}", crate::shell::run(&endpoint, "node token")?);
                 let mut second = cluster.joining_node("m2", &[&token])?;
                 second
@@ -106,10 +114,10 @@ impl Side {
                     .extra
                     .retain(|flag| !cluster.servers[0].settings.program.extra.contains(flag));
                 cluster.join(second)?.wait_ready()?;
-                Some(Operator::start(endpoint.clone(), CHANGING_BOUNDARIES, plan.seed))
+                Some(Operator::start(endpoint.clone(), name, CHANGING_BOUNDARIES, plan.seed)?)
             }
         };
-        if is_split {
+        if has_own_keyspace {
             endpoint = format!("127.0.0.1:{split_port}");
         }
         let client = Client::new(&endpoint)?;

@@ -28,7 +28,7 @@ use crate::rpc::{Client, RpcError};
 /// `alice` also has a client certificate.
 const USERS: [&str; 4] = ["root", "alice", "bert", "carol"];
 const ROLES: [&str; 4] = ["a", "b", "c", TWINS];
-const PASSWORDS: [&str; 2] = ["one", "two"];
+pub(super) const PASSWORDS: [&str; 2] = ["one", "two"];
 
 /// The only role whose permissions begin with the same key.
 const TWINS: &str = "twins";

@@ -119,6 +119,18 @@ fn a_corrupt_member_is_repaired_after_it_has_caught_up() {
     outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", cluster.servers[2].log_end()));
 }
 
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn the_initial_check_covers_the_data_ranges_of_default() {
+    check(block_on(async {
+        let mut cluster = Cluster::start(&quorate()?.with(&["--initial-corrupt-check"]), 3)?;
+        run(&cluster.endpoints(), "put a 1; range split b")?;
+        give_wrong_data(&mut cluster).await?;
+        cluster.servers[2].restart()?;
+        third_is_repaired(&mut cluster, "default")
+    }));
+}
+
 /// Gives the third member valid but wrong data. It is down afterwards. Returns a client of the first one.
 async fn give_wrong_data(cluster: &mut Cluster) -> Result<Client> {
     let first = store_and_kill(cluster).await?;

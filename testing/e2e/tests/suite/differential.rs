@@ -23,8 +23,20 @@ fn oracle() -> Program {
     tools::oracle().expect("etcd 3.7")
 }
 
-/// Runs the plan from the environment, or replays a part of it. Checks that it has covered enough.
 fn compare(tokens: Option<Tokens>, ranges: Ranges, requests: u64, kinds: usize, errors_min: usize) {
+    let splits_default = std::env::var("QUORATE_SPLIT").is_ok_and(|name| name == "default");
+    compare_in(splits_default, tokens, ranges, requests, kinds, errors_min);
+}
+
+/// Runs the plan from the environment, or replays a part of it. Checks that it has covered enough.
+fn compare_in(
+    splits_default: bool,
+    tokens: Option<Tokens>,
+    ranges: Ranges,
+    requests: u64,
+    kinds: usize,
+    errors_min: usize,
+) {
     let subject = subject().unwrap();
     let plan = Plan {
         requests: variable("QUORATE_REQUESTS", requests),
@@ -33,6 +45,7 @@ fn compare(tokens: Option<Tokens>, ranges: Ranges, requests: u64, kinds: usize, 
         variant: None,
         tokens,
         ranges,
+        splits_default,
     };
     if let Ok(text) = std::env::var("QUORATE_REPLAY") {
         let (seed, numbers) = text.split_once(':').expect("SEED:NUMBER,NUMBER,...");
@@ -106,6 +119,19 @@ fn changing_ranges_with_jwt_tokens() {
     compare(Some(Tokens::Jwt), Ranges::Changing, REQUESTS / 100, 17 + 17, 25);
 }
 
+/// This includes the calls for members.
+#[test]
+#[ignore = "ci: needs a real etcd"]
+fn split_default_without_users() {
+    compare_in(true, None, Ranges::Many, REQUESTS / 20, 18, 10);
+}
+
+#[test]
+#[ignore = "ci: needs a real etcd"]
+fn changing_default_with_simple_tokens() {
+    compare_in(true, Some(Tokens::Simple), Ranges::Changing, REQUESTS / 20, 17 + 17, 25);
+}
+
 /// Compares two real etcds. There must be no difference, unless the responses of one are changed to contain a
 /// mistake.
 #[test]
@@ -118,6 +144,7 @@ fn every_mistake_in_a_response_is_detected() {
         variant: None,
         tokens: None,
         ranges: Ranges::One,
+        splits_default: false,
     };
     e2e::rpc::block_on(run(&oracle(), &oracle(), &plan)).expect("two etcds are equal");
     for variant in Variant::ALL {

@@ -50,6 +50,7 @@ mod scale;
 mod shards;
 mod slow_range;
 mod snapshot_files;
+mod split_default;
 mod split_limits;
 mod split_reads;
 mod status;

@@ -70,6 +70,11 @@ impl Catalog {
         Ok(placed.filter(is_ready).as_ref().map(Keyspace::of))
     }
 
+    /// The record of `default`.
+    pub(crate) fn default_record(&self) -> Result<catalog::Keyspace, Finding> {
+        Ok(self.0.keyspace(KeyspaceId::DEFAULT).map_err(unreadable)?.unwrap_or_default())
+    }
+
     /// Whether the range belonged to a keyspace that was deleted, or to an attempt to load one.
     pub(crate) fn was_deleted(&self, range: RangeId) -> bool {
         self.0.was_deleted(range) == Ok(true)

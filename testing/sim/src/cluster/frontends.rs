@@ -51,8 +51,7 @@ impl Cluster {
             return Ok(Catalog::DEFAULT);
         }
         let busiest = env::SplitMix64::new(self.plan.seed ^ 0xb5_1e57).below(names);
-        // `default` is never split.
-        let busiest = if self.plan.profile.boundaries > 0 { 1 } else { busiest };
+        let busiest = self.split_keyspace_number().unwrap_or(busiest);
         let (first, second) = BUSIEST_SHARES;
         let number = match self.net.draw(16) {
             share if share < first => busiest,

@@ -95,6 +95,12 @@ impl Cluster {
         let ready: Vec<NodeId> = self.hosts.keys().copied().filter(is_ready).collect();
         let Some(&id) = ready.get(self.pick(ready.len())) else { return Ok(()) };
         self.start_added();
+        if self.plan.profile.splits_default && self.net.draw(3) > 0 {
+            if !self.split_default(id)? {
+                self.send_drawn_request(id, catalog::DEFAULT_KEYSPACE)?;
+            }
+            return Ok(());
+        }
         let number = 1 + self.net.draw(self.plan.profile.ranges);
         self.send_drawn_request(id, &self.keyspace_name(number))
     }

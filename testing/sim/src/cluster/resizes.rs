@@ -88,6 +88,11 @@ impl Cluster {
             for (_, name) in OUTCOMES.iter().filter(|(text, _)| event.text.contains(text)) {
                 self.tally.count(name);
             }
+            if catalog.default_record()?.is_split() {
+                for (_, name) in OF_DEFAULT.iter().filter(|(text, _)| event.text.contains(text)) {
+                    self.tally.count(name);
+                }
+            }
         }
         if let Some(change) =
             catalog.placed()?.into_iter().find_map(|one| one.keyspace.resizes.running)
@@ -210,4 +215,13 @@ const OUTCOMES: [(&str, &str); 7] = [
     ("(size)", "resize: by size"),
     ("(small and idle)", "resize: by idleness"),
     ("is undone", "resize: undone by a recovery"),
+];
+
+/// The same for the events that count while `default` is split.
+const OF_DEFAULT: [(&str, &str); 5] = [
+    ("keyspace default: range 2 becomes the root", "split default: first split"),
+    ("is added with the peer URLs", "split default: member added"),
+    ("is leaving", "split default: member leaves"),
+    ("is removed by a recovery", "split default: node lost"),
+    ("keyspace default: range", "split default: ranges changed"),
 ];

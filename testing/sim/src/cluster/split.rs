@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catalog::{KeyspaceAction, KeyspaceChange, PrefixRules, ResizeRequest, SplitMode};
 use etcd::split::RangeRow;
 use history::record::History;
 use multiraft::{NodeId, RangeId};
@@ -31,20 +32,59 @@ pub(super) struct Root {
 const CREATION_WITHIN: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Delays most plans until a split keyspace is ready. Otherwise early faults would often leave their clients only `default`.
+    /// The number of the split keyspace that most clients use, if the plan has one.
+    pub(super) fn split_keyspace_number(&self) -> Option<u64> {
+        let profile = &self.plan.profile;
+        (profile.boundaries > 0).then_some(u64::from(!profile.splits_default))
+    }
+
+    /// Delays most plans until that keyspace is ready. Otherwise early faults would often leave their clients only one range. Half
+    /// of the plans do not wait for `default`, so that its first split meets faults and changes of the members.
     pub(super) fn wait_for_split_keyspace(&mut self) -> Result<(), Finding> {
-        if self.plan.profile.boundaries == 0 || self.net.draw(8) == 0 {
+        let Some(number) = self.split_keyspace_number() else { return Ok(()) };
+        let splits_default = self.plan.profile.splits_default;
+        if self.net.draw(if splits_default { 2 } else { 8 }) == 0 {
             return Ok(());
         }
         while self.now < CREATION_WITHIN {
             self.run_until(self.now + self.plan.profile.election() / 4)?;
-            let catalog = self.leader().and_then(|id| self.catalog(id));
-            let found = catalog.map(|catalog| catalog.by_name(&self.keyspace_name(1)));
-            if found.transpose()?.flatten().is_some() {
+            let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { continue };
+            let exists = catalog.by_name(&self.keyspace_name(number))?.is_some();
+            if exists && (!splits_default || catalog.default_record()?.is_split()) {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Sometimes asks for the first split of `default`: by a setting, by a rule or by commands. Returns whether it has.
+    pub(super) fn split_default(&mut self, id: NodeId) -> Result<bool, Finding> {
+        let record = self.catalog(id).expect("the member is running").default_record()?;
+        if record.is_split() || !record.resizes.queue.is_empty() || self.net.draw(2) == 0 {
+            return Ok(false);
+        }
+        let mut update = KeyspaceChange::new(KeyspaceAction::Update, &record.name);
+        let boundaries = self.draw_boundaries();
+        match self.net.draw(4) {
+            0 if self.plan.profile.resizes => {
+                update.settings.set_split(SplitMode::Always);
+                update.settings.range_bytes = Some(500 << self.net.draw(4));
+                self.change_catalog(id, update.into())?;
+            }
+            1 => {
+                let rules = Some(self.draw_rules());
+                update.prefix_rules.push(PrefixRules { prefix: boundaries[0].clone(), rules });
+                self.change_catalog(id, update.into())?;
+            }
+            _ => {
+                for key in boundaries {
+                    let split =
+                        ResizeRequest { keyspace: record.id().0, key, ..Default::default() };
+                    self.change_catalog(id, split.into())?;
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// The boundaries of a new keyspace. Most are among the first keys, which all clients use.

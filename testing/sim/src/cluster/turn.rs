@@ -329,7 +329,7 @@ impl Cluster {
             self.rules.entry(range).or_default().applied_revision(commit.revision.0);
             self.notify_frontend(id, range, Some(commit));
         }
-        if has_new_records && self.plan.profile.resizes {
+        if has_new_records && (self.plan.profile.resizes || self.plan.profile.splits_default) {
             self.check_descriptors(id)?;
         }
         for range in output.moved.drain(..) {

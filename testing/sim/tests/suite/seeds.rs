@@ -28,6 +28,24 @@ fn a_seed_with_splits_and_merges_is_clean() {
     assert_clean("1 --resize", &Plan::draw_resized(1));
 }
 
+/// The search ends with the first seed in which the members change while `default` is split.
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn seeds_with_splits_also_split_default() {
+    let plans = (1..=100).map(Plan::draw_split).filter(|plan| plan.profile.splits_default);
+    for plan in plans {
+        let outcome = sim::run(&plan, Detail::Nothing);
+        if let Some(violation) = outcome.violation {
+            panic!("{violation}\nreplay: cargo xtask sim replay {} --split", plan.seed);
+        }
+        let events = ["split default: first split", "split default: member added"];
+        if events.iter().all(|event| outcome.tally.of(event) > 0) {
+            return;
+        }
+    }
+    panic!("no seed has added a member to a split default");
+}
+
 /// Even with short entries, a request or an expired lease deletes any number of keys, and all members delete the same.
 #[test]
 #[ignore = "night: takes a minute"]

@@ -206,8 +206,11 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
             Err(error) if is_not_found(&error) => return Ok(false),
             found => found?,
         };
-        // `default` cannot be deleted, so a restore replaces it if it is lost.
-        if name == DEFAULT_KEYSPACE && keyspace.state() == KeyspaceState::Lost {
+        // `default` cannot be deleted, so a restore replaces it if it is lost. A lost data range needs a refill instead.
+        if name == DEFAULT_KEYSPACE
+            && keyspace.state() == KeyspaceState::Lost
+            && keyspace.failing_ranges.is_empty()
+        {
             return Ok(false);
         }
         if keyspace.is_ready && !entry.is_origin_of(&keyspace) {

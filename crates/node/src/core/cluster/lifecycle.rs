@@ -68,7 +68,7 @@ pub(in crate::core) struct Lifecycle {
     pub(in crate::core) needs_durable: u64,
     /// The index that the last such checkpoint included, and when the next one may begin.
     requested: (u64, Duration),
-    /// The range of `default`, if this node has had a replica of it.
+    /// The only range or the root of `default`, if this node has had a replica of it.
     pub(in crate::core) default_range: Option<RangeId>,
     /// Until this time, a keyspace whose deletion this node has applied may still have a range lease.
     old_leases_until: Duration,
@@ -418,9 +418,9 @@ impl<E: Engine> Shard<E> {
     #[cfg_attr(feature = "broken", broken::variants)]
     fn add_replica(&mut self, now: Duration, placed: &Placed, id: ReplicaId) -> Result<(), Fatal> {
         let (range, placement, priority) =
-            (placed.range.id(), &placed.range.placement, placed.keyspace.priority());
+            (placed.range.id(), &placed.range.placement, placed.priority());
         self.shared.store.set_priority(range, priority);
-        if placed.keyspace.id() == KeyspaceId::DEFAULT {
+        if placed.keyspace.id() == KeyspaceId::DEFAULT && placed.range.root().is_none() {
             self.lifecycle.default_range = Some(range);
         }
         let (nodes, founders) =

@@ -3,7 +3,7 @@
 //! A keyspace has one range, or a root and data ranges (`writes`). A request names its range, and takes the
 //! same path in each: the leader of the range evaluates and proposes it, and all members write it to their shared log and
 //! apply it. Ranges differ only in their priority, which selects their [`RangeLimits`] and the order of their elections
-//! and snapshots. The *system range* contains the catalog. It and the range of `default` have a high priority, and never
+//! and snapshots. The *system range* contains the catalog. It and the first range of `default` have a high priority, and never
 //! sleep.
 //!
 //! An idle range *sleeps*: it has a replica in the store, but no [`Group`]. The empty entries that new leaders append are

@@ -42,7 +42,7 @@ impl<E: Engine> Shard<E> {
         self.shared.node.control()
     }
 
-    /// The range that etcd's status and metrics describe: that of `default`, or without its replica the system range.
+    /// The range that etcd's status and metrics describe: the first one of `default`, or without its replica the system range.
     #[must_use]
     pub fn shown_range(&self) -> RangeId {
         self.lifecycle

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{BOUNDARY_BYTES_MAX, KeyspaceId, Placed, SplitMode};
+use catalog::{BOUNDARY_BYTES_MAX, Placed, SplitMode};
 use etcd::Request;
 
 /// The smaller half must have at least this part of the size limit.
@@ -69,7 +69,7 @@ struct WriteSample {
 impl SplitPolicy {
     pub(in crate::core) fn follow(&mut self, Placed { keyspace, range }: &Placed) {
         let mode = keyspace.settings.split();
-        let is_automatic = mode != SplitMode::Never && keyspace.id() != KeyspaceId::DEFAULT;
+        let is_automatic = mode != SplitMode::Never && !keyspace.rules.follows_members;
         let range_bytes = is_automatic.then(|| keyspace.effective_range_bytes());
         if self.range_bytes != range_bytes {
             self.range_bytes = range_bytes;
