@@ -69,6 +69,9 @@ pub struct RangeDescriptor {
     /// In the first range of a keyspace: whether its leader should end the alarm `NOSPACE`, because the quota was raised.
     #[prost(bool, tag = "14")]
     pub ends_space_alarm: bool,
+    /// Whether a split by load has created the boundary at its start. An automatic merge then waits longer.
+    #[prost(bool, tag = "15")]
+    pub is_for_load: bool,
 }
 
 impl RangeDescriptor {

@@ -83,6 +83,11 @@ pub fn check_state(
     let is_resized = view.span_version() > 0;
     let has_role = view.meta_get(rows::LAYOUT)?.or(view.meta_get(rows::SPAN)?).is_some();
     require(!is_resized || has_role, || "it has a version of a span, but no span".to_owned())?;
+    if let Some(staged) = view.staged() {
+        let span = DataSpan::of(view).map_err(|_| malformed(rows::SPAN))?;
+        let follows_span = span.is_some_and(|span| span.keys().end.as_ref() == Some(&staged.from));
+        require(follows_span, || "its staged keys do not follow its span".to_owned())?;
+    }
     let mut checker = Checker {
         view,
         expected,

@@ -48,6 +48,8 @@ pub struct Limits {
     pub response_bytes_max: usize,
     /// A part of a streamed range ends when its keys and values have this size.
     pub stream_chunk_bytes: usize,
+    /// The maximum size of the keys and values that one step of a merge moves. A larger record gets a step of its own.
+    pub merge_step_bytes: usize,
 }
 
 impl Default for Limits {
@@ -71,6 +73,7 @@ impl Default for Limits {
             bcrypt_cost_max: 14,
             response_bytes_max: 1 << 30,
             stream_chunk_bytes: 1 << 20,
+            merge_step_bytes: 1 << 20,
         }
     }
 }

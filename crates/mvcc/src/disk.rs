@@ -17,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 use crate::engine::{EngineError, Snapshot, Table};
 use crate::layout::{self, Mark};
 use crate::record::from_summary;
+use crate::staging::Staged;
 use crate::types::{KeySpan, Record, Revision};
 use crate::view::Values;
 
@@ -36,6 +37,8 @@ pub(crate) struct Disk {
     pub(crate) mark: Mark,
     /// The newest revision that the tables may contain versions of.
     pub(crate) newest: Revision,
+    /// Each read of `Latest` must end before these keys.
+    pub(crate) staged: Option<Staged>,
 }
 
 /// A version that a cursor has found; without a record it is a tombstone.
@@ -57,7 +60,8 @@ impl Disk {
             Some(row) => layout::read_revision(&row)?,
             None => mark.revision,
         };
-        Ok(Self { snapshot, mark, newest: pending.max(mark.revision) })
+        let staged = Staged::load(&*snapshot)?;
+        Ok(Self { snapshot, mark, newest: pending.max(mark.revision), staged })
     }
 
     /// Whether a read at `at` only needs `Latest`.
@@ -84,6 +88,9 @@ impl Disk {
 
     /// The version of `key` in `Latest`.
     fn latest(&self, key: &[u8], values: Values) -> Result<Option<Record>, EngineError> {
+        if self.visible_end().is_some_and(|end| key >= end) {
+            return Ok(None);
+        }
         let row = match values {
             Values::Read => self.snapshot.get(Table::Latest, key)?,
             Values::Skip => self
@@ -201,6 +208,7 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     fn new(disk: &Arc<Disk>, table: Table, span: &KeySpan, at: Revision) -> Self {
+        let span = disk.visible(span);
         let (start, end) = match table {
             Table::Latest => (span.start.clone(), span.end.clone()),
             _ => (

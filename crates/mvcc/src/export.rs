@@ -1,8 +1,8 @@
 //! Exports a state as a stream of chunks, to copy it to another member.
 //!
 //! The stream contains all versions that can be read from the view ([`crate::history`]) as rows of [`crate::layout`]:
-//! first the mark, then keys and versions, events, meta keys, and finally the number of rows. The rows of each table
-//! are in ascending order. The export reads the data while it is being sent, so it holds only one chunk and the current
+//! first the mark, then keys and versions, [staged](crate::staging) keys, events, meta keys, and finally the number of rows.
+//! The rows of each table are in ascending order. The export reads the data while it is being sent, so it holds only one chunk and the current
 //! row in memory.
 //!
 //! A row consists of its kind (1 byte), the lengths of its key and its value (varints), the key and the value. The
@@ -62,6 +62,8 @@ impl Kind {
 enum Stage<'a> {
     Mark,
     Versions(History<'a>),
+    /// The staged keys from this one on.
+    Staged(Bytes),
     Events(Events<'a>, EventsWriter),
     Meta(MetaScan<'a>),
     End,
@@ -131,12 +133,21 @@ impl Export<'_> {
                     }
                     self.key = Some(found.key);
                 }
-                None => {
-                    let (from, to) = (self.view.compacted(), self.view.revision());
-                    let events = Events::new(self.view.levels(), from, to);
-                    self.stage = Stage::Events(events, EventsWriter::new(EVENTS_ROW_BYTES));
-                }
+                None => match self.view.staged() {
+                    Some(staged) => self.stage = Stage::Staged(staged.from.clone()),
+                    None => self.begin_events(),
+                },
             },
+            Stage::Staged(start) => {
+                let records = self.view.levels().disk.staged_records(start, CHUNK_BYTES_MAX)?;
+                match records.last() {
+                    Some(last) => *start = [&last.key()[..], &[0]].concat().into(),
+                    None => self.begin_events(),
+                }
+                for record in records {
+                    self.row(Kind::Latest, &record.key(), &record.encoded);
+                }
+            }
             Stage::Events(events, writer) => {
                 let part = events.next_keys()?;
                 match &part {
@@ -162,6 +173,11 @@ impl Export<'_> {
             Stage::Over => {}
         }
         Ok(())
+    }
+
+    fn begin_events(&mut self) {
+        let events = Events::new(self.view.levels(), self.view.compacted(), self.view.revision());
+        self.stage = Stage::Events(events, EventsWriter::new(EVENTS_ROW_BYTES));
     }
 
     /// The mark of the imported state. Obsolete rows are not exported, so the importer has nothing to collect.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::audit::Audit;
+use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, Replace, Table, Write};
 use crate::events::EventPosition;
 use crate::export::{CHUNK_HEAD_BYTES, Kind, chunk_sum};
@@ -72,6 +73,7 @@ pub struct Import<E: Engine> {
     last: [Bytes; 4],
     bytes: usize,
     has_written: bool,
+    has_staged: bool,
 }
 
 impl<E: Engine> Import<E> {
@@ -92,6 +94,7 @@ impl<E: Engine> Import<E> {
             last: Default::default(),
             bytes: 0,
             has_written: false,
+            has_staged: false,
         }
     }
 
@@ -129,9 +132,27 @@ impl<E: Engine> Import<E> {
             return Err(ImportError::CutShort);
         };
         let mark = Mark { collected_changes: 0, ..mark };
-        self.audit.finish(&mark)?;
+        let staged_keys = self.staged_keys()?;
+        self.audit
+            .finish(&Mark { live_keys: mark.live_keys.saturating_add(staged_keys), ..mark })?;
         self.flush(last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
+    }
+
+    /// The number of [staged](crate::staging) keys. Their description follows them, so only the engine can confirm it.
+    fn staged_keys(&mut self) -> Result<u64, ImportError> {
+        if !self.has_staged {
+            return Ok(0);
+        }
+        self.flush([marker()])?;
+        let disk = match Disk::load(Box::new(self.engine.snapshot()?)) {
+            Err(EngineError::Corrupted(problem)) => return Err(ImportError::Impossible(problem)),
+            result => result?,
+        };
+        match &disk.staged {
+            Some(staged) if disk.count_rows(&staged.from, None)? == staged.keys => Ok(staged.keys),
+            _ => Err(ImportError::Malformed("wrong number of staged keys")),
+        }
     }
 
     /// The next row, if it is complete.
@@ -178,7 +199,10 @@ impl<E: Engine> Import<E> {
             Kind::Events => {
                 (Table::Events, events_row(key, &value, newest, &mut self.events, &mut self.audit)?)
             }
-            Kind::Meta => (Table::Meta, layout::meta_row(&key)),
+            Kind::Meta => {
+                self.has_staged |= key.starts_with(crate::staging::PREFIX);
+                (Table::Meta, layout::meta_row(&key))
+            }
             Kind::Mark | Kind::End => {
                 self.over = value[..] == self.rows.to_be_bytes() && key.is_empty();
                 let wrong = ImportError::Malformed("wrong number of rows");

@@ -60,7 +60,7 @@
 //! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
 //! - `hash`, `export`, `import`: compare states and copy them to other members
 //! - `relocate`: moves an imported state into the partition of its range
-//! - `resize`: splits and merges
+//! - `resize`, [`staging`]: splits and merges
 //! - `load`: builds a state from the data of another system
 //! - `audit`: checks that an imported or loaded state is possible
 //! - `model`: the main test
@@ -108,6 +108,7 @@ mod relocate;
 mod resize;
 mod scan;
 mod span;
+pub mod staging;
 mod state;
 mod types;
 mod view;
@@ -127,7 +128,7 @@ pub use load::{Load, version_place};
 pub use meta::MetaScan;
 pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
-pub use resize::{Heir, MovedKeys, Resize, Resizer, WriteRow};
+pub use resize::{Arrival, Heir, MovedKeys, Resize, Resizer, WriteRow};
 pub use scan::Scan;
 pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};

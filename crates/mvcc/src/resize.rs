@@ -8,6 +8,8 @@
 //! | `Events` | are written again for each half, because one row names many keys. They contain no values |
 //! | `Meta` | only the [`attached`] rows move |
 //!
+//! A merge has one such entry for each of its steps. All but the last one only [stage](staging) keys.
+//!
 //! Views from before the entry keep all their keys. [`View::span_version`] tells them from later ones.
 
 use std::collections::VecDeque;
@@ -21,6 +23,7 @@ use crate::engine::partition::Partition;
 use crate::engine::{Engine, EngineError, Replace, Sink, Table};
 use crate::events::next_on_disk;
 use crate::layout::{self, EventsWriter, Mark};
+use crate::staging::{self, Staged};
 use crate::{
     AppliedMark, Done, EventPosition, Job, KeySpan, Record, Revision, State, View, attached,
 };
@@ -44,17 +47,27 @@ pub struct Resize {
 /// The direction of a [`Resize`].
 #[derive(Clone, Debug)]
 pub enum MovedKeys {
-    /// The keys from this one on leave with their history. Without an heir, they are dropped.
+    /// The keys from this one on leave with their history. Without an heir, they are dropped. Staged keys always are.
     Out(Bytes, Option<Heir>),
     /// Keys without a history arrive.
-    In {
-        /// Their versions in key order, all older than `compacted`. The state must have none of these keys.
-        records: Vec<Record>,
-        /// The state has at least this revision afterwards.
-        revision: Revision,
-        /// It is compacted at least here. This must not exceed `revision`.
-        compacted: Revision,
-    },
+    In(Arrival),
+}
+
+/// The keys of one step of a merge.
+#[derive(Clone, Debug)]
+pub struct Arrival {
+    /// No key that arrives is before this one, and all keys that the state shows are.
+    pub from: Bytes,
+    /// Their versions in key order, all older than `compacted`.
+    pub records: Vec<Record>,
+    /// The state has at least this revision afterwards.
+    pub revision: Revision,
+    /// It is compacted at least here. This must not exceed `revision`.
+    pub compacted: Revision,
+    /// Whether the records follow the staged keys. Otherwise those are dropped.
+    pub keeps_staged: bool,
+    /// The keys are staged for this [span version](Staged::span_version). With `None`, the state shows them all.
+    pub staged_for: Option<u64>,
 }
 
 /// The new state that receives keys.
@@ -115,15 +128,7 @@ impl<E: Engine> Resizer<E> {
             MovedKeys::Out(from, heir) => {
                 self.give(mark, derive, &resize.meta, from, heir.as_ref())?
             }
-            MovedKeys::In { records, revision, compacted } => {
-                let mark = Mark {
-                    revision: mark.revision.max(*revision),
-                    compacted: mark.compacted.max(*compacted),
-                    live_keys: mark.live_keys + records.len() as u64,
-                    ..mark
-                };
-                self.take(mark, &resize.meta, records)?;
-            }
+            MovedKeys::In(arrival) => self.take(mark, &resize.meta, arrival)?,
         }
         let disk = Disk::load(Box::new(self.job.engine.snapshot()?))?;
         Ok(Done { ticket: self.job.ticket.clone(), disk })
@@ -131,21 +136,77 @@ impl<E: Engine> Resizer<E> {
 
     fn take(
         &self,
-        mark: Mark,
+        mut mark: Mark,
         meta: &[(Bytes, Bytes)],
-        records: &[Record],
+        arrival: &Arrival,
     ) -> Result<(), EngineError> {
-        let row =
-            |record: &Record| Some((attached::row(record.lease?, &record.key()), Bytes::new()));
-        let mut rows: Vec<_> = records.iter().filter_map(row).chain(meta.iter().cloned()).collect();
+        let Arrival { from, records, revision, compacted, keeps_staged, staged_for } = arrival;
+        mark.revision = mark.revision.max(*revision);
+        mark.compacted = mark.compacted.max(*compacted);
+
+        // 1. The keys of earlier steps stay where they are, or are dropped. Their meta rows remain only while they are staged.
+        let kept = self.view.staged().filter(|_| *keeps_staged);
+        let shows_kept = kept.is_some() && staged_for.is_none();
+        let mut spans = Vec::new();
+        if let Some(staged) = self.view.staged() {
+            if !keeps_staged {
+                let span = KeySpan { start: staged.from.clone(), end: None };
+                spans.push(Replace { table: Table::Latest, span, source: None });
+            }
+            if !keeps_staged || shows_kept {
+                spans.push(Replace {
+                    table: Table::Meta,
+                    span: staging::meta_span(),
+                    source: None,
+                });
+            }
+        }
+
+        // 2. The meta rows decide whether views show the keys.
+        let keys = kept.map_or(0, |staged| staged.keys) + records.len() as u64;
+        let mut rows = meta.to_vec();
+        let mut prefix: &[u8] = &[];
+        if let Some(span_version) = *staged_for {
+            rows.push(Staged { from: from.clone(), keys, span_version, revision: *revision }.row());
+            prefix = staging::PREFIX;
+        } else {
+            mark.live_keys += keys;
+        }
+        for record in records {
+            if let Some(lease) = record.lease {
+                let row = [prefix, &attached::row(lease, &record.key())].concat();
+                rows.push((row.into(), Bytes::new()));
+            }
+        }
         rows.sort();
-        self.job.engine.write_with(&[], &|sink| {
+
+        self.job.engine.write_with(&spans, &|sink| {
             for record in records {
                 sink.set(Table::Latest, &record.key(), Some(&record.encoded))?;
             }
             sink.set(Table::Meta, layout::MARK, Some(&mark.encode()))?;
-            write_meta(&rows, sink)
+            if shows_kept { self.attach_staged(&rows, sink) } else { write_meta(&rows, sink) }
         })
+    }
+
+    /// Attaches the staged keys to their leases, and writes the sorted `rows` between those rows.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn attach_staged(
+        &self,
+        mut rows: &[(Bytes, Bytes)],
+        sink: &mut dyn Sink,
+    ) -> Result<(), EngineError> {
+        let span = KeySpan::prefix(&[staging::PREFIX, attached::PREFIX].concat());
+        let mut staged = self.view.meta_rows(&span)?;
+        while let Some((row, value)) = staged.next_row()? {
+            // broken DetachesStagedKeys: break;
+            let row = row.slice(staging::PREFIX.len()..);
+            let (before, after) = rows.split_at(rows.partition_point(|(key, _)| *key < row));
+            write_meta(before, sink)?;
+            write_meta(&[(row, value)], sink)?;
+            rows = after;
+        }
+        write_meta(rows, sink)
     }
 
     fn give(
@@ -165,15 +226,22 @@ impl<E: Engine> Resizer<E> {
         ];
         let mut spans: Vec<Replace> = Vec::new();
         if let Some((partition, _)) = &heir {
-            let renumbered =
-                starts.iter().filter(|(table, _)| *table != Table::Events || from.is_empty());
-            spans.extend(
-                renumbered.map(|(table, start)| partition.replaced(*table, start, Some(own))),
-            );
+            let staged_from = self.view.staged().map(|staged| &staged.from[..]);
+            for (table, start) in &starts {
+                let end = if *table == Table::Latest { staged_from } else { None };
+                if *table != Table::Events || from.is_empty() {
+                    spans.push(partition.replaced_in(*table, start, end, Some(own)));
+                }
+            }
         }
         spans.extend(starts.iter().map(|(table, start)| own.replaced(*table, start, None)));
+        if self.view.staged().is_some() {
+            let KeySpan { start, end } = staging::meta_span();
+            spans.push(own.replaced_in(Table::Meta, &start, end.as_deref(), None));
+        }
+        let live_keys = self.job.disk.count_rows(&[], Some(from))?;
         // The collection repeats its current revision, whose changes have other offsets now.
-        let kept = Mark { live_keys: self.count_before(from)?, collected_changes: 0, ..mark };
+        let kept = Mark { live_keys, collected_changes: 0, ..mark };
         own.inner().write_with(&spans, &|inner| {
             let sink = &mut own.inward(inner);
             self.write_events(from, false, sink)?;
@@ -193,15 +261,6 @@ impl<E: Engine> Resizer<E> {
             self.write_attached(from, Some(&[]), sink)?;
             write_meta(&heir.meta, sink)
         })
-    }
-
-    fn count_before(&self, end: &[u8]) -> Result<u64, EngineError> {
-        let mut count = 0;
-        self.job.disk.snapshot.scan_keys(Table::Latest, &[], Some(end), &mut |_| {
-            count += 1;
-            ControlFlow::Continue(())
-        })?;
-        Ok(count)
     }
 
     /// Writes the events of one half. If all keys leave, so do the rows as they are.
@@ -285,10 +344,12 @@ impl View {
     /// Those of the engine.
     pub fn middle_key(&self, key_bytes_max: usize) -> Result<Option<(Bytes, u64)>, EngineError> {
         let snapshot = &self.levels().disk.snapshot;
+        let visible_end = self.levels().disk.visible_end().map(|end| &end[..]);
         let mut keys = Vec::new();
         for table in [Table::Latest, Table::Versions] {
             let (mut samples, mut stride, mut seen) = (Vec::new(), 1, 0_u64);
-            snapshot.scan_keys(table, &[], None, &mut |row| {
+            let end = if table == Table::Latest { visible_end } else { None };
+            snapshot.scan_keys(table, &[], end, &mut |row| {
                 if seen % stride == 0 {
                     let short =
                         |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(key_bytes_max)]);
@@ -309,7 +370,7 @@ impl View {
         let bytes_from = |key: &[u8]| {
             let versions =
                 snapshot.row_bytes(Table::Versions, &layout::versions_start(key), None)?;
-            Ok::<_, EngineError>(snapshot.row_bytes(Table::Latest, key, None)? + versions)
+            Ok::<_, EngineError>(snapshot.row_bytes(Table::Latest, key, visible_end)? + versions)
         };
         let (all, mut rest, mut best) = (bytes_from(&[])?, &keys[..], None);
         while let (before, [key, after @ ..]) = rest.split_at(rest.len() / 2) {

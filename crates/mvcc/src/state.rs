@@ -212,13 +212,14 @@ impl<E: Engine> State<E> {
         self.now.levels.frozen.as_ref().is_some_and(|frozen| frozen.deletions().next().is_some())
     }
 
-    /// The uncompressed size of the state's rows in the engine, in bytes.
+    /// The uncompressed size of the state's rows in the engine, in bytes. [Staged](crate::staging) keys do not count.
     ///
     /// # Errors
     /// Those of the engine.
     pub fn row_bytes(&self) -> Result<u64, EngineError> {
-        let snapshot = &self.now.levels.disk.snapshot;
-        Table::ALL.into_iter().map(|table| snapshot.row_bytes(table, &[], None)).sum()
+        let disk = &self.now.levels.disk;
+        let tables = Table::ALL.into_iter().map(|table| disk.snapshot.row_bytes(table, &[], None));
+        Ok(tables.sum::<Result<u64, _>>()?.saturating_sub(disk.staged_bytes()?))
     }
 
     /// Applies one log entry in memory and publishes it to readers atomically.

@@ -493,6 +493,7 @@ impl View {
         let mut memtables = Merge::new(sources, Deletions::default(), false);
         let mut count = 0;
         let mut failed = None;
+        let span = self.levels().disk.visible(span);
         if !span.is_empty() {
             let (start, end) = (&span.start, span.end.as_deref());
             let snapshot = &self.published.levels.disk.snapshot;

@@ -411,6 +411,13 @@ impl Plan {
     pub fn draw_resized(seed: u64) -> Self {
         let mut plan = Self::draw_split(seed);
         plan.profile.resizes = true;
+        // Ranges have few keys, so only tiny steps divide a merge.
+        let rng = &mut SplitMix64::new(seed ^ 0x57e9);
+        plan.profile.merge_step_bytes = match rng.below(8) {
+            0..3 => None,
+            3 => Some(2 * usize::try_from(plan.profile.value_bytes_max).unwrap_or(0)),
+            _ => Some(1),
+        };
         plan
     }
 

@@ -117,6 +117,9 @@ pub struct Profile {
     /// Whether the operator splits `default`, which most clients then use. This needs `boundaries`.
     #[serde(default)]
     pub splits_default: bool,
+    /// The size of a step of a merge, unless it is the default.
+    #[serde(default)]
+    pub merge_step_bytes: Option<usize>,
     /// Each process draws its number of shards, up to this one. With 0, it has one.
     #[serde(default)]
     pub shards_max: usize,
@@ -509,6 +512,7 @@ impl Profile {
             boundaries: 0,
             resizes: false,
             splits_default: false,
+            merge_step_bytes: None,
             shards_max: 4,
             applying_bytes_max: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),

@@ -195,6 +195,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "WritesDuringFirstSplit", mistake: None, prepare: with_resizes },
     Variant { name: "OverwritesNewerHeir", mistake: None, prepare: with_resizes },
     Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_resizes },
+    Variant { name: "EndsMergeBeforeLastStep", mistake: None, prepare: with_resizes },
     Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
     // catalog
     Variant { name: "SplitsWhileFollowing", mistake: None, prepare: with_split_default },

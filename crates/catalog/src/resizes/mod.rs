@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | the catalog begins | reserves the *heir*, on the nodes of the old range | |
 //! | all nodes of both ranges report that they are prepared | each has a blank replica of the heir | |
-//! | the root runs the change | the old range gives the heir its keys | the left range takes the keys, or the root refuses |
+//! | the root runs the change | the old range gives the heir its keys | the left range takes the keys in steps, or the root refuses |
 //! | a leader reports the end | that of the heir, which proves that a quorum has the keys | that of the root |
 //!
 //! Only the last step changes the spans of the descriptors, so they always cover their keyspace exactly once. The two ranges do not
@@ -56,6 +56,9 @@ pub struct Resizes {
     /// The number of the last change that the descriptors show.
     #[prost(uint64, tag = "6")]
     pub last_done: u64,
+    /// The part of the keys that the running merge has copied, in percent.
+    #[prost(uint64, tag = "7")]
+    pub copied_percent: u64,
 }
 
 impl Resizes {
@@ -80,6 +83,7 @@ impl Resizes {
     /// Ends the running change, and keeps its request.
     fn stop(&mut self) -> Option<LayoutChange> {
         (self.unprepared, self.is_examined) = (Vec::new(), false);
+        self.copied_percent = 0;
         self.running.take()
     }
 }
@@ -90,7 +94,7 @@ pub struct ResizeReport {
     /// The number of the change.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// The node that is prepared, or 0 if the change has ended.
+    /// The node that is prepared, or 0 in the report of a leader.
     #[prost(fixed64, tag = "2")]
     pub prepared: u64,
     /// Whether the root has refused the merge.
@@ -99,6 +103,9 @@ pub struct ResizeReport {
     /// See [`Keyspace::recoveries`]. A later recovery may have lost the result.
     #[prost(uint64, tag = "4")]
     pub recoveries: u64,
+    /// Present if a merge has not ended yet: see [`Resizes::copied_percent`].
+    #[prost(uint64, optional, tag = "5")]
+    pub copied_percent: Option<u64>,
 }
 
 /// Why no change of these ranges can begin now, as the end of a sentence with "waits for".
@@ -149,11 +156,14 @@ impl Keyspace {
         catalog: &impl Catalog,
         nodes: &[Node],
     ) -> Result<Option<String>, Error> {
-        let Resizes { running, unprepared, queue, .. } = &self.resizes;
+        let Resizes { running, unprepared, queue, copied_percent, .. } = &self.resizes;
         if let Some(LayoutChange { left, right, .. }) = running {
             return Ok(match unprepared.first() {
                 _ if unfit(unprepared.iter().copied(), nodes).is_some() => None,
                 Some(&node) => Some(format!("node {}", crate::jobs::name_of(nodes, node))),
+                None if *copied_percent > 0 => Some(format!(
+                    "the root and the ranges {left} and {right}, which have copied {copied_percent} % of the keys"
+                )),
                 None => Some(format!("the root and the ranges {left} and {right}")),
             });
         }
@@ -237,6 +247,7 @@ fn begin(
             span_version: number,
             heirs: nodes.len() as u64,
             is_automatic: request.reason().is_automatic(),
+            is_for_load: request.reason() == ResizeReason::Load,
             refusal: crate::Refusal::None.into(),
             ends_space_alarm: false,
             ..left.clone()
@@ -264,6 +275,7 @@ fn delete(txn: &mut Transaction<'_>, keyspace: &mut Keyspace, range: RangeId) ->
     ranges::delete(txn, range)
 }
 
+#[cfg_attr(feature = "broken", broken::variants)]
 pub(crate) fn report(
     editor: &mut Editor<'_, '_>,
     range: RangeId,
@@ -273,7 +285,12 @@ pub(crate) fn report(
     let mut keyspace = before.clone();
     if keyspace.resizes.running.as_ref().is_some_and(|change| change.number == report.number) {
         keyspace.resizes.unprepared.retain(|&node| node != report.prepared);
-        if report.prepared == 0 && report.recoveries == keyspace.recoveries {
+        // The end of a merge deletes the right range, so a report on its progress must not count as that (P7).
+        let copied_percent = report.copied_percent;
+        // broken EndsMergeBeforeLastStep: let copied_percent = None::<u64>;
+        if let Some(percent) = copied_percent {
+            keyspace.resizes.copied_percent = keyspace.resizes.copied_percent.max(percent.min(100));
+        } else if report.prepared == 0 && report.recoveries == keyspace.recoveries {
             end(editor, &mut keyspace, report.is_refused)?;
         }
     }
@@ -295,7 +312,7 @@ fn end(
         (change.clone(), shown_key(&change.key));
     let what = match is_merge {
         true if is_refused => format!(
-            "range {right} is not merged into range {left}, because it is not small and idle"
+            "range {right} is not merged into range {left}, because it is not idle, or the nodes cannot copy its keys"
         ),
         true => {
             format!("range {right} is merged into range {left}, which removes the boundary {key}")

@@ -30,7 +30,7 @@ pub enum ResizeReason {
     Size = 2,
     /// The range keeps its node busy.
     Load = 3,
-    /// The range is small, and has no history.
+    /// The range and its left neighbour are small and idle.
     Idle = 4,
 }
 

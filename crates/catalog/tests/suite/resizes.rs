@@ -85,6 +85,27 @@ fn a_change_is_cancelled_only_before_all_nodes_are_prepared() {
 }
 
 #[test]
+fn the_progress_of_a_merge_is_shown_and_does_not_end_it() {
+    let mut leader = with_keyspace(&THREE, SplitMode::Never);
+    leader.resize("g", false, ResizeReason::Operator).unwrap();
+    leader.complete_resizes();
+    leader.resize("g", true, ResizeReason::Operator).unwrap();
+    for node in THREE {
+        leader.report_prepared(node);
+    }
+    // The second report is late.
+    for copied_percent in [Some(40), Some(20)] {
+        let number = leader.keyspace().resizes.last_begun;
+        let report = ResizeReport { number, copied_percent, ..ResizeReport::default() };
+        leader.step(&leader.range("a"), RangeStep::Resize(report));
+    }
+    let reason = leader.keyspace().resize_waits_for(&leader.view(), &[]).unwrap().unwrap();
+    assert!(reason.ends_with("which have copied 40 % of the keys"), "{reason}");
+    assert!(leader.complete_resizes().is_empty());
+    assert_eq!(leader.keyspace().resizes.copied_percent, 0);
+}
+
+#[test]
 fn the_rules_of_a_new_prefix_wait_for_the_split_at_its_end() {
     let mut leader = with_keyspace(&THREE, SplitMode::Never);
     leader.resize("eu/5", false, ResizeReason::Operator).unwrap();

@@ -1,5 +1,6 @@
 //! `quorate range`: lists, finds, splits, merges and moves ranges.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,6 +17,8 @@ use crate::print::print;
 
 /// How often a command checks its range.
 const POLL: Duration = Duration::from_millis(100);
+/// It says what it waits for after this time.
+const QUIET_MAX: Duration = Duration::from_secs(1);
 
 /// It gives up if the range has neither moved nor arrived for this time. A move itself takes as long as its data needs.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -61,8 +64,8 @@ pub(crate) enum RangeCommand {
     },
     /// Merge the range of --keyspace that begins at a key into the one before it
     ///
-    /// The range must have at most 256 KiB of keys and values, and the keyspace must be compacted at a later revision than that of
-    /// its last write.
+    /// The keyspace must be compacted at a later revision than that of the range's last write. The keys are copied in steps while
+    /// clients run, and the command shows the progress. A write to the range meanwhile cancels the merge.
     Merge {
         /// The first key of the range, as in `quorate range list`
         #[arg(value_parser = parse_boundary)]
@@ -169,10 +172,9 @@ async fn merge(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspa
         }
     }
     Err(Exit::failed(format!(
-        "the range at {} is not small and idle. A merge needs at most {} KiB of keys and values, and a compaction at a later \
-         revision than that of the range's last write. If it is small, put a key into another range, and compact at that revision",
-        mvcc::shown_key(&key),
-        etcd::split::MERGED_BYTES_MAX >> 10
+        "the range at {} is not idle, or `quorate status` shows a full disk or a lost range. A merge needs a compaction at a \
+         later revision than that of the range's last write: put a key into another range, and compact at that revision",
+        mvcc::shown_key(&key)
     )))
 }
 
@@ -192,13 +194,16 @@ pub(super) async fn add_boundaries(
     }
 }
 
-/// Waits until none of these boundaries is queued, as long as the queue advances.
+/// Waits until none of these boundaries is queued, as long as the queue advances. A long wait shows each new reason, which
+/// includes the progress of a merge.
 async fn follow_queue(
     client: &Client,
     mut keyspace: pb::Keyspace,
     keys: &[Bytes],
 ) -> Result<pb::Keyspace> {
-    let mut advanced_at = Instant::now();
+    let began_at = Instant::now();
+    let mut advanced_at = began_at;
+    let mut shown = BTreeSet::new();
     while let Some(key) = keys.iter().find(|key| keyspace.queued_boundaries.contains(key)) {
         if advanced_at.elapsed() >= STALL_MAX && !keyspace.queue_waits_for.is_empty() {
             return Err(Exit::failed(format!(
@@ -210,7 +215,13 @@ async fn follow_queue(
         }
         tokio::time::sleep(POLL).await;
         let next = client.keyspace(&keyspace.name).await?;
-        if next.split_at != keyspace.split_at {
+        let reason = &next.queue_waits_for;
+        let is_new_reason =
+            began_at.elapsed() >= QUIET_MAX && !reason.is_empty() && shown.insert(reason.clone());
+        if is_new_reason {
+            eprintln!("waiting for {reason}");
+        }
+        if is_new_reason || next.split_at != keyspace.split_at {
             advanced_at = Instant::now();
         }
         keyspace = next;

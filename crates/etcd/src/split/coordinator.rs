@@ -28,6 +28,7 @@ use mvcc::LeaseId;
 
 use super::RangeId;
 use super::locks::{LockMode, RangeLocks};
+use super::merging::Page;
 use super::messages::{AttemptId, Part, Subrequest, Subresponse};
 use super::shares::{PartSize, Shares};
 use super::transaction::{Accepted, Purpose};
@@ -101,6 +102,17 @@ pub(super) struct Committing<'a> {
     pub(super) txn: &'a DistributedTxn,
     /// Otherwise its parts are empty, and only give its error a place in the order.
     pub(super) succeeds: bool,
+    /// Whether it is a step of a merge, and further ones must follow.
+    pub(super) continues_merge: bool,
+}
+
+/// How far a merge has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MergeProgress {
+    /// The [number](super::LayoutChange::number) of the merge.
+    pub number: u64,
+    /// The part of the keys that the left range has staged.
+    pub percent: u64,
 }
 
 /// A transaction with its progress. In each *round*, it sends one subrequest to each of its ranges.
@@ -122,13 +134,25 @@ struct Running<C> {
     responses: BTreeMap<RangeId, Subresponse>,
     /// What the transaction does according to the last verdicts, or the error for its client.
     branches: Result<Branches, Error>,
+    /// The progress after this attempt, if it is a step of a merge, but not the last one.
+    merge_progress: Option<MergeProgress>,
 }
 
 impl<C> Running<C> {
     /// The subrequests of a new round, from the responses of the previous one.
     fn subrequests(&mut self, limits: &Limits) -> Vec<(RangeId, Subrequest)> {
         let mut responses = std::mem::take(&mut self.responses);
-        let merged = responses.values().find_map(|response| response.verdict.contents.clone());
+        let mut verdicts =
+            responses.values().filter_map(|response| response.verdict.merge.as_ref());
+        let cursor = verdicts.find_map(|verdict| verdict.cursor.clone());
+        let page = responses.values_mut().find_map(|response| response.page.take());
+        let page = page.filter(|_| self.branches.is_ok());
+        self.merge_progress = match (&self.txn.purpose, &page) {
+            (Purpose::Resize(change, _), Some(page)) if !page.is_last => {
+                Some(MergeProgress { number: change.number, percent: page.percent() })
+            }
+            _ => None,
+        };
         let shares = match self.stage {
             Stage::Committing(_) if self.branches.is_ok() => self.divide(&responses, limits),
             // A trial keeps nothing, and neither does the part of a transaction that fails.
@@ -141,11 +165,15 @@ impl<C> Running<C> {
             if let Stage::Measuring(_) | Stage::Committing(_) = self.stage {
                 let previous = responses.remove(&range).expect("T1: a part follows a verdict");
                 subrequest.part = Some(self.part(&subrequest, previous, shares));
-                // The left range of a merge commits the keys that the right one has sent with its verdict (P6).
-                if let Some(resize) = &mut subrequest.resize
-                    && !subrequest.is_merged
-                {
-                    resize.merged.clone_from(&merged);
+            }
+            // In a merge, the right range gets the cursor of the left one, and that then gets the page after it (P7).
+            if let Some(step) = &mut subrequest.merge {
+                let is_left = step.merged.id() == range;
+                match self.stage {
+                    Stage::Holding(_) if !is_left => step.after.clone_from(&cursor),
+                    Stage::Committing(_) if is_left => step.page = page.as_deref().cloned(),
+                    Stage::Committing(_) => step.page = page.as_deref().map(Page::without_records),
+                    _ => {}
                 }
             }
             subrequests.push((range, subrequest));
@@ -236,6 +264,7 @@ pub struct Coordinator<C> {
     actions: Vec<CoordinatorAction<C>>,
     /// The ranges whose attempt has ended, so that the root can decide their writes.
     released: BTreeSet<RangeId>,
+    merge_progress: Option<MergeProgress>,
 }
 
 impl<C> Coordinator<C> {
@@ -257,6 +286,7 @@ impl<C> Coordinator<C> {
             check_at: Duration::ZERO,
             actions: Vec::new(),
             released: BTreeSet::new(),
+            merge_progress: None,
         }
     }
 
@@ -300,6 +330,12 @@ impl<C> Coordinator<C> {
         self.running.values().any(|running| running.txn.changes_layout())
     }
 
+    /// The progress after the last step of a merge that this coordinator has run, and that has not ended the merge.
+    #[must_use]
+    pub fn merge_progress(&self) -> Option<MergeProgress> {
+        self.merge_progress
+    }
+
     /// Whether the root should look for expired leases.
     #[must_use]
     pub fn takes_expiries(&self) -> bool {
@@ -337,6 +373,7 @@ impl<C> Coordinator<C> {
             awaited: BTreeMap::new(),
             responses: BTreeMap::new(),
             branches: Ok(Branches::default()),
+            merge_progress: None,
         };
         self.running.insert(self.last_id, running);
         self.begin_round(now, self.last_id, Stage::Asking);
@@ -440,8 +477,7 @@ impl<C> Coordinator<C> {
             self.finish(id, answer);
             return;
         }
-        running.branches =
-            running.txn.choose(running.responses.values().map(|response| &response.verdict));
+        running.branches = running.txn.choose(running.responses.values());
         if let Purpose::Permission(command) = &mut running.txn.purpose {
             if let Err(denial) = running.branches.clone() {
                 self.finish(id, Err(denial));
@@ -573,9 +609,12 @@ impl<C> Coordinator<C> {
 
     /// The transaction of an attempt, if the root may accept it.
     pub(super) fn committing(&self, attempt: AttemptId) -> Option<Committing<'_>> {
-        let Running { txn, stage, branches, .. } = &self.running[self.attempts.get(&attempt)?];
-        matches!(stage, Stage::Committing(_))
-            .then_some(Committing { txn, succeeds: branches.is_ok() })
+        let running = &self.running[self.attempts.get(&attempt)?];
+        matches!(running.stage, Stage::Committing(_)).then_some(Committing {
+            txn: &running.txn,
+            succeeds: running.branches.is_ok(),
+            continues_merge: running.merge_progress.is_some(),
+        })
     }
 
     /// The root proposes to accept an attempt.
@@ -583,6 +622,7 @@ impl<C> Coordinator<C> {
         let id = self.attempts[&attempt];
         self.end_attempt(id);
         self.get(id).stage = Stage::Decided(Box::new(accepted));
+        self.merge_progress = self.get(id).merge_progress.or(self.merge_progress);
         if self.get(id).client.is_none() {
             self.remove(id);
         }

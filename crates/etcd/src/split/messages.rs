@@ -8,7 +8,8 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, wire};
 
 use super::RangeId;
-use super::resize::{Contents, Resize};
+use super::merging::{MergeStep, MergeVerdict, Page};
+use super::resize::Resize;
 use super::shares::PartSize;
 use super::{CheckResults, Decisions, Piece, WriteId};
 use crate::error::Error;
@@ -198,18 +199,18 @@ pub(super) struct Verdict {
     /// Present if the caller lacks a permission.
     #[prost(enumeration = "Denial", optional, tag = "2")]
     denial: Option<i32>,
-    /// The keys of a range that is merged into another one, if it is small and idle.
-    #[prost(message, optional, tag = "3")]
-    pub(super) contents: Option<Contents>,
+    /// Present in the step of a merge.
+    #[prost(message, optional, boxed, tag = "3")]
+    pub(super) merge: Option<Box<MergeVerdict>>,
 }
 
 impl Verdict {
     pub(super) fn new(
         checked: CheckResults,
         denial: Option<Denial>,
-        contents: Option<Contents>,
+        merge: Option<MergeVerdict>,
     ) -> Self {
-        Self { checked, denial: denial.map(i32::from), contents }
+        Self { checked, denial: denial.map(i32::from), merge: merge.map(Box::new) }
     }
 
     /// Fails if the caller lacks a permission in this range.
@@ -312,9 +313,9 @@ pub struct Subrequest {
     /// What the part does to the span.
     #[prost(message, optional, boxed, tag = "7")]
     pub resize: Option<Box<Resize>>,
-    /// Whether the range is merged into another one.
-    #[prost(bool, tag = "8")]
-    pub(super) is_merged: bool,
+    /// Present in the step of a merge, instead of `resize`.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub(super) merge: Option<Box<MergeStep>>,
     /// After a recovery: a span with a later version than this is from a running split, and remains.
     #[prost(uint64, tag = "9")]
     pub(super) last_change: u64,
@@ -362,4 +363,7 @@ pub struct Subresponse {
     /// Present after a trial, and if the range has refused the part because its share is too small.
     #[prost(message, optional, tag = "6")]
     pub(super) size: Option<PartSize>,
+    /// The keys that the right range of a merge sends for this step.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub(super) page: Option<Box<Page>>,
 }

@@ -15,7 +15,7 @@
 //! | a write in one range | `data`, `write`, `reports`, `root`, `unapplied`, `provisional` |
 //! | a transaction over several ranges | `transaction`, `plan`, `coordinator`, `locks`, `shares` |
 //! | reads and watches | `read`, `partial_result`, `listing`, `merge`, `query`, `pages`, `events` |
-//! | splits and merges | `resize` |
+//! | splits and merges | `resize`, `merging` |
 //! | snapshots and copies | [`history`] |
 //!
 //! A field of a protobuf message must be a plain number or text. A method with the name of such a field returns its typed value, as
@@ -35,6 +35,7 @@ mod layout;
 mod listing;
 mod locks;
 pub mod merge;
+mod merging;
 mod messages;
 mod pages;
 mod partial_result;
@@ -52,7 +53,7 @@ mod transaction;
 mod unapplied;
 mod write;
 
-pub use coordinator::{Coordinator, CoordinatorAction, SubrequestId};
+pub use coordinator::{Coordinator, CoordinatorAction, MergeProgress, SubrequestId};
 pub use data::{DataRange, LeaderFacts};
 pub use decisions::{Decision, Decisions, WriteId};
 pub(crate) use events::HINT_BYTES_MAX;
@@ -67,7 +68,7 @@ pub use plan::{Branches, CheckResults, Piece, Plan};
 pub use query::{Answer, AnswerKind, Query, QueryKind, ROW_BYTES, SMALL_QUERY_BYTES};
 pub use read::{Keep, Read, ReadKind, ReadStep};
 pub use reports::Reports;
-pub use resize::{LayoutChange, MERGED_BYTES_MAX, Resize};
+pub use resize::{LayoutChange, Resize};
 pub(crate) use role::{Role, Scope};
 pub(crate) use root::end_epochs;
 pub use rows::{RangeRow, Totals};

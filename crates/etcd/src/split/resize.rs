@@ -7,8 +7,8 @@
 //! 2. The root accepts the part. The same entry gives the layout the *heir* B with `[n, z)`. Both spans have the version 7.
 //! 3. Each replica of A applies the part, which gives the blank replica of B on its node the keys.
 //!
-//! A merge of B into A has two parts. The verdict of B has its [`Contents`], and A commits them. The root then removes B, which never
-//! learns the decision about its part, and so never writes again.
+//! A merge of B into A is a series of transactions with two parts, in which A commits the keys of B ([`merging`](super::merging)). With
+//! the last one, the root removes B, which never learns the decision about its part, and so never writes again.
 //!
 //! The *first split* has no root yet. The only range commits a [`Resize`] that gives all keys to the heir, and becomes the root.
 //!
@@ -21,20 +21,17 @@ use bytes::Bytes;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
 use mvcc::{
-    AppliedMark, Done, Heir, KeySpan, LeaseId, MovedKeys, ReadError, Record, Retired, Revision,
-    View, WriteRow,
+    AppliedMark, Done, Heir, KeySpan, LeaseId, MovedKeys, ReadError, Retired, Revision, View,
+    WriteRow,
 };
 use prost::Message;
 
 use super::RangeId;
+use super::merging::Contents;
 use super::{DataSpan, Holders, Layout, Preamble, RangeRow, Role, Totals, WriteId, rows};
 use crate::error::Error;
-use crate::kv::draft::Draft;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::machine::{Applied, Machine};
-
-/// The maximum size of the keys and values that a merge moves. They are one log entry.
-pub const MERGED_BYTES_MAX: usize = 256 << 10;
 
 /// A layout must cover all keys. So a first split without an heir writes a span with this id, which no range has.
 const PLACEHOLDER: RangeId = RangeId(0);
@@ -82,70 +79,35 @@ pub struct Resize {
     /// The range that receives the keys after the new span.
     #[prost(message, optional, tag = "2")]
     pub heir: Option<DataSpan>,
+    /// The keys of a step of a merge. They remain staged unless the span grows.
     #[prost(message, optional, tag = "3")]
     pub(super) merged: Option<Contents>,
 }
 
-/// All keys of a range without a history.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Contents {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    records: Vec<Bytes>,
-    #[prost(int64, tag = "2")]
-    revision: i64,
-    #[prost(int64, tag = "3")]
-    compacted: i64,
-}
-
-impl Contents {
-    /// `None` if the range has events, or is too large.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn of(state: &Draft<'_>) -> Result<Option<Self>, Error> {
-        let compacted = state.view().compacted();
-        let revision = state.view().revision();
-        // A merge moves no events. So no watch and no read may still need one of this range.
-        let mut events = state.view().events(compacted..=revision)?;
-        while let Some(part) = events.next_keys().map_err(mvcc::ReadError::from)? {
-            // broken MergesRangeWithHistory: break;
-            if !part.changes.is_empty() {
-                return Ok(None);
-            }
-        }
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        for record in state.scan(&KeySpan::all(), revision, mvcc::Values::Read)? {
-            let encoded = record?.encoded;
-            bytes += encoded.len();
-            if bytes > MERGED_BYTES_MAX {
-                return Ok(None);
-            }
-            records.push(encoded);
-        }
-        Ok(Some(Self { records, revision: revision.0, compacted: compacted.0 }))
-    }
-
-    /// `None` unless a range with these keys can have the contents.
-    fn decode(&self, span: &KeySpan) -> Option<MovedKeys> {
-        let revision = Revision(self.revision);
-        let compacted = Revision(self.compacted);
-        let records = self.records.iter().map(|encoded| Record::decode(encoded.clone()).ok());
-        let records: Vec<_> = records.collect::<Option<_>>()?;
-        let is_valid = (self.compacted..=mvcc::NUMBER_MAX).contains(&self.revision)
-            && records.is_sorted_by(|one, next| one.key() < next.key())
-            && records.iter().all(|one| one.mod_revision < compacted && span.contains(&one.key()));
-        is_valid.then_some(MovedKeys::In { records, revision, compacted })
-    }
-}
-
 impl Resize {
+    /// Gives the range a span, and no keys from another range.
+    pub(super) fn to(span: DataSpan) -> Self {
+        Self { span, heir: None, merged: None }
+    }
+
+    /// Drops the staged keys of the range with the span `own` and the state `view`, if it has any.
+    pub(super) fn dropping_staged(own: &DataSpan, view: &View) -> Option<Self> {
+        view.staged().map(|_| Self::to(own.clone()))
+    }
+
     /// The range that receives the keys after the new span. Without one, they are dropped.
     #[must_use]
     pub fn heir_id(&self) -> Option<RangeId> {
         self.heir.as_ref().map(DataSpan::id).filter(|&id| id != PLACEHOLDER)
     }
 
-    /// What happens to the keys of a data range with the span `old`. `None` if this is impossible.
-    pub(super) fn moved_keys(&self, old: &DataSpan, heir: Option<Heir>) -> Option<MovedKeys> {
+    /// What happens to the keys of a data range with the span `old` and the state `view`. `None` if this is impossible.
+    pub(super) fn moved_keys(
+        &self,
+        old: &DataSpan,
+        view: &View,
+        heir: Option<Heir>,
+    ) -> Option<MovedKeys> {
         let new = &self.span;
         if old.id != new.id || old.start != new.start || new.keys().is_empty() {
             return None;
@@ -157,12 +119,21 @@ impl Resize {
         if self.heir.is_some() {
             return None;
         }
-        // The last range cannot gain keys. After a recovery, a span grows without any.
-        let gained = KeySpan { start: old.end.clone(), ..new.keys() };
-        match &self.merged {
-            Some(contents) if !old.end.is_empty() => contents.decode(&gained),
-            _ => Contents::default().decode(&gained),
+        // The last range cannot gain keys.
+        if old.end.is_empty() && self.merged.is_some() {
+            return None;
         }
+        // After a recovery, a span grows without a page. If the range has lost the end of a merge, it keeps the earlier steps.
+        let grows = new.end != old.end;
+        let change = self.merged.as_ref().map_or(new.version, |contents| contents.change);
+        let is_step = grows || self.merged.is_some();
+        let end = if grows { new.keys().end } else { None };
+        let gained = KeySpan { start: old.end.clone(), end };
+        let mut arrival = self.merged.as_ref().unwrap_or(&Contents::default()).decode(&gained)?;
+        arrival.keeps_staged =
+            is_step && view.staged().is_some_and(|staged| staged.span_version == change);
+        arrival.staged_for = (is_step && !grows).then_some(change);
+        Some(MovedKeys::In(arrival))
     }
 
     /// The changes to the state `view`.
@@ -180,7 +151,7 @@ impl Resize {
         });
         let (keys, meta) = match DataSpan::of(view)? {
             Some(old) => (
-                self.moved_keys(&old, heir).ok_or_else(impossible)?,
+                self.moved_keys(&old, view, heir).ok_or_else(impossible)?,
                 vec![rows::span_row(&self.span)],
             ),
             // The first split: all keys leave, and `write_first_root` adds the rows.

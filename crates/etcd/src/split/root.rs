@@ -133,7 +133,7 @@ impl<E: Engine> Machine<E> {
         DistributedTxn::new(&draft, layout, Purpose::Recovery(count), None, LeaseWork::default())
     }
 
-    /// On the leader of a root: the transaction for a split or a merge, unless the root has decided on it.
+    /// On the leader of a root: the transaction for a split or for the next step of a merge, unless the root has decided on the change.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -423,7 +423,7 @@ impl<C> EntryBuilder<'_, C> {
         self.accept(parts)?;
         let mut accepted = Accepted { base, revision: self.revision, lease: None };
 
-        let Committing { txn, succeeds } =
+        let Committing { txn, succeeds, continues_merge } =
             self.coordinator.committing(attempt).expect("the attempt has not ended");
         assert_eq!(parts.len(), txn.ranges.len(), "T1: each range of a transaction has a part");
         if let Some(id) = txn.leases.lists {
@@ -441,9 +441,12 @@ impl<C> EntryBuilder<'_, C> {
                 self.totals.recoveries = *count;
                 self.bump_revision();
             }
+            // The left range only stages keys, so the layout remains (P7).
+            Purpose::Resize(..) if continues_merge => {}
             Purpose::Resize(change, after) => {
                 let expected = if change.is_merge { 2 } else { 1 };
-                assert_eq!(parts.len(), expected, "P3, P6: a split has one part, and a merge two");
+                let is_complete = !succeeds || parts.len() == expected;
+                assert!(is_complete, "P3, P6: a split has one part, and a merge two");
                 // The number also records a refusal, so that no leader tries this change again.
                 self.totals.last_change = change.number;
                 if succeeds {

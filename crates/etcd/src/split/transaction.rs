@@ -17,7 +17,8 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::Response as OpResponse;
 
 use super::RangeId;
-use super::messages::{LeaseWork, Subrequest, Subresponse, Verdict};
+use super::merging::MergeStep;
+use super::messages::{LeaseWork, Subrequest, Subresponse};
 use super::plan::{Item, check_copies, visit};
 use super::{Branches, Layout, Plan, Totals, holders, rows};
 use super::{DataSpan, LayoutChange, Resize};
@@ -306,6 +307,13 @@ impl DistributedTxn {
         self.response_bytes_max = bytes_max;
     }
 
+    /// Turns the step of a merge into its refusal, which needs only the left range. That drops the keys that it has staged.
+    pub fn refuse_merge(&mut self) {
+        if let Purpose::Resize(change, _) = &self.purpose {
+            self.ranges.remove(&change.right());
+        }
+    }
+
     /// The approximate memory that its subrequests need, in bytes. The request itself is not included.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
@@ -360,16 +368,18 @@ impl DistributedTxn {
             // The range may have lost a split or a merge. It takes its span from the layout, whichever one it has.
             Purpose::Recovery(_) => {
                 subrequest.span_version = None;
-                subrequest.resize =
-                    Some(Box::new(Resize { span: own.clone(), heir: None, merged: None }));
+                subrequest.resize = Some(Box::new(Resize::to(own.clone())));
                 subrequest.last_change = self.last_change;
             }
             Purpose::Resize(change, after) => {
-                subrequest.is_merged = range == change.right();
-                // A merged range keeps its span, but a resize in flight stops its writes (P3).
-                let span = after.range(range).unwrap_or(own).clone();
-                let heir = after.range(change.right()).cloned();
-                subrequest.resize = Some(Box::new(Resize { span, heir, merged: None }));
+                let span = after.range(change.left()).expect("the left range remains").clone();
+                if change.is_merge {
+                    let step = MergeStep { merged: span, after: None, page: None };
+                    subrequest.merge = Some(Box::new(step));
+                } else {
+                    let heir = after.range(change.right()).cloned();
+                    subrequest.resize = Some(Box::new(Resize { span, heir, merged: None }));
+                }
             }
             Purpose::Request(_) | Purpose::Permission(_) | Purpose::Expiry(_) => {}
         }
@@ -385,15 +395,16 @@ impl DistributedTxn {
         matches!(&self.purpose, Purpose::Resize(change, _) if change.is_merge)
     }
 
-    /// The operations that run with these verdicts, or the error for the client.
+    /// The operations that run with the verdicts of these responses, or the error for the client.
     pub(super) fn choose<'a>(
         &self,
-        verdicts: impl Iterator<Item = &'a Verdict> + Clone,
+        responses: impl Iterator<Item = &'a Subresponse> + Clone,
     ) -> Result<Branches, Error> {
-        // The right range of a merge sends its keys only if it is small and idle (P6).
-        if self.is_merge() && verdicts.clone().all(|verdict| verdict.contents.is_none()) {
-            return Err(Error::RequestTooLarge);
+        // The right range of a merge sends its keys only if it is idle (P6).
+        if self.is_merge() && responses.clone().all(|response| response.page.is_none()) {
+            return Err(Error::RangeChanged);
         }
+        let verdicts = responses.map(|response| &response.verdict);
         for verdict in verdicts.clone() {
             verdict.check_permission()?;
         }

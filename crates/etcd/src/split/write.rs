@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mvcc::LeaseId;
+use mvcc::{LeaseId, View};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::{self, Response as OpResponse};
@@ -15,7 +15,7 @@ use proto::wire::{self, Response as OpResponse};
 use super::messages::{
     AttemptId, Denial, LeaseWork, Part, Preamble, Subrequest, Subresponse, Summary, Verdict,
 };
-use super::resize::{Contents, Resize};
+use super::resize::Resize;
 use super::shares::PartSize;
 use super::{DataSpan, Decisions, holders, transaction};
 use crate::admission::{Admitted, Refusal};
@@ -156,10 +156,15 @@ impl WriteContext {
         let without_write =
             |result| Ok(Outcome::new(Ok(Response::Subrequest(Box::new(result))), None));
 
-        // 1. Each subrequest needs the verdict. One without a part asks for nothing else.
-        let verdict = verdict(on, &draft, command, subrequest, checks)?;
+        // 1. Each subrequest needs the verdict. One without a part asks for nothing else, except for the page of a merge.
+        let verdict = verdict(on, &self.span, &draft, command, subrequest, checks)?;
+        let merge = subrequest.merge.as_deref().zip(verdict.merge.as_deref());
         let (Some(part), Some(attempt)) = (&subrequest.part, subrequest.attempt) else {
-            return without_write(Subresponse { verdict, ..Subresponse::default() });
+            let page = match merge {
+                Some((step, own)) => step.read_page(own, on)?.map(Box::new),
+                None => None,
+            };
+            return without_write(Subresponse { verdict, page, ..Subresponse::default() });
         };
 
         // 2. The coordinator has chosen the branches from an earlier verdict, which must still hold (T1). All ranges must log their parts
@@ -168,7 +173,7 @@ impl WriteContext {
         // broken TrustsEarlierCompare: let is_unchanged = true;
         let is_in_order = attempt >= self.next_attempt;
         // broken LogsPartsInAnyOrder: let is_in_order = true;
-        if !is_unchanged || !is_in_order {
+        if !is_unchanged || !is_in_order || merge.is_some_and(|(step, own)| !step.follows(own)) {
             return without_write(Subresponse { is_refused: true, ..Subresponse::default() });
         }
         let usage = on.usage();
@@ -203,33 +208,44 @@ impl WriteContext {
         // 5. The part becomes a write, even if it only reads. So no other write of this range can come between its verdict and its revision.
         assert!(!part.fails || draft.is_clean(), "T1: all parts of a failed transaction are empty");
         result.header = header(draft.revision());
-        let resize = if part.fails { None } else { self.resize(subrequest, &draft)? };
+        let resize = self.resize(subrequest, part, on.view)?.map(Box::new);
+        let is_possible = |resize: &Resize| {
+            draft.is_clean() && resize.moved_keys(&self.span, on.view, None).is_some()
+        };
+        if !resize.as_deref().is_none_or(is_possible) {
+            return Err(Error::NotCapable);
+        }
         let summary = Summary { attempt: Some(attempt), ..Summary::default() };
         self.finish(on, draft, Ok(Response::Subrequest(Box::new(result))), summary, resize)
     }
 
-    /// What a part does to the span.
+    /// What a part does to the span and to the staged keys.
     fn resize(
         &self,
         subrequest: &Subrequest,
-        draft: &Draft<'_>,
-    ) -> Result<Option<Box<Resize>>, Error> {
-        let Some(resize) = &subrequest.resize else { return Ok(None) };
-        // After a recovery, a range keeps a span that is correct already, or that a running split has given to it.
+        part: &Part,
+        view: &View,
+    ) -> Result<Option<Resize>, Error> {
+        if let Some(step) = &subrequest.merge {
+            return step.resize(&self.span, view);
+        }
+        let Some(resize) = subrequest.resize.as_deref().filter(|_| !part.fails) else {
+            return Ok(None);
+        };
+        // After a recovery, a range keeps a span that is correct already, or that a running split has given to it. No merge continues.
         if subrequest.span_version.is_none()
             && (resize.span == *self.span || subrequest.last_change < self.span.version)
         {
-            return Ok(None);
+            return Ok(Resize::dropping_staged(&self.span, view));
         }
-        let is_valid = draft.is_clean() && resize.moved_keys(&self.span, None).is_some();
-        if is_valid { Ok(Some(resize.clone())) } else { Err(Error::NotCapable) }
+        Ok(Some(resize.clone()))
     }
 }
 
 /// Everything in this range that determines what a transaction does (T1).
-#[cfg_attr(feature = "broken", broken::variants)]
 fn verdict(
     on: &Evaluation<'_>,
+    span: &DataSpan,
     draft: &Draft<'_>,
     command: &Command,
     subrequest: &Subrequest,
@@ -239,15 +255,8 @@ fn verdict(
     let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
     let checked = subrequest.piece.examine(draft, &lease_exists)?;
     let denial = denial(draft, command, &subrequest.leases, checks)?;
-    // The root forgets the decisions of a merged range, so even a write without changes would lose its response.
-    let is_idle = on.usage().proposals == 0;
-    // broken MergesDespiteWrite: let is_idle = true;
-    let contents = if subrequest.is_merged && is_idle {
-        Contents::of(&Draft::new(on.view, None).with_budget(on.budget))?
-    } else {
-        None
-    };
-    Ok(Verdict::new(checked, denial, contents))
+    let merge = subrequest.merge.as_ref().map(|step| step.verdict(span, on)).transpose()?;
+    Ok(Verdict::new(checked, denial, merge))
 }
 
 /// Checks the permissions for the keys that leases have in this range (T6). The coordinator has checked all others.

@@ -5,6 +5,7 @@
 mod differential;
 mod first_split_model;
 mod leases;
+mod merge_model;
 mod replicas;
 mod semantics;
 mod split_writes;

@@ -81,7 +81,18 @@ impl<E: Engine> Partition<E> {
 
     /// Replaces the rows of a table from `start` on by those of `source`, or by nothing. The result is for the inner engine.
     pub(crate) fn replaced(&self, table: Table, start: &[u8], source: Option<&Self>) -> Replace {
-        let (start, end) = inner_span(self.number, start, None);
+        self.replaced_in(table, start, None, source)
+    }
+
+    /// Like [`Partition::replaced`], for the rows before `end`.
+    pub(crate) fn replaced_in(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        source: Option<&Self>,
+    ) -> Replace {
+        let (start, end) = inner_span(self.number, start, end);
         let source = source.map(Self::number);
         Replace { table, span: KeySpan::new(start, end), source }
     }

@@ -39,7 +39,7 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "splits and merges",
-        limits: &["queued splits and merges", "keys and values that a merge moves"],
+        limits: &["queued splits and merges", "keys and values in a step of a merge"],
         raise: |plan, rng| plan.resizes = rng.choose(&[1, 16, 200]),
     },
     Factor {

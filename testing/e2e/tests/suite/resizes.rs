@@ -76,7 +76,7 @@ fn clients_notice_neither_splits_nor_merges() {
             traffic.advance(50)?;
             big(&cluster, &format!("range split {key}"))?;
         }
-        refused(big(&cluster, "range merge ~/"), "not small and idle")?;
+        refused(big(&cluster, "range merge ~/"), "is not idle")?;
         refused(big(&cluster, "range merge x"), "no range begins")?;
         let bundle = tempfile::NamedTempFile::new()?;
         run(&cluster.endpoints(), &format!("debug bundle {}", bundle.path().display()))?;
@@ -160,6 +160,76 @@ fn a_queue_keeps_few_ranges_and_the_boundary_of_its_operator() {
             metrics.lines().find_map(|line| line.strip_prefix("quorate_range_resizes_total "));
         ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
         Ok(())
+    })());
+}
+
+/// Seven ranges of more than 4 MiB lose five of six keys. They then merge until no two neighbours fit into a quarter of `--range-bytes`.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn ranges_that_have_lost_most_keys_merge() {
+    check((|| {
+        let cluster = Cluster::start(&quorate()?, 3)?;
+        run(&cluster.endpoints(), "keyspace create big --split=always --range-bytes=8MiB")?;
+        // Each group of 768 KiB has its own keys to keep and to delete.
+        let mut groups = 0;
+        while data_ranges(&cluster).map_or(true, |all| all.len() < 7) {
+            ensure!(groups < 200, "the ranges do not split");
+            fill(&cluster, &format!("k{groups:03}/keep"), 8, 16 << 10)?;
+            fill(&cluster, &format!("k{groups:03}/old"), 40, 16 << 10)?;
+            groups += 1;
+        }
+        big(&cluster, "range split z")?;
+        for group in 0..groups {
+            big(&cluster, &format!("del k{group:03}/old --prefix"))?;
+        }
+        compact_after_a_put(&cluster)?;
+        let expected = hash(&cluster)?;
+
+        let size = |range: &Value| range["size_bytes"].as_u64().unwrap_or(0);
+        let ranges = wait_for_ranges(&cluster, |all| {
+            let Some((_, automatic)) = all.split_last() else { return false };
+            all.len() < 7
+                && automatic.windows(2).all(|two| size(&two[0]) + size(&two[1]) >= 2 << 20)
+        })?;
+        println!("{:?}", ranges.iter().map(size).collect::<Vec<_>>());
+        ensure!(hash(&cluster)? == expected);
+        ensure!(big(&cluster, "range locate z")?.contains("\"z\".."), "the operator's boundary");
+        Ok(())
+    })());
+}
+
+/// Compacts all writes to the keys before `z`.
+fn compact_after_a_put(cluster: &Cluster) -> Result<()> {
+    let revision = json(big(cluster, "put z 1 -w json"))?["header"]["revision"].clone();
+    big(cluster, &format!("compaction {revision}")).map(drop)
+}
+
+/// `QUORATE_DATA_MIB` is the size of the merged range (default: 16).
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn an_operator_merges_a_range_of_many_steps() {
+    check((|| {
+        let mib: u64 = std::env::var("QUORATE_DATA_MIB").map_or(Ok(16), |text| text.parse())?;
+        let mut cluster = Cluster::start(&quorate()?, 3)?;
+        run(&cluster.endpoints(), "keyspace create big --split-at=k,z")?;
+        fill(&cluster, "k/", mib * 256, 4 << 10)?;
+        fill(&cluster, "larger-than-a-step/", 2, 1_400_000)?;
+        compact_after_a_put(&cluster)?;
+        let expected = hash(&cluster)?;
+        wait_for("the merge", 5 * TIMEOUT, || {
+            let began_at = std::time::Instant::now();
+            let result =
+                command(&cluster.endpoints(), "range merge k --keyspace=big").ok()?.output();
+            let result = result.ok()?;
+            println!("{}{:?}", String::from_utf8_lossy(&result.stderr), began_at.elapsed());
+            (data_ranges(&cluster).ok()?.len() == 2).then_some(())
+        })?;
+        ensure!(hash(&cluster)? == expected);
+
+        cluster.servers.iter_mut().try_for_each(|server| server.kill())?;
+        cluster.servers.iter_mut().try_for_each(|server| server.restart())?;
+        wait_for("the same keys", TIMEOUT, || hash(&cluster).ok().filter(|one| *one == expected))
+            .map(drop)
     })());
 }
 

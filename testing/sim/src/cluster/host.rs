@@ -532,6 +532,7 @@ impl Host {
         let stream_chunk_bytes = if rows_at_once == 1 { 100 } else { limits.stream_chunk_bytes };
         let limits = etcd::Limits {
             stream_chunk_bytes,
+            merge_step_bytes: profile.merge_step_bytes.unwrap_or(limits.merge_step_bytes),
             response_bytes_max: profile.response_bytes_max.unwrap_or(limits.response_bytes_max),
             write_batch_bytes_max,
             rows_at_once,

@@ -192,6 +192,8 @@ pub(crate) struct Cluster {
     checked_catalogs: BTreeSet<(u64, u64)>,
     /// Until when a node receives no frames with messages of a range.
     deaf_until: BTreeMap<(NodeId, RangeId), Duration>,
+    /// The most keys that a replica has staged, by the left range and the number of a merge.
+    staged_keys: BTreeMap<(RangeId, u64), u64>,
     tally: Tally,
     /// Whether a majority was lost. A recovery breaks the rules of Raft.
     is_after_disaster: bool,
@@ -224,6 +226,7 @@ impl Cluster {
             last_event: 0,
             checked_catalogs: BTreeSet::new(),
             deaf_until: BTreeMap::new(),
+            staged_keys: BTreeMap::new(),
             tally: Tally::default(),
             is_after_disaster: false,
             healed: false,

@@ -32,7 +32,7 @@ const PAUSE_ONE_IN: u64 = 40;
 const DELETE_ONE_IN: u64 = 80;
 
 /// The clients that use all keyspaces: the first one, and their number.
-const CLIENTS: (u64, u64) = (0x100, 16);
+pub(super) const CLIENTS: (u64, u64) = (0x100, 16);
 
 /// The ranges that were awake at the end of a member's last turn.
 pub(super) type Awake = BTreeSet<(NodeId, RangeId)>;
@@ -118,6 +118,9 @@ impl Cluster {
             let rules = self.draw_rules();
             return self.create_keyspace(id, change(KeyspaceAction::Create, Some(rules)));
         };
+        if self.plan.profile.merge_step_bytes.is_some() && self.net.draw(2) == 0 {
+            self.merge_cold_keys(id, keyspace)?;
+        }
         if self.plan.profile.resizes && self.net.draw(3) == 0 {
             return self.resize(id, keyspace);
         }

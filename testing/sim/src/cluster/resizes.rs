@@ -4,18 +4,23 @@ use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceChange, ResizeRequest, SplitMode};
 use etcd::Request;
-use etcd::split::{DataSpan, Layout};
+use etcd::split::{DataSpan, Layout, RangeRow};
 use multiraft::{NodeId, RangeId};
 
 use super::Cluster;
 use super::catalog::{Catalog, Keyspace};
-use super::ranges::view_of;
+use super::ranges::{CLIENTS, view_of};
 use crate::check::{Finding, unreadable};
+use crate::plan::ClientRequest;
 
 /// The power fails after one in this many steps.
 const FAILURE_ONE_IN: u64 = 12;
+/// It fails after one in this many steps that only stage keys, because those are rare.
+const STEP_FAILURE_ONE_IN: u64 = 3;
 /// A node that misses a change receives no messages of its range for this many election timeouts.
 const DEAF_TIMEOUTS: u64 = 6;
+/// The numbers of some keys after all those of the plan. Only deletions of spans and the operator write them.
+const COLD_KEYS: std::ops::Range<u64> = 900..904;
 
 impl Cluster {
     /// Lets half of the new keyspaces begin with one range, and a third split by themselves.
@@ -44,9 +49,7 @@ impl Cluster {
         let boundaries = catalog.records().boundaries(&record).map_err(unreadable)?;
         let (key, is_merge) = match boundaries.get(self.pick(boundaries.len() + 1)) {
             Some(_) if self.net.draw(3) == 0 => {
-                return self
-                    .probe(keyspace, crate::plan::ClientRequest::Compact { back: 0 })
-                    .map(drop);
+                return self.probe(keyspace, ClientRequest::Compact { back: 0 }).map(drop);
             }
             Some(key) => (key.clone(), true),
             None if boundaries.len() > 5 => return Ok(()),
@@ -65,6 +68,54 @@ impl Cluster {
                 ..Default::default()
             }),
         )
+    }
+
+    /// Takes the next action towards a merge of several steps. That needs a range with some keys and no events, which is rare otherwise.
+    pub(super) fn merge_cold_keys(
+        &mut self,
+        id: NodeId,
+        keyspace: Keyspace,
+    ) -> Result<(), Finding> {
+        let Some(catalog) = self.catalog(id) else { return Ok(()) };
+        let records = catalog.records();
+        let record = records.keyspace(catalog::KeyspaceId(keyspace.id)).map_err(unreadable)?;
+        let Some(record) = record else { return Ok(()) };
+        let key = super::clients::key(COLD_KEYS.start);
+        let Some(last) = records.locate(&record, &key).map_err(unreadable)? else { return Ok(()) };
+        let is_merge = last.start == key;
+        if !record.resizes.queue.is_empty() {
+            // A write between the steps must cancel the merge.
+            if is_merge && self.net.draw(8) == 0 {
+                self.put_cold_key(id, keyspace, COLD_KEYS.start)?;
+            }
+            return Ok(());
+        }
+        if is_merge {
+            let Some(root) = last.root().and_then(|root| self.view(id, root)) else {
+                return Ok(());
+            };
+            let row = RangeRow::of(&root, last.id()).map_err(unreadable)?;
+            if row.keys < 2 {
+                for key in COLD_KEYS {
+                    self.put_cold_key(id, keyspace, key)?;
+                }
+                return Ok(());
+            }
+            if root.compacted().0 <= row.revision {
+                return self.probe(keyspace, ClientRequest::Compact { back: 0 }).map(drop);
+            }
+            if row.compacted <= row.revision {
+                return Ok(());
+            }
+        }
+        let request = ResizeRequest { keyspace: keyspace.id, key, is_merge, ..Default::default() };
+        self.change_catalog(id, request.into())
+    }
+
+    fn put_cold_key(&mut self, id: NodeId, keyspace: Keyspace, key: u64) -> Result<(), Finding> {
+        let lease = (self.net.draw(4) == 0).then(|| self.net.draw(3));
+        let request = ClientRequest::Put { key, lease, prev: false, bytes: 8 };
+        self.call(CLIENTS.0 + key % CLIENTS.1, (id, keyspace), request).map(drop)
     }
 
     /// A node has applied new records. The descriptors must cover each keyspace exactly once.
@@ -160,7 +211,7 @@ impl Cluster {
         }
     }
 
-    /// Whether no split or merge is left, and all states have the spans of the catalog.
+    /// Whether no split or merge is left, and all states have the spans of the catalog and no staged keys.
     pub(super) fn have_spans_converged(&self, catalog: &Catalog) -> Result<bool, Finding> {
         for placed in catalog.placed()? {
             if !placed.keyspace.resizes.queue.is_empty() {
@@ -176,7 +227,8 @@ impl Cluster {
             let (layout, span) =
                 (Layout::of(&view).map_err(unreadable)?, DataSpan::of(&view).map_err(unreadable)?);
             let agrees = layout.as_ref().map(Layout::ranges) == listed.as_ref().map(Layout::ranges)
-                && span == placed.range.root().map(|_| placed.range.span());
+                && span == placed.range.root().map(|_| placed.range.span())
+                && view.staged().is_none();
             if view.applied().index > 0 && !agrees {
                 return Ok(false);
             }
@@ -194,15 +246,30 @@ impl Cluster {
             .collect();
         for range in ranges {
             self.observe_root(id, range)?;
-            let revision = self
-                .view(id, range)
-                .filter(|view| view.span_version() > 0)
-                .map(|view| view.revision().0);
-            revision.inspect(|&revision| {
-                self.rules.entry(range).or_default().applied_revision(revision)
-            });
+            let Some(view) = self.view(id, range) else { continue };
+            if view.span_version() > 0 || view.staged().is_some() {
+                self.rules.entry(range).or_default().applied_revision(view.revision().0);
+            }
+            self.observe_steps(id, range, &view);
         }
         Ok(())
+    }
+
+    /// Counts the merges of several steps, and lets the power of any node fail between two steps.
+    fn observe_steps(&mut self, id: NodeId, range: RangeId, view: &mvcc::View) {
+        if let Some(staged) = view.staged() {
+            let known = self.staged_keys.entry((range, staged.span_version)).or_default();
+            if *known < staged.keys {
+                *known = staged.keys;
+                self.tally.count("resize: step of a merge staged");
+                let nodes: Vec<_> = self.hosts.keys().copied().collect();
+                let victim = if self.net.draw(2) == 0 { id } else { nodes[self.pick(nodes.len())] };
+                let what = "targeted: power failure between the steps of a merge";
+                self.maybe_target(STEP_FAILURE_ONE_IN, victim, what);
+            }
+        } else if self.staged_keys.remove(&(range, view.span_version())).is_some() {
+            self.tally.count("resize: merge of several steps");
+        }
     }
 }
 

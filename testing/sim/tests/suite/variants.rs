@@ -93,6 +93,7 @@ mod every_variant_is_caught {
         stuck_shard_keeps_leaders: "StuckShardKeepsLeaders", 1..=200;
         trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 1..=400;
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
+        ends_merge_before_last_step: "EndsMergeBeforeLastStep", 1..=200;
     }
 
     /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next

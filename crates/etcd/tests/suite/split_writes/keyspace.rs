@@ -52,10 +52,12 @@ pub(crate) struct Range {
 pub(crate) struct Keyspace {
     pub(crate) ranges: Vec<Range>,
     pub(crate) local_root: Replica,
-    coordinator: Coordinator<usize>,
+    pub(crate) coordinator: Coordinator<usize>,
     pub(crate) reports: Reports,
     /// The latest split or merge.
-    change: LayoutChange,
+    pub(crate) change: LayoutChange,
+    /// Whether the root gives up the running merge.
+    pub(crate) refuses_merge: bool,
     pub(crate) network: Vec<Report>,
     pub(crate) answers: Vec<Option<Answer>>,
     /// The time for attempts, and that for leases.
@@ -177,6 +179,7 @@ impl Keyspace {
             reports,
             network,
             change: LayoutChange::default(),
+            refuses_merge: false,
             answers,
             now,
             lease_time,
@@ -278,7 +281,7 @@ impl Keyspace {
         self.finish(number)
     }
 
-    fn answer(&mut self, client: Client, answer: Answer) {
+    pub(crate) fn answer(&mut self, client: Client, answer: Answer) {
         match client {
             Client::Test(number) => assert!(self.answers[number].replace(answer).is_none()),
             Client::Coordinator(id) => self.coordinator.answered(self.now, id, answer),
@@ -428,8 +431,11 @@ impl Keyspace {
             .for_each(|report| self.reports.receive(self.now, report, &mut self.coordinator));
         let root = &mut self.ranges[ROOT];
         if !self.coordinator.changes_layout()
-            && let Some(work) = root.machine.change_layout(&self.change).unwrap()
+            && let Some(mut work) = root.machine.change_layout(&self.change).unwrap()
         {
+            if self.refuses_merge {
+                work.refuse_merge();
+            }
             self.coordinator.begin(self.now, work, None, Duration::MAX);
         }
         while root.serves

@@ -2,6 +2,7 @@
 
 mod keyspace;
 mod limits;
+mod merges;
 mod reads;
 mod resizes;
 mod traps;
@@ -37,6 +38,9 @@ fn run(seed: u64) -> (usize, usize) {
         Limits { rows_at_once: if seed.is_multiple_of(4) { 2 } else { 256 }, ..Limits::default() };
     if seed.is_multiple_of(5) {
         limits.write_batch_bytes_max = 1200;
+    }
+    if seed % 4 == 1 {
+        limits.merge_step_bytes = 1;
     }
     let (mut keyspace, mut model, random) =
         (Keyspace::with(&limits), Model::new(), &mut Random(seed));
@@ -87,7 +91,8 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
-    for (name, trap) in traps::VARIANTS.iter().chain(resizes::VARIANTS).chain(limits::VARIANTS) {
+    let traps = [traps::VARIANTS, resizes::VARIANTS, merges::VARIANTS, limits::VARIANTS];
+    for (name, trap) in traps.concat() {
         search.variant(name, None, [0], |_| {
             trap();
             Ok(())

@@ -12,13 +12,13 @@ pub(crate) const VARIANTS: &[(&str, fn())] = &[
     ("FirstSplitForgetsHolders", a_lease_keeps_its_keys_through_splits_and_merges),
     ("IgnoresNewSpan", a_write_during_a_split_reaches_the_heir),
     ("MergesDespiteWrite", write_during_merge_survives),
-    ("MergesRangeWithHistory", only_a_small_range_without_history_is_merged),
+    ("MergesRangeWithHistory", only_a_range_without_history_is_merged),
     ("ResizeForgetsLastRevision", an_heir_starts_with_the_last_revision_of_its_keys),
     ("WritesDuringResize", a_write_during_a_split_reaches_the_heir),
 ];
 
 /// Writes the key `a`, and compacts there.
-fn compact(keyspace: &mut Keyspace) {
+pub(super) fn compact(keyspace: &mut Keyspace) {
     let Ok(Response::Put(written)) = keyspace.request(put("a", "")) else { panic!() };
     let revision = written.header.unwrap().revision;
     keyspace
@@ -27,7 +27,7 @@ fn compact(keyspace: &mut Keyspace) {
 }
 
 /// Returns the number of data ranges afterwards.
-fn toggle(keyspace: &mut Keyspace, key: &str) -> usize {
+pub(super) fn toggle(keyspace: &mut Keyspace, key: &str) -> usize {
     keyspace.toggle_boundary(key);
     keyspace.settle();
     keyspace.layout().ranges().len()
@@ -89,11 +89,10 @@ fn write_during_merge_survives() {
 }
 
 #[test]
-fn only_a_small_range_without_history_is_merged() {
+fn only_a_range_without_history_is_merged() {
     let mut keyspace = Keyspace::new();
-    keyspace.request(put("z", &"x".repeat(etcd::split::MERGED_BYTES_MAX))).unwrap();
+    keyspace.request(put("z", "1")).unwrap();
     compact(&mut keyspace);
-    assert_eq!(toggle(&mut keyspace, "d"), 3);
     keyspace
         .request(Request::DeleteRange(pb::DeleteRangeRequest {
             key: "z".into(),

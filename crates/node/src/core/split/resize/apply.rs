@@ -148,6 +148,7 @@ impl<E: Engine> Shard<E> {
     /// Continues the old range after the write.
     fn resized(&mut self, now: Duration, range: RangeId, done: Done) -> Result<(), Fatal> {
         let Some(group) = self.groups.get_mut(range) else { return Ok(()) };
+        let old_version = group.machine.view().span_version();
         let Some((applied, retired)) = group.machine.end_resize(now, done).map_err(state_error)?
         else {
             return Ok(());
@@ -160,8 +161,11 @@ impl<E: Engine> Shard<E> {
         );
         group.row_bytes = RowBytes::Unknown;
         group.used_at = now;
-        group.split_policy.forget();
-        self.shared.resizing.applied += 1;
+        // Only the last step of a merge changes the span.
+        if group.machine.view().span_version() != old_version || !group.is_data_range() {
+            group.split_policy.forget();
+            self.shared.resizing.applied += 1;
+        }
         self.shared.resizing.applying.remove(&range);
         self.shared.output.tasks.push(Task::free(retired));
         // In the first split, the range becomes a root without an election (P1).

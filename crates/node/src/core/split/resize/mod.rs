@@ -3,6 +3,7 @@
 //! | part | work |
 //! |---|---|
 //! | `policy` | on the leader of a range: whether and where it should split |
+//! | `merges` | on the leader of a root: which ranges should merge |
 //! | `requests` | sends the automatic splits and merges to the catalog |
 //! | this module | reports to the catalog; on the leader of a root, begins the change |
 //! | `apply` | applies the entry, and founds the replica of the heir |
@@ -10,6 +11,7 @@
 
 mod apply;
 mod heirs;
+mod merges;
 mod policy;
 mod requests;
 
@@ -22,15 +24,19 @@ use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use mvcc::engine::Engine;
+use placement::{Disk, Node};
 
 pub(crate) use self::apply::heir_state;
+pub(in crate::core) use self::merges::MergePolicy;
 pub(in crate::core) use self::policy::SplitPolicy;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
 use crate::core::{Fatal, Origin, Problem, ProblemKind, Shard};
 
-/// A queue of splits and merges is a problem if none has ended for this many election timeouts.
+/// A queue of splits and merges is a problem if none has advanced for this many election timeouts.
 const STUCK_AFTER_TIMEOUTS: u32 = 30;
+/// The root reports the progress of a merge in multiples of this, because each report is a write of the catalog.
+const REPORTED_PERCENT: u64 = 5;
 
 /// What a node keeps for all splits and merges.
 #[derive(Default)]
@@ -51,6 +57,8 @@ pub(in crate::core) struct Resizing {
 struct QueueProgress {
     /// The number of the last complete change.
     last_done: u64,
+    /// How far the running merge has come.
+    copied_percent: u64,
     since: Duration,
 }
 
@@ -89,9 +97,10 @@ impl<E: Engine> Shard<E> {
         let range = placed.range.id();
         let resizes = &placed.keyspace.resizes;
         if placed.range.root().is_none() && !resizes.queue.is_empty() {
-            let fresh = QueueProgress { last_done: resizes.last_done, since: now };
+            let catalog::Resizes { last_done, copied_percent, .. } = *resizes;
+            let fresh = QueueProgress { last_done, copied_percent, since: now };
             let known = self.shared.resizing.queued.entry(range).or_insert(fresh);
-            if known.last_done != fresh.last_done {
+            if known.last_done != last_done || known.copied_percent != copied_percent {
                 *known = fresh;
             }
         } else {
@@ -150,6 +159,11 @@ impl<E: Engine> Shard<E> {
             match turn.follow_layout(now, &catalog, placed).map_err(state_error)? {
                 Progress::Waits => return Ok(false),
                 Progress::Rests => return Ok(true),
+                Progress::MergeCopies { percent } => {
+                    report.copied_percent = Some(percent);
+                    self.moves.report(range, 0, RangeStep::Resize(report));
+                    return Ok(false);
+                }
                 Progress::MergeDecided { is_accepted } => report.is_refused = !is_accepted,
             }
         } else {
@@ -254,6 +268,10 @@ enum Progress {
     Waits,
     /// It has nothing to do.
     Rests,
+    /// A merge continues, and has come further than the catalog shows.
+    MergeCopies {
+        percent: u64,
+    },
     MergeDecided {
         is_accepted: bool,
     },
@@ -306,23 +324,35 @@ impl<E: Engine> Turn<'_, E> {
             return Ok(Progress::MergeDecided { is_accepted: accepted.is_some() });
         }
 
-        // 3. The next change begins.
+        // 3. The next change begins, or the next step of a merge.
         let Some(change) = resizes.permitted().filter(|change| totals.last_change < change.number)
         else {
             return Ok(Progress::Rests);
         };
+        let nodes = &self.shared.node.nodes.all;
+        let mut is_refused = false;
         if change.is_merge {
-            for id in [change.left(), change.right()] {
-                let range = catalog.descriptor(id)?;
-                if range.is_some_and(|range| range.placement.is_lost(&self.shared.node.nodes.all)) {
-                    // A lost range never answers. The old layout with the new number refuses the merge.
-                    root.restore_layout(layout, (**layout).clone(), change.number);
-                    return Ok(Progress::Waits);
-                }
+            let left = catalog.descriptor(change.left())?.unwrap_or_default().placement;
+            let right = catalog.descriptor(change.right())?.unwrap_or_default().placement;
+            if left.is_lost(nodes) {
+                // A lost range never answers. The old layout with the new number refuses the merge.
+                root.restore_layout(layout, (**layout).clone(), change.number);
+                return Ok(Progress::Waits);
             }
+            // A full node has no room for more keys, and its ranges cannot move away during the merge.
+            let is_full = |node: &Node| node.disk == Disk::Full && left.on(node.id).is_some();
+            is_refused = right.is_lost(nodes) || nodes.iter().any(is_full);
         }
-        if let Some(txn) = self.group.machine.change_layout(change)? {
+        let progress = root.coordinator.merge_progress().filter(|one| one.number == change.number);
+        if let Some(mut txn) = self.group.machine.change_layout(change)? {
+            if is_refused {
+                txn.refuse_merge();
+            }
             self.coordinate(now, txn, Origin::None, None);
+        }
+        let percent = progress.map_or(0, |one| one.percent - one.percent % REPORTED_PERCENT);
+        if percent > resizes.copied_percent {
+            return Ok(Progress::MergeCopies { percent });
         }
         Ok(Progress::Waits)
     }

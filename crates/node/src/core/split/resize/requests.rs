@@ -5,17 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use catalog::{BOUNDARY_BYTES_MAX, Catalog as _, ResizeReason, ResizeRequest};
 use etcd::Error;
-use etcd::split::{DataSpan, MERGED_BYTES_MAX, RangeRow};
+use etcd::split::{DataSpan, RangeRow};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 
+use super::merges::{Boundary, RangeFacts};
 use super::policy::SizeStep;
 use crate::core::range::table::state_error;
 use crate::core::shards::Notice;
 use crate::core::{Fatal, Origin, Shard, TaskKind};
-
-/// The maximum number of merges that a root asks for at a time.
-const MERGES_AT_ONCE: usize = 8;
 
 impl<E: Engine> Shard<E> {
     /// Checks the sizes of the ranges that this shard leads.
@@ -30,7 +28,7 @@ impl<E: Engine> Shard<E> {
             .collect();
         for (range, bytes_max) in limits {
             if self.groups[range].is_root() {
-                for span in self.idle_ranges(range, bytes_max).map_err(state_error)? {
+                for span in self.idle_ranges(now, range, bytes_max).map_err(state_error)? {
                     self.request_resize(now, range, span.start, span.version, ResizeReason::Idle)?;
                 }
             } else {
@@ -72,33 +70,48 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Some data ranges that their left neighbours can take (P6). The result must be too small to split again soon.
-    fn idle_ranges(&self, root: RangeId, bytes_max: u64) -> Result<Vec<DataSpan>, Error> {
-        let machine = &self.groups[root].machine;
+    /// On the leader of a root: the data ranges that should merge into their left neighbours.
+    fn idle_ranges(
+        &mut self,
+        now: Duration,
+        root: RangeId,
+        bytes_max: u64,
+    ) -> Result<Vec<DataSpan>, Error> {
         let catalog = self.catalog();
-        let state = machine.view();
-        let mut found = Vec::new();
-        // The size of the left neighbour after the merges so far. The first range has no neighbour.
-        let mut left_bytes = None;
-        for span in machine.layout().into_iter().flat_map(|layout| layout.ranges()) {
-            let RangeRow { revision, compacted, size_bytes, keys, .. } =
-                RangeRow::of(&state, span.id())?;
-            let Some(left) = left_bytes.replace(size_bytes) else { continue };
-            let together = left.saturating_add(size_bytes);
-            let is_small =
-                keys == 0 || (size_bytes <= MERGED_BYTES_MAX as u64 && together <= bytes_max / 2);
+        let group = self.groups.get_mut(root).expect("the root is awake");
+        let (Some(layout), Some(replica)) = (group.machine.layout(), group.range_role.root_mut())
+        else {
+            return Ok(Vec::new());
+        };
+        let state = group.machine.view();
+        let mut ranges = Vec::new();
+        for id in layout.ranges().iter().map(DataSpan::id) {
+            let RangeRow { revision, compacted, size_bytes, keys, decided, .. } =
+                RangeRow::of(&state, id)?;
             let has_events = revision >= compacted;
-            // The boundaries of operators and of rules remain.
-            if is_small
-                && !has_events
-                && found.len() < MERGES_AT_ONCE
-                && catalog.descriptor(span.id())?.is_some_and(|range| range.is_automatic)
-            {
-                found.push(span.clone());
-                left_bytes = Some(together);
-            }
+            ranges.push(RangeFacts { id, size_bytes, keys, has_events, decided: decided.index });
         }
-        Ok(found)
+        replica.merge_policy.observe(now, ranges);
+
+        // Queued merges will change the sizes, so further ones could make a range too large.
+        let queue = catalog.keyspace(group.keyspace_id)?.unwrap_or_default().resizes.queue;
+        if queue.iter().any(|request| request.is_merge) {
+            return Ok(Vec::new());
+        }
+        let boundary = |id| {
+            Ok::<_, Error>(match catalog.descriptor(id)? {
+                Some(range) if range.is_automatic && range.is_for_load => Boundary::Load,
+                Some(range) if range.is_automatic => Boundary::Size,
+                _ => Boundary::Fixed,
+            })
+        };
+        let election_timeout = self.shared.config.replica.election_timeout;
+        let merges = replica.merge_policy.choose(bytes_max, election_timeout, boundary)?;
+        // A root that sleeps forgets its observations.
+        if merges.has_waiting {
+            group.used_at = now;
+        }
+        Ok(merges.due.into_iter().filter_map(|id| layout.range(id).cloned()).collect())
     }
 
     /// Ends an interval of the load measurement, before the counts of requests are reset.

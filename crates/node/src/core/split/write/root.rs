@@ -15,6 +15,7 @@ use super::patience;
 use crate::core::range::flight::InFlightBytes;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
+use crate::core::split::resize::MergePolicy;
 use crate::core::{CoreConfig, Fatal, Origin};
 
 /// The number of rounds of decisions that a root has in flight. Later reports wait, and share the next round, because each
@@ -44,6 +45,7 @@ pub(in crate::core) struct RootReplica {
     rounds: [LogIndex; ROUNDS_MAX],
     /// Whether some data ranges may not have followed a compaction. The root does not sleep meanwhile.
     pub(in crate::core) is_unsettled: bool,
+    pub(in crate::core) merge_policy: MergePolicy,
 }
 
 impl RootReplica {
@@ -55,6 +57,7 @@ impl RootReplica {
             reporters: BTreeMap::new(),
             rounds: Default::default(),
             is_unsettled: true,
+            merge_policy: MergePolicy::default(),
         }
     }
 
@@ -75,6 +78,7 @@ impl RootReplica {
     pub(in crate::core) fn follow(&mut self) {
         self.reports = None;
         self.reporters.clear();
+        self.merge_policy = MergePolicy::default();
         self.coordinator.follow();
     }
 }
