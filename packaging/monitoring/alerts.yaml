@@ -134,6 +134,13 @@ groups:
         annotations:
           summary: "A range of keyspace {{ $labels.keyspace }} is much too large, and cannot split. See `quorate status`."
           runbook: runbooks.md#a-range-cannot-split
+      - alert: QuorateSaturated
+        expr: max by (kind) (quorate_problems{job="quorate",kind="saturated"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes wait for the processors of a node, and no split or move has helped. See `quorate status`."
+          runbook: runbooks.md#a-node-is-saturated
       - alert: QuorateStuckMove
         expr: max by (kind) (quorate_problems{job="quorate",kind="stuck_move"}) > 0
         for: 1m

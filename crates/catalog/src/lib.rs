@@ -78,7 +78,7 @@ pub use ranges::{
     RangeRef, RangeStep, SYSTEM_RANGE, Settled,
 };
 pub use read::{Catalog, Counts, check_records};
-pub use resizes::{ResizeReason, ResizeReport, ResizeRequest, Resizes};
+pub use resizes::{PIECES_MAX, ResizeReason, ResizeReport, ResizeRequest, Resizes};
 pub use safety::{Dependents, Sample};
 pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
 pub use spans::{

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use etcd::split::DataSpan;
 use etcd::{Error, Transaction};
 use multiraft::{RangeId, RangePriority};
-use placement::{Disk, Duty, Node, Placement, Replica, ReplicaState, Role, Rules};
+use placement::{Duty, Node, Placement, Replica, ReplicaState, Role, Rules};
 use prost::Message;
 
 use crate::change::Editor;
@@ -210,20 +210,19 @@ impl Placed {
             None => Role::Whole,
         };
         let (rules, placement) = (self.rules().clone(), self.range.placement.clone());
-        placement::Range { id: self.range.id, rules, placement, role, load: 0, bytes: 0 }
+        let splits_it = |request: &crate::ResizeRequest| {
+            !request.is_merge && self.range.span().keys().contains(&request.key)
+        };
+        let awaits_split = role != Role::Root && self.keyspace.resizes.queue.iter().any(splits_it);
+        let id = self.range.id;
+        placement::Range { id, rules, placement, role, awaits_split, load: 0, bytes: 0 }
     }
 
     /// The number of replicas that the rules want, as far as the reachable nodes permit.
     #[must_use]
     pub fn replicas_possible(&self, nodes: &[Node]) -> usize {
         let rules = self.rules();
-        let is_usable = |node: &&Node| {
-            node.is_up()
-                && node.duty == Duty::Serving
-                && node.disk != Disk::Full
-                && rules.allow(&node.locality)
-        };
-        let usable = nodes.iter().filter(is_usable).count();
+        let usable = nodes.iter().filter(|node| rules.can_use(node)).count();
         if rules.follows_members { usable } else { usable.min(rules.target()) }
     }
 

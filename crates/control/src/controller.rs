@@ -22,8 +22,9 @@ use mvcc::View;
 use placement::{Duty, Health, Node, ReplicaState, VoterChange};
 use proto::etcdserverpb::CompactionRequest;
 
+use crate::busy::BusyKeyspaces;
 use crate::nodes::STEADY_AFTER_TIMEOUTS;
-use crate::{Command, Context, Finished, Found, RangeLoad};
+use crate::{Command, Context, Finished, Found, Measured, RangeLoad};
 
 /// The catalog keeps between one and two times this number of revisions, for its watchers.
 const CATALOG_REVISIONS: i64 = 1000;
@@ -65,6 +66,7 @@ pub(crate) struct Controller {
     plans_from: Duration,
     /// The loads of the busy and the large ranges, and when each was reported.
     loads: BTreeMap<RangeId, (RangeLoad, Duration)>,
+    busy: BusyKeyspaces,
     /// When to ask for the removal of each empty node.
     removals: BTreeMap<u64, Duration>,
 }
@@ -79,6 +81,7 @@ impl Controller {
         if self.active_since.is_some() != is_active {
             self.active_since = is_active.then_some(now);
             self.survey = Survey::default();
+            self.busy = BusyKeyspaces::default();
             self.is_outdated = true;
         }
     }
@@ -108,11 +111,13 @@ impl Controller {
         // A plan that rests on assumptions about the nodes must be repeated.
         self.is_outdated = nodes != context.view.nodes.all;
         let loads = self.loads.clone();
+        let busy = self.busy.clone();
         let catalog = context.catalog.view();
         let began = context.now;
         Command::Run(Box::new(move || Finished {
             began,
-            result: plan(&catalog, &nodes, &loads).map(|plan| Found::Plan(plan.into())),
+            result: plan(began, &catalog, &nodes, &loads, busy)
+                .map(|plan| Found::Plan(plan.into())),
         }))
     }
 
@@ -129,6 +134,7 @@ impl Controller {
             return;
         }
         self.survey = plan.survey;
+        self.busy = plan.busy;
         if !plan.changes.is_empty() {
             // The proposal may be lost.
             self.is_outdated = true;
@@ -146,7 +152,7 @@ impl Controller {
         let Context { now, config, .. } = context;
         let known_loads = self.loads.len();
         self.loads.retain(|_, (_, at)| now < *at + LOAD_AGE_MAX);
-        self.is_outdated |= self.loads.len() < known_loads;
+        self.is_outdated |= self.loads.len() < known_loads || self.busy.is_due(now);
         if !context.leadership.may_propose {
             return Ok(());
         }
@@ -192,7 +198,14 @@ impl Controller {
         if self.active_since.is_none() {
             return;
         }
-        for load in loads.into_iter().take(BUSY_RANGES_MAX + LARGE_RANGES_MAX) {
+        for mut load in loads.into_iter().take(BUSY_RANGES_MAX + LARGE_RANGES_MAX) {
+            // Leaders measure at different times. So a short change of the whole load would look like an imbalance.
+            if let Some((last, _)) = self.loads.get(&RangeId(load.range))
+                && last.span_version == load.span_version
+                && last.requests_per_s.min(load.requests_per_s) > 0
+            {
+                load.requests_per_s = load.requests_per_s.midpoint(last.requests_per_s);
+            }
             let before = self.loads.insert(RangeId(load.range), (load, now));
             self.is_outdated |= before.is_none_or(|(before, _)| before != load);
         }
@@ -212,16 +225,22 @@ pub fn is_large(bytes: u64) -> bool {
     bytes >= LARGE_BYTES
 }
 
-/// The busiest and the largest of these ranges, each of which comes with its requests per second, its size, and whether it is
-/// a data range.
-pub fn notable(mut ranges: Vec<(RangeId, u64, u64, bool)>) -> Vec<RangeLoad> {
-    ranges.retain(|&(_, per_s, bytes, _)| per_s >= DATA_RANGE_PER_S || is_large(bytes));
-    ranges.sort_by_key(|&(_, per_s, ..)| Reverse(per_s));
-    let load = |(rank, (range, per_s, bytes, is_data)): (usize, (RangeId, u64, u64, bool))| {
-        let is_busy = (rank < BUSY_RANGES_MAX && per_s >= BUSY_PER_S)
+/// The busiest and the largest of the ranges that a shard leads. If the shard `is_saturated`, a range is busy at a low rate, too.
+pub fn notable(mut ranges: Vec<Measured>, is_saturated: bool) -> Vec<RangeLoad> {
+    ranges.retain(|one| one.per_s >= DATA_RANGE_PER_S || is_large(one.bytes));
+    ranges.sort_by_key(|one| Reverse(one.per_s));
+    let busy_per_s = if is_saturated { DATA_RANGE_PER_S } else { BUSY_PER_S };
+    let load = |(rank, measured): (usize, Measured)| {
+        let Measured { range, per_s, bytes, is_data, span_version } = measured;
+        let is_busy = (rank < BUSY_RANGES_MAX && per_s >= busy_per_s)
             || (is_data && per_s >= DATA_RANGE_PER_S);
-        let requests_per_s = if is_busy { per_s.try_into().unwrap_or(u32::MAX) } else { 0 };
-        RangeLoad { range: range.0, requests_per_s, bytes: if is_large(bytes) { bytes } else { 0 } }
+        RangeLoad {
+            range: range.0,
+            requests_per_s: if is_busy { per_s.try_into().unwrap_or(u32::MAX) } else { 0 },
+            bytes: if is_large(bytes) { bytes } else { 0 },
+            is_saturated: is_saturated && is_busy,
+            span_version,
+        }
     };
     let mut loads: Vec<_> = ranges.into_iter().enumerate().map(load).collect();
     loads.retain(|load| load.requests_per_s > 0 || load.bytes > 0);
@@ -234,6 +253,7 @@ pub fn notable(mut ranges: Vec<(RangeId, u64, u64, bool)>) -> Vec<RangeLoad> {
 pub(crate) struct Plan {
     pub(crate) changes: Vec<RangeChange>,
     pub(crate) survey: Survey,
+    busy: BusyKeyspaces,
 }
 
 /// The node with the only replica of a range, if no other node could take it.
@@ -251,9 +271,11 @@ fn only_home(placed: &Placed, nodes: &[Node]) -> Option<u64> {
 }
 
 fn plan(
+    now: Duration,
     view: &View,
     nodes: &[Node],
     loads: &BTreeMap<RangeId, (RangeLoad, Duration)>,
+    mut busy: BusyKeyspaces,
 ) -> Result<Plan, Error> {
     let leaving = nodes.iter().filter(|node| node.duty == Duty::Leaving);
     let empty = leaving.map(|node| node.id).collect();
@@ -267,6 +289,7 @@ fn plan(
     let recovering: BTreeSet<_> = examined.map(|placed| placed.keyspace.id()).collect();
     let mut changes = Vec::new();
     let mut resized = BTreeSet::new();
+    let mut saturated = BTreeSet::new();
     for placed in all {
         dependents.add(&placed);
         changes.extend(advance_resizes(view, &placed, nodes)?);
@@ -295,7 +318,11 @@ fn plan(
             let load = loads.get(&range.id()).map(|&(load, _)| load).unwrap_or_default();
             // A sleeping root reports the size of its data ranges.
             let bytes = if placed.is_root() { 0 } else { load.bytes.min(1 << 50) };
-            let load = load.requests_per_s.into();
+            let is_current = load.span_version == range.span_version;
+            if load.is_saturated && is_current {
+                saturated.insert(range.id().0);
+            }
+            let load = if is_current { load.requests_per_s.into() } else { 0 };
             if load > 0 && !placed.is_root() {
                 for replica in placement.wanted() {
                     *survey.loads.entry(replica.node).or_default() += load;
@@ -306,14 +333,15 @@ fn plan(
     }
     survey.dependents = Arc::new(dependents);
     let plan = if view.settings()?.is_paused { placement::plan_leaders } else { placement::plan };
-    let changed = plan(nodes, &mut ranges);
+    let mut changed = busy.update(now, &mut ranges, &saturated);
+    changed.extend(plan(nodes, &mut ranges));
     let change = |at: usize| {
         let placement::Range { id, placement, .. } = std::mem::take(&mut ranges[at]);
         let generation = placement.generation;
         RangeChange { range: id, generation, step: Some(RangeStep::Plan(placement)) }
     };
     changes.extend(changed.into_iter().map(change).filter(|one| !resized.contains(&one.range)));
-    Ok(Plan { changes, survey })
+    Ok(Plan { changes, survey, busy })
 }
 
 /// For the first range of a keyspace: the report that lets a queued split or merge begin, if nothing holds it up any more.

@@ -12,12 +12,14 @@
 //! |---|---|
 //! | `nodes` | how healthy each node is, and which node relays around a broken link |
 //! | `controller` | on the leader of the catalog: where replicas and leaders should be |
+//! | `busy` | for the controller: which split keyspaces spread by their load |
 //! | `jobs` | which copies and restores this node writes |
 //! | `problems` | what an operator should know |
 //! | `disk` | whether a disk is full, when checkpoints begin, and how fast background work runs |
 //!
 //! Each part is a closed type, and `Control` passes facts to it. The first shard of a node calls `Control`, and executes its commands.
 
+mod busy;
 mod controller;
 mod disk;
 mod jobs;
@@ -52,7 +54,7 @@ pub use nodes::links::{Links, Relay};
 pub use nodes::observer::Contact;
 pub use nodes::quorum::{MissingMember, QuorumReport};
 pub use problems::list::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
-pub use reports::{LinkReport, NodeReport, RangeLoad, Usage, shard_address};
+pub use reports::{LinkReport, Measured, NodeReport, RangeLoad, Usage, shard_address};
 pub use view::{Marks, NodeView};
 
 /// A peer becomes distant when no shard has needed it for this many election timeouts. A starting or stalled shard has that long to

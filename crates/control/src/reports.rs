@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use catalog::KeyspaceId;
+use multiraft::RangeId;
 
 /// What a node tells its peers about itself.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -82,6 +83,27 @@ pub struct RangeLoad {
     /// The size of the range, if it is large.
     #[prost(uint64, tag = "3")]
     pub(crate) bytes: u64,
+    /// Whether the shard of the leader is saturated.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_saturated: bool,
+    /// The figures say nothing about another span of the range.
+    #[prost(uint64, tag = "5")]
+    pub(crate) span_version: u64,
+}
+
+/// What a shard has measured of a range that it leads.
+#[derive(Clone, Copy, Debug)]
+pub struct Measured {
+    /// The range.
+    pub range: RangeId,
+    /// Its requests per second.
+    pub per_s: u64,
+    /// Its size.
+    pub bytes: u64,
+    /// Whether it is a data range.
+    pub is_data: bool,
+    /// The version of its span, or 0 while it sleeps.
+    pub span_version: u64,
 }
 
 /// What one or several shards use of the resources of their node.

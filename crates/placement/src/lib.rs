@@ -39,5 +39,5 @@ pub use plan::{Range, first_placement, plan, plan_leaders};
 pub use problems::{Problem, problems};
 pub use range::{FIRST_REPLICA_ID, Placement, Reason, Replica, ReplicaState};
 pub use rules::{REPLICAS_MAX, Rules, check_locality};
-pub use split::{BUSY_NODE_PER_S, Role};
+pub use split::Role;
 pub use voters::{VoterChange, plan_voters};

@@ -14,11 +14,13 @@
 //! A move for balance needs a margin, so that the sum of the squares of all counts decreases. So the moves end as long as
 //! nodes and load stay the same.
 
+mod chain;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fit::{Misfit, exchange, mixed, spare};
-use crate::split::{BUSY_NODE_PER_S, Pressure, Role, plan_learners};
+use crate::split::{Role, plan_learners};
 use crate::{Disk, Duty, Health, Node, Placement, Reason, Replica, ReplicaState, Rules};
 
 /// The maximum number of replicas that join one node at the same time.
@@ -47,6 +49,8 @@ pub struct Range {
     pub bytes: u64,
     /// Its part in its keyspace. A plan needs all ranges of a keyspace, or none.
     pub role: Role,
+    /// Whether a split of it is queued. It then does not move for balance, because the split would wait for the move.
+    pub awaits_split: bool,
 }
 
 impl Range {
@@ -116,22 +120,14 @@ fn is_doubted(node: &Node) -> bool {
 }
 
 fn busy_roots(ranges: &[Range]) -> BTreeSet<u64> {
-    let mut loads = BTreeMap::<u64, u64>::new();
-    for range in ranges {
-        if let Role::Data { root } = range.role {
-            *loads.entry(root).or_default() += range.load;
-        }
-    }
-    loads.into_iter().filter(|&(_, load)| load >= BUSY_NODE_PER_S).map(|(root, _)| root).collect()
+    let is_busy =
+        |range: &&Range| range.role == Role::Root && range.placement.saturated_at_per_s.is_some();
+    ranges.iter().filter(is_busy).map(|root| root.id).collect()
 }
 
 fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize> {
-    let mut planner = Planner {
-        nodes,
-        usage: BTreeMap::new(),
-        splits: BTreeMap::new(),
-        busy: busy_roots(ranges),
-    };
+    let mut planner =
+        Planner { nodes, usage: BTreeMap::new(), roots: BTreeMap::new(), busy: busy_roots(ranges) };
     ranges.iter().for_each(|range| planner.count(range, 1));
     let mut changed = Vec::new();
     for pass in passes {
@@ -153,6 +149,7 @@ fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize
             }
         }
     }
+    changed.extend(chain::pass_leaders_on(&mut planner, ranges));
     changed.extend(follow_data_ranges(nodes, ranges).take(CHANGES_MAX));
     changed.sort_unstable();
     changed.dedup();
@@ -203,22 +200,22 @@ impl Usage {
     }
 }
 
-/// What the data ranges of a keyspace need to know.
-#[derive(Default)]
-struct Split {
-    root: Placement,
-    /// The load of all data ranges.
-    load: u64,
-    /// The load of the root and the data ranges, by the node of the leader.
-    load_on: BTreeMap<u64, u64>,
+/// See [`Planner::leader_rank`]. An earlier field outweighs all later ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LeaderRank {
+    /// The reasons for which the node cannot or must not lead, the gravest first.
+    need: [bool; 4],
+    is_doubted: bool,
+    preference: usize,
+    is_away_from_root: bool,
 }
 
 struct Planner<'a> {
     nodes: &'a [Node],
     usage: BTreeMap<u64, Usage>,
-    /// By the id of the root.
-    splits: BTreeMap<u64, Split>,
-    /// The roots whose data ranges together would make a node busy.
+    /// The placements of the roots, by their ids.
+    roots: BTreeMap<u64, Placement>,
+    /// The roots of the busy keyspaces.
     busy: BTreeSet<u64>,
 }
 
@@ -226,6 +223,12 @@ struct Planner<'a> {
 fn is_unbalanced(more: usize, fewer: usize) -> bool {
     // broken BalancesWithoutMargin: return more > fewer;
     more > fewer + 1 + more / MARGIN_DIVISOR
+}
+
+/// Whether it pays to move a leader away from a node with the load `before`, if the new node then has the load `after`. Measurements
+/// vary, so a move must gain a fifth.
+fn relieves(before: u64, after: u64) -> bool {
+    5 * after < 4 * before
 }
 
 impl<'a> Planner<'a> {
@@ -262,27 +265,24 @@ impl<'a> Planner<'a> {
             Role::Root => {
                 count(&mut usage.leaders);
                 add(&mut usage.root_load, range.load);
-                let split = self.splits.entry(range.id).or_default();
-                split.root.clone_from(&range.placement);
-                add(split.load_on.entry(leader).or_default(), range.load);
+                self.roots.entry(range.id).or_default().clone_from(&range.placement);
             }
-            Role::Data { root } => {
-                count(&mut usage.data_leaders);
-                let split = self.splits.entry(root).or_default();
-                add(&mut split.load, range.load);
-                add(split.load_on.entry(leader).or_default(), range.load);
-            }
+            Role::Data { .. } => count(&mut usage.data_leaders),
         }
     }
 
     /// `None` unless this is a data range.
-    fn split_of(&self, range: &Range) -> Option<&Split> {
+    fn root_of(&self, range: &Range) -> Option<&Placement> {
         let Role::Data { root } = range.role else { return None };
-        self.splits.get(&root)
+        self.roots.get(&root)
+    }
+
+    fn is_in_busy_keyspace(&self, range: &Range) -> bool {
+        matches!(range.role, Role::Data { root } if self.busy.contains(&root))
     }
 
     fn moves_for_load(&self, range: &Range) -> bool {
-        range.load > 0 && matches!(range.role, Role::Data { root } if self.busy.contains(&root))
+        range.load > 0 && self.is_in_busy_keyspace(range)
     }
 
     fn balanced_bytes(&self, range: &Range) -> u64 {
@@ -290,17 +290,6 @@ impl<'a> Planner<'a> {
             0
         } else {
             range.bytes
-        }
-    }
-
-    /// The node that leads the root, if it should also lead this data range. The usage lacks the load `uncounted`.
-    fn home_of(&self, range: &Range, uncounted: u64) -> Option<u64> {
-        let Split { root, load, load_on } = self.split_of(range)?;
-        let own = load_on.get(&root.leader).copied().unwrap_or(0);
-        match Pressure::of(self.usage(root.leader).load.saturating_sub(own) + load + uncounted) {
-            Pressure::Calm => Some(root.leader),
-            Pressure::Moderate => Some(root.leader).filter(|&node| node == range.placement.leader),
-            Pressure::Busy => None,
         }
     }
 
@@ -366,9 +355,15 @@ impl<'a> Planner<'a> {
         match self.balanced_bytes(range) {
             // A root is small, and its nodes usually need a learner anyway.
             _ if range.placement.is_manual || range.role == Role::Root => None,
-            0 if self.moves_for_load(range) => (to.replicated_load + range.load
-                < from.replicated_load / 5 * 4)
-                .then_some(Reason::Load),
+            _ if range.awaits_split => None,
+            // The range is idle, or its load is not measured yet. A move by number could undo one for load.
+            0 if self.is_in_busy_keyspace(range) && range.load == 0 => None,
+            0 if self.moves_for_load(range) => {
+                // Measurements vary. But with three equal ranges for each node, a node with four must give one to a node with two.
+                let margin = (range.load / 2).max(from.replicated_load / 10);
+                (to.replicated_load + range.load + margin < from.replicated_load)
+                    .then_some(Reason::Load)
+            }
             0 => is_unbalanced(from.replicas, to.replicas).then_some(Reason::Balance),
             // Sizes vary, so a move must gain a fifth.
             bytes => (to.bytes.saturating_add(bytes) < from.bytes / 5 * 4).then_some(Reason::Size),
@@ -511,25 +506,35 @@ impl<'a> Planner<'a> {
         self.better_leader(range, 0).unwrap_or(range.placement.leader)
     }
 
+    /// How well a node suits as the leader of a range, apart from its load. Less is better. A joining replica leads only if all
+    /// others leave.
+    fn leader_rank(&self, range: &Range, node: &Node) -> LeaderRank {
+        let Range { rules, placement, .. } = range;
+        let root = self.root_of(range);
+        let lacks_root = root.is_some_and(|root| !root.is_active_on(node.id));
+        let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
+        let need = [
+            node.health >= Health::Down || placement.is_isolated_on(node.id),
+            is_unfit,
+            !placement.is_active_on(node.id),
+            lacks_root,
+        ];
+        let is_home = root.is_some_and(|root| root.leader == node.id)
+            && !self.is_in_busy_keyspace(range)
+            && (node.health == Health::Steady || node.id == placement.leader);
+        LeaderRank {
+            need,
+            is_doubted: is_doubted(node),
+            preference: rules.leader_rank(node),
+            is_away_from_root: placement.is_manual || !is_home,
+        }
+    }
+
     /// The node that should lead instead of the current one. `counted` is how often the usage includes the range.
     fn better_leader(&self, range: &Range, counted: usize) -> Option<u64> {
-        let Range { rules, placement, .. } = range;
+        let placement = &range.placement;
         let uncounted = range.load - counted as u64 * range.load;
-        let (split, home) = (self.split_of(range), self.home_of(range, uncounted));
-        // Less is better. A joining replica leads only if all others leave.
-        let rank = |node: &Node| {
-            let lacks_root = split.is_some_and(|split| !split.root.is_active_on(node.id));
-            let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
-            let need = (
-                node.health >= Health::Down || placement.is_isolated_on(node.id),
-                is_unfit,
-                !placement.is_active_on(node.id),
-                lacks_root,
-            );
-            let is_home = home == Some(node.id)
-                && (node.health == Health::Steady || node.id == placement.leader);
-            (need, is_doubted(node), rules.leader_rank(node), placement.is_manual || !is_home)
-        };
+        let rank = |node: &Node| self.leader_rank(range, node);
         let leading = |node: &Node| self.usage(node.id).leading(range.role);
         let cost = |node: &Node| match range.load {
             0 => (leading(node).0 as u64, mixed(range.id, node.id)),
@@ -544,13 +549,12 @@ impl<'a> Planner<'a> {
         let is_overloaded = match range.load {
             _ if placement.is_manual => false,
             0 => is_unbalanced(from_count + 1 - counted, to_count),
-            // Measurements vary, so a move must gain a fifth.
-            load => 5 * (to_load + load) < 4 * (from_load + uncounted),
+            load => relieves(from_load + uncounted, to_load + load),
         };
         let is_better = rank(new) < rank(old) || (rank(new) == rank(old) && is_overloaded);
         let is_ready = match new.health {
             Health::Steady => true,
-            Health::Doubted => rank(new).0 < rank(old).0,
+            Health::Doubted => rank(new).need < rank(old).need,
             _ => new.is_up() && old.health >= Health::Down,
         };
         (new.id != old.id && is_better && is_ready).then_some(new.id)

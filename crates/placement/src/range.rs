@@ -44,6 +44,10 @@ pub struct Placement {
     /// Whether an operator has moved the range. It then moves only for its rules, for failures and for disk space.
     #[prost(bool, tag = "7")]
     pub is_manual: bool,
+    /// Only for the root of a *busy* keyspace, whose data ranges spread by their load: the most requests per second that one of
+    /// its nodes has led while it was saturated. The controller sets and removes it.
+    #[prost(uint64, optional, tag = "8")]
+    pub saturated_at_per_s: Option<u64>,
 }
 
 /// A replica in a [`Placement`].

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Duty, Node};
+use crate::{Disk, Duty, Node};
 
 /// The highest number of replicas. Each further one only makes writes slower.
 pub const REPLICAS_MAX: u32 = 9;
@@ -36,6 +36,15 @@ pub struct Rules {
 }
 
 impl Rules {
+    /// Whether a node could take a replica now.
+    #[must_use]
+    pub fn can_use(&self, node: &Node) -> bool {
+        node.is_up()
+            && node.duty == Duty::Serving
+            && node.disk != Disk::Full
+            && self.allow(&node.locality)
+    }
+
     /// Checks the syntax and the limits.
     ///
     /// # Errors

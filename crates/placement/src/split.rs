@@ -14,14 +14,11 @@
 //! a learner first, and a learner becomes a voter in place. Both serve clients meanwhile.
 //!
 //! A write crosses the network four times if one node leads both its data range and the root, and otherwise six times. So the
-//! data leaders stay with the leader of the root until its node is busy ([`Pressure`]).
+//! data leaders stay with the leader of the root until the keyspace is [busy](Placement::saturated_at_per_s).
 
 use std::collections::BTreeSet;
 
 use crate::{Duty, Node, Placement, Reason, Replica, ReplicaState};
-
-/// The node that leads a root is busy from this number of requests per second, and calm again below half of it.
-pub const BUSY_NODE_PER_S: u64 = 2000;
 
 /// Which part of its keyspace a range is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,27 +33,6 @@ pub enum Role {
         /// The id of its root.
         root: u64,
     },
-}
-
-/// How busy the leader of a root would be if it also led all data ranges. Their moves do not change that.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pressure {
-    /// Data leaders move to its node.
-    Calm,
-    /// They move neither to it nor away from it.
-    Moderate,
-    /// They are balanced over all nodes.
-    Busy,
-}
-
-impl Pressure {
-    pub(crate) fn of(requests_per_s: u64) -> Self {
-        match requests_per_s / (BUSY_NODE_PER_S / 2) {
-            0 => Self::Calm,
-            1 => Self::Moderate,
-            _ => Self::Busy,
-        }
-    }
 }
 
 impl Placement {

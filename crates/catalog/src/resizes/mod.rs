@@ -26,7 +26,7 @@ use mvcc::shown_key;
 use placement::{Disk, Duty, Node, Placement};
 use prost::Message;
 
-pub use self::requests::{ResizeReason, ResizeRequest};
+pub use self::requests::{PIECES_MAX, ResizeReason, ResizeRequest};
 pub(crate) use self::requests::{enqueue, request};
 use crate::change::Editor;
 use crate::read::{count, store};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etcd::{Error, Transaction};
 use multiraft::RangeId;
 use mvcc::shown_key;
-use placement::{Disk, Duty, Node};
+use placement::{Node, Rules};
 use prost::Message;
 
 use crate::change::Editor;
@@ -19,6 +19,9 @@ use crate::{
 const QUEUED_MAX: usize = 128;
 const AUTOMATIC_MAX: usize = 16;
 
+/// The maximum number of ranges into which one request divides a range.
+pub const PIECES_MAX: usize = 16;
+
 /// Why a boundary is added or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum ResizeReason {
@@ -28,7 +31,7 @@ pub enum ResizeReason {
     Rule = 1,
     /// The range is too large.
     Size = 2,
-    /// The range keeps its node busy.
+    /// The range saturates its node.
     Load = 3,
     /// The range and its left neighbour are small and idle.
     Idle = 4,
@@ -70,6 +73,9 @@ pub struct ResizeRequest {
     /// An automatic request is ignored unless the range of the key has this [version](RangeDescriptor::span_version).
     #[prost(uint64, tag = "5")]
     pub span_version: u64,
+    /// Further boundaries in the same range, for an automatic split. Each becomes a request of its own in the queue.
+    #[prost(bytes = "bytes", repeated, tag = "15")]
+    pub further_keys: Vec<Bytes>,
 }
 
 impl fmt::Display for ResizeRequest {
@@ -145,30 +151,37 @@ impl ResizeRequest {
         let (resizes, nodes) = (&keyspace.resizes, editor.nodes()?);
         let Some(range) = editor.txn.locate(keyspace, &self.key)? else { return Ok(false) };
         let rules = keyspace.rules_of(&range);
-        let is_usable = |node: &&Node| {
-            node.is_up()
-                && node.duty == Duty::Serving
-                && node.disk != Disk::Full
-                && rules.allow(&node.locality)
-        };
-        let mut usable = nodes.iter().filter(is_usable);
-        let is_permitted = match keyspace.settings.split() {
-            SplitMode::OnDemand if !keyspace.is_split() => {
-                usable.clone().count() >= 2 * rules.target()
-            }
-            mode => mode != SplitMode::Never,
-        };
+        let usable = nodes.iter().filter(|node| rules.can_use(node));
+        let nodes_needed = keyspace.nodes_to_spread(rules);
+        let is_permitted = keyspace.settings.split() != SplitMode::Never
+            && (!keyspace.awaits_demand() || usable.clone().count() >= nodes_needed);
         let load = |node| editor.facts.survey.loads.get(&node).copied().unwrap_or(0);
-        let has_room = |node: &Node| {
+        let has_room = |node: &&Node| {
             range.placement.on(node.id).is_none()
                 && 2 * load(node.id) < load(range.placement.leader)
         };
+        let spreads = rules.target() + usable.filter(has_room).count() >= nodes_needed;
         Ok(is_permitted
-            && (self.reason() != ResizeReason::Load || usable.any(has_room))
+            && (self.reason() != ResizeReason::Load || spreads)
+            && self.further_keys.iter().all(|key| range.span().keys().contains(key))
             && range.span_version == self.span_version
             && resizes.queue.len() < AUTOMATIC_MAX
             && !resizes.queue.iter().any(|other| range.span().keys().contains(&other.key))
             && !editor.txn.settings()?.is_paused)
+    }
+}
+
+impl Keyspace {
+    /// Whether it has one range, and splits that only on demand.
+    #[must_use]
+    pub fn awaits_demand(&self) -> bool {
+        self.settings.split() == SplitMode::OnDemand && !self.is_split()
+    }
+
+    /// The number of usable nodes from which a split for load promises a gain. The first split makes each write more expensive.
+    #[must_use]
+    pub fn nodes_to_spread(&self, rules: &Rules) -> usize {
+        if self.awaits_demand() { 2 * rules.target() } else { rules.target() + 1 }
     }
 }
 
@@ -197,7 +210,10 @@ pub(crate) fn enqueue(
     Ok(())
 }
 
-pub(crate) fn request(editor: &mut Editor<'_, '_>, request: ResizeRequest) -> Result<(), Error> {
+pub(crate) fn request(
+    editor: &mut Editor<'_, '_>,
+    mut request: ResizeRequest,
+) -> Result<(), Error> {
     let mut keyspace =
         editor.txn.keyspace(KeyspaceId(request.keyspace))?.ok_or(Error::KeyspaceNotFound)?;
     if keyspace.phase() != KeyspacePhase::Ready {
@@ -216,7 +232,11 @@ pub(crate) fn request(editor: &mut Editor<'_, '_>, request: ResizeRequest) -> Re
         return Err(Error::Unsafe(format!("no range begins at {key}: see `quorate range list`")));
     }
     editor.require_upgrade()?;
-    enqueue(editor.txn, &mut keyspace, request)?;
+    let further_keys = std::mem::take(&mut request.further_keys);
+    enqueue(editor.txn, &mut keyspace, request.clone())?;
+    for key in further_keys.into_iter().take(PIECES_MAX - 2) {
+        enqueue(editor.txn, &mut keyspace, ResizeRequest { key, ..request.clone() })?;
+    }
     following::end_for_split(editor, &mut keyspace)?;
     super::advance(editor, &mut keyspace)?;
     keyspaces::put(editor.txn, &keyspace)

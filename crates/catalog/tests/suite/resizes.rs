@@ -39,6 +39,7 @@ impl Leader {
             is_merge,
             reason: reason.into(),
             span_version,
+            ..ResizeRequest::default()
         })?;
         Ok(self.keyspace().resizes.running.is_some())
     }
@@ -160,11 +161,34 @@ fn automatic_splits_need_a_mode_and_nodes_that_make_them_useful() {
         (6, SplitMode::OnDemand, ResizeReason::Size, true),
         (3, SplitMode::Always, ResizeReason::Load, false),
         (4, SplitMode::Always, ResizeReason::Load, true),
+        (5, SplitMode::OnDemand, ResizeReason::Load, false),
+        (6, SplitMode::OnDemand, ResizeReason::Load, true),
+        (6, SplitMode::Never, ResizeReason::Load, false),
     ] {
         let mut leader = with_keyspace(&six[..nodes], mode);
         leader.facts.survey.loads =
             leader.range("a").placement.wanted().map(|one| (one.node, 5000)).collect();
         assert_eq!(leader.resize("g", false, reason), Ok(expected), "{nodes} {mode:?} {reason}");
+    }
+}
+
+#[test]
+fn a_first_split_for_load_adds_all_its_boundaries_if_enough_nodes_have_little_load() {
+    let six = [LEADER, 8, 9, 10, 11, 12];
+    for (loaded_nodes, expected) in [(3, &["g", "n", "t"][..]), (4, &[])] {
+        let mut leader = with_keyspace(&six, SplitMode::OnDemand);
+        let mut nodes = six;
+        nodes.sort_by_key(|&node| leader.range("a").placement.on(node).is_none());
+        leader.facts.survey.loads = nodes[..loaded_nodes].iter().map(|&node| (node, 50)).collect();
+        let request = ResizeRequest {
+            keyspace: leader.keyspace().id().0,
+            key: "n".into(),
+            further_keys: vec!["g".into(), "t".into()],
+            reason: ResizeReason::Load.into(),
+            ..ResizeRequest::default()
+        };
+        leader.request(request).unwrap();
+        assert_eq!(leader.complete_resizes(), expected);
     }
 }
 

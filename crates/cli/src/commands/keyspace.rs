@@ -179,8 +179,8 @@ pub(crate) struct SettingArgs {
 enum SplitMode {
     /// Only `quorate range split` and the rules for prefixes add boundaries
     Never = pb::SplitMode::Never as isize,
-    /// Keep one range until it fills a quarter of a disk, and there are twice as many nodes as replicas. The keyspace default
-    /// also keeps it while it has a replica on each member
+    /// Keep one range until it saturates its node or fills a quarter of a disk, and there are twice as many nodes as replicas.
+    /// The keyspace default also keeps it while it has a replica on each member
     OnDemand = pb::SplitMode::OnDemand as isize,
     /// Split by size and by load. Writes then take about twice as long. The keyspace default no longer gets a replica on each member
     Always = pb::SplitMode::Always as isize,

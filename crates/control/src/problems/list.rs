@@ -63,6 +63,8 @@ kinds! {
     Quota = "quota",
     /// A range that this node leads is much too large, and cannot split.
     LargeRange = "large_range",
+    /// A shard of this node has been saturated for a while, so writes wait for it.
+    Saturated = "saturated",
     /// A new replica, a split or a merge of a keyspace that this node leads makes no progress.
     StuckMove = "stuck_move",
     /// The nodes do not permit the rules of some keyspaces.

@@ -18,10 +18,11 @@ use self::list::{Problem, ProblemKind, ProblemList};
 use crate::{Command, Context, Finished, Found, NodeView};
 
 /// The kinds that only shards find.
-const RANGE_KINDS: [ProblemKind; 4] = [
+const RANGE_KINDS: [ProblemKind; 5] = [
     ProblemKind::StalledRange,
     ProblemKind::Quota,
     ProblemKind::LargeRange,
+    ProblemKind::Saturated,
     ProblemKind::StuckMove,
 ];
 

@@ -61,6 +61,12 @@ pub enum Input<E: Engine> {
     SnapshotStaged(NodeId, multiraft::Envelope, Box<mvcc::State<Partition<E>>>),
     /// A snapshot of this range was not received completely.
     ImportFailed(RangeId),
+    /// The share of the time since the last such input in which this shard has had work, or an input or a deadline has waited for its
+    /// thread. The driver sends it each [`READING_INTERVAL`](super::READING_INTERVAL).
+    Busy {
+        /// From 0 to 100.
+        percent: u32,
+    },
     /// Only for the first shard.
     Node(NodeInput),
     /// Time has passed. The driver sends this at the deadline that [`Shard::next_deadline`] returned, or earlier.

@@ -118,6 +118,7 @@ pub use range::table::RangeLimits;
 pub(crate) use shards::address::Address;
 pub use shards::address::{SHARDS_MAX, ShardCount, ShardId};
 pub use shards::{Counts, ShardMessage};
+pub use split::resize::READING_INTERVAL;
 pub(crate) use split::resize::heir_state;
 pub use task::{Task, TaskKind};
 
@@ -511,6 +512,7 @@ impl<E: Engine> Shard<E> {
             Input::StateFull(task, reason) => self.task_refused(now, task, &reason)?,
             Input::Persist(token) => self.persist(token),
             Input::Node(input) => self.step_node(now, input)?,
+            Input::Busy { percent } => self.observe_busy(percent),
             Input::Tick => self.tick(now)?,
         }
         Ok(())

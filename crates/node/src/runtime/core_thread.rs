@@ -9,6 +9,7 @@ use etcd::Error;
 use multiraft::RangeId;
 
 use super::gauges::Gauges;
+use super::load::{LoadWindow, STOP_PROBE};
 use super::log_thread::{LogCommand, LogThreads};
 use super::queue::{Nothing, Receiver};
 use super::snapshots::Snapshots;
@@ -16,7 +17,7 @@ use super::workers::Workers;
 use super::{Asked, Event, Inbox, Reply, guard};
 use crate::Engine;
 use crate::core::{Fatal, Input, Output, RangeReport, Shard, Token};
-use crate::core::{NodeInput, ShardId};
+use crate::core::{NodeInput, READING_INTERVAL, ShardId};
 use crate::handle::{Calls, NodeResources, Served};
 use crate::transport::Transport;
 
@@ -31,9 +32,6 @@ const STOP_MAX: Duration = Duration::from_secs(1);
 
 /// How long the first shard waits for the end of the others.
 const SIBLINGS_END_MAX: Duration = Duration::from_secs(10);
-
-/// How often the thread counts the calls of frontends, and closes the ranges that they no longer use.
-const TIDY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The threads that all shards use. They end after the last shard.
 pub(super) struct Services {
@@ -61,6 +59,7 @@ struct CoreThread {
     /// The time by which the next turn begins, even if the shard has no deadline.
     turn_by: Duration,
     tidies_at: Duration,
+    load: LoadWindow,
     /// The time at which this thread ends, even if proposals are still in flight.
     stop_by: Option<Duration>,
 }
@@ -103,6 +102,7 @@ pub(super) fn spawn_all(
             replayed: None,
             turn_by: Duration::ZERO,
             tidies_at: Duration::ZERO,
+            load: LoadWindow::default(),
             stop_by: None,
         })
         .collect();
@@ -188,7 +188,10 @@ impl CoreThread {
             Err(Nothing::Disconnected) => return Ok(Some(Ended::Stopped)),
         };
         let began = self.now();
-        self.inbox.queue().meter.turn_begins(began);
+        // The turn was due when its first event arrived, or at the deadline.
+        let due = began.saturating_sub(self.events.take_wake_delay()).min(deadline);
+        self.inbox.queue().meter.turn_begins(due.max(idle_from));
+        let probes = first.is_some() && self.shard.watches_for_stops();
         let mut next = first;
         let mut bytes = 0;
         for taken in 1.. {
@@ -210,8 +213,9 @@ impl CoreThread {
         }
         if now >= self.tidies_at {
             self.tidy(now)?;
+            self.report_load(now)?;
         }
-        self.turn_by = self.tidies_at;
+        self.turn_by = if probes { self.tidies_at.min(now + STOP_PROBE) } else { self.tidies_at };
         // This time is later than all processed events, as reads require.
         let output = self.shard.flush(self.now())?;
         let Output { removed, measure, .. } = output;
@@ -440,9 +444,18 @@ impl CoreThread {
         Ok(Arc::clone(served))
     }
 
+    /// Tells the shard how busy it has been.
+    fn report_load(&mut self, now: Duration) -> Result<(), Fatal> {
+        let Some(loads) = self.load.advance(now, READING_INTERVAL, vec![self.inbox.load(now)])
+        else {
+            return Ok(());
+        };
+        self.shard.step(now, Input::Busy { percent: loads[0].busy_percent })
+    }
+
     /// Counts the calls and the ranges, and lets the ranges sleep that no frontend uses any more.
     fn tidy(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.tidies_at = now + TIDY_INTERVAL;
+        self.tidies_at = now + READING_INTERVAL;
         let counts = self.shard.counts();
         self.inbox.queue().meter.set_ranges(counts.ranges, counts.ranges_led);
         let mut calls = self.calls();

@@ -8,7 +8,7 @@ use env::{Disk as _, RealDisk};
 use mvcc::engine::Engine as _;
 
 use super::Inbox;
-use super::load::LoadWindow;
+use super::load::{LoadWindow, WINDOW};
 use crate::Engine;
 use crate::core::{
     DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, MemberStatus, NodeInput, Shard,
@@ -79,7 +79,7 @@ impl Gauges {
             one.queue().meter.set_stuck_since(shard.control().stuck_since(one.shard.0));
         }
         if let Some(loads) =
-            self.loads.advance(now, self.inbox.all().map(|one| one.load(now)).collect())
+            self.loads.advance(now, WINDOW, self.inbox.all().map(|one| one.load(now)).collect())
         {
             self.shared.metrics.observe_shards(&loads);
             self.shared.shard_loads.store(Arc::new(loads));

@@ -1,10 +1,17 @@
 //! Measures how busy the thread of each shard is.
+//!
+//! A turn counts from the moment at which it was due, so the time includes waiting for a processor. But a control group stops all
+//! threads of the process, and new requests then wait in their sockets, where no thread sees them. So a shard with a queue of writes
+//! sets a deadline soon after each turn with events ([`STOP_PROBE`]). A stop makes that deadline late, and so counts as busy.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The time over which [`ShardLoad::busy_percent`] is averaged.
-const WINDOW: Duration = Duration::from_secs(1);
+pub(super) const WINDOW: Duration = Duration::from_secs(1);
+
+/// This much of a stop can go unnoticed. Control groups usually have periods of 100 ms.
+pub(super) const STOP_PROBE: Duration = Duration::from_millis(5);
 
 /// The load of one shard of this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,14 +98,15 @@ pub(super) struct LoadWindow {
 }
 
 impl LoadWindow {
-    /// Returns the completed loads for the first reading, and then once in each [`WINDOW`].
+    /// Returns the completed loads for the first reading, and then once in each `window`.
     pub(super) fn advance(
         &mut self,
         now: Duration,
+        window: Duration,
         mut loads: Vec<ShardLoad>,
     ) -> Option<Vec<ShardLoad>> {
         let elapsed = now.saturating_sub(self.began);
-        if elapsed < WINDOW && !self.before.is_empty() {
+        if elapsed < window && !self.before.is_empty() {
             return None;
         }
         for (load, before) in loads.iter_mut().zip(&self.before) {
@@ -123,7 +131,7 @@ mod tests {
         let meter = Meter::default();
         let mut window = LoadWindow::default();
         let mut percent =
-            |ms| Some(window.advance(at(ms), vec![meter.read(at(ms), 0)])?[0].busy_percent);
+            |ms| Some(window.advance(at(ms), WINDOW, vec![meter.read(at(ms), 0)])?[0].busy_percent);
         assert_eq!(percent(0), Some(0));
         meter.turn_begins(at(100));
         meter.turn_ends(at(350));

@@ -16,6 +16,8 @@ struct State<T> {
     senders: usize,
     is_received: bool,
     sleeps: bool,
+    /// When a sender has woken the receiver, until that has noticed.
+    woken_at: Option<Instant>,
 }
 
 struct Channel<T> {
@@ -37,6 +39,7 @@ pub(crate) struct Receiver<T> {
     shared: Arc<Channel<T>>,
     /// Items that were already taken from the shared queue.
     taken: VecDeque<T>,
+    woken_at: Option<Instant>,
 }
 
 /// The reason why nothing was received.
@@ -50,9 +53,15 @@ pub(crate) enum Nothing {
 
 /// Creates a queue.
 pub(crate) fn queue<T>() -> (Sender<T>, Receiver<T>) {
-    let state = State { items: VecDeque::new(), senders: 1, is_received: true, sleeps: false };
+    let state = State {
+        items: VecDeque::new(),
+        senders: 1,
+        is_received: true,
+        sleeps: false,
+        woken_at: None,
+    };
     let shared = Arc::new(Channel { state: Mutex::new(state), wake: Condvar::new() });
-    (Sender(Arc::clone(&shared)), Receiver { shared, taken: VecDeque::new() })
+    (Sender(Arc::clone(&shared)), Receiver { shared, taken: VecDeque::new(), woken_at: None })
 }
 
 impl<T> Sender<T> {
@@ -64,6 +73,9 @@ impl<T> Sender<T> {
         }
         state.items.push_back(item);
         let wakes = std::mem::take(&mut state.sleeps);
+        if wakes {
+            state.woken_at = Some(Instant::now());
+        }
         drop(state);
         if wakes {
             self.0.wake.notify_one();
@@ -118,6 +130,11 @@ impl<T> Receiver<T> {
         self.wait(Some(timeout))
     }
 
+    /// The time since the arrival of the item that has ended the last sleep. It is zero from the second call on.
+    pub(crate) fn take_wake_delay(&mut self) -> Duration {
+        self.woken_at.take().map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
     fn wait(&mut self, timeout: Option<Duration>) -> Result<T, Nothing> {
         if let Some(item) = self.taken.pop_front() {
             return Ok(item);
@@ -143,6 +160,7 @@ impl<T> Receiver<T> {
             (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
         }
         state.sleeps = false;
+        self.woken_at = state.woken_at.take();
         std::mem::swap(&mut state.items, &mut self.taken);
         drop(state);
         self.taken.pop_front().ok_or(Nothing::Timeout)

@@ -33,6 +33,10 @@ use crate::wire;
 /// The maximum number of incoming snapshots, including waiting ones. Each peer sends at most two.
 const STREAMS_MAX: usize = 32;
 
+/// A move makes up for a delay of at most this time. The thread of a saturated node wakes late after each chunk, and would otherwise
+/// stay far below the permitted rate.
+const CATCH_UP_MAX: Duration = Duration::from_millis(200);
+
 /// Sends snapshots.
 pub(super) struct Snapshots {
     pub(super) runtime: Handle,
@@ -99,7 +103,9 @@ async fn stream(
         // This thread has nothing else to do.
         thread::sleep(next_at.saturating_duration_since(Instant::now()));
         pacer.resume();
-        next_at = Instant::now() + Duration::from_secs_f64(chunk.len() as f64 / bytes_per_s as f64);
+        let now = Instant::now();
+        next_at = next_at.max(now.checked_sub(CATCH_UP_MAX).unwrap_or(now))
+            + Duration::from_secs_f64(chunk.len() as f64 / bytes_per_s as f64);
         let sent = timeout(STALL_MAX, frame::write(&mut socket, &chunk)).await;
         sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
     }

@@ -21,6 +21,10 @@ impl Model {
         &self.ranges[0].placement
     }
 
+    fn make_busy(&mut self) {
+        self.ranges[0].placement.saturated_at_per_s = Some(1);
+    }
+
     fn assert_root_follows(&self) {
         for node in &self.nodes {
             let has_data = self.ranges[1..].iter().any(|one| one.placement.on(node.id).is_some());
@@ -99,25 +103,65 @@ fn the_learners_of_a_root_replace_its_lost_voters() {
 }
 
 #[test]
-fn data_leaders_stay_with_the_root_until_its_node_is_busy() {
+fn data_leaders_stay_with_the_root_until_the_keyspace_is_busy() {
     let mut model = rested(3, 10);
     let home = model.root().leader;
     model.ranges[0].load = 200;
-    for (percent, are_together) in [(0, true), (90, true), (110, false), (60, false), (40, true)] {
-        model.ranges[1..].iter_mut().for_each(|one| one.load = BUSY_NODE_PER_S * percent / 1000);
+    model.ranges[1..].iter_mut().for_each(|one| one.load = 100_000);
+    for is_busy in [false, true, false] {
+        model.ranges[0].placement.saturated_at_per_s = is_busy.then_some(1);
         model.rest();
-        assert_eq!(
-            (model.root().leader, model.leaders(home) == 11),
-            (home, are_together),
-            "{percent}"
-        );
+        assert_eq!((model.root().leader, model.leaders(home) == 11), (home, !is_busy));
     }
 }
 
 #[test]
+fn nine_busy_ranges_spread_evenly_over_nine_nodes_and_stay() {
+    let mut uneven = 0;
+    for seed in 0..100_u64 {
+        let mut model = rested(3, 9);
+        model.make_busy();
+        model.nodes.extend((4..=9).map(|id| node(id, "")));
+        let measure = |model: &mut Model, round: u64| {
+            for range in &mut model.ranges[1..] {
+                range.load = 90 + mixed(10 * seed + round, range.id) % 20;
+            }
+        };
+        measure(&mut model, 0);
+        assert!(model.rest() <= 18 + 6 + 2, "the data replicas, the learners, and few detours");
+        let data = &model.ranges[1..];
+        for id in 1..=9 {
+            assert_eq!(data.iter().filter(|one| one.placement.on(id).is_some()).count(), 3);
+        }
+        let leaders: BTreeSet<_> = data.iter().map(|one| one.placement.leader).collect();
+        if leaders.len() < 9 {
+            uneven += 1;
+            continue;
+        }
+        for round in 1..10 {
+            measure(&mut model, round);
+            assert_eq!(plan(&model.nodes, &mut model.ranges), [], "seed {seed}");
+        }
+    }
+    assert!(uneven <= 5, "in {uneven} layouts, a node leads two ranges");
+}
+
+#[test]
+fn a_range_splits_before_it_moves_for_balance() {
+    let mut model = rested(3, 4);
+    model.ranges[1..].iter_mut().for_each(|one| one.awaits_split = true);
+    model.nodes.push(node(4, ""));
+    assert_eq!(model.rest(), 0);
+    model.nodes[0].duty = Duty::Leaving;
+    model.rest();
+    assert_eq!(model.replicas(1), 0);
+}
+
+#[test]
 fn busy_or_large_data_ranges_move_apart() {
-    for (load, bytes) in [(BUSY_NODE_PER_S, 0), (0, 1 << 30)] {
+    for (load, bytes) in [(100, 0), (0, 1 << 30)] {
         let mut model = rested(9, 30);
+        model.make_busy();
         let together = model.ranges[1..].iter_mut().filter(|one| one.placement.on(1).is_some());
         together.take(3).for_each(|one| (one.load, one.bytes) = (load, bytes));
         model.rest();
@@ -130,7 +174,8 @@ fn busy_or_large_data_ranges_move_apart() {
 #[test]
 fn busy_data_ranges_that_grow_stay_where_their_load_has_put_them() {
     let mut model = rested(9, 12);
-    model.ranges[1..].iter_mut().for_each(|one| one.load = BUSY_NODE_PER_S);
+    model.make_busy();
+    model.ranges[1..].iter_mut().for_each(|one| one.load = 100);
     model.rest();
     let together = model.ranges[1..].iter_mut().filter(|one| one.placement.on(1).is_some());
     together.for_each(|one| one.bytes = 64 << 20);
@@ -168,6 +213,7 @@ fn the_moves_of_several_split_keyspaces_end_with_any_load() {
                 _ => Role::Data { root },
             };
             range.load = drawn % 3 * (drawn % (100 + 5 * seed));
+            range.placement.saturated_at_per_s = (drawn % 5 < 3).then_some(1);
             range.bytes = u64::from(drawn % 7 == 0) << 30;
         }
         model.rest();

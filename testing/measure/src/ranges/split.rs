@@ -13,6 +13,7 @@
 //! - All nodes use loopback and one disk.
 //! - A node that has used its CPU time stops until the next period. So latencies under the limit mean nothing.
 
+use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
@@ -35,7 +36,7 @@ Usage: cargo xtask split [OPTION VALUE]...
   --sizes N,..        the nodes of the clusters with a split keyspace [default: 3,6,9]
   --rounds N          [default: 3]
   --seconds N         length of each load under the limit; loads for latency take a quarter [default: 12]
-  --warm-seconds N    length of the first load, during which leaders spread [default: 20]
+  --warm-seconds N    length of the first load, during which leaders spread [default: 30]
   --clients N         concurrent clients for each node [default: 256]
   --millicores N      the limit of each node [default: 100]
   --ours PATH         the binary to measure [default: quorate, built with the profile dist]
@@ -92,7 +93,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         sizes: sizes.collect::<Result<_, _>>().context("--sizes")?,
         rounds: given.number("--rounds", 3)?,
         seconds: given.number("--seconds", 12)?,
-        warm_seconds: given.number("--warm-seconds", 20)?,
+        warm_seconds: given.number("--warm-seconds", 30)?,
         clients: given.number("--clients", 256)?,
         millicores: given.number("--millicores", 100)?,
         ours: given.path("--ours", || xtask::run::target_dir().join("dist/quorate")),
@@ -153,13 +154,6 @@ fn alternate<const N: usize>(
 
 fn latencies(options: &Options, table: &mut Table) -> Result<()> {
     let beds = [Testbed::start(options, 3, 1)?, Testbed::start(options, 3, 3)?];
-    // One fast client can make the node busy, and the leaders would then spread.
-    for bed in &beds {
-        let leader = &bed.leaders()?[0].settings.name;
-        for range in bed.ranges()? {
-            bed.administer(&format!("range move {} --leader {leader}", range["range"]))?;
-        }
-    }
     for (kind, name) in [("put", "put"), ("get", "linearizable get")] {
         let medians = alternate(&beds, |bed| {
             let load = format!(
@@ -265,7 +259,6 @@ fn throughput(
 /// Each figure is the median of the last rounds before the time is over. Only the joins need commands.
 fn growth(options: &Options, table: &mut Table) -> Result<()> {
     let mut bed = Testbed::start(options, 3, 1)?;
-    bed.administer("keyspace update bench --split always")?;
     let token = format!("--token={}", bed.administer("node token")?.trim());
     let mut rates = Vec::new();
     for (nodes, seconds) in [3, 9].into_iter().zip(GROWTH_SECONDS) {
@@ -275,15 +268,20 @@ fn growth(options: &Options, table: &mut Table) -> Result<()> {
             bed.cluster.join(settings)?.wait_ready()?;
         }
         bed.limit_new_nodes()?;
-        let mut all = vec![bed.puts(options.seconds)?[0]];
-        while began.elapsed().as_secs() + options.seconds <= seconds {
-            all.insert(0, bed.puts(options.seconds)?[0]);
+        let mut all = Vec::new();
+        while all.is_empty() || began.elapsed().as_secs() + options.seconds <= seconds {
+            let [per_s, _, all_us, ..] = bed.puts(options.seconds)?;
+            all.insert(0, per_s);
+            let at_s = began.elapsed().as_secs();
+            eprintln!("  after {at_s} s: {all_us:.0} us for each; {}", bed.layout()?);
         }
         all.truncate(options.rounds);
         all.sort_by(f64::total_cmp);
         rates.push(all[all.len() / 2]);
         eprintln!("{}", bed.administer("range list --keyspace bench")?);
+        eprintln!("{}", bed.administer("status")?);
     }
+    eprintln!("{}", bed.administer("events")?);
     table.row("automatic splits: puts/s on 3 nodes, after 6 more have joined", &rates, 0);
     table.row("  relative to 3 nodes", &[rates[1] / rates[0]], 2);
     Ok(())
@@ -364,6 +362,22 @@ impl<'a> Testbed<'a> {
 
     fn ranges(&self) -> Result<Vec<Value>> {
         self.list("range list --keyspace bench", "ranges")
+    }
+
+    /// How many ranges with keys each node has and leads, and how many of them move.
+    fn layout(&self) -> Result<String> {
+        let mut ranges = self.ranges()?;
+        if ranges.len() > 1 {
+            ranges.remove(0);
+        }
+        let count = |is_it: &dyn Fn(&Value) -> bool| ranges.iter().filter(|one| is_it(one)).count();
+        let mut text = format!("{} moving; voters/leaders", count(&|one| one["move_reason"] != ""));
+        for node in self.list("node list", "nodes")? {
+            let votes =
+                |one: &Value| one["voters"].as_array().is_some_and(|all| all.contains(&node["id"]));
+            write!(text, " {}/{}", count(&votes), count(&|one| one["leader"] == node["id"]))?;
+        }
+        Ok(text)
     }
 
     /// The leaders of all ranges, beginning with the root.

@@ -6,6 +6,7 @@ mod disaster;
 mod disks;
 mod faults;
 mod frontends;
+pub mod growth;
 pub(crate) mod host;
 mod jobs;
 pub(crate) mod mirror;
@@ -185,6 +186,7 @@ pub(crate) struct Cluster {
     awake: ranges::Awake,
     moves: moves::Observed,
     jobs: jobs::Observed,
+    processors: growth::Processors,
     roots: BTreeMap<RangeId, split::Root>,
     /// The last event of the catalog that the tally has counted.
     last_event: u64,
@@ -222,6 +224,7 @@ impl Cluster {
             awake: ranges::Awake::new(),
             moves: moves::Observed::default(),
             jobs: jobs::Observed::default(),
+            processors: growth::Processors::default(),
             roots: BTreeMap::new(),
             last_event: 0,
             checked_catalogs: BTreeSet::new(),

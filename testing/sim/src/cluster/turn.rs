@@ -321,6 +321,7 @@ impl Cluster {
             self.notify_frontend(id, range, None);
         }
         for (range, commit) in output.published.drain(..) {
+            self.charge_writes(id, range, &commit);
             self.observe_root(id, range)?;
             if let Some(named) = self.with_all_keys((id, range), &commit)? {
                 let rules = self.rules.entry(range).or_default();

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{Catalog as _, Placed, RangeChange, RangeChanges, RangeStep, SYSTEM_RANGE, Settled};
+use control::Measured;
 use etcd::Error;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
@@ -45,18 +46,27 @@ impl<E: Engine> Shard<E> {
     pub(super) fn measure_load(&mut self, now: Duration) -> Result<(), Fatal> {
         let elapsed = now.saturating_sub(self.ranges.measured_at).max(control::LOAD_INTERVAL);
         self.ranges.measured_at = now;
-        self.split_hot_ranges(now, elapsed)?;
-        let mut measured: Vec<_> =
-            self.ranges.led_asleep().map(|(range, bytes)| (range, 0, bytes, false)).collect();
+        self.split_hot_ranges(now)?;
+        let asleep =
+            |(range, bytes)| Measured { range, per_s: 0, bytes, is_data: false, span_version: 0 };
+        let mut measured: Vec<_> = self.ranges.led_asleep().map(asleep).collect();
         for (range, group) in self.groups.iter_mut() {
-            let requests = std::mem::take(&mut group.requests);
-            if group.serving {
-                let bytes = group.size_bytes_near(control::is_large).map_err(state_error)?;
-                let is_data = group.machine.data_range().is_some();
-                measured.push((range, requests / elapsed.as_secs(), bytes, is_data));
+            let per_s = std::mem::take(&mut group.requests) / elapsed.as_secs();
+            let before = group.measured_as.take();
+            if !group.serving {
+                continue;
             }
+            let span_version = group.machine.view().span_version();
+            group.measured_as = Some((group.term, span_version));
+            let is_data = group.machine.data_range().is_some();
+            // After a move or a split, the count covers only a part of the interval. Such a load would cause further moves.
+            if is_data && per_s > 0 && before != group.measured_as {
+                continue;
+            }
+            let bytes = group.size_bytes_near(control::is_large).map_err(state_error)?;
+            measured.push(Measured { range, per_s, bytes, is_data, span_version });
         }
-        let loads = control::notable(measured);
+        let loads = control::notable(measured, self.shared.resizing.saturation.is_saturated());
         if !loads.is_empty() {
             self.notify(now, Notice::Loads(loads));
         }

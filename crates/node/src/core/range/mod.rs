@@ -46,7 +46,7 @@ use crate::core::peers::pins::Pins;
 use crate::core::peers::subscriptions::{Subscribed, Subscriptions};
 use crate::core::shards::NodeAccess;
 use crate::core::split::RangeRole;
-use crate::core::split::resize::{PlannedSpan, Resizing, SplitPolicy};
+use crate::core::split::resize::{PlannedSpan, Resizing, SplitPolicy, WritesAhead};
 use crate::core::split::write::Writes;
 use crate::core::{Address, SHARDS_MAX, ShardId};
 use crate::core::{CoreConfig, Frames, Origin, Output, RangeLimits, RangeStatus};
@@ -95,6 +95,9 @@ pub(super) struct Group<E: Engine> {
     pub(super) generation: u64,
     pub(super) planned_span: PlannedSpan,
     pub(super) split_policy: SplitPolicy,
+    pub(super) writes_ahead: WritesAhead,
+    /// The term and the version of the span, if this replica has led at the last measurement of the load.
+    pub(super) measured_as: Option<(Term, u64)>,
     /// The latest corruption check, without its hashes.
     pub(super) check: etcd::Check,
     /// Whether a check has found wrong data in this replica. It then evaluates no request, and sends no snapshot.
@@ -154,6 +157,8 @@ impl<E: Engine> Group<E> {
             generation: 0,
             planned_span: PlannedSpan::default(),
             split_policy: SplitPolicy::default(),
+            writes_ahead: WritesAhead::default(),
+            measured_as: None,
             check: etcd::Check::default(),
             is_damaged: false,
             rate_limit: 0,

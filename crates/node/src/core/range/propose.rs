@@ -56,6 +56,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         let asked = deadline.saturating_sub(self.shared.config.settings.request_timeout);
         self.group.split_policy.count(&command.request);
+        self.group.writes_ahead.count(self.group.machine.in_flight());
         let again = self.group.is_data_range().then(|| (deadline, command.clone()));
         let evaluated = self.group.machine.evaluate_received(now, asked, command);
         self.count_work();

@@ -172,7 +172,7 @@ impl<E: Engine> Shard<E> {
                 Command::SendLoads(leader, mut loads) => {
                     self.shared
                         .frames
-                        .head(leader, Lane::First, 16 * loads.len())
+                        .head(leader, Lane::First, 32 * loads.len())
                         .loads
                         .append(&mut loads);
                 }

@@ -4,16 +4,20 @@
 //! |---|---|
 //! | `policy` | on the leader of a range: whether and where it should split |
 //! | `merges` | on the leader of a root: which ranges should merge |
-//! | `requests` | sends the automatic splits and merges to the catalog |
+//! | `requests` | sends the splits for size, and the automatic merges, to the catalog |
+//! | `saturation`, `sample`, `load` | whether a shard is saturated; which boundaries divide the writes; the splits for load |
 //! | this module | reports to the catalog; on the leader of a root, begins the change |
 //! | `apply` | applies the entry, and founds the replica of the heir |
 //! | `heirs` | keeps the messages for a replica that is about to inherit its keys |
 
 mod apply;
 mod heirs;
+mod load;
 mod merges;
 mod policy;
 mod requests;
+mod sample;
+mod saturation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,6 +33,8 @@ use placement::{Disk, Node};
 pub(crate) use self::apply::heir_state;
 pub(in crate::core) use self::merges::MergePolicy;
 pub(in crate::core) use self::policy::SplitPolicy;
+pub use self::saturation::READING_INTERVAL;
+pub(in crate::core) use self::saturation::WritesAhead;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
 use crate::core::{Fatal, Origin, Problem, ProblemKind, Shard};
@@ -47,6 +53,9 @@ pub(in crate::core) struct Resizing {
     pub(in crate::core) applied: u64,
     /// The requests to the leaders of this shard in the last interval of the load measurement.
     pub(in crate::core) requests: u64,
+    pub(in crate::core) saturation: saturation::Saturation,
+    /// The hot range with the most requests in that interval, and why it has asked for no split.
+    hottest: Option<(RangeId, Option<load::Obstacle>)>,
     pub(in crate::core) heirs: heirs::Heirs,
     /// By the first range of each keyspace that has a queue.
     queued: BTreeMap<RangeId, QueueProgress>,

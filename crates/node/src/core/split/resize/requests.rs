@@ -114,34 +114,6 @@ impl<E: Engine> Shard<E> {
         Ok(merges.due.into_iter().filter_map(|id| layout.range(id).cloned()).collect())
     }
 
-    /// Ends an interval of the load measurement, before the counts of requests are reset.
-    ///
-    /// A range is hot if its node is busy, and a quarter of the requests are its own. Otherwise moves suffice. Half of that load is enough
-    /// if its leader has already moved away from that of the root.
-    pub(in crate::core) fn split_hot_ranges(
-        &mut self,
-        now: Duration,
-        elapsed: Duration,
-    ) -> Result<(), Fatal> {
-        self.shared.resizing.requests =
-            self.groups.values().filter(|group| group.serving).map(|group| group.requests).sum();
-        let all = self.shared.resizing.requests + self.shared.others.requests;
-        let busy = placement::BUSY_NODE_PER_S * elapsed.as_secs();
-        let mut hot = Vec::new();
-        for (range, group) in self.groups.iter_mut() {
-            let is_busy =
-                all >= busy || (2 * all >= busy && !self.ranges.led.contains(&group.first_range()));
-            let is_hot = is_busy && group.serving && !group.is_root() && 4 * group.requests >= all;
-            if let Some(key) = group.split_policy.end_interval(group.requests, is_hot) {
-                hot.push((range, key, group.machine.view().span_version()));
-            }
-        }
-        for (range, key, span_version) in hot {
-            self.request_resize(now, range, key, span_version, ResizeReason::Load)?;
-        }
-        Ok(())
-    }
-
     fn request_resize(
         &mut self,
         now: Duration,
@@ -162,8 +134,14 @@ impl<E: Engine> Shard<E> {
             group.is_root(),
             "P2: a root asks for merges, and a range with keys for splits"
         );
-        let request =
-            ResizeRequest { keyspace, key, is_merge, reason: reason.into(), span_version };
+        let request = ResizeRequest {
+            keyspace,
+            key,
+            is_merge,
+            reason: reason.into(),
+            span_version,
+            ..ResizeRequest::default()
+        };
         self.notify(now, Notice::Ask(Box::new(request.into())));
         Ok(())
     }
