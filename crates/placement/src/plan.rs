@@ -364,6 +364,8 @@ impl<'a> Planner<'a> {
                 (to.replicated_load + range.load + margin < from.replicated_load)
                     .then_some(Reason::Load)
             }
+            // The range would only take most of the load to another node, and its new leader would have to measure it again.
+            0 if range.role == Role::Whole && 2 * range.load > from.replicated_load => None,
             0 => is_unbalanced(from.replicas, to.replicas).then_some(Reason::Balance),
             // Sizes vary, so a move must gain a fifth.
             bytes => (to.bytes.saturating_add(bytes) < from.bytes / 5 * 4).then_some(Reason::Size),

@@ -191,7 +191,6 @@ impl CoreThread {
         // The turn was due when its first event arrived, or at the deadline.
         let due = began.saturating_sub(self.events.take_wake_delay()).min(deadline);
         self.inbox.queue().meter.turn_begins(due.max(idle_from));
-        let probes = first.is_some() && self.shard.watches_for_stops();
         let mut next = first;
         let mut bytes = 0;
         for taken in 1.. {
@@ -215,6 +214,7 @@ impl CoreThread {
             self.tidy(now)?;
             self.report_load(now)?;
         }
+        let probes = self.shard.watches_for_stops();
         self.turn_by = if probes { self.tidies_at.min(now + STOP_PROBE) } else { self.tidies_at };
         // This time is later than all processed events, as reads require.
         let output = self.shard.flush(self.now())?;

@@ -2,7 +2,7 @@
 //!
 //! A turn counts from the moment at which it was due, so the time includes waiting for a processor. But a control group stops all
 //! threads of the process, and new requests then wait in their sockets, where no thread sees them. So a shard with a queue of writes
-//! sets a deadline soon after each turn with events ([`STOP_PROBE`]). A stop makes that deadline late, and so counts as busy.
+//! sets a deadline soon after each turn ([`STOP_PROBE`]). A stop makes that deadline late, and so counts as busy.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;

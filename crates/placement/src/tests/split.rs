@@ -147,6 +147,15 @@ fn nine_busy_ranges_spread_evenly_over_nine_nodes_and_stay() {
 }
 
 #[test]
+fn an_only_range_with_most_of_the_load_stays_when_nodes_join() {
+    let mut model = Model::plain(3, 2);
+    model.ranges[0].load = 100;
+    model.nodes.extend((4..=9).map(|id| node(id, "")));
+    assert!(model.rest() > 0);
+    assert_eq!(model.ranges[0].placement.created, 3);
+}
+
+#[test]
 fn a_range_splits_before_it_moves_for_balance() {
     let mut model = rested(3, 4);
     model.ranges[1..].iter_mut().for_each(|one| one.awaits_split = true);

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{Placed, ResizeReason, ResizeRequest};
-use multiraft::RangeId;
 use mvcc::engine::Engine;
 
 use super::sample::{Undivided, WriteSample};
@@ -132,7 +131,9 @@ impl<E: Engine> Shard<E> {
             && let Some(placed) = self.placed(range)?
         {
             let name = &placed.keyspace.name;
-            let (outlook, remedy) = explain(obstacle, range, name);
+            // A range that pauses for a split evaluates few writes, so its sample would mislead.
+            let is_splitting = placed.keyspace.resizes.reserved().is_some();
+            let (outlook, remedy) = explain(if is_splitting { None } else { obstacle }, name);
             let cause = format!("Its busiest range is in keyspace {name}, and {outlook}");
             return Ok(Some(problem(cause, &remedy).of([name])));
         }
@@ -150,11 +151,11 @@ fn pieces_for(sample: &WriteSample, revision: i64, nodes: usize) -> usize {
 }
 
 /// The end of a sentence about the hottest range, and the remedy.
-fn explain(obstacle: Option<Obstacle>, range: RangeId, keyspace: &str) -> (String, String) {
+fn explain(obstacle: Option<Obstacle>, keyspace: &str) -> (String, String) {
     let limit = format!("set a limit with `quorate keyspace update {keyspace} --rate-limit N`");
     let (cause, remedy) = match obstacle {
         None => {
-            let outlook = format!("asks for a split of range {}", range.0);
+            let outlook = "asks for a split".to_owned();
             let remedy = "if `quorate events` shows no split, add nodes: the others have load of their own, or placement is paused";
             return (outlook, remedy.to_owned());
         }
