@@ -119,9 +119,14 @@ impl<E: Engine> Shard<E> {
     /// The problem of a shard whose saturation lasts.
     pub(in crate::core) fn saturation_problem(&self) -> Result<Option<Problem>, Fatal> {
         let resizing = &self.shared.resizing;
-        let own = self.shared.node.nodes.get(self.shared.config.node);
-        let Some(own) = own.filter(|_| resizing.saturation.lasts()) else { return Ok(None) };
-        let (node, shard) = (own.label(), self.shared.shard.0);
+        if !resizing.saturation.lasts() {
+            return Ok(None);
+        }
+        let Some(own) = self.shared.node.nodes.get(self.shared.config.node) else {
+            return Ok(None);
+        };
+        let node = own.label();
+        let shard = self.shared.shard.0;
         let problem = |cause: String, remedy: &str| {
             let text =
                 format!("shard {shard} of node {node} is saturated, so writes wait. {cause}");

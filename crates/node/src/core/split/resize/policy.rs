@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{KeyspaceId, Placed, SplitMode};
+use catalog::{Placed, SplitMode};
 use etcd::Request;
 
 use super::sample::WriteSample;
