@@ -43,6 +43,7 @@ const PLAIN: &[&str] = &[
     "crates/etcd/src/split/",
     "crates/etcd/src/watch/ranges/",
     "crates/node/src/core/split/",
+    "crates/node/src/handle/batches.rs",
     "crates/node/src/handle/queries.rs",
 ];
 

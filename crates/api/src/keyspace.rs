@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId};
+use etcd::split::RootCache;
 use etcd::{Error, Permissions};
 use mvcc::Revision;
-use node::Handle;
+use node::{Handle, QueryBatcher};
 use proto::etcdserverpb::ResponseHeader;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
@@ -54,6 +55,9 @@ pub struct Keyspace {
     pub permissions: RefCell<Permissions>,
     pub(crate) watches: Watches,
     pub(crate) read_index: ReadIndexBatch,
+    /// If the keyspace is split: the way to its data ranges, and what reads have looked up in its root.
+    pub(crate) queries: Rc<QueryBatcher>,
+    pub(crate) root_cache: RefCell<RootCache>,
     pub(crate) pools: Arc<Pools>,
     pub(crate) tenant: Arc<Tenant>,
     pub(crate) renewals: RefCell<Renewals>,
@@ -195,6 +199,7 @@ impl Open {
         let slow = resources.metrics.slow_watchers.clone();
         let tenant = resources.budget.tenant(node.keyspace_name());
         let (first_feed, feed) = oneshot::channel();
+        let queries = QueryBatcher::new(node.clone());
         let keyspace = Rc::new(Keyspace {
             node,
             reuses_name,
@@ -204,6 +209,8 @@ impl Open {
             permissions: RefCell::default(),
             watches: Watches::new(watch_config, revision, raft_status.term, slow, &tenant),
             read_index: ReadIndexBatch::default(),
+            queries,
+            root_cache: RefCell::default(),
             pools: Arc::clone(&resources.pools),
             tenant,
             renewals: RefCell::default(),

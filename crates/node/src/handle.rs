@@ -1,5 +1,6 @@
 //! The interface between a member and its frontend.
 
+mod batches;
 mod calls;
 mod cluster;
 mod jobs;
@@ -22,6 +23,8 @@ use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, oneshot};
 
+pub use batches::QueryBatcher;
+pub(crate) use batches::{Recipient, Results};
 pub(crate) use calls::Calls;
 pub use jobs::{Access, Chunks};
 pub use rate::{Cost, Lane, ReadTurn};
@@ -31,7 +34,7 @@ use crate::Engine;
 use crate::core::{Input, MemberStatus, RangeStatus, Token};
 use crate::core::{NodeInput, ShardId};
 use crate::metrics::Metrics;
-use crate::runtime::{Inbox, Limit, Reply};
+use crate::runtime::{Inbox, Limit, Permit, Reply};
 use crate::transport::{Identity, Links};
 use crate::wire::request::encoded_len;
 
@@ -304,6 +307,12 @@ impl Handle {
         reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
+        let permits = self.permits(count)?;
+        self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// The permits for a request to the shard, which counts `count` times.
+    fn permits(&self, count: usize) -> Result<[Permit; 2], Error> {
         // A stuck shard would keep the request and its permits for ever. One that is only overloaded recovers earlier.
         if self
             .inbox
@@ -313,8 +322,7 @@ impl Handle {
             return Err(Error::NoReplica);
         }
         let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, count);
-        let permits = permits.ok_or(Error::TooManyRequests)?;
-        self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))
+        permits.ok_or(Error::TooManyRequests)
     }
 }
 

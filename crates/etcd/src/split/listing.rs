@@ -72,6 +72,9 @@ impl Listing {
 
     /// The queries that follow when all earlier ones are answered. None if the listing is complete.
     pub(super) fn queries(&mut self, root: &RootState) -> Vec<(RangeId, Query)> {
+        if self.places.is_empty() {
+            return Vec::new();
+        }
         let wanted = self.wanted();
         let mut request = partial(&self.request);
         request.count_only = wanted == 0;

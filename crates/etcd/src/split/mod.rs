@@ -14,7 +14,7 @@
 //! | what is stored and sent | `layout`, `rows`, `decisions`, `holders`, `messages`, `role` |
 //! | a write in one range | `data`, `write`, `reports`, `root`, `unapplied`, `provisional` |
 //! | a transaction over several ranges | `transaction`, `plan`, `coordinator`, `locks`, `shares` |
-//! | reads and watches | `read`, `partial_result`, `listing`, `merge`, `query`, `pages`, `events` |
+//! | reads and watches | `read`, `root_cache`, `partial_result`, `listing`, `merge`, `query`, `pages`, `events` |
 //! | splits and merges | `resize`, `merging` |
 //! | snapshots and copies | [`history`] |
 //!
@@ -47,6 +47,7 @@ mod reports;
 mod resize;
 mod role;
 mod root;
+mod root_cache;
 pub mod rows;
 mod shares;
 mod transaction;
@@ -71,5 +72,6 @@ pub use reports::Reports;
 pub use resize::{LayoutChange, Resize};
 pub(crate) use role::{Role, Scope};
 pub(crate) use root::end_epochs;
+pub use root_cache::{CachedRoot, RootCache};
 pub use rows::{RangeRow, Totals};
 pub use transaction::DistributedTxn;

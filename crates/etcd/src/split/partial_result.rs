@@ -18,7 +18,7 @@ use super::pages::{CompareQuery, HashPage, HashQuery, PreviewQuery};
 use super::query::{Answer, AnswerKind, Query, QueryKind};
 use super::read::{Keep, ReadKind, ReadStep, RootState};
 use super::rows;
-use super::{Piece, Plan};
+use super::{CachedRoot, Piece, Plan};
 use crate::admission::{self, Admitted};
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -40,7 +40,7 @@ pub(super) enum PartialResult {
 impl PartialResult {
     /// Also returns the queries that must be answered before [`PartialResult::next`].
     pub(super) fn new(
-        root: &View,
+        root: &mut CachedRoot<'_>,
         state: &mut RootState,
         kind: ReadKind<'_>,
         limits: &Limits,
@@ -153,11 +153,11 @@ impl PartialResult {
 }
 
 fn listing(
-    root: &View,
+    root: &mut CachedRoot<'_>,
     state: &mut RootState,
     request: &pb::RangeRequest,
 ) -> Result<Listing, Error> {
-    let at = range::revision(&Draft::new(root, None), request.revision)?;
+    let at = range::revision(&Draft::new(root.view, None), request.revision)?;
     let places = state.layout.places(&request.key, &request.range_end);
     Ok(Listing::new(request, at, state.include(root, places)?))
 }
@@ -168,7 +168,7 @@ fn respond(listing: &mut Listing, root: &RootState) -> Result<wire::RangeRespons
 
 /// Queries at the newest revision, for the ranges with these ids.
 fn ask(
-    root: &View,
+    root: &mut CachedRoot<'_>,
     state: &mut RootState,
     mut kinds: BTreeMap<RangeId, QueryKind>,
 ) -> Result<Queries, Error> {
@@ -197,14 +197,14 @@ pub(super) struct ReadOnlyTxn {
 
 impl ReadOnlyTxn {
     fn begin(
-        root: &View,
+        root: &mut CachedRoot<'_>,
         state: &mut RootState,
         request: &pb::TxnRequest,
         limits: &Limits,
     ) -> Result<(PartialResult, Queries), Error> {
         let mut operation = |op: &pb::RequestOp| {
             let Some(Op::RequestRange(range)) = &op.request else { return Err(Error::NotLeader) };
-            txn::check_range(&Draft::new(root, None), range)?;
+            txn::check_range(&Draft::new(root.view, None), range)?;
             listing(root, state, range)
         };
         // Both branches need this state of the root (R1). An error counts only if its branch is chosen.
@@ -279,14 +279,18 @@ pub(super) struct Hashing {
 
 impl Hashing {
     /// `keys_at` is the revision of a HashKV request.
-    fn new(root: &View, state: &mut RootState, keys_at: Option<i64>) -> Result<Self, Error> {
-        let draft = Draft::new(root, None);
+    fn new(
+        root: &mut CachedRoot<'_>,
+        state: &mut RootState,
+        keys_at: Option<i64>,
+    ) -> Result<Self, Error> {
+        let draft = Draft::new(root.view, None);
         let last = range::revision(&draft, keys_at.unwrap_or(0))?.0;
-        let first = if keys_at.is_some() { last } else { root.compacted().0 };
+        let first = if keys_at.is_some() { last } else { root.view.compacted().0 };
         Ok(Self {
             query: HashQuery { first, last, after: HashPage::default() },
             places: state.include(root, 0..state.layout.ranges().len())?,
-            records: keys_at.is_none().then(|| root.clone()),
+            records: keys_at.is_none().then(|| root.view.clone()),
             compact_mark: keys_at.map(|_| draft.compact_mark()).transpose()?,
         })
     }
@@ -321,13 +325,13 @@ impl Hashing {
 
 /// The queries for a preview. A request that the leader will refuse needs none.
 fn previews(
-    root: &View,
+    root: &mut CachedRoot<'_>,
     state: &mut RootState,
     request: &Request,
     limits: &Limits,
 ) -> Result<Queries, Error> {
     let mut of_lease = |lease, returns_keys| {
-        let holders = state.layout.holders(&Draft::new(root, None), [&lease])?;
+        let holders = state.layout.holders(&Draft::new(root.view, None), [&lease])?;
         let kind = QueryKind::Preview(PreviewQuery { piece: None, lease, returns_keys });
         ask(root, state, holders.into_iter().map(|id| (id, kind.clone())).collect())
     };

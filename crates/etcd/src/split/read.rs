@@ -14,7 +14,7 @@
 //!
 //! Caveat: A stream pins no view, as in a keyspace with one range. A compaction of its revision ends it.
 
-use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use proto::{etcdserverpb as pb, wire};
 use super::RangeId;
 use super::partial_result::PartialResult;
 use super::query::{Answer, AnswerKind, Query, QueryKind};
-use super::{Layout, RangeRow};
+use super::{CachedRoot, Layout, RootCache};
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::request::{Request, Response};
@@ -42,7 +42,7 @@ pub type Keep<'a> = &'a mut dyn FnMut(usize) -> bool;
 pub(super) struct RootState {
     pub(super) layout: Arc<Layout>,
     pub(super) revision: Revision,
-    /// [`RangeRow::revision`] of the ranges that the read may need, by their positions in the layout.
+    /// The last revisions of the ranges that the read may need, by their positions in the layout.
     changed: BTreeMap<usize, i64>,
     /// The number of ranges, summed over all operations.
     visits: usize,
@@ -52,15 +52,13 @@ impl RootState {
     /// Looks up the ranges at these positions, and returns the positions.
     pub(super) fn include(
         &mut self,
-        root: &View,
+        root: &mut CachedRoot<'_>,
         places: Range<usize>,
     ) -> Result<Range<usize>, Error> {
-        assert_eq!(root.revision(), self.revision, "R1: a read uses one state of the root");
+        assert_eq!(root.view.revision(), self.revision, "R1: a read uses one state of the root");
         self.visits += places.len();
         for place in places.clone() {
-            if let Entry::Vacant(entry) = self.changed.entry(place) {
-                entry.insert(RangeRow::of(root, self.layout.ranges()[place].id())?.revision);
-            }
+            self.changed.insert(place, root.last_change(place)?);
         }
         Ok(places)
     }
@@ -141,18 +139,17 @@ impl Read {
     /// # Errors
     /// Those of the request that do not depend on keys.
     pub fn begin(
-        root: &View,
-        layout: &Arc<Layout>,
+        mut root: CachedRoot<'_>,
         kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<Self, Error> {
         let mut state = RootState {
-            layout: Arc::clone(layout),
-            revision: root.revision(),
+            layout: Arc::clone(root.layout()),
+            revision: root.view.revision(),
             changed: BTreeMap::new(),
             visits: 0,
         };
-        let (partial, planned) = PartialResult::new(root, &mut state, kind, limits)?;
+        let (partial, planned) = PartialResult::new(&mut root, &mut state, kind, limits)?;
         Ok(Self {
             root: state,
             partial,
@@ -183,7 +180,7 @@ impl Read {
         let rest = if self.has_sent_part { self.partial.rest(self.root.revision) } else { None };
         let kind = rest.as_ref().map_or(kind, ReadKind::Rest);
         // An error of the request, such as a compacted revision, says more than a timeout.
-        let next = Self::begin(root, &layout, kind, limits)?;
+        let next = Self::begin(RootCache::default().of(root, || Ok(layout))?, kind, limits)?;
         if self.attempts >= ATTEMPTS_MAX {
             return Err(Error::TimeoutWaitAppliedIndex);
         }

@@ -179,6 +179,7 @@ pub struct Shard<E: Engine> {
     outgoing: Outgoing,
     outgoing_queries: split::query::OutgoingQueries,
     incoming_queries: split::query::IncomingQueries,
+    query_routes: split::query::Routes,
     /// Ranges that may have reads to confirm.
     touched: RangeSet,
     /// Ranges that had an event since the last flush. Their deadlines may have changed.
@@ -275,6 +276,7 @@ impl<E: Engine> Shard<E> {
                 config.query_timeouts(),
                 config.settings.shards,
             ),
+            query_routes: split::query::Routes::default(),
             incoming_queries: split::query::IncomingQueries::new(
                 config.query_timeouts(),
                 config.settings.shards,

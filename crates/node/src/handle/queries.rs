@@ -4,19 +4,15 @@
 //! the core. If they do not, it is detached, so that it can sleep.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::task::Poll;
 
-use etcd::split::{Answer, Layout, Query, Read, ReadKind, ReadStep};
+use etcd::split::{Layout, Read, ReadKind, ReadStep, RootCache};
 use etcd::{Error, Request, Response};
 use multiraft::RangeId;
 use mvcc::View;
 
 use super::{Handle, Served};
-use crate::core::Input;
-use crate::runtime::Reply;
 
 /// A replica is detached after this many checks without a read. There are two in a second.
 const IDLE_CHECKS_MAX: u32 = 10;
@@ -88,7 +84,8 @@ impl Handle {
         }
         drop(root);
         let root = self.view();
-        let mut read = Read::begin(&root, &self.layout(&root)?, kind, limits)?;
+        let layout = || self.layout(&root);
+        let mut read = Read::begin(RootCache::default().of(&root, layout)?, kind, limits)?;
         drop(root);
         loop {
             let step = read.advance(&|range| self.data_view(range), limits, &mut |_| true)?;
@@ -108,30 +105,5 @@ impl Handle {
                 }
             }
         }
-    }
-
-    /// Asks several ranges at the same time. Returns the results in the order of their arrival.
-    pub async fn query_all(&self, queries: Vec<(RangeId, Query)>) -> Vec<Result<Answer, Error>> {
-        let ask = |(range, query)| Box::pin(self.query(range, query));
-        let mut pending = Vec::from_iter(queries.into_iter().map(ask));
-        let mut results = Vec::new();
-        poll_fn(|context| {
-            pending.retain_mut(|one| {
-                one.as_mut().poll(context).map(|result| results.push(result)).is_pending()
-            });
-            if pending.is_empty() { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
-        results
-    }
-
-    /// Asks any replica of a range, on any node.
-    ///
-    /// # Errors
-    /// Those of [`Query::answer`]. [`Error::TimeoutWaitAppliedIndex`] if no replica with the needed revision has answered in time;
-    /// [`Error::TooManyRequests`]; [`Error::KeyspaceNotFound`].
-    pub async fn query(&self, range: RangeId, query: Query) -> Result<Answer, Error> {
-        let reply = |sender| Reply::Answer { root: self.range(), range, sender };
-        self.ask(reply, |token| Input::Query(range, token, query)).await
     }
 }

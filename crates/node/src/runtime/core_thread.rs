@@ -18,7 +18,7 @@ use super::{Asked, Event, Inbox, Reply, guard};
 use crate::Engine;
 use crate::core::{Fatal, Input, Output, RangeReport, Shard, Token};
 use crate::core::{NodeInput, READING_INTERVAL, ShardId};
-use crate::handle::{Calls, NodeResources, Served};
+use crate::handle::{Calls, NodeResources, Results, Served};
 use crate::transport::Transport;
 
 /// The maximum number of events between two flushes of the core.
@@ -356,9 +356,16 @@ impl CoreThread {
                 _ => {}
             }
         }
+        let mut results = Results::default();
         for (token, answer) in output.answers.drain(..) {
-            self.answer_query(token, answer);
+            if let Some(Reply::Answer { root, range, recipient }) =
+                self.waiting.remove(&token).map(|asked| asked.reply)
+            {
+                self.attach(root, range);
+                results.add(recipient, answer);
+            }
         }
+        results.send();
         for (token, answer) in output.imports.drain(..) {
             if let Some(Reply::Import(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
             {
@@ -415,23 +422,17 @@ impl CoreThread {
         }
     }
 
-    /// Returns the result of a query. From now on, the frontends read a local replica of its range themselves.
-    fn answer_query(&mut self, token: Token, answer: Result<etcd::split::Answer, Error>) {
-        let Some(Reply::Answer { root, range, sender }) =
-            self.waiting.remove(&token).map(|asked| asked.reply)
-        else {
-            return;
-        };
-        if let Some(root) =
-            self.served.get(&root).filter(|root| root.layout.load().is_some()).cloned()
-            && root.range != range
-            && root.attached.view(range).is_none()
+    /// A query for this range has ended. From now on, the frontends read a local replica of it themselves.
+    fn attach(&mut self, root: RangeId, range: RangeId) {
+        if root != range
             && self.shard.sound_view(range).is_some()
+            && let Some(root) = self.served.get(&root).cloned()
+            && root.layout.load().is_some()
+            && root.attached.view(range).is_none()
             && let Ok(served) = self.open(range)
         {
             root.attached.attach(served);
         }
-        let _ = sender.send(answer);
     }
 
     /// Lets a frontend use a range that the core has woken.

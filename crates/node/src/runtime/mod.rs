@@ -58,7 +58,7 @@ pub use stopped::Stopped;
 use crate::Engine;
 use crate::core::{ImportTarget, Input, Loader, RangeReport, Token};
 use crate::core::{NodeInput, ShardCount, ShardId};
-use crate::handle::Served;
+use crate::handle::{Recipient, Served};
 use clock::Clock;
 use queue::{Receiver, Sender, queue};
 
@@ -72,11 +72,7 @@ const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 pub(crate) enum Reply {
     Response(oneshot::Sender<Result<Response, Error>>),
     Ready(oneshot::Sender<Result<(), Error>>),
-    Answer {
-        root: RangeId,
-        range: RangeId,
-        sender: oneshot::Sender<Result<etcd::split::Answer, Error>>,
-    },
+    Answer { root: RangeId, range: RangeId, recipient: Recipient },
     Open(RangeId, oneshot::Sender<Result<Arc<Served>, Error>>),
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
     Loader(oneshot::Sender<Option<Loader<Engine>>>),
@@ -90,6 +86,7 @@ pub(crate) struct Asked {
 }
 
 /// An event for a core thread.
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(crate) enum Event {
     /// An input for the core, and the recipient of the answer with this token.
     Input(Input<Engine>, Option<(Token, Asked)>),
@@ -198,6 +195,11 @@ impl Inbox {
         let _ = self.queue().sender.send(event);
     }
 
+    /// Like [`Inbox::send`], and wakes the core only once.
+    pub(crate) fn send_all(&self, events: Vec<Event>) {
+        let _ = self.queue().sender.send_all(events);
+    }
+
     /// Sends an input that has no answer.
     pub(crate) fn input(&self, input: Input<Engine>) {
         self.send(Event::Input(input, None));
@@ -219,11 +221,20 @@ impl Inbox {
         reply: impl FnOnce(oneshot::Sender<T>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> oneshot::Receiver<T> {
-        let token = Token(self.queue().next_token.fetch_add(1, Ordering::Relaxed));
         let (sender, answer) = oneshot::channel();
-        let asked = Asked { reply: reply(sender), _permits: permits };
-        self.send(Event::Input(input(token), Some((token, asked))));
+        self.send(self.question(permits, reply(sender), input));
         answer
+    }
+
+    /// The event for an input with a new token.
+    pub(crate) fn question(
+        &self,
+        permits: Option<[Permit; 2]>,
+        reply: Reply,
+        input: impl FnOnce(Token) -> Input<Engine>,
+    ) -> Event {
+        let token = Token(self.queue().next_token.fetch_add(1, Ordering::Relaxed));
+        Event::Input(input(token), Some((token, Asked { reply, _permits: permits })))
     }
 
     /// The current time of the core.

@@ -72,6 +72,22 @@ impl<T> Sender<T> {
             return Err(item);
         }
         state.items.push_back(item);
+        self.wake_receiver(state);
+        Ok(())
+    }
+
+    /// Appends `items`, or returns them if the receiver was dropped. It finds all of them when it wakes.
+    pub(crate) fn send_all(&self, items: Vec<T>) -> Result<(), Vec<T>> {
+        let mut state = self.0.lock();
+        if !state.is_received {
+            return Err(items);
+        }
+        state.items.extend(items);
+        self.wake_receiver(state);
+        Ok(())
+    }
+
+    fn wake_receiver(&self, mut state: MutexGuard<'_, State<T>>) {
         let wakes = std::mem::take(&mut state.sleeps);
         if wakes {
             state.woken_at = Some(Instant::now());
@@ -80,7 +96,6 @@ impl<T> Sender<T> {
         if wakes {
             self.0.wake.notify_one();
         }
-        Ok(())
     }
 
     /// Whether the receiver was dropped.

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use crate::support::{configs, free_url, run};
 use catalog::{KeyspaceAction, KeyspaceChange};
+use etcd::split::{Query, QueryKind};
 use etcd::{Caller, Error, Request};
-use node::{Access, Config, Handle, InitialState, LoadError, Node};
+use node::{Access, Config, Handle, InitialState, LoadError, Node, RangeId};
 use proto::etcdserverpb as pb;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -114,6 +115,22 @@ fn keyspaces_are_separate_and_survive_sleep_and_a_restart() {
     stop(nodes);
     let nodes = start(&configs);
     nodes.iter().for_each(assert_contents);
+    stop(nodes);
+}
+
+/// A root can name a new range before the catalog of its node does.
+#[test]
+fn a_query_finds_a_range_that_the_catalog_has_lacked_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start(&configs(dir.path(), 1));
+    run(async {
+        let default = open(&nodes[0], "default").await;
+        let request = pb::RangeRequest { key: "k".into(), revision: 1, ..Default::default() };
+        let query = Query::new(0, mvcc::Revision::FIRST, QueryKind::Keys(request));
+        let next_range = RangeId(default.range().0 + 1);
+        let ask = async || default.query(next_range, query.clone()).await;
+        tokio::join!(surely(ask), create(&nodes[0], "a"));
+    });
     stop(nodes);
 }
 

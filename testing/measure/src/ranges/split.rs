@@ -212,6 +212,8 @@ fn throughput(
     let mut beds = Vec::new();
     for (nodes, ranges) in shapes.clone() {
         let mut bed = Testbed::start(options, nodes, ranges)?;
+        // This writes all keys. The puts choose theirs at random, and may miss some that the gets need.
+        bed.bench(&bed.cluster.endpoints(), "get --total 1")?;
         bed.limit_new_nodes()?;
         bed.puts(options.warm_seconds)?;
         // Otherwise the leaders would return to the root while the other clusters have their turns.

@@ -108,6 +108,8 @@ pub(crate) struct Process {
     tokens: u64,
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) split_reads: super::split_reads::SplitReads,
+    /// By the ids of the roots.
+    pub(crate) root_caches: BTreeMap<RangeId, etcd::split::RootCache>,
     pub(crate) queries: BTreeMap<Token, super::queries::Continuation>,
 
     /// The restores that wait for the id of their job, or for their loader, each with its data.
@@ -575,6 +577,7 @@ impl Host {
             tokens: 0,
             waiting: BTreeMap::new(),
             split_reads: BTreeMap::new(),
+            root_caches: BTreeMap::new(),
             queries: BTreeMap::new(),
 
             restores: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Drives the reads of split keyspaces, as a frontend does.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use etcd::split::{Read, ReadKind, ReadStep};
 use multiraft::NodeId;
@@ -28,7 +29,11 @@ impl Cluster {
         let (root, limits) = (machine.view(), &machine.config().limits);
         let read = match process.split_reads.remove(&number) {
             Some(outdated) => outdated.begin_again(&root, kind, limits),
-            None => Read::begin(&root, layout, kind, limits),
+            None => {
+                let cache = process.root_caches.entry(op.range()).or_default();
+                let root = cache.of(&root, || Ok(Arc::clone(layout)));
+                root.and_then(|root| Read::begin(root, kind, limits))
+            }
         };
         match read {
             Ok(read) => self.advance_read(at, number, read)?,

@@ -164,11 +164,14 @@ impl<'a> Reading<'a> {
                 (self.authorize)(&view)?;
                 RangeStream::begin(&view, request.clone(), limits).map(Cursor::Stream)
             }
-            _ => self.begin_split(|root| Read::begin(root, &node.layout(root)?, kind, limits)),
+            _ => self.begin_split(|root| {
+                let mut cache = self.context.keyspace.root_cache.borrow_mut();
+                Read::begin(cache.of(root, || node.layout(root))?, kind, limits)
+            }),
         }
     }
 
-    /// Begins a read of data ranges in the newest state of the root.
+    /// Begins a read of data ranges in the newest state of the root. An earlier view may precede the first split.
     fn begin_split(
         &self,
         begin: impl FnOnce(&View) -> Result<Read, Error>,
@@ -302,7 +305,14 @@ impl<'a> Reading<'a> {
         }
         self.wait_for_turn().await?;
         self.context.enter(Phase::OtherRanges);
-        for result in self.context.keyspace.node.query_all(queries).await {
+        let batcher = &self.context.keyspace.queries;
+        let pending: Vec<_> =
+            queries.into_iter().map(|(range, query)| batcher.query(range, query)).collect();
+        let mut results = Vec::with_capacity(pending.len());
+        for result in pending {
+            results.push(result.await);
+        }
+        for result in results {
             let rows =
                 result.as_ref().map_or(0, |answer| usize::try_from(answer.rows).unwrap_or(0));
             // The first row is part of the call.

@@ -1,8 +1,9 @@
 //! Reads of a split keyspace give the answers of a keyspace with one range, whatever state each replica has.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
-use etcd::split::{Layout, Read, ReadKind, ReadStep};
+use etcd::split::{Layout, Read, ReadKind, ReadStep, RootCache};
 use etcd::{Error, Limits, RangeStream, Request, Response};
 use multiraft::RangeId;
 use mvcc::View;
@@ -19,6 +20,8 @@ struct Twins {
     whole: Leader,
     /// The state of `whole`, and those of the root and the data ranges.
     states: Vec<(View, Vec<View>)>,
+    /// All reads share it, although they use different states.
+    root_cache: RefCell<RootCache>,
     random: Random,
 }
 
@@ -28,6 +31,7 @@ impl Twins {
             split: Keyspace::new(),
             whole: Leader::new(),
             states: Vec::new(),
+            root_cache: RefCell::default(),
             random: Random(seed),
         }
     }
@@ -42,7 +46,8 @@ impl Twins {
 
     fn begin(&self, state: usize, kind: ReadKind<'_>) -> Result<Read, Error> {
         let root = &self.states[state].1[ROOT];
-        Read::begin(root, &Arc::new(Layout::of(root)?.unwrap()), kind, &Limits::default())
+        let layout = || Ok(Arc::new(Layout::of(root)?.unwrap()));
+        Read::begin(self.root_cache.borrow_mut().of(root, layout)?, kind, &Limits::default())
     }
 
     /// Reads in a state of the root. Each query finds a replica in any state. The parts of a stream are joined.
@@ -265,9 +270,13 @@ fn previews_and_memory_cover_all_ranges() {
 #[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = broken::Search::new("split reads");
-    for name in
-        ["ReadsLaggingReplica", "ReadsNewestOfReplica", "ReadsPastCompaction", "AnswersForOldSpan"]
-    {
+    for name in [
+        "ReadsLaggingReplica",
+        "ReadsNewestOfReplica",
+        "ReadsPastCompaction",
+        "AnswersForOldSpan",
+        "KeepsLookupsOfOldRoot",
+    ] {
         search.variant(name, None, 0..30, |seed| {
             run(seed);
             Ok(())

@@ -7,6 +7,7 @@
 mod held_watches;
 mod incoming;
 mod outgoing;
+mod routes;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,12 +19,14 @@ use etcd::split::{Answer, Query};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use mvcc::engine::Engine;
-use placement::{Health, ReplicaState};
+use placement::{Health, Placement, ReplicaState};
 use prost::Message as _;
 
 pub(in crate::core) use self::incoming::IncomingQueries;
 pub(in crate::core) use self::outgoing::OutgoingQueries;
 use self::outgoing::{QueryTimeouts, RangeQuery, Reply};
+use self::routes::Route;
+pub(in crate::core) use self::routes::Routes;
 use crate::core::Address;
 use crate::core::range::ShardState;
 use crate::core::range::table::state_error;
@@ -51,7 +54,8 @@ impl<E: Engine> Shard<E> {
         query: Query,
     ) -> Result<(), Fatal> {
         let asked = RangeQuery { id: self.shared.id(), range, is_large: query.is_large(), query };
-        self.outgoing_queries.add(now, token, self.first_range_of(range)?, asked);
+        let keyspace = self.route(range)?.first_range;
+        self.outgoing_queries.add(now, token, keyspace, asked);
         Ok(())
     }
 
@@ -68,10 +72,16 @@ impl<E: Engine> Shard<E> {
             return Ok(());
         }
         let catalog = self.catalog();
-        let replicas = |range| self.shared.replicas_to_ask(&catalog, range);
+        let replicas = |range| match &self.query_routes.get(&catalog, range)?.placement {
+            Some(placement) => Ok(self.shared.replicas_to_ask(placement)),
+            None if catalog.was_deleted(range)? => Err(Error::KeyspaceNotFound),
+            // The local root can know a new range before the local catalog does. The query then tries again.
+            None => Ok(Vec::new()),
+        };
         for (node, asked) in self.outgoing_queries.poll(now, replicas) {
             // A copy asks the ranges of another keyspace, which may be in another shard.
-            let address = self.address_of(asked.range);
+            let address =
+                self.query_routes.get(&catalog, asked.range).map_err(state_error)?.address;
             if node == self.shared.config.node && self.shared.is_own(address) {
                 self.serve_query(now, node, asked)?;
                 continue;
@@ -127,10 +137,9 @@ impl<E: Engine> Shard<E> {
         (!group.is_damaged && group.machine.applied().index > 0).then(|| group.machine.view())
     }
 
-    /// The range that stands for the keyspace of a range, where keyspaces get fair shares.
-    fn first_range_of(&self, range: RangeId) -> Result<RangeId, Fatal> {
-        let descriptor = self.catalog().descriptor(range).map_err(state_error)?;
-        Ok(descriptor.and_then(|descriptor| descriptor.root()).unwrap_or(range))
+    fn route(&mut self, range: RangeId) -> Result<&Route, Fatal> {
+        let catalog = self.catalog();
+        self.query_routes.get(&catalog, range).map_err(state_error)
     }
 
     /// Lets the local replica answer a query, now or later.
@@ -187,7 +196,7 @@ impl<E: Engine> Shard<E> {
         view: View,
     ) -> Result<(), Fatal> {
         let id = asked.id;
-        let keyspace = self.first_range_of(asked.range)?;
+        let keyspace = self.route(asked.range)?.first_range;
         if !self.incoming_queries.begin(now, from, id, keyspace) {
             self.reply_to_query(now, from, id, Reply::Refused);
             return Ok(());
@@ -225,16 +234,7 @@ impl<E: Engine> Shard<E> {
 
 impl<E: Engine> ShardState<E> {
     /// The nodes that may have the data of a range. This node is first, and then the nearest ones that can be reached.
-    fn replicas_to_ask(&self, catalog: &View, range: RangeId) -> Result<Vec<NodeId>, Error> {
-        let Some(descriptor) = catalog.descriptor(range)? else {
-            // The local root can know a new range before the local catalog does. The query then tries again.
-            return if catalog.was_deleted(range)? {
-                Err(Error::KeyspaceNotFound)
-            } else {
-                Ok(Vec::new())
-            };
-        };
-        let placement = &descriptor.placement;
+    fn replicas_to_ask(&self, placement: &Placement) -> Vec<NodeId> {
         let own = self.config.node;
         let states = [ReplicaState::Active, ReplicaState::Leaving, ReplicaState::Joining];
         let mut replicas: Vec<_> = states
@@ -260,6 +260,6 @@ impl<E: Engine> ShardState<E> {
                 id.0 == placement.leader,
             ))
         });
-        Ok(replicas.into_iter().map(|replica| NodeId(replica.node)).collect())
+        replicas.into_iter().map(|replica| NodeId(replica.node)).collect()
     }
 }

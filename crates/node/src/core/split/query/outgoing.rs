@@ -81,6 +81,8 @@ struct Pending {
     asked: RangeQuery,
     token: Token,
     keyspace: RangeId,
+    /// See [`RangeQuery::bytes`].
+    bytes: usize,
     /// The node in whose window the query is, and since when.
     target: Option<(NodeId, Duration)>,
     /// The nodes that were chosen since the last pause.
@@ -139,7 +141,7 @@ impl Window {
 /// The pending queries of this node. See the [module](self).
 pub(in crate::core) struct OutgoingQueries {
     timeouts: QueryTimeouts,
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, Box<Pending>>,
     /// When each query needs another replica.
     due: BTreeSet<(Duration, u64)>,
     /// By node, and by whether they are for large queries.
@@ -184,8 +186,9 @@ impl OutgoingQueries {
         {
             return self.answers.push((token, Err(Error::TooManyRequests)));
         }
-        self.keyspace_bytes.insert(keyspace, used + asked.bytes());
-        self.all_bytes += asked.bytes();
+        let bytes = asked.bytes();
+        self.keyspace_bytes.insert(keyspace, used + bytes);
+        self.all_bytes += bytes;
         if asked.is_for_watches() {
             self.watches.asked(now, asked.range);
         }
@@ -195,6 +198,7 @@ impl OutgoingQueries {
             asked,
             token,
             keyspace,
+            bytes,
             target: None,
             tried: Vec::new(),
             large_sends: 0,
@@ -202,7 +206,7 @@ impl OutgoingQueries {
             fails_at,
             due: now,
         };
-        assert!(self.pending.insert(id, new).is_none(), "each query has its own id");
+        assert!(self.pending.insert(id, Box::new(new)).is_none(), "each query has its own id");
         self.due.insert((now, id));
     }
 
@@ -242,17 +246,20 @@ impl OutgoingQueries {
         mut replicas: impl FnMut(RangeId) -> Result<Vec<NodeId>, Error>,
     ) -> Vec<(NodeId, RangeQuery)> {
         self.silent.retain(|_, until| now < *until);
-        // 1. Each query that is new, refused or overdue enters the window of its next replica.
+        // 1. Each query that is new, refused or overdue enters the window of its next replica. The queries for one range share the
+        // search for its replicas.
+        let mut found = BTreeMap::new();
         while let Some(&(due, id)) = self.due.first()
             && due <= now
         {
             let pending = self.get(id);
-            match replicas(pending.asked.range) {
+            let range = pending.asked.range;
+            match found.entry(range).or_insert_with(|| replicas(range)) {
                 Ok(_) if now >= pending.fails_at => {
                     self.finish(id, Err(Error::TimeoutWaitAppliedIndex))
                 }
                 Ok(nodes) => self.choose(now, id, nodes),
-                Err(error) => self.finish(id, Err(error)),
+                Err(error) => self.finish(id, Err(error.clone())),
             }
         }
         // 2. The windows send as many as they have room for.
@@ -301,15 +308,15 @@ impl OutgoingQueries {
     }
 
     /// Moves a query to the next replica that it has not tried. After the last one, it pauses and begins again.
-    fn choose(&mut self, now: Duration, id: u64, mut nodes: Vec<NodeId>) {
+    fn choose(&mut self, now: Duration, id: u64, nodes: &[NodeId]) {
         let silence = self.timeouts.silence;
         // A query that is still in a window has had no reply.
         if let Some(node) = self.leave_window(id) {
             self.silent.insert(node, now + 4 * silence);
         }
-        nodes.sort_by_key(|node| self.silent.contains_key(node));
-        let tried = &mut self.get(id).tried;
-        if let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) {
+        let tried = &mut self.pending.get_mut(&id).expect("the query is pending").tried;
+        let untried = nodes.iter().filter(|node| !tried.contains(node));
+        if let Some(&node) = untried.min_by_key(|node| self.silent.contains_key(node)) {
             tried.push(node);
             self.enter_window(now, id, node);
         } else {
@@ -342,23 +349,25 @@ impl OutgoingQueries {
         let pending = self.get(id);
         let at = at.min(pending.fails_at);
         let before = std::mem::replace(&mut pending.due, at);
-        assert!(self.due.remove(&(before, id)), "each query has a deadline");
-        self.due.insert((at, id));
+        if before != at {
+            assert!(self.due.remove(&(before, id)), "each query has a deadline");
+            self.due.insert((at, id));
+        }
     }
 
     fn finish(&mut self, id: u64, result: Result<Answer, Error>) {
         self.leave_window(id);
-        let Pending { asked, token, keyspace, due, .. } =
-            self.pending.remove(&id).expect("the query is pending");
+        let Pending { asked, token, keyspace, bytes, due, .. } =
+            *self.pending.remove(&id).expect("the query is pending");
         self.due.remove(&(due, id));
-        self.all_bytes -= asked.bytes();
+        self.all_bytes -= bytes;
         if asked.is_for_watches() && result.is_ok() {
             self.watches.answered(asked.range);
         }
-        let left =
-            self.keyspace_bytes.remove(&keyspace).expect("the query was counted") - asked.bytes();
-        if left > 0 {
-            self.keyspace_bytes.insert(keyspace, left);
+        let used = self.keyspace_bytes.get_mut(&keyspace).expect("the query was counted");
+        *used -= bytes;
+        if *used == 0 {
+            self.keyspace_bytes.remove(&keyspace);
         }
         self.answers.push((token, result));
     }
