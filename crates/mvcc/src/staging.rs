@@ -183,7 +183,10 @@ mod tests {
 
     fn resize(state: &mut Range, keys: MovedKeys) {
         let applied = AppliedMark { index: state.applied().index + 1, term: 1 };
-        let resize = Resize { applied, span_version: 0, meta: Vec::new(), keys };
+        // Views cache their counts by the span version, so it must change when keys appear.
+        let is_staging = matches!(&keys, MovedKeys::In(arrival) if arrival.staged_for.is_some());
+        let span_version = state.view().span_version() + u64::from(!is_staging);
+        let resize = Resize { applied, span_version, meta: Vec::new(), keys };
         let done = state.resizer().unwrap().run(&resize).unwrap();
         drop(state.resized(done));
     }
