@@ -426,7 +426,7 @@ impl KeyspaceState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum SplitMode {
-    /// The only range splits when it fills a quarter of a disk, and there are twice as many nodes as replicas. Then like ALWAYS.
+    /// The only range splits when it saturates its node or fills a quarter of a disk, with twice as many nodes as replicas. Then like ALWAYS.
     OnDemand = 0,
     /// Only an operator or a rule changes the boundaries.
     Never = 1,
