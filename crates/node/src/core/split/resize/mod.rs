@@ -211,6 +211,11 @@ impl<E: Engine> Shard<E> {
         if log.has_quorum {
             return Ok(Some(log));
         }
+        // Another node has the keys, so the split stays. The neighbour here may need a snapshot, which waits for this recovery (P4).
+        let mut reported = range.recovery.iter().flat_map(|recovery| recovery.logs.values());
+        if reported.any(|other| other.node != log.node && other.term > 0) {
+            return Ok(Some(log));
+        }
         // The keys can only be in the left neighbour, which needs the root to continue.
         let catalog = self.catalog();
         let usable = |id: Option<RangeId>| {
