@@ -19,20 +19,20 @@ fn assert_costs_within(nodes: u64, limits: [[f64; 3]; 3]) {
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn the_costs_of_3_and_9_nodes_do_not_grow() {
-    assert_costs_within(3, [[0.0; 3]; 3]);
-    assert_costs_within(9, [[0.0; 3]; 3]);
+    assert_costs_within(3, [[66.0, 1.0, 33.0], [11.0, 13.5, 6.7], [0.40, 1.0, 0.22]]);
+    assert_costs_within(9, [[790.0, 1.0, 99.0], [19.7, 17.0, 9.4], [1.9, 1.41, 0.33]]);
 }
 
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn the_costs_of_27_nodes_do_not_grow() {
-    assert_costs_within(27, [[0.0; 3]; 3]);
+    assert_costs_within(27, [[4700.0, 1.0, 297.0], [41.7, 26.6, 14.5], [2.93, 1.34, 0.32]]);
 }
 
 #[test]
 #[ignore = "night: takes a minute"]
 fn the_costs_of_50_nodes_do_not_grow() {
-    assert_costs_within(50, [[0.0; 3]; 3]);
+    assert_costs_within(50, [[10_700.0, 1.0, 550.0], [71.4, 38.2, 19.9], [3.25, 1.28, 0.31]]);
 }
 
 /// A notice is held for up to 20 ms. Without that, no request takes half as long.
