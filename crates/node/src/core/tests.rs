@@ -328,6 +328,12 @@ impl Cluster {
         }
     }
 
+    /// Lets the time pass for which `node` holds its commit notices.
+    fn send_notices(&mut self, node: u64) {
+        self.now += self.cores[&node].shared.config.message_delay();
+        self.flush(node);
+    }
+
     /// Makes `node` the leader with the votes of `nodes`, which have not received messages of a leader for some time.
     fn elect(&mut self, node: u64, nodes: &[u64]) {
         self.now += Duration::from_secs(3);

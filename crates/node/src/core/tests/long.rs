@@ -95,6 +95,8 @@ fn a_long_request_only_delays_its_own_range() {
     }
     assert!(cluster.run_work(1), "no evaluation");
     cluster.deliver_all(&NODES);
+    cluster.send_notices(1);
+    cluster.deliver_all(&NODES);
     assert_eq!(cluster.work.len(), 3, "each member applies the entry as long-running work");
     assert!(!cluster.replies.contains_key(&100));
     cluster.put_in_range(2, RANGES[1], 105);

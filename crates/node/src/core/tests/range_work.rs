@@ -91,6 +91,7 @@ fn a_read_index_belongs_to_its_range() {
     cluster.elect(1, &NODES);
     cluster.put_in_range(1, RANGE.0, 1);
     cluster.deliver_all(&[1, 3]);
+    cluster.send_notices(1);
     let entries = cluster.take_frames(1, 2);
     cluster.handle(2, Input::ReadIndex(RANGE.into(), Token(2)));
     cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(3)));
