@@ -146,7 +146,7 @@ impl<C> Running<C> {
             responses.values().filter_map(|response| response.verdict.merge.as_ref());
         let cursor = verdicts.find_map(|verdict| verdict.cursor.clone());
         let page = responses.values_mut().find_map(|response| response.page.take());
-        let page = page.filter(|_| self.branches.is_ok());
+        let page = if self.branches.is_ok() { page } else { None };
         self.merge_progress = match (&self.txn.purpose, &page) {
             (Purpose::Resize(change, _), Some(page)) if !page.is_last => {
                 Some(MergeProgress { number: change.number, percent: page.percent() })

@@ -229,9 +229,10 @@ impl WriteContext {
         if let Some(step) = &subrequest.merge {
             return step.resize(&self.span, view);
         }
-        let Some(resize) = subrequest.resize.as_deref().filter(|_| !part.fails) else {
+        let Some(resize) = subrequest.resize.as_deref() else { return Ok(None) };
+        if part.fails {
             return Ok(None);
-        };
+        }
         // After a recovery, a range keeps a span that is correct already, or that a running split has given to it. No merge continues.
         if subrequest.span_version.is_none()
             && (resize.span == *self.span || subrequest.last_change < self.span.version)

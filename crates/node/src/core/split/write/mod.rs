@@ -380,10 +380,9 @@ impl<E: Engine> Shard<E> {
         let Some(Group { range_role, machine, .. }) = self.groups.get_mut(root) else {
             return Ok(());
         };
-        let (
-            Some(RootReplica { reports: Some(reports), reporters, coordinator, .. }),
-            Some(layout),
-        ) = (range_role.root_mut(), machine.layout())
+        let Some(layout) = machine.layout() else { return Ok(()) };
+        let Some(RootReplica { reports: Some(reports), reporters, coordinator, .. }) =
+            range_role.root_mut()
         else {
             return Ok(());
         };
