@@ -23,7 +23,7 @@ fn data_leaders(placements: &[Placement]) -> usize {
 }
 
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: takes minutes"]
 fn a_saturated_keyspace_spreads_when_nodes_join_and_stays_until_its_load_ends() {
     let mut growth = Growth::start(SATURATED).unwrap();
     let before = growth.put(50).unwrap();
