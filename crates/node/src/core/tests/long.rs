@@ -105,6 +105,8 @@ fn a_long_request_only_delays_its_own_range() {
     cluster.finish_work();
     assert_eq!(deleted(cluster.replies.get(&100)), KEYS.cast_signed());
     assert!(is_put(cluster.replies.get(&101)) && is_put(cluster.replies.get(&102)));
+    cluster.send_notices(1);
+    cluster.deliver_all(&NODES);
     for node in NODES {
         assert_eq!(cluster.cores[&node].machine_of(RANGE).unwrap().state().live_keys(), 2);
     }
