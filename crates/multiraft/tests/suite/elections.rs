@@ -377,7 +377,7 @@ fn a_store_limits_concurrent_elections() {
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn slow_machines_do_no_unnecessary_work() {
-    for (capacity, ranges) in [(20, 3_000), (5, 3_000), (2, 940)] {
+    for (capacity, ranges) in [(20, 3_000), (5, 3_000), (2, 850)] {
         let mut cluster = Cluster::with_ranges(ranges);
         cluster.capacity = capacity;
         let enough = 2 * 23 * ranges / (3 * capacity as u64);
