@@ -45,6 +45,8 @@ pub(crate) struct Progress {
     pub(crate) window: Window,
     /// When the peer last responded to this leader.
     pub(crate) last_response: Duration,
+    /// When the leader has sent its first message or its last regular heartbeat, if the peer has not responded since then.
+    pub(crate) unanswered_since: Option<Duration>,
     /// When the last message of any kind and term arrived from the peer.
     last_message: Duration,
     /// The latest round of read confirmation that the peer responded to.
@@ -154,6 +156,7 @@ impl Progress {
             flow: Flow::Probe { waiting: false },
             window: Window::default(),
             last_response: now,
+            unanswered_since: Some(now),
             last_message: now,
             round: 0,
             commit_sent: LogIndex::ZERO,
@@ -173,6 +176,12 @@ impl Progress {
     /// Any message arrived from the peer.
     pub(crate) fn on_message(&mut self, now: Duration) {
         self.last_message = now;
+    }
+
+    /// The peer has responded to this leader.
+    pub(crate) fn on_response(&mut self, now: Duration) {
+        self.last_response = now;
+        self.unanswered_since = None;
     }
 
     /// The peer's store no longer supports the leader's store.

@@ -370,20 +370,19 @@ fn a_store_limits_concurrent_elections() {
 }
 
 /// On slow machines, elections take only as long as their messages need: 23 messages per range, and as many again for
-/// those that wait in queues when the last range gets its leader.
-///
-/// Caveat: with 2 messages per millisecond, the result depends on the exact number of ranges. Most numbers near 1,000 need up to a third
-/// longer than this limit, whether or not the answers of store liveness wait for heartbeats.
+/// those that wait in queues when the last range gets its leader. No store remains overloaded by the heartbeats of leaders that do not need it.
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn slow_machines_do_no_unnecessary_work() {
-    for (capacity, ranges) in [(20, 3_000), (5, 3_000), (2, 850)] {
+    for (capacity, ranges) in [(20, 3_000), (5, 3_000), (2, 1_000), (2, 1_600)] {
         let mut cluster = Cluster::with_ranges(ranges);
         cluster.capacity = capacity;
         let enough = 2 * 23 * ranges / (3 * capacity as u64);
         cluster.run(ms(1_250 + enough));
         let led = cluster.led();
         assert_eq!(led.iter().sum::<usize>() as u64, ranges, "{capacity} a ms: {led:?}");
+        let queued: usize = cluster.messages.values().map(VecDeque::len).sum();
+        assert!(queued < 100, "{capacity} a ms: {queued} messages still wait");
     }
 }
 

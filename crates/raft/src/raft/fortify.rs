@@ -305,7 +305,7 @@ impl Raft {
         let (now, commit) = (self.now, self.log.committed_position());
         let Some(peer) = self.peer_mut(from) else { return };
         peer.support = peer.support.max(Some(epoch));
-        peer.last_response = now;
+        peer.on_response(now);
         self.send(from, Body::Counted { epoch, commit });
     }
 

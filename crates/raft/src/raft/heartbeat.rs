@@ -12,6 +12,10 @@
 //! just responded. If no follower needs heartbeats and the leader does not have to wait for anything else, the timer is
 //! off.
 //!
+//! A leader that a quorum supports *backs off* from a voter that does not support it: it repeats an unanswered heartbeat only after
+//! half an election timeout. That voter may be overloaded, and the heartbeats of thousands of groups would keep it so (Bronson et al.,
+//! *Metastable Failures in Distributed Systems*, 2021).
+//!
 //! A follower does not respond to a new commit index, and the message may be lost. So the leader asks for it with a
 //! heartbeat, but only after an election timeout without a response. In a group with occasional proposals, the next
 //! append usually repeats the commit index before that.
@@ -30,7 +34,7 @@ enum Pace {
     /// Never: the peer is up to date and supports the leader, or it is probably down.
     Never,
     /// Once, by this time: the peer has all entries and supports the leader, but has not reported the commit index that
-    /// it was sent.
+    /// it was sent. Or the leader backs off.
     Once(Duration),
     /// At every heartbeat interval.
     Normal,
@@ -134,6 +138,7 @@ impl Raft {
         for id in due {
             if let Some(peer) = leader.peers.get_mut(id) {
                 peer.needs_support_request |= peer.support.is_none();
+                peer.unanswered_since = Some(self.now);
             }
         }
     }
@@ -155,9 +160,22 @@ impl Raft {
         } else if peer.is_unresponsive(self.now, 2 * timeout) && self.is_supported_by_quorum(leader)
         {
             Pace::Slow
+        } else if let Some(end) = self.backoff_end(leader, id, peer) {
+            Pace::Once(end)
         } else {
             Pace::Normal
         }
+    }
+
+    /// Until when the leader backs off from a peer, if it does.
+    fn backoff_end(&self, leader: &Leader, id: ReplicaId, peer: &Progress) -> Option<Duration> {
+        // The peer still has an election timer, so the pause must be well below its timeout.
+        let end = peer.unanswered_since? + self.config.election_timeout / 2;
+        let backs_off = self.now < end
+            && !peer.supports_leader()
+            && self.membership.is_voter(id)
+            && self.is_supported_by_quorum(leader);
+        backs_off.then_some(end)
     }
 
     /// Switches the leader's timers on or off, depending on what it waits for.

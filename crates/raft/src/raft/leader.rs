@@ -220,7 +220,7 @@ impl Raft {
         if peer.session != session || matched > last {
             return;
         }
-        peer.last_response = now;
+        peer.on_response(now);
         let is_new = peer.accepted(matched);
         if peer.flow == Flow::Snapshot && matched >= truncated.index {
             // The peer no longer needs the snapshot: the log contains all entries that it lacks.
@@ -253,7 +253,7 @@ impl Raft {
         if peer.session != session {
             return;
         }
-        peer.last_response = now;
+        peer.on_response(now);
         // broken NeverResendsConflict: return;
         let has_lost_entries = peer.rejected(rejected, agree) == Rejection::Lost;
         if has_lost_entries && !peer.loss_reported {
@@ -268,7 +268,7 @@ impl Raft {
         let Some(leader) = self.as_leader_mut() else { return };
         let last_round = leader.reads.last_round();
         let Some(peer) = leader.peers.get_mut(from) else { return };
-        peer.last_response = now;
+        peer.on_response(now);
         peer.commit_reported = peer.commit_reported.max(commit);
         peer.on_heartbeat_response();
         if round > peer.round && round <= last_round {
