@@ -235,7 +235,7 @@ impl Store {
     }
 
     /// The nodes that share a range with this store in which one of the two votes. Only they need each other's support. The result
-    /// includes the own node, and for some seconds also former partners.
+    /// includes this store's node, and for some seconds also former partners.
     pub fn partners(&mut self, now: Duration) -> &BTreeSet<NodeId> {
         self.partners.current(now, self.replicas.iter().map(|(_, replica)| replica))
     }

@@ -145,7 +145,7 @@ impl<E: Engine> Resizer<E> {
         mark.compacted = mark.compacted.max(*compacted);
 
         // 1. The keys of earlier steps stay where they are, or are dropped. Their meta rows remain only while they are staged.
-        let kept = self.view.staged().filter(|_| *keeps_staged);
+        let kept = if *keeps_staged { self.view.staged() } else { None };
         let shows_kept = kept.is_some() && staged_for.is_none();
         let mut spans = Vec::new();
         if let Some(staged) = self.view.staged() {
