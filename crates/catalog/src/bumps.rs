@@ -31,6 +31,16 @@ pub(crate) fn report(
     }
 }
 
+/// Stores that the root of a keyspace has bumped its revision after this number of recoveries.
+pub(crate) fn confirm(txn: &mut Transaction<'_>, root: RangeId, count: u64) -> Result<(), Error> {
+    let Some(Placed { keyspace, .. }) = txn.placed(root)? else { return Ok(()) };
+    let bumped_recoveries = count.min(keyspace.recoveries);
+    if bumped_recoveries <= keyspace.bumped_recoveries {
+        return Ok(());
+    }
+    keyspaces::put(txn, &Keyspace { bumped_recoveries, ..keyspace })
+}
+
 /// The revision from which a bump begins for this name, unless the data has a higher one.
 pub(crate) fn floor(txn: &Transaction<'_>, name: &str) -> Result<u64, Error> {
     Ok(record(txn, &keys::numbered(keys::FLOORS, used_names::row_of(name)))?.unwrap_or(0))

@@ -86,6 +86,10 @@ pub struct Keyspace {
     /// The last revision that its leader has [reported](crate::REVISION_REPORT_STEP), or 0.
     #[prost(uint64, tag = "15")]
     pub reported_revision: u64,
+    /// The number of [recoveries](Self::recoveries) after which its root has bumped the revision. One range needs no such count,
+    /// because its bump is part of the forced entry.
+    #[prost(uint64, tag = "16")]
+    pub bumped_recoveries: u64,
 }
 
 impl Keyspace {

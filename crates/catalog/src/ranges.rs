@@ -292,7 +292,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub step: Option<RangeStep>,
 }
 
@@ -330,6 +330,9 @@ pub enum RangeStep {
     /// The leader of a keyspace [reports its revision](crate::REVISION_REPORT_STEP). The generation does not matter.
     #[prost(uint64, tag = "12")]
     Reached(u64),
+    /// The leader of a root reports that it has bumped the revision after this number of recoveries. The generation does not matter.
+    #[prost(uint64, tag = "13")]
+    Bumped(u64),
 }
 
 /// The details of [`RangeStep::Settled`].
@@ -508,7 +511,8 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
             }
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
             Some(RangeStep::Stalled(_) | RangeStep::Isolated(_)) | None => continue,
-            Some(RangeStep::Resize(_) | RangeStep::Refuses(_) | RangeStep::Reached(_)) => continue,
+            Some(RangeStep::Resize(_) | RangeStep::Refuses(_)) => continue,
+            Some(RangeStep::Reached(_) | RangeStep::Bumped(_)) => continue,
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;
@@ -528,6 +532,7 @@ fn report_without_generation(
     match step {
         Some(&RangeStep::Resize(report)) => resizes::report(editor, range, report)?,
         Some(&RangeStep::Reached(revision)) => crate::bumps::report(editor.txn, range, revision)?,
+        Some(&RangeStep::Bumped(count)) => crate::bumps::confirm(editor.txn, range, count)?,
         Some(&RangeStep::Refuses(refusal)) => {
             let Some(range) = editor.txn.descriptor(range)? else { return Ok(true) };
             let ends_space_alarm = range.ends_space_alarm && refusal != i32::from(Refusal::None);

@@ -7,17 +7,22 @@
 //! 2. It marks all ranges. Their placements skip the ids that lost entries of the catalog may have used.
 //! 3. The remaining replicas report the ends of their logs. If a range has no quorum, the most recent one removes the lost
 //!    replicas by force ([`RangeRecovery`]). The placement controller then adds new ones.
+//! 4. The root of each split keyspace with such a range bumps the revision, and reports that. Only then do all watches of the lost writes
+//!    end, so the job waits for it.
 
 use etcd::{Error, Transaction};
 use multiraft::RangeId;
-use placement::{Health, ReplicaState};
-use prost::Message;
+use placement::{Health, Node, ReplicaState};
+use prost::{Enumeration, Message};
 
 use super::{Job, Step, Work, name_of};
 use crate::change::Editor;
 use crate::members::Members;
 use crate::read::count;
-use crate::{Catalog as _, NodeRecord, RangeRecovery, SYSTEM_RANGE, VoteChange, nodes, ranges};
+use crate::{
+    Catalog as _, KeyspacePhase, NodeRecord, RangeDescriptor, RangeRecovery, SYSTEM_RANGE,
+    VoteChange, nodes, ranges,
+};
 
 /// The number of descriptors that one step reads.
 const RANGES_PER_STEP: usize = 512;
@@ -28,12 +33,21 @@ pub struct Recovery {
     /// The lost nodes.
     #[prost(fixed64, repeated, tag = "1")]
     pub lost: Vec<u64>,
-    /// Whether all ranges were marked.
-    #[prost(bool, tag = "2")]
-    is_marked: bool,
+    /// What the job does with each range.
+    #[prost(enumeration = "Pass", tag = "2")]
+    pass: i32,
     /// The range with which the next step continues.
     #[prost(uint64, tag = "3")]
     next: u64,
+}
+
+/// The job reads all descriptors once for each of the steps 2 to 4 of the [module](self).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+enum Pass {
+    Marks = 0,
+    AwaitsReplicas = 1,
+    AwaitsBumps = 2,
 }
 
 /// Whether placements may change. During a recovery, they could repeat the ids of replicas.
@@ -42,7 +56,7 @@ pub(crate) fn ranges_may_move(txn: &Transaction<'_>) -> Result<bool, Error> {
     Ok(id == 0
         || matches!(
             txn.job(id)?.and_then(|job| job.work),
-            Some(Work::Recovery(Recovery { is_marked: true, .. }))
+            Some(Work::Recovery(recovery)) if recovery.pass() != Pass::Marks
         ))
 }
 
@@ -118,32 +132,67 @@ pub(super) fn next_step(
     job.total = counts.keyspaces.saturating_add(counts.data_ranges);
     let page = editor.txn.descriptors(RangeId(recovery.next), RANGES_PER_STEP)?;
     let is_last = page.len() < RANGES_PER_STEP;
-    for mut range in page {
-        if !recovery.is_marked {
-            range.placement.skip_lost_changes();
-            // A chosen node that remains may already have acted.
-            let chosen = range.recovery.map_or(0, |before| before.chosen);
-            let chosen = if nodes.iter().any(|node| node.id == chosen) { chosen } else { 0 };
-            let is_needed = !range.placement.is_lost(&nodes) && !range.is_refilling;
-            range.recovery =
-                is_needed.then(|| RangeRecovery { chosen, ..RangeRecovery::default() });
-            ranges::put(editor.txn, &range)?;
-            crate::resizes::recovery::begins(editor.txn, &range)?;
-        } else if let Some(RangeRecovery { logs, chosen }) = &range.recovery {
-            let listed =
-                range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
-            let mut silent = listed.map(|one| one.node).filter(|node| !logs.contains_key(node));
-            let node = silent.find(|&id| nodes.iter().any(|node| node.id == id)).unwrap_or(*chosen);
-            return Ok(Step::Continues(format!("waiting for node {}", name_of(&nodes, node))));
+    for range in page {
+        let id = range.id;
+        let awaited = match recovery.pass() {
+            Pass::Marks => mark(editor.txn, range, &nodes).map(|()| None)?,
+            Pass::AwaitsReplicas => awaited_node(&range, &nodes),
+            Pass::AwaitsBumps => awaited_bump(editor.txn, &range, &nodes)?,
+        };
+        if let Some(awaited) = awaited {
+            return Ok(Step::Continues(format!("waiting for {awaited}")));
         }
-        job.done += u64::from(recovery.is_marked);
-        recovery.next = range.id().0 + 1;
-    }
-    if is_last && std::mem::replace(&mut recovery.is_marked, true) {
-        return Ok(Step::Done);
+        job.done += u64::from(recovery.pass() == Pass::AwaitsReplicas);
+        recovery.next = id + 1;
     }
     if is_last {
+        recovery.set_pass(match recovery.pass() {
+            Pass::Marks => Pass::AwaitsReplicas,
+            Pass::AwaitsReplicas if counts.data_ranges > 0 => Pass::AwaitsBumps,
+            Pass::AwaitsReplicas | Pass::AwaitsBumps => return Ok(Step::Done),
+        });
         recovery.next = SYSTEM_RANGE.0;
     }
     Ok(Step::Continues("examining the keyspaces".to_owned()))
+}
+
+/// Asks the remaining replicas of a range for the ends of their logs.
+fn mark(
+    txn: &mut Transaction<'_>,
+    mut range: RangeDescriptor,
+    nodes: &[Node],
+) -> Result<(), Error> {
+    range.placement.skip_lost_changes();
+    // A chosen node that remains may already have acted.
+    let chosen = range.recovery.map_or(0, |before| before.chosen);
+    let chosen = if nodes.iter().any(|node| node.id == chosen) { chosen } else { 0 };
+    let is_needed = !range.placement.is_lost(nodes) && !range.is_refilling;
+    range.recovery = is_needed.then(|| RangeRecovery { chosen, ..RangeRecovery::default() });
+    ranges::put(txn, &range)?;
+    crate::resizes::recovery::begins(txn, &range)
+}
+
+/// The node whose report a marked range still lacks, as the end of a sentence with "waiting for".
+fn awaited_node(range: &RangeDescriptor, nodes: &[Node]) -> Option<String> {
+    let RangeRecovery { logs, chosen } = range.recovery.as_ref()?;
+    let listed = range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
+    let mut silent = listed.map(|one| one.node).filter(|node| !logs.contains_key(node));
+    let node = silent.find(|&id| nodes.iter().any(|node| node.id == id)).unwrap_or(*chosen);
+    Some(format!("node {}", name_of(nodes, node)))
+}
+
+/// The bump that a root still owes, as the end of a sentence with "waiting for".
+fn awaited_bump(
+    txn: &Transaction<'_>,
+    range: &RangeDescriptor,
+    nodes: &[Node],
+) -> Result<Option<String>, Error> {
+    if range.root().is_some() || range.placement.is_lost(nodes) || range.placement.has_isolated() {
+        return Ok(None);
+    }
+    let Some(keyspace) = txn.keyspace(range.keyspace())? else { return Ok(None) };
+    let owes_bump = keyspace.is_split()
+        && keyspace.phase() == KeyspacePhase::Ready
+        && keyspace.bumped_recoveries < keyspace.recoveries;
+    Ok(owes_bump.then(|| format!("keyspace {} to bump its revision", keyspace.name)))
 }

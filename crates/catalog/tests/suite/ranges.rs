@@ -90,3 +90,31 @@ fn a_recovery_skips_the_generations_and_replica_ids_of_lost_changes() {
     assert_eq!(jobs::job(&leader, job).state(), JobState::Done);
     assert!(leader.range("a").generation > before.generation, "replicas refuse old requests");
 }
+
+#[test]
+fn a_recovery_ends_only_after_a_split_keyspace_has_bumped_its_revision() {
+    let mut leader = cluster(&THREE, Limits::default());
+    let create = KeyspaceChange::new(KeyspaceAction::Create, "a");
+    leader.request(KeyspaceChange { split_at: vec!["m".into()], ..create }).unwrap();
+    observe(&mut leader, &[LEADER]);
+    leader.facts.replicas = Some([(LEADER, true)].into());
+    jobs::advance(&mut leader);
+    let job = leader.view().counts().unwrap().recovery;
+    for placed in leader.view().all_placed().unwrap() {
+        for has_quorum in [false, true] {
+            let range = leader.view().descriptor(placed.range.id()).unwrap().unwrap();
+            let log = LogEnd { node: LEADER, term: 2, index: 5, has_quorum, ..LogEnd::default() };
+            leader.step(&range, RangeStep::LogEnd(log));
+        }
+    }
+    let recoveries = leader.view().keyspace_named("a").unwrap().unwrap().recoveries;
+    assert_eq!(recoveries, 3, "the root and both data ranges were forced");
+    jobs::advance(&mut leader);
+
+    leader.step(&leader.range("a"), RangeStep::Bumped(recoveries - 1));
+    jobs::advance(&mut leader);
+    assert_eq!(jobs::job(&leader, job).status, "waiting for keyspace a to bump its revision");
+    leader.step(&leader.range("a"), RangeStep::Bumped(recoveries));
+    jobs::advance(&mut leader);
+    assert_eq!(jobs::job(&leader, job).state(), JobState::Done);
+}

@@ -4,7 +4,7 @@
 //! crash during the recovery. Afterwards, each keyspace must have everything that a remaining replica had applied, and the
 //! cluster must converge again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{
@@ -158,6 +158,17 @@ impl Cluster {
         Placed { keyspace, range }: &Placed,
     ) -> Result<(), Finding> {
         let change = |action| KeyspaceChange::new(action, &keyspace.name);
+        let nodes = self.catalog(id).expect("the node is running").nodes()?;
+        if range.root().is_some()
+            && !nodes.iter().any(|node| keyspace.rules_of(range).allow(&node.locality))
+        {
+            // The catalog would refuse the refill, so the operator drops the constraints.
+            let rules = Some(placement::Rules::default());
+            let mut update = KeyspaceChange { rules, ..change(KeyspaceAction::Update) };
+            update.prefix_rules.clone_from(&keyspace.prefix_rules);
+            update.prefix_rules.iter_mut().for_each(|prefix| prefix.rules = None);
+            return self.change_catalog(id, update.into());
+        }
         if range.root().is_some() {
             self.tally.count("split: lost range refilled");
             let refill = KeyspaceChange { range: range.id().0, ..change(KeyspaceAction::Refill) };
@@ -172,6 +183,7 @@ impl Cluster {
     /// have no data any more, or creates `default` again.
     fn recover(&mut self, lost: &[NodeId], remaining: &[NodeId]) -> Result<(), Finding> {
         let (deadline, mut crashes) = (self.now + CONVERGE_WITHIN, 0);
+        let mut refilled = BTreeSet::new();
         while self.now < deadline {
             for (&id, &peer) in
                 remaining.iter().flat_map(|id| lost.iter().map(move |peer| (id, peer)))
@@ -197,11 +209,23 @@ impl Cluster {
             } else if !is_running {
                 let placed = catalog.placed()?;
                 let is_lost = |one: &&Placed| one.state(&nodes) == KeyspaceState::Lost;
-                let Some(gone) = placed.iter().find(is_lost) else { return Ok(()) };
+                let Some(gone) = placed.iter().find(is_lost) else {
+                    // Like `quorate recover --refill`, the operator waits for the bump that follows a refill.
+                    let awaits_bump = |Placed { keyspace, .. }: &Placed| {
+                        refilled.contains(&keyspace.id())
+                            && keyspace.is_split()
+                            && keyspace.bumped_recoveries < keyspace.recoveries
+                    };
+                    if placed.iter().any(awaits_bump) {
+                        continue;
+                    }
+                    return Ok(());
+                };
                 // In half of the runs, the operator is slow. The other ranges serve meanwhile, so the bump must not wait.
                 if self.plan.seed.is_multiple_of(2) && self.owes_bump(best, gone)? {
                     continue;
                 }
+                refilled.insert(gone.keyspace.id());
                 self.replace_lost(best, gone)?;
             }
             if crashes < CRASHES && self.net.draw(2) == 0 {

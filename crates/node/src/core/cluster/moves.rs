@@ -166,7 +166,7 @@ impl Moves {
 
     /// Sends a report again and again, until the placement changes.
     pub(in crate::core) fn report(&mut self, range: RangeId, generation: u64, step: RangeStep) {
-        let key = (range, matches!(step, RangeStep::Resize(_)));
+        let key = (range, matches!(step, RangeStep::Resize(_) | RangeStep::Bumped(_)));
         let change = RangeChange { range: range.0, generation, step: Some(step) };
         if self.reports.get(&key).is_none_or(|(_, before)| *before != change) {
             self.reports.insert(key, (Duration::ZERO, change));

@@ -168,6 +168,10 @@ impl<E: Engine> Shard<E> {
             match turn.follow_layout(now, &catalog, placed).map_err(state_error)? {
                 Progress::Waits => return Ok(false),
                 Progress::Rests => return Ok(true),
+                Progress::Bumped { recoveries } => {
+                    self.moves.report(range, 0, RangeStep::Bumped(recoveries));
+                    return Ok(false);
+                }
                 Progress::MergeCopies { percent } => {
                     report.copied_percent = Some(percent);
                     self.moves.report(range, 0, RangeStep::Resize(report));
@@ -282,6 +286,10 @@ enum Progress {
     Waits,
     /// It has nothing to do.
     Rests,
+    /// It has bumped the revision after this number of recoveries, and the catalog does not show that yet.
+    Bumped {
+        recoveries: u64,
+    },
     /// A merge continues, and has come further than the catalog shows.
     MergeCopies {
         percent: u64,
@@ -307,12 +315,18 @@ impl<E: Engine> Turn<'_, E> {
         else {
             return self.split_first(now, catalog, placed);
         };
+        // The job of a recovery waits for this report. It must come first, because a change may wait for a refill, and that for the job.
+        let totals = Totals::of(&self.group.machine.view())?;
+        let recoveries =
+            totals.recoveries.max(totals.announced_recoveries).min(keyspace.recoveries);
+        if recoveries > keyspace.bumped_recoveries {
+            return Ok(Progress::Bumped { recoveries });
+        }
         // A change is still running, or the catalog has not learned of the first split yet.
         if root.coordinator.changes_layout() || !keyspace.is_split() {
             return Ok(Progress::Waits);
         }
         // The root stores only the number of a decided change. Its layout shows the result.
-        let totals = Totals::of(&self.group.machine.view())?;
         let decided = resizes.running.as_ref().filter(|change| change.number == totals.last_change);
         let accepted =
             decided.filter(|change| change.is_merge == layout.range(change.right()).is_none());
