@@ -162,7 +162,7 @@ impl Outcome {
 impl<'a> Evaluation<'a> {
     pub(crate) fn usage(&self) -> Usage {
         Usage {
-            size_bytes: self.size_bytes + self.overlay.map_or(0, Overlay::bytes) as u64,
+            size_bytes: self.size_bytes + self.overlay.map_or(0, Overlay::growth_bytes) as u64,
             proposals: self.overlay.map_or(0, Overlay::len),
         }
     }

@@ -239,10 +239,11 @@ impl<E: Engine> Machine<E> {
         self.leading.as_ref().map_or(0, |leading| leading.overlay.len())
     }
 
-    /// The size of their write batches. The quota counts it in addition to the [size of the state](Machine::observe_size).
+    /// The size of their write batches, without the keys that a merge copies. The quota counts it in addition to the
+    /// [size of the state](Machine::observe_size).
     #[must_use]
     pub fn in_flight_bytes(&self) -> u64 {
-        self.leading.as_ref().map_or(0, |leading| leading.overlay.bytes() as u64)
+        self.leading.as_ref().map_or(0, |leading| leading.overlay.growth_bytes() as u64)
     }
 
     /// The work of all evaluations on this thread since the last call, as a number of bytes that they have read.

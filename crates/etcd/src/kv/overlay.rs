@@ -43,6 +43,8 @@ pub(crate) struct Overlay {
     pending: VecDeque<Pending>,
     /// The size of their payloads.
     bytes: usize,
+    /// The part of that size in splits and in steps of merges.
+    resize_bytes: usize,
     /// For each key, its versions in flight, oldest first. No list is empty.
     keys: BTreeMap<Bytes, VecDeque<Version>>,
     /// For each meta key, its values in flight, oldest first. No list is empty.
@@ -57,6 +59,11 @@ impl Overlay {
     /// The size of the proposals in the log.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The size of the proposals that counts for the quota. A step of a merge only copies keys that another range counts.
+    pub(crate) fn growth_bytes(&self) -> usize {
+        self.bytes - self.resize_bytes
     }
 
     /// The newest revision that was proposed since the overlay was last empty.
@@ -138,6 +145,9 @@ impl Overlay {
             (own.or(self.revision()), write_batch.compact.or(self.compacted()));
         let bytes = encoded.len();
         self.bytes += bytes;
+        if write_batch.is_resize() {
+            self.resize_bytes += bytes;
+        }
         self.pending.push_back(Pending {
             write_batch,
             encoded,
@@ -146,6 +156,13 @@ impl Overlay {
             revision,
             compacted,
         });
+    }
+
+    fn uncount(&mut self, write_batch: &WriteBatch, bytes: usize) {
+        self.bytes -= bytes;
+        if write_batch.is_resize() {
+            self.resize_bytes -= bytes;
+        }
     }
 
     /// The write batch of the oldest proposal, if this is its payload. So the leader does not decode its own entries.
@@ -201,7 +218,7 @@ impl Overlay {
     pub(crate) fn applied(&mut self, revision: Option<Revision>) {
         let Pending { write_batch, is_indexed, bytes, .. } =
             self.pending.pop_front().expect("this leader proposed the entry");
-        self.bytes -= bytes;
+        self.uncount(&write_batch, bytes);
         assert_eq!(
             write_batch.revision(),
             revision,
@@ -217,7 +234,7 @@ impl Overlay {
     pub(crate) fn retract(&mut self) {
         let Pending { write_batch, is_indexed, bytes, .. } =
             self.pending.pop_back().expect("there are enough proposals in flight");
-        self.bytes -= bytes;
+        self.uncount(&write_batch, bytes);
         if is_indexed {
             remove(&mut self.keys, changed_keys(&write_batch), VecDeque::pop_back);
             remove(&mut self.meta, changed_rows(&write_batch), VecDeque::pop_back);

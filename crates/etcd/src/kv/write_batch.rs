@@ -231,6 +231,11 @@ impl WriteBatch {
         Self { term, preamble: Some(Box::new(preamble)), ..Self::default() }
     }
 
+    /// Whether this is the part of a data range in a split or a merge.
+    pub(crate) fn is_resize(&self) -> bool {
+        self.preamble.as_ref().is_some_and(|preamble| preamble.resize.is_some())
+    }
+
     /// Decodes only the preamble.
     pub(crate) fn preamble_of(mut bytes: &[u8]) -> Result<Option<Preamble>, MalformedWriteBatch> {
         let has_one =

@@ -69,7 +69,7 @@ pub(crate) struct Preamble {
     pub(super) note: Decisions,
     /// What the write does to the span. A keyspace's only range has a preamble for its first split, too.
     #[prost(message, optional, boxed, tag = "3")]
-    pub(super) resize: Option<Box<Resize>>,
+    pub(crate) resize: Option<Box<Resize>>,
 }
 
 /// A committed write that waits for its decision, or a *run* of them: consecutive entries of one term with the same summary.

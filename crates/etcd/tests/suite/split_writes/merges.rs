@@ -175,3 +175,19 @@ fn a_recovery_keeps_the_earlier_steps_of_a_complete_merge() {
         assert_eq!(staged_keys(&keyspace), 0);
     }
 }
+
+#[test]
+fn the_keys_of_a_step_do_not_count_for_the_quota() {
+    let mut keyspace = keyspace();
+    keyspace.toggle_boundary("d");
+    for _ in 0..100 {
+        keyspace.run(&[ROOT, C]);
+        while keyspace.learn() {}
+        keyspace.run(&[B]);
+        let left = &keyspace.ranges[B].machine;
+        if left.in_flight() > 0 {
+            return assert_eq!(left.in_flight_bytes(), 0);
+        }
+    }
+    panic!("the left range proposes no step");
+}
