@@ -10,6 +10,9 @@
 //! hide none. A load may come in bursts, so a boundary that it has caused needs a long period. A merge that fails has copied keys
 //! in vain, so each failure doubles the period.
 //!
+//! A size can also come in bursts: overwritten keys fill a range with history, and each compaction shrinks it again. So if the two
+//! ranges have ever had that much *churn*, both must be without any write for the long period.
+//!
 //! Caveat: the observations are in memory. With a new leader, all periods begin again.
 
 use std::collections::BTreeMap;
@@ -19,6 +22,8 @@ use multiraft::RangeId;
 
 /// Two ranges merge if they have less than this part of the size at which a range splits.
 const MERGED_SHARE: u64 = 4;
+/// Two ranges have had much churn from this part of that size.
+const CHURN_SHARE: u64 = 2;
 /// The shortest quiet period, in election timeouts.
 const QUIET_TIMEOUTS_MIN: u32 = 3;
 /// The longest one, which is that of a boundary for load.
@@ -48,15 +53,51 @@ pub(super) struct RangeFacts {
     pub(super) decided: u64,
 }
 
+impl RangeFacts {
+    /// The growth since an earlier observation, unless created or deleted keys explain half of it.
+    fn churn_since(&self, before: &Self) -> u64 {
+        let growth_bytes = self.size_bytes.saturating_sub(before.size_bytes);
+        let bytes_per_key = self.size_bytes / self.keys.max(1);
+        let explained_bytes = self.keys.abs_diff(before.keys).saturating_mul(bytes_per_key);
+        if explained_bytes < growth_bytes / 2 { growth_bytes } else { 0 }
+    }
+}
+
 /// The recent writes of a range.
 struct Activity {
-    decided: u64,
     written_at: Duration,
     busy_at: Duration,
+    /// By how much overwritten keys have made it grow, in total.
+    churn_bytes: u64,
     /// Whether the root has asked for its merge since its last write.
     is_asked: bool,
     /// The number of its merges that have failed.
     failures: u32,
+}
+
+/// Neighbouring ranges, as if they had merged.
+#[derive(Clone, Copy)]
+struct Run {
+    size_bytes: u64,
+    churn_bytes: u64,
+    written_at: Duration,
+    busy_at: Duration,
+}
+
+impl Run {
+    fn of(range: &RangeFacts, activity: &Activity) -> Self {
+        let Activity { churn_bytes, written_at, busy_at, .. } = *activity;
+        Self { size_bytes: range.size_bytes, churn_bytes, written_at, busy_at }
+    }
+
+    fn with(self, next: Self) -> Self {
+        Self {
+            size_bytes: self.size_bytes.saturating_add(next.size_bytes),
+            churn_bytes: self.churn_bytes.saturating_add(next.churn_bytes),
+            written_at: self.written_at.max(next.written_at),
+            busy_at: self.busy_at.max(next.busy_at),
+        }
+    }
 }
 
 /// The result of [`MergePolicy::choose`].
@@ -83,15 +124,21 @@ impl MergePolicy {
         // A single write is never a load, however short the interval is.
         let entries_max = 2 + elapsed.saturating_mul(BUSY_ENTRIES_PER_S).as_secs();
         let mut known: BTreeMap<_, _> =
-            self.ranges.drain(..).map(|(range, activity)| (range.id, activity)).collect();
+            self.ranges.drain(..).map(|(range, activity)| (range.id, (range, activity))).collect();
         for range in ranges {
-            let decided = range.decided;
-            let new =
-                Activity { decided, written_at: now, busy_at: now, is_asked: false, failures: 0 };
-            let mut activity = known.remove(&range.id).unwrap_or(new);
-            let entries = std::mem::replace(&mut activity.decided, decided).abs_diff(decided);
+            let new = Activity {
+                written_at: now,
+                busy_at: now,
+                churn_bytes: 0,
+                is_asked: false,
+                failures: 0,
+            };
+            let (before, mut activity) = known.remove(&range.id).unwrap_or((range, new));
+            let entries = before.decided.abs_diff(range.decided);
             if entries > 0 {
                 activity.written_at = now;
+                activity.churn_bytes =
+                    activity.churn_bytes.saturating_add(range.churn_since(&before));
                 // The steps of a merge are writes. If it succeeds, the range disappears.
                 if std::mem::take(&mut activity.is_asked) {
                     activity.failures = activity.failures.saturating_add(1);
@@ -116,28 +163,29 @@ impl MergePolicy {
             return Ok(merges);
         };
         // The left neighbour, after the merges so far.
-        let mut left_bytes = first.size_bytes;
-        let mut left_busy_at = first_activity.busy_at;
+        let mut left = Run::of(first, first_activity);
         for (range, activity) in others {
-            let together = left_bytes.saturating_add(range.size_bytes);
-            let is_small = range.keys == 0 || together < range_bytes / MERGED_SHARE;
+            let own = Run::of(range, activity);
+            let together = left.with(own);
+            let is_small = range.keys == 0 || together.size_bytes < range_bytes / MERGED_SHARE;
+            // An empty range has nothing to copy, and nothing for which the result could split at the same key.
+            let has_churn = range.keys > 0 && together.churn_bytes >= range_bytes / CHURN_SHARE;
             let timeouts = if is_small && !range.has_events {
-                activity.quiet_timeouts(boundary(range.id)?)
+                activity.quiet_timeouts(boundary(range.id)?, has_churn)
             } else {
                 None
             };
-            let quiet_since = activity.written_at.max(left_busy_at);
+            let quiet_since =
+                if has_churn { together.written_at } else { own.written_at.max(left.busy_at) };
             let is_due = timeouts
                 .is_some_and(|count| quiet_since + count * election_timeout <= self.observed_at);
             if is_due && merges.due.len() < MERGES_AT_ONCE {
                 merges.due.push(range.id);
                 activity.is_asked = true;
-                left_bytes = together;
-                left_busy_at = left_busy_at.max(activity.busy_at);
+                left = together;
             } else {
                 merges.has_waiting |= timeouts.is_some();
-                left_bytes = range.size_bytes;
-                left_busy_at = activity.busy_at;
+                left = own;
             }
         }
         Ok(merges)
@@ -146,12 +194,12 @@ impl MergePolicy {
 
 impl Activity {
     /// The quiet period of the range, in election timeouts. `None` if it never merges by itself.
-    fn quiet_timeouts(&self, boundary: Boundary) -> Option<u32> {
+    fn quiet_timeouts(&self, boundary: Boundary, has_churn: bool) -> Option<u32> {
         let backed_off = QUIET_TIMEOUTS_MIN.saturating_mul(2_u32.saturating_pow(self.failures));
         match boundary {
             Boundary::Fixed => None,
-            Boundary::Size => Some(backed_off.min(QUIET_TIMEOUTS_MAX)),
-            Boundary::Load => Some(QUIET_TIMEOUTS_MAX),
+            Boundary::Size if !has_churn => Some(backed_off.min(QUIET_TIMEOUTS_MAX)),
+            Boundary::Size | Boundary::Load => Some(QUIET_TIMEOUTS_MAX),
         }
     }
 }
@@ -235,6 +283,29 @@ mod tests {
         let bursts = |second| [if second % 300 == 0 && second <= 1200 { 1000 } else { 0 }; 2];
         let mut keyspace = Keyspace::new(Boundary::Load, &[1, 1]);
         assert_eq!(keyspace.first_merges(bursts), Some((1800, vec![1])));
+    }
+
+    /// The left range grows beyond the limit of 400 bytes, gaining this number of keys a second. Then it is small again.
+    fn after_growth(keys_per_s: u64) -> Keyspace {
+        let mut keyspace = Keyspace::new(Boundary::Size, &[1, 60]);
+        keyspace.ranges[1].has_events = true;
+        keyspace.second(&[]);
+        for _ in 0..10 {
+            keyspace.ranges[0].size_bytes += 40;
+            keyspace.ranges[0].keys += keys_per_s;
+            keyspace.second(&[1, 0]);
+        }
+        keyspace.ranges[0].size_bytes = 1;
+        keyspace.ranges[0].keys = 1;
+        keyspace.ranges[1].has_events = false;
+        keyspace
+    }
+
+    #[test]
+    fn a_range_that_its_history_has_filled_takes_no_keys_while_it_is_written() {
+        let now_and_then = |second| [u64::from(second % 300 == 0 && second <= 1200), 0];
+        assert_eq!(after_growth(0).first_merges(now_and_then), Some((1800, vec![1])));
+        assert_eq!(after_growth(2).first_merges(now_and_then), Some((0, vec![1])));
     }
 
     #[test]
