@@ -22,7 +22,7 @@ const QUIET_MAX: Duration = Duration::from_secs(1);
 
 /// It gives up if the range has neither moved nor arrived for this time. A move itself takes as long as its data needs.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// A data range follows a compaction only after an election timeout. So `range merge` asks again after one and two seconds.
+/// A range also refuses a merge while an entry without keys is in flight. So `range merge` asks again after one and two seconds.
 const MERGE_ATTEMPTS: u64 = 3;
 
 /// Show, split, merge and move ranges: the Raft groups of the keyspaces

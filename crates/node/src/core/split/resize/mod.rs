@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{Catalog as _, Keyspace, LogEnd, Placed, RangeStep, ResizeReport};
-use etcd::split::{DataSpan, Totals};
+use etcd::split::{DataSpan, RangeRow, Totals};
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
@@ -370,6 +370,13 @@ impl<E: Engine> Turn<'_, E> {
             // A full node has no room for more keys, and its ranges cannot move away during the merge.
             let is_full = |node: &Node| node.disk == Disk::Full && left.on(node.id).is_some();
             is_refused = right.is_lost(nodes) || nodes.iter().any(is_full);
+            // The right range follows a compaction only after a delay. Until then it has events, and would refuse.
+            let state = self.group.machine.view();
+            let row = RangeRow::of(&state, change.right())?;
+            let loses_all_events = row.revision < state.compacted().0;
+            if !is_refused && loses_all_events && row.needs_compaction(state.compacted()) {
+                return Ok(Progress::Waits);
+            }
         }
         let progress = root.coordinator.merge_progress().filter(|one| one.number == change.number);
         if let Some(mut txn) = self.group.machine.change_layout(change)? {
