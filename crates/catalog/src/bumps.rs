@@ -17,6 +17,17 @@ use crate::{Catalog as _, Keyspace, Placed, keys, keyspaces, used_names};
 /// clients have seen, even if the keyspace was bumped outside of the cluster, or has had billions of writes since its backup.
 pub const REVISION_REPORT_STEP: u64 = REVISION_BUMP / 2;
 
+/// How the list of ranges describes a root that [owes a bump](Keyspace::owes_bump).
+pub const OWES_BUMP: &str = "has not bumped the revision since the last recovery";
+
+impl Keyspace {
+    /// Whether it is split, and its root has not reported the bump for its last recovery yet.
+    #[must_use]
+    pub fn owes_bump(&self) -> bool {
+        self.is_split() && self.bumped_recoveries < self.recoveries
+    }
+}
+
 /// Stores the revision that the leader of a keyspace's first range has reported.
 pub(crate) fn report(
     txn: &mut Transaction<'_>,

@@ -56,7 +56,7 @@ mod state;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
-pub use bumps::REVISION_REPORT_STEP;
+pub use bumps::{OWES_BUMP, REVISION_REPORT_STEP};
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};

@@ -232,6 +232,10 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
 
 pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
+    let mut problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
+    if placed.is_root() && placed.keyspace.owes_bump() {
+        problems.push(catalog::OWES_BUMP.to_owned());
+    }
     let own_state = shown_state(placed.state(&handle.nodes()));
     // A root shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
@@ -271,7 +275,7 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
             Vec::new()
         },
         span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
-        problems: problems.iter().map(ToString::to_string).collect(),
+        problems,
         joining: with(ReplicaState::Joining),
         leaving: with(ReplicaState::Leaving),
         move_reason: placement.reason().to_string(),

@@ -191,8 +191,6 @@ fn awaited_bump(
         return Ok(None);
     }
     let Some(keyspace) = txn.keyspace(range.keyspace())? else { return Ok(None) };
-    let owes_bump = keyspace.is_split()
-        && keyspace.phase() == KeyspacePhase::Ready
-        && keyspace.bumped_recoveries < keyspace.recoveries;
+    let owes_bump = keyspace.owes_bump() && keyspace.phase() == KeyspacePhase::Ready;
     Ok(owes_bump.then(|| format!("keyspace {} to bump its revision", keyspace.name)))
 }

@@ -145,8 +145,10 @@ async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
     };
     loop {
         let ranges = client.ranges(name, None).await.unwrap_or_default();
+        // While other ranges were lost, the root may have bumped alone. The new ranges serve only after its last bump.
         if let Some(root) = ranges.first()
             && root.revision >= bumped
+            && !root.problems.iter().any(|problem| problem == catalog::OWES_BUMP)
             && ranges.iter().all(|range| range.leader != 0)
             && super::node::list(client).await.is_ok_and(|list| !list.problems.iter().any(is_loss))
         {

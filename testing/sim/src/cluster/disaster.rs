@@ -212,9 +212,7 @@ impl Cluster {
                 let Some(gone) = placed.iter().find(is_lost) else {
                     // Like `quorate recover --refill`, the operator waits for the bump that follows a refill.
                     let awaits_bump = |Placed { keyspace, .. }: &Placed| {
-                        refilled.contains(&keyspace.id())
-                            && keyspace.is_split()
-                            && keyspace.bumped_recoveries < keyspace.recoveries
+                        refilled.contains(&keyspace.id()) && keyspace.owes_bump()
                     };
                     if placed.iter().any(awaits_bump) {
                         continue;
