@@ -87,8 +87,12 @@ fn change_administrators(endpoint: &str) -> Result<()> {
     refused(etcdctl(endpoint, "--user=ann:pw put z 4"), "permission denied")
 }
 
-/// Saves a snapshot, and starts a cluster with one member from it.
+/// Saves a snapshot, and starts a cluster with one member from it. A backup then adds the configuration.
 fn restore_snapshot(cluster: &Cluster, endpoint: &str) -> Result<()> {
+    let backup = cluster.file("backup");
+    let backup = backup.display();
+    run(endpoint, &format!("{ROOT} keyspace update default --quota=1GiB"))?;
+    run(endpoint, &format!("{ROOT} keyspace backup {backup}"))?;
     let file = cluster.file("default.db");
     let file = file.display();
     etcdctl(endpoint, &format!("{ROOT} snapshot save {file}"))?;
@@ -105,7 +109,19 @@ fn restore_snapshot(cluster: &Cluster, endpoint: &str) -> Result<()> {
     server.restart()?;
     has_all_keys(&own)?;
     ensure!(ranges(&own)?.len() == 1);
-    run(&own, &format!("{ROOT} range split g"))?;
+
+    let warns = |flags: &str| -> Result<bool> {
+        let line = format!("{ROOT} keyspace restore-all {backup}{flags}");
+        let output = e2e::shell::command(&own, &line)?.output()?;
+        let log = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{log}");
+        Ok(log.contains("differs from the backup in its settings, rules, boundaries"))
+    };
+    ensure!(warns("")? && ranges(&own)?.len() == 1);
+    ensure!(!warns(" --configure-default")? && !warns("")?);
+    ensure!(ranges(&own)?.len() == 5);
+    let shown = run(&own, &format!("{ROOT} keyspace show default -w json"))?;
+    ensure!(shown.contains("1073741824"), "the quota: {shown}");
     has_all_keys(&own)
 }
 

@@ -105,6 +105,29 @@ pub(super) enum Content {
     LeftOut { reason: String },
 }
 
+/// The result of [`Entry::missing_in`].
+pub(super) struct Missing {
+    pub(super) update: pb::KeyspaceUpdateRequest,
+    pub(super) boundaries: Vec<Bytes>,
+}
+
+impl Missing {
+    /// The kinds of things that are missing, as words for the operator.
+    pub(super) fn kinds(&self) -> Vec<&'static str> {
+        let kinds = [
+            ("settings", self.update.settings.is_some()),
+            ("rules", self.update.rules.is_some() || !self.update.prefix_rules.is_empty()),
+            ("boundaries", !self.boundaries.is_empty()),
+        ];
+        kinds.into_iter().filter(|(_, is_missing)| *is_missing).map(|(kind, _)| kind).collect()
+    }
+}
+
+/// The wanted value, if it is not the present one.
+fn changed<T: PartialEq>(wanted: Option<T>, present: Option<T>) -> Option<T> {
+    if wanted == present { None } else { wanted }
+}
+
 /// The snapshot of a keyspace in the backup `dir`.
 pub(super) fn snapshot_file(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.db"))
@@ -143,6 +166,44 @@ impl Entry {
             Content::Saved { revision } => self.origin.rotate_left(1) ^ revision.cast_unsigned(),
             Content::LeftOut { .. } => self.origin,
         }
+    }
+
+    /// Removes the constraints and the leader preferences from all rules.
+    pub(super) fn drop_constraints(&mut self) {
+        let of_prefixes = self.prefix_rules.iter_mut().map(|prefix| &mut prefix.rules);
+        for rules in of_prefixes.chain([&mut self.rules]) {
+            rules.constraints.clear();
+            rules.leader_preferences.clear();
+        }
+    }
+
+    /// What an existing keyspace lacks of the saved configuration. Boundaries that have come about by themselves do not count.
+    pub(super) fn missing_in(&self, keyspace: &pb::Keyspace) -> Missing {
+        let saved = self.request();
+        let mut update =
+            pb::KeyspaceUpdateRequest { name: self.name.clone(), ..Default::default() };
+
+        // A setting that the backup does not have stays as it is.
+        let (wanted, present) = (&self.settings, keyspace.settings());
+        let settings = pb::KeyspaceSettings {
+            quota_bytes: changed(wanted.quota_bytes, present.quota_bytes),
+            rate_limit: changed(wanted.rate_limit, present.rate_limit),
+            port: changed(wanted.port, present.port),
+            split: changed(wanted.split, present.split),
+            range_bytes: changed(wanted.range_bytes, present.range_bytes),
+            has_high_priority: None,
+        };
+        update.settings = changed(Some(settings), Some(pb::KeyspaceSettings::default()));
+        let rules = keyspace.rules.clone().unwrap_or_default();
+        update.rules = changed(saved.rules, Some(pb::Rules { follows_members: false, ..rules }));
+        update.prefix_rules = saved.prefix_rules;
+        update.prefix_rules.retain(|rules| !keyspace.prefix_rules.contains(rules));
+
+        let mut boundaries = saved.split_at;
+        boundaries.retain(|key| {
+            !saved.automatic_boundaries.contains(key) && !keyspace.split_at.contains(key)
+        });
+        Missing { update, boundaries }
     }
 
     /// The request that creates the keyspace again. It keeps its users, or their absence.

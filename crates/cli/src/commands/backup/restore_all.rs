@@ -20,6 +20,7 @@ use proto::quoratepb::{self as pb, KeyspaceState};
 use super::manifest::{Content, Entry, Manifest, snapshot_file};
 use super::{ATTEMPTS, is_not_found};
 use crate::commands::keyspace::{allowed_endpoints, send};
+use crate::commands::range::add_boundaries;
 use crate::commands::restore;
 use crate::exit::{Exit, Result};
 use crate::print::print_text;
@@ -31,17 +32,18 @@ const POLL: Duration = Duration::from_millis(250);
 ///
 /// Each keyspace gets its data, users, quota, rate limit, port, boundaries and rules. The command continues after an error, and succeeds only
 /// if the cluster has every keyspace of the backup in the end. You can repeat it: it replaces incomplete keyspaces, and never
-/// changes one that clients can use.
+/// changes the data of one that clients can use.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 The keyspace default begins with its cluster, so this command only restores it after all its replicas were lost.
+Its snapshot has no settings, rules or boundaries: --configure-default adds them.
 
 Examples:
   A new cluster from a backup:
   quorate snapshot restore backup/default.db --data-dir new.data \\
     --bump-revision 1000000000 --mark-compacted
   quorate start --data-dir new.data
-  quorate keyspace restore-all backup
+  quorate keyspace restore-all backup --configure-default
 
   Into another cluster, and without a tenant that has left:
   quorate keyspace restore-all backup --except default,team-a")]
@@ -60,6 +62,10 @@ pub(crate) struct RestoreAllArgs {
     /// Their data may then be stored on any node
     #[arg(long)]
     drop_constraints: bool,
+    /// Give the existing keyspace default the settings, rules and boundaries that it has in the backup. With rules or boundaries, it no
+    /// longer gets a replica on each member
+    #[arg(long)]
+    configure_default: bool,
     /// Raise the revision of each restored keyspace by this number and compact its history. Running watches then end, and their
     /// clients list again. With 0, the history remains, but revisions are used again, and such watches can miss writes.
     /// A new cluster cannot know of restores and recoveries since the backup: add 3000000000 for each
@@ -80,6 +86,9 @@ impl RestoreAllArgs {
             return Err(Exit::bad_args(format!("--except: the backup has no keyspace {name}")));
         }
         entries.retain(|entry| !self.except.contains(&entry.name));
+        if self.drop_constraints {
+            entries.iter_mut().for_each(Entry::drop_constraints);
+        }
         // A wrong endpoint or user should fail once, not for each keyspace.
         client.keyspace(DEFAULT_KEYSPACE).await?;
         let (mut restored, mut existing, mut missing) = (0, 0, Vec::new());
@@ -117,6 +126,9 @@ impl RestoreAllArgs {
 
     async fn ensure(&self, client: &Client, entry: &Entry) -> Result<Outcome> {
         if is_present(client, entry).await? {
+            if entry.name == DEFAULT_KEYSPACE {
+                self.configure(client, entry).await?;
+            }
             return Ok(Outcome::Existed);
         }
         let revision = match &entry.content {
@@ -127,15 +139,11 @@ impl RestoreAllArgs {
         };
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
         let view = convert(snapshot_file(&self.dir, &entry.name), revision, scratch.path()).await?;
-        let mut create = pb::KeyspaceCreateRequest {
+        let create = pb::KeyspaceCreateRequest {
             reuse_name: self.reuse_names,
             bump_revision: Some(self.bump_revision),
             ..entry.request()
         };
-        let of_prefixes = create.prefix_rules.iter_mut().flat_map(|one| &mut one.rules);
-        for rules in of_prefixes.chain(&mut create.rules).filter(|_| self.drop_constraints) {
-            (rules.constraints, rules.leader_preferences) = (Vec::new(), Vec::new());
-        }
         let mut attempts_left = ATTEMPTS;
         loop {
             attempts_left -= 1;
@@ -160,6 +168,29 @@ impl RestoreAllArgs {
                 Err(_) => {}
             }
         }
+    }
+
+    /// Adds the saved configuration to an existing `default`, or says that it is missing.
+    async fn configure(&self, client: &Client, entry: &Entry) -> Result<()> {
+        let missing = entry.missing_in(&client.keyspace(&entry.name).await?);
+        let kinds = missing.kinds().join(", ");
+        if kinds.is_empty() {
+            return Ok(());
+        }
+        if !self.configure_default {
+            eprintln!(
+                "Warning: default differs from the backup in its {kinds}. To take over those of the backup, repeat this command with \
+                 --configure-default"
+            );
+            return Ok(());
+        }
+        client.keyspace_update(&missing.update).await?;
+        for key in missing.boundaries {
+            let queued = client.range_split(&entry.name, key.clone()).await?;
+            add_boundaries(client, queued, &[key]).await?;
+        }
+        eprintln!("Configured default: {kinds}");
+        Ok(())
     }
 }
 
