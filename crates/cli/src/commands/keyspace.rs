@@ -182,7 +182,7 @@ enum SplitMode {
     /// Keep one range until it saturates its node or fills a quarter of a disk, and there are twice as many nodes as replicas.
     /// The keyspace default also keeps it while it has a replica on each member
     OnDemand = pb::SplitMode::OnDemand as isize,
-    /// Split by size and by load. Writes then take about twice as long. The keyspace default no longer gets a replica on each member
+    /// Split by size and by load. Each write then needs a second commit. The keyspace default no longer gets a replica on each member
     Always = pb::SplitMode::Always as isize,
 }
 

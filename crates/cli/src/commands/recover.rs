@@ -21,8 +21,8 @@ Without --lost, the command only shows the keyspaces that have no quorum, and th
 of each. With --lost, it removes these nodes, and each of those keyspaces continues from that replica.
 
 Writes that only the lost nodes had are lost, even if they were acknowledged. So each of those
-keyspaces raises its revision by 1000000000 and compacts: its watches end, and clients list again. If
-the nodes can come back, start them instead. Never start them after a recovery.
+keyspaces raises its revision by at least 1000000000 and compacts: its watches end, and clients list
+again. If the nodes can come back, start them instead. Never start them after a recovery.
 
 If a split keyspace has lost all replicas of some data ranges, --refill replaces only these. The keys of
 its other ranges stay.

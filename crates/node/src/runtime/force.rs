@@ -88,8 +88,8 @@ pub(super) fn alone(
         "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
     );
     tracing::warn!(
-        "--force-new-cluster: revisions that only other members had are used again, as in etcd. Running watches can miss writes, so \
-         restart all clients. `quorate recover` avoids this"
+        "--force-new-cluster: keyspaces with one range use the revisions again that only other members had, as in etcd. Running \
+         watches can miss writes, so restart all clients. `quorate recover` avoids this"
     );
     Ok(boot::beginning_at(position, Membership::of_voters([own])))
 }
@@ -120,11 +120,16 @@ pub(super) fn keyspaces_alone(
                 _ => Restored::blank(),
             };
             let Some(own) = own.filter(|_| restored.applied > LogIndex(0)) else {
+                let consequence = if placed.range.root().is_some() {
+                    "a data range, whose keys remain unavailable; if the keyspace still has its root, replace the range with \
+                     `quorate recover --refill`"
+                } else {
+                    "a keyspace, which remains unavailable; restore it from a snapshot, after deleting it unless it is default"
+                };
                 tracing::error!(
                     keyspace = keyspace.name,
                     range = range.0,
-                    "--force-new-cluster: this member has no replica of a keyspace, which remains unavailable; \
-                     restore it from a snapshot, after deleting it unless it is default"
+                    "--force-new-cluster: this member has no replica of {consequence}"
                 );
                 continue;
             };
