@@ -1,6 +1,6 @@
 //! Real nodes in one process, with threads, files and sockets, but without a frontend.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::support;
 use crate::support::{PATIENCE, configs, data, run};
@@ -49,7 +49,9 @@ fn leader(nodes: &[Node]) -> usize {
 #[test]
 fn requests_reach_the_leader_while_leadership_moves() {
     let dir = tempfile::tempdir().unwrap();
-    let configs = configs(dir.path(), 3);
+    let mut configs = configs(dir.path(), 3);
+    // A stall of the machine must not cause an election, which can lose a put.
+    configs.iter_mut().for_each(|config| config.election_timeout = Duration::from_secs(3));
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     // A put ends when its own member has applied it. Before that, the member may have no connection to the leader, and
     // could not take over.
