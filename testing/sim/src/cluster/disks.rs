@@ -259,6 +259,11 @@ impl Cluster {
         match task.run() {
             Err(error @ EngineError::Full { .. }) => {
                 self.tally.count("state full");
+                // The core has tried to write, so the time for its next attempt begins now.
+                let now = self.now;
+                if let Some(process) = self.process(id) {
+                    process.last_written = (process.last_written.0, 0, now);
+                }
                 return self.step_shard(id, shard, Input::StateFull(task, error.to_string()));
             }
             result => result.map_err(cannot_write)?,
