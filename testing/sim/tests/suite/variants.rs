@@ -58,8 +58,8 @@ mod every_variant_is_caught {
         repeats_in_next_term: "RepeatsInNextTerm", 22..=121;
         never_relays: "NeverRelays", 12..=211;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
-        alarms_for_one_dead_node: "AlarmsForOneDeadNode", 1..=200;
-        hides_full_disks: "HidesFullDisks", 124..=523;
+        alarms_for_one_dead_node: "AlarmsForOneDeadNode", 10..=209;
+        hides_full_disks: "HidesFullDisks", 127..=526;
         writes_checkpoint_before_log: "WritesCheckpointBeforeLog", 1..=20;
         waits_for_report_of_leader: "WaitsForReportOfLeader", 58..=257;
         stays_full: "StaysFull", 5..=64;
@@ -68,7 +68,7 @@ mod every_variant_is_caught {
         ignores_failed_snapshot: "IgnoresFailedSnapshot", 1..=60;
         ignores_failed_import: "IgnoresFailedImport", 10..=69;
         leaves_snapshot_in_staging: "LeavesSnapshotInStaging", 1..=60;
-        forgets_replica_too_early: "ForgetsReplicaTooEarly", 107..=206;
+        forgets_replica_too_early: "ForgetsReplicaTooEarly", 134..=233;
         founds_replica_again: "FoundsReplicaAgain", 1..=60;
         removes_member_with_replicas: "RemovesMemberWithReplicas", 4..=120;
         sleeps_with_leases: "SleepsWithLeases", 1..=60;
@@ -83,7 +83,7 @@ mod every_variant_is_caught {
         paces_late_checkpoints: "PacesLateCheckpoints", 1..=60;
         ignores_new_members: "IgnoresNewMembers", 5..=64;
         waits_for_dead_loader: "WaitsForDeadLoader", 28..=127;
-        bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 1..=400;
+        bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 17..=416;
         recovers_from_any_replica: "RecoversFromAnyReplica", 56..=155;
         skips_read_index_outside_default: "SkipsReadIndexOutsideDefault", 9..=28;
         watches_moved_replica: "WatchesMovedReplica", 1..=60;
@@ -93,7 +93,7 @@ mod every_variant_is_caught {
         stuck_shard_keeps_leaders: "StuckShardKeepsLeaders", 1..=200;
         trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 1..=400;
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
-        ends_merge_before_last_step: "EndsMergeBeforeLastStep", 1..=200;
+        ends_merge_before_last_step: "EndsMergeBeforeLastStep", 33..=232;
     }
 
     /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
