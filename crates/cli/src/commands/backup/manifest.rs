@@ -184,7 +184,8 @@ impl Entry {
             pb::KeyspaceUpdateRequest { name: self.name.clone(), ..Default::default() };
 
         // A setting that the backup does not have stays as it is.
-        let (wanted, present) = (&self.settings, keyspace.settings());
+        let wanted = &self.settings;
+        let present = keyspace.settings();
         let settings = pb::KeyspaceSettings {
             quota_bytes: changed(wanted.quota_bytes, present.quota_bytes),
             rate_limit: changed(wanted.rate_limit, present.rate_limit),
