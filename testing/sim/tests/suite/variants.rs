@@ -103,7 +103,7 @@ mod every_variant_is_caught {
     fn late_split_keeps_newer_replica() {
         let violation = |seed| sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
         let (mut search, last) = (Search::new("late split"), std::cell::Cell::new(0));
-        search.variant("OverwritesNewerHeir", None, 19..=218, |seed| {
+        search.variant("OverwritesNewerHeir", None, 60..=259, |seed| {
             last.set(seed);
             violation(seed).map_or(Ok(()), |violation| Err(violation.to_string()))
         });
