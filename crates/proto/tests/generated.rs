@@ -15,6 +15,7 @@ use prost_build::Module;
 const FILES: &[&str] = &[
     "auth.proto",
     "authstore.proto",
+    "backups.proto",
     "clients.proto",
     "cluster.proto",
     "election.proto",
