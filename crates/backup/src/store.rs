@@ -81,3 +81,21 @@ pub trait Stores: Send + Sync + std::fmt::Debug {
     /// A text that says what to change.
     fn check(&self, location: Location) -> Result<Location, String>;
 }
+
+/// Refuses all locations. So a program that needs no backups need not compile the clients of stores.
+#[derive(Debug)]
+pub struct NoStores;
+
+impl NoStores {
+    const REFUSAL: &str = "this program has no clients for object stores";
+}
+
+impl Stores for NoStores {
+    fn begin(&self, _: &Location, _: StoreRequest, done: Box<dyn FnOnce(StoreResult) + Send>) {
+        done(Err(StoreError::Failed(Self::REFUSAL.to_owned())));
+    }
+
+    fn check(&self, _: Location) -> Result<Location, String> {
+        Err(Self::REFUSAL.to_owned())
+    }
+}

@@ -11,9 +11,9 @@ use proto::etcdserverpb as pb;
 
 use crate::resizes::{self, ResizeRequest};
 use crate::{
-    AdministratorsChange, Catalog as _, Dependents, EventReport, JobChange, KeyspaceChange,
-    NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, SettingsChange, administrators,
-    events, jobs, keyspaces, manual, members, nodes, ranges, settings,
+    AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, JobChange,
+    KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, SettingsChange,
+    administrators, backups, events, jobs, keyspaces, manual, members, nodes, ranges, settings,
 };
 
 /// A change that etcd's API does not have.
@@ -49,11 +49,14 @@ pub enum Change {
     /// Queues a split or a merge.
     #[prost(message, tag = "10")]
     Resize(ResizeRequest),
+    /// Changes where keyspaces are backed up.
+    #[prost(message, tag = "11")]
+    Backup(Box<BackupChange>),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     change: Option<Change>,
 }
 
@@ -84,6 +87,7 @@ requests! {
     EventReport => Events,
     RangeMove => Move,
     ResizeRequest => Resize,
+    BackupChange => Backup,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -257,6 +261,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Resize(request) => resizes::request(editor, request)?,
         Change::Job(change) => return jobs::change(editor, change).map(Some),
         Change::Settings(change) => settings::change(editor, change)?,
+        Change::Backup(change) => backups::change(editor, *change)?,
         Change::Events(report) => events::report(editor, report)?,
         Change::Administrators(change) => administrators::change(editor.txn, &change)?,
     }

@@ -75,6 +75,7 @@ pub fn found_keyspace(
 pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error> {
     let NodeRecord { name, peer_urls, client_urls, feature_level, locality, .. } =
         nodes::existing(txn, node)?;
+    crate::backups::leave_archives(txn, node)?;
     let has_others = txn.nodes()?.iter().any(|other| other.id != node);
     for other in txn.node_records()? {
         nodes::put(txn, &other.removed())?;

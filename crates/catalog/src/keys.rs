@@ -6,6 +6,7 @@ use multiraft::RangeId;
 use crate::KeyspaceId;
 
 pub(crate) const ADMINISTRATORS: Bytes = Bytes::from_static(b"administrators");
+pub(crate) const BACKUPS: Bytes = Bytes::from_static(b"backups");
 pub(crate) const COUNTS: Bytes = Bytes::from_static(b"counts");
 pub(crate) const SETTINGS: Bytes = Bytes::from_static(b"settings");
 pub(crate) const EVENTS: &str = "events/";
@@ -18,6 +19,7 @@ pub(crate) const KEYSPACES: &str = "keyspaces/";
 pub(crate) const NAMES: &str = "names/";
 pub(crate) const NODES: &str = "nodes/";
 pub(crate) const RANGES: &str = "ranges/";
+pub(crate) const TARGETS: &str = "targets/";
 pub(crate) const TOKENS: &str = "tokens/";
 pub(crate) const USED_NAMES: &str = "used-names/";
 
@@ -57,7 +59,7 @@ impl Subject {
             .or_else(|| number(KEYSPACES, key).map(KeyspaceId).map(Self::Keyspace))
             .or_else(|| number(RUNNING_JOBS, key).map(Self::Job))
             .or_else(|| number(NODES, key).map(|_| Self::Node))
-            .or_else(|| (key == SETTINGS).then_some(Self::Node))
+            .or_else(|| (key == SETTINGS || key == BACKUPS).then_some(Self::Node))
             .or_else(|| number(EVENTS, key).map(|_| Self::Event))
     }
 }

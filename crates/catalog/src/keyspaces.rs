@@ -90,6 +90,9 @@ pub struct Keyspace {
     /// because its bump is part of the forced entry.
     #[prost(uint64, tag = "16")]
     pub bumped_recoveries: u64,
+    /// Where it is backed up.
+    #[prost(message, required, tag = "17")]
+    pub backup: crate::KeyspaceBackup,
 }
 
 impl Keyspace {
@@ -204,6 +207,9 @@ pub struct KeyspaceChange {
     /// The lost data range for [`KeyspaceAction::Refill`].
     #[prost(uint64, tag = "14")]
     pub range: u64,
+    /// The first range of the `default` that a restore may replace, although that still has its data. 0: none.
+    #[prost(uint64, tag = "15")]
+    pub replaces: u64,
 }
 
 /// The kinds of changes.
@@ -282,6 +288,7 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     if keyspace.id() == KeyspaceId::DEFAULT {
         return put(txn, &Keyspace { job: 0, ..keyspace });
     }
+    crate::backups::keyspace_deleted(txn, &keyspace)?;
     // No client has used an incomplete keyspace, so an interrupted load can be repeated.
     if keyspace.phase() == KeyspacePhase::Ready {
         used_names::add(txn, &keyspace.name)?;
@@ -434,16 +441,18 @@ fn take_name(
         return add(editor.txn, keyspace).map(|()| was_used);
     };
     let nodes = editor.nodes()?;
-    let is_forced = change.reuse_name && change.load.as_ref().is_some_and(|load| load.is_streamed);
+    let is_forced = change.reuse_name && change.load.as_ref().is_some_and(Load::is_restore);
+    let is_replaced = old.ranges().next() == Some(RangeId(change.replaces));
     if old.id() != KeyspaceId::DEFAULT
         || old.job != 0
-        || !is_given_up(&editor.txn.ranges_of(&old)?, &nodes, is_forced)
+        || !(is_replaced || is_given_up(&editor.txn.ranges_of(&old)?, &nodes, is_forced))
     {
         return Err(Error::KeyspaceExists);
     }
     bumps::remember(editor.txn, &old)?;
     delete_ranges(editor.txn, &mut old)?;
     keyspace.id = old.id;
+    keyspace.backup = old.backup;
     keyspace.settings.port = old.settings.port;
     keyspace.settings.has_high_priority = old.settings.has_high_priority;
     Ok(true)
@@ -472,7 +481,7 @@ fn create(
         placement::first_placement(keyspace.id, rules, &nodes).ok_or(Error::NoSuitableNode)?;
     }
     // A backup keeps its rules, even if the new cluster has fewer tiers.
-    if !change.load.as_ref().is_some_and(|load| load.is_streamed) {
+    if !change.load.as_ref().is_some_and(Load::is_restore) {
         keyspace
             .all_rules()
             .try_for_each(|rules| rules.check_nodes(&nodes))
@@ -481,12 +490,13 @@ fn create(
     keyspace_settings::initialize(editor, &mut keyspace, change.settings)?;
     let bump = change.bump_revision.unwrap_or(if was_used { etcd::REVISION_BUMP } else { 0 });
     if change.load.is_some() || bump > 0 {
+        let wanted = change.load.unwrap_or_default();
         let load = Load {
             bump,
-            floor: bumps::floor(editor.txn, &keyspace.name)?,
+            floor: bumps::floor(editor.txn, &keyspace.name)?.max(wanted.floor),
             fits_quota_to_data: change.settings.quota_bytes.is_none()
                 && keyspace.settings.quota_bytes() > 0,
-            ..change.load.unwrap_or_default()
+            ..wanted
         };
         return jobs::begin_load(editor, keyspace, load).map(Response::Created);
     }

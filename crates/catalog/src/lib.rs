@@ -13,6 +13,7 @@
 //! | key | value |
 //! |---|---|
 //! | `administrators` | the [`CopiedAdministrators`] |
+//! | `backups` | the [`BackupSettings`] |
 //! | `counts` | the [`Counts`] |
 //! | `events/` id | one of the recent [`Event`]s |
 //! | `floors/` number | the highest revision to which a deleted keyspace with one of some names was bumped |
@@ -24,6 +25,7 @@
 //! | `ports/` number | the name of the keyspace that all nodes serve on this port |
 //! | `ranges/` id | a [`RangeDescriptor`] |
 //! | `settings` | the [`Settings`] |
+//! | `targets/` id | a [`BackupTarget`] |
 //! | `tokens/` hash | when a join token expires, in seconds since 1970 |
 //! | `used-names/` number | a part of a Bloom filter with the names of deleted keyspaces |
 //!
@@ -34,6 +36,7 @@
 //! The catalog records what should be. The leaders of the ranges, and the nodes that load data, do the work and report it.
 
 mod administrators;
+mod backups;
 mod bumps;
 mod change;
 mod events;
@@ -56,6 +59,10 @@ mod state;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
+pub use backups::{
+    BackupAction, BackupChange, BackupSettings, BackupSource, BackupTarget, Backups, Coverage,
+    KeyspaceBackup, shown_rules,
+};
 pub use bumps::{OWES_BUMP, REVISION_REPORT_STEP};
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};

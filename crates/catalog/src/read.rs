@@ -295,7 +295,7 @@ pub(crate) fn records<M: Message + Default>(
     catalog.values(&span, limit)?.into_iter().map(|(key, value)| decode(&key, value)).collect()
 }
 
-fn all<M: Message + Default>(
+pub(crate) fn all<M: Message + Default>(
     catalog: &(impl Catalog + ?Sized),
     prefix: &str,
 ) -> Result<Vec<M>, Error> {
@@ -360,6 +360,7 @@ pub fn check_records(view: &View) -> Result<(), Error> {
             && replicas.iter().all(|replica| replica.id != 0 && is_unique(replica));
         require(is_valid, "a range")?;
     }
+    crate::Backups::of(view)?;
     view.administrators().map(drop)
 }
 

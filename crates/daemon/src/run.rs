@@ -276,6 +276,7 @@ pub fn node_config(config: &StartConfig) -> node::Config {
         listen_peer_urls: texts(&config.listen_peer_urls),
         advertise_peer_urls: texts(&config.advertise_peer_urls),
         initial_cluster: cluster.map(|(name, urls)| (name.clone(), texts(urls))).collect(),
+        stores: std::sync::Arc::new(objects::RealStores::new()),
         ..config.node.clone()
     }
 }

@@ -86,6 +86,8 @@ pub struct Config {
     pub compaction_batch: usize,
     /// Limits of the API.
     pub limits: etcd::Limits,
+    /// Executes the requests of backups. The default refuses all of them.
+    pub stores: std::sync::Arc<dyn backup::store::Stores>,
 }
 
 impl Config {
@@ -127,6 +129,7 @@ impl Config {
             range_catchup_entries: 500,
             compaction_batch: mvcc::Limits::default().collect_changes,
             limits: etcd::Limits::default(),
+            stores: std::sync::Arc::new(backup::store::NoStores),
         }
     }
 

@@ -57,6 +57,7 @@ pub(crate) struct NodeResources {
     /// The system range.
     pub(crate) catalog: Arc<Served>,
     pub(crate) engine: Arc<Engine>,
+    pub(crate) stores: Arc<dyn backup::store::Stores>,
     pub(crate) pacer: Arc<crate::runtime::pacer::SleepingPacer>,
     pub(crate) status: ArcSwap<MemberStatus>,
     /// The members with full disks.

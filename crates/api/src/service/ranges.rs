@@ -248,8 +248,10 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
     let catalog::Keyspace { name, prefix_rules, origin, .. } = keyspace;
     let placement = ruled.as_ref().unwrap_or(&range.placement);
     let with = |state| placement.with(state).map(|replica| replica.node).collect();
-    let of_prefix =
-        |PrefixRules { prefix, rules }| pb::PrefixRules { prefix, rules: rules.map(shown) };
+    let of_prefix = |PrefixRules { prefix, rules }| pb::PrefixRules {
+        prefix,
+        rules: rules.map(catalog::shown_rules),
+    };
     pb::Keyspace {
         id,
         range: range.id().0,
@@ -265,7 +267,7 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
             .map(|one| one.node)
             .filter(|&node| range.placement.is_isolated_on(node))
             .collect(),
-        rules: Some(shown(rules)),
+        rules: Some(catalog::shown_rules(rules)),
         data_ranges,
         is_manual: placement.is_manual,
 
@@ -281,9 +283,4 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         move_reason: placement.reason().to_string(),
         ..state
     }
-}
-
-fn shown(rules: Rules) -> pb::Rules {
-    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
-    pb::Rules { replicas, constraints, leader_preferences, survive, follows_members }
 }

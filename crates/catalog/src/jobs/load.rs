@@ -7,7 +7,7 @@
 //! In a split keyspace, step 1 spreads the data ranges over the nodes that their rules allow. Step 2 then runs for one range after
 //! the other, the root first. So no node needs space for the whole keyspace.
 //!
-//! If a node fails before the end, the next *attempt* begins with step 1. A restore has only one, because its data comes
+//! If a node fails before the end, the next *attempt* begins with step 1. A restore has only one if its data comes
 //! from a client.
 //!
 //! INVARIANT: One process writes the data of a range. After a restart, a node sees old records again while it replays its
@@ -93,6 +93,17 @@ pub struct Load {
     /// Whether the job writes only `range`, which replaces a lost data range of a keyspace that clients use.
     #[prost(bool, tag = "20")]
     pub is_refill: bool,
+    /// The continuous backup from which the nodes read the data.
+    #[prost(message, optional, boxed, tag = "21")]
+    pub backup: Option<Box<crate::BackupSource>>,
+}
+
+impl Load {
+    /// Whether the data comes from outside of the cluster.
+    #[must_use]
+    pub fn is_restore(&self) -> bool {
+        self.is_streamed || self.backup.is_some()
+    }
 }
 
 /// The state that all ranges of an attempt load.

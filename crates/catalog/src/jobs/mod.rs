@@ -105,7 +105,7 @@ impl Job {
     pub fn kind(&self) -> &'static str {
         match &self.work {
             Some(Work::Load(Load { is_refill: true, .. })) => "refill",
-            Some(Work::Load(Load { is_streamed: true, .. })) => "restore",
+            Some(Work::Load(load)) if load.is_restore() => "restore",
             Some(Work::Load(Load { source: 0, .. })) => "create",
             Some(Work::Load(_)) => "copy",
             Some(Work::Recovery(_)) => "recovery",

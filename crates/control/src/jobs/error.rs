@@ -1,5 +1,6 @@
 //! The errors of loads. They decide whether another node tries again.
 
+use backup::BackupError;
 use etcd::{Error, StateError};
 use mvcc::ImportError;
 use mvcc::engine::EngineError;
@@ -16,6 +17,19 @@ pub enum LoadError {
     /// A range of the keyspace to copy has not answered.
     #[error(transparent)]
     Source(Error),
+    /// The store of a backup has failed, or this node cannot use it.
+    #[error("{0}")]
+    Store(String),
+}
+
+impl From<BackupError> for LoadError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::State(error) => error.into(),
+            error if error.is_temporary() => Self::Store(error.to_string()),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
 }
 
 impl From<EngineError> for LoadError {

@@ -17,7 +17,7 @@ use multiraft::{NodeId, RangeId};
 
 use crate::LoadError;
 
-/// The maximum number of copies that a node writes at a time, and the same for keyspaces without data.
+/// The maximum number of copies and restores that a node writes at a time, and the same for keyspaces without data.
 const LOADS_AT_ONCE: usize = 4;
 
 /// What control shares with the thread that writes.
@@ -143,10 +143,9 @@ impl Loads {
 
     /// The waiting attempts of one kind that may begin now.
     fn next(&self, is_copy: bool) -> Vec<u64> {
-        let of_kind = self
-            .attempts
-            .iter()
-            .filter(|(_, one)| !one.load.is_streamed && (one.load.source != 0) == is_copy);
+        let of_kind = self.attempts.iter().filter(|(_, one)| {
+            !one.load.is_streamed && (one.load.source != 0 || one.load.backup.is_some()) == is_copy
+        });
         let running = of_kind
             .clone()
             .filter(|(_, one)| matches!(one.stage, Stage::Reading | Stage::Writing))
@@ -156,6 +155,7 @@ impl Loads {
     }
 
     /// The jobs that should obtain a read index for their sources. A data range needs none, because its root has had one.
+    /// Neither does a copy from a backup.
     pub(crate) fn next_copies(&mut self) -> Vec<(u64, Option<KeyspaceId>)> {
         let next = self.next(true);
         let read = |id| {
@@ -175,7 +175,7 @@ impl Loads {
     pub(crate) fn source(&self, job: u64) -> Option<KeyspaceId> {
         self.attempts
             .get(&job)
-            .filter(|attempt| attempt.load.written == 0)
+            .filter(|attempt| attempt.load.written == 0 && attempt.load.source != 0)
             .map(|attempt| KeyspaceId(attempt.load.source))
     }
 
@@ -195,7 +195,8 @@ impl Loads {
             _ => return None,
         }
         attempt.stage = Stage::Writing;
-        attempt.total_bytes = total_bytes;
+        attempt.total_bytes =
+            attempt.load.backup.as_ref().map_or(total_bytes, |source| source.bytes);
         attempt.report_at = Duration::ZERO;
         let range = RangeId(attempt.load.range);
         let is_new = self.written.insert(range);
@@ -216,7 +217,8 @@ impl Loads {
             Ok(()) => attempt.end(JobAction::Loaded, ""),
             Err(
                 error @ (LoadError::Cluster(Error::NoSpace | Error::Storage(_))
-                | LoadError::Source(_)),
+                | LoadError::Source(_)
+                | LoadError::Store(_)),
             ) => attempt.end(JobAction::Retry, error),
             Err(error) => attempt.end(JobAction::Fail, error),
         }

@@ -55,6 +55,8 @@ kinds! {
     NodeDown = "node_down",
     /// Some keyspaces have fewer working replicas than their rules demand.
     TooFewReplicas = "too_few_replicas",
+    /// The backup of a keyspace that this node leads is behind, has a gap, or is prevented by its rules.
+    Backup = "backup",
     /// The log of this node syncs slowly.
     SlowDisk = "slow_disk",
     /// This node reaches another one only through a third.

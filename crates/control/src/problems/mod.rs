@@ -18,7 +18,8 @@ use self::list::{Problem, ProblemKind, ProblemList};
 use crate::{Command, Context, Finished, Found, NodeView};
 
 /// The kinds that only shards find.
-const RANGE_KINDS: [ProblemKind; 5] = [
+const RANGE_KINDS: [ProblemKind; 6] = [
+    ProblemKind::Backup,
     ProblemKind::StalledRange,
     ProblemKind::Quota,
     ProblemKind::LargeRange,

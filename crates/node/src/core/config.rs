@@ -41,6 +41,8 @@ pub struct CoreSettings {
     /// The maximum speed at which this member sends a replica of a keyspace to another node, at least 1. A node receives
     /// one replica at a time.
     pub move_bytes_per_s: u64,
+    /// The limits for backups and restores.
+    pub backup: backup::Limits,
     /// The settings of control.
     pub control: control::Settings,
 }
@@ -61,6 +63,7 @@ impl Default for CoreSettings {
             paced_from: 64,
             snapshot_pinned_bytes_max: 512 << 20,
             move_bytes_per_s: 32 << 20,
+            backup: backup::Limits::default(),
             control: control::Settings::default(),
         }
     }

@@ -45,10 +45,12 @@ impl<E: Engine> Shard<E> {
         self.wake_heirs(now)?;
         self.run_queries(now)?;
         self.run_jobs(now)?;
+        self.run_backups(now)?;
         if self.has_touched_ranges() || !self.lifecycle.log_changes.is_empty() {
             self.advance(now)?;
         }
         self.start_job_tasks(now)?;
+        self.continue_routines(now);
         self.unpin_stepped(now)?;
         self.settle(now);
         self.schedule_imports(now);
@@ -231,6 +233,7 @@ impl<E: Engine> Shard<E> {
             }
             if of_range.iter().any(|event| matches!(event, raft::Event::Role { .. })) {
                 self.shared.subscriptions.forget(range);
+                self.backups.role_changed(now, range);
             }
             if self.ranges.observe(range, &of_range) {
                 self.moves.unsettled.insert(range);

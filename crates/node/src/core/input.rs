@@ -51,6 +51,8 @@ pub enum Input<E: Engine> {
     TaskDone(Task<E>),
     /// The state engine had no space for a task, for this reason. The shard returns the task again after a pause.
     StateFull(Task<E>, String),
+    /// The result of one of the [`Output::store_calls`].
+    StoreAnswered(Token, backup::store::StoreResult),
     /// Entries that consensus has requested from the log.
     Fetched(RangeId, FetchId, Vec<raft::Entry>),
     /// A snapshot was delivered to a peer, or has failed.

@@ -28,6 +28,7 @@
 //! | `cluster` | the life cycle of replicas, their moves and their recovery |
 //! | `disk` | what is written to the engine next, pauses for checkpoints, the queue of the log |
 //! | `jobs` | writes copies and restores; corruption checks, automatic compaction |
+//! | `backups` | continuous backups, and the requests to their stores |
 //! | `peers` | frames, forwarded requests, and the order of snapshots |
 //! | `problems` | what is wrong with the ranges of a shard |
 //! | `shards` | the messages between shards, and how the first one runs [`control`] |
@@ -35,6 +36,7 @@
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
+mod backups;
 mod blame;
 mod cluster;
 mod config;
@@ -92,6 +94,7 @@ use timers::{Timer, Timers};
 
 use crate::boot::{self, Recovered};
 
+pub use backups::StoreCall;
 pub use blame::Blame;
 pub use cluster::isolation::{Crashes, DEATHS_MAX};
 pub(crate) use cluster::recovery::SKIPPED_TERMS;
@@ -166,6 +169,7 @@ pub struct Shard<E: Engine> {
     moves: Moves,
 
     jobs: Jobs,
+    backups: backups::Backups<E>,
     /// The ranges of copies that wait for the answer to a query.
     copies: BTreeMap<RangeId, jobs::RangeCopy<E>>,
     /// Whether [`Shard::begin`] was called.
@@ -281,6 +285,7 @@ impl<E: Engine> Shard<E> {
                 config.query_timeouts(),
                 config.settings.shards,
             ),
+            backups: backups::Backups::new(config),
             timers: Timers::new(config.replica.heartbeat_interval),
             slots: Slots::new(config.settings.shards),
             shared,
@@ -450,6 +455,7 @@ impl<E: Engine> Shard<E> {
             self.outgoing_queries.next_deadline(),
             self.incoming_queries.next_deadline(),
             self.moves.next_deadline(),
+            self.backups.next_deadline(),
             self.lifecycle.next_deadline(),
             self.removed_until,
             if self.is_first() { self.control().next_deadline() } else { None },
@@ -512,6 +518,9 @@ impl<E: Engine> Shard<E> {
             Input::SnapshotOffered(range, token) => self.snapshot_offered(now, range, token)?,
             Input::ImportFailed(range) => self.import_failed(range),
             Input::StateFull(task, reason) => self.task_refused(now, task, &reason)?,
+            Input::StoreAnswered(token, result) => {
+                self.effect_ended(token, backup::EffectResult::Store(result))
+            }
             Input::Persist(token) => self.persist(token),
             Input::Node(input) => self.step_node(now, input)?,
             Input::Busy { percent } => self.observe_busy(percent),
@@ -631,6 +640,7 @@ impl<E: Engine> Shard<E> {
             Timer::SettleWrites => self.settle_writes(now)?,
             Timer::RequestResizes => self.request_resizes(now)?,
             Timer::CancelStalledMoves => self.cancel_stalled_moves(now),
+            Timer::TendIndexes => self.tend_indexes(now),
             Timer::ReportProblems => self.report_problems(now)?,
             Timer::FindProblems => self.informed_control(now).find_problems(now),
             Timer::Sleep => {

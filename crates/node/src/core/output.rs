@@ -151,6 +151,8 @@ pub struct Output<E: Engine> {
     pub published: Vec<(RangeId, Arc<mvcc::Commit>)>,
     /// Work for other threads.
     pub tasks: Vec<Task<E>>,
+    /// Requests to the stores of backups.
+    pub store_calls: Vec<super::StoreCall>,
     /// Reads of the stored log.
     pub fetch: Vec<(RangeId, FetchRequest)>,
     /// Positions up to which the log of a range may be truncated.
@@ -197,6 +199,7 @@ impl<E: Engine> Default for Output<E> {
             loaders: Vec::new(),
             published: Vec::new(),
             tasks: Vec::new(),
+            store_calls: Vec::new(),
             fetch: Vec::new(),
             truncate: Vec::new(),
             imports: Vec::new(),

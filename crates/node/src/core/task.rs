@@ -42,6 +42,8 @@ pub enum TaskKind {
     Hash,
     /// Writes the data of a new keyspace. Only a few such tasks run at a time.
     Load,
+    /// Prepares the next request of a backup.
+    Backup,
 }
 
 /// What the core does when a task has run.

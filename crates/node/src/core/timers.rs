@@ -35,6 +35,8 @@ pub(super) enum Timer {
     RequestResizes,
     /// Cancels the moves that make no progress.
     CancelStalledMoves,
+    /// Reports the progress of backups, and writes their indexes.
+    TendIndexes,
     /// Tells control what is wrong with the ranges.
     ReportProblems,
     /// Updates the problems of the node.
@@ -59,7 +61,7 @@ enum Rhythm {
     WithGrowth,
 }
 
-const TABLE: [(Timer, Scope, Rhythm); 14] = [
+const TABLE: [(Timer, Scope, Rhythm); 15] = [
     (Timer::MeasureDisks, Scope::FirstShard, Rhythm::WithGrowth),
     (Timer::WatchShards, Scope::FirstShard, Rhythm::Heartbeat),
     (Timer::WatchNodes, Scope::FirstShard, Rhythm::WithGrowth),
@@ -71,6 +73,7 @@ const TABLE: [(Timer, Scope, Rhythm); 14] = [
     (Timer::SettleWrites, Scope::EachShard, Rhythm::WithGrowth),
     (Timer::RequestResizes, Scope::EachShard, Rhythm::WithGrowth),
     (Timer::CancelStalledMoves, Scope::EachShard, Rhythm::Every(REGULAR)),
+    (Timer::TendIndexes, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::ReportProblems, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::FindProblems, Scope::FirstShard, Rhythm::Every(REGULAR)),
     (Timer::Sleep, Scope::EachShard, Rhythm::Every(REGULAR)),
@@ -151,8 +154,8 @@ mod tests {
         let due = |timers: &mut Timers, now| Vec::from_iter(std::iter::from_fn(|| timers.pop(now)));
         let mut timers = Timers::new(REGULAR);
         timers.start_duties(Duration::ZERO, false);
-        assert_eq!(due(&mut timers, Duration::ZERO).len(), 8);
-        assert_eq!(due(&mut timers, REGULAR).len(), 7);
+        assert_eq!(due(&mut timers, Duration::ZERO).len(), 9);
+        assert_eq!(due(&mut timers, REGULAR).len(), 8);
         timers.observe_memtables(REGULAR, GROWTH_BYTES);
         assert_eq!(timers.next_deadline(), Some(2 * REGULAR));
         timers.observe_memtables(REGULAR, GROWTH_BYTES + 1);

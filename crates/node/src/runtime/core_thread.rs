@@ -324,6 +324,11 @@ impl CoreThread {
         for task in output.tasks {
             self.services.workers.send(self.inbox.shard, task);
         }
+        for crate::core::StoreCall { token, location, request } in output.store_calls {
+            let inbox = self.inbox.clone();
+            let done = move |result| inbox.input(Input::StoreAnswered(token, result));
+            self.shared.stores.begin(&location, request, Box::new(done));
+        }
         for (range, fetch) in output.fetch {
             let _ = self.services.log.fetches.send((self.inbox.shard, range, fetch));
         }

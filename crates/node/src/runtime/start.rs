@@ -483,6 +483,7 @@ fn shared(
     let state = core.machine().state();
     NodeResources {
         process: core.process(),
+        stores: Arc::clone(&config.stores),
         pacer: Arc::clone(pacer),
         crash_file,
         cluster_id: identity.cluster_id,

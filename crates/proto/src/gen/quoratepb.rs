@@ -15,7 +15,7 @@ pub struct BackupLocation {
     #[prost(string, tag = "4")]
     pub credentials_file: ::prost::alloc::string::String,
 }
-/// How keyspaces are backed up. In a request, 0 selects the default.
+/// How keyspaces are backed up. In a request, 0 keeps the present value, or selects the default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupPolicy {
     /// The time between two uploads of a busy keyspace: 100 ms to one hour. The default is 3 s.

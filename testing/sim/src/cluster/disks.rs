@@ -161,7 +161,12 @@ impl Cluster {
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
             TaskKind::Apply => self.tally.count("long application"),
-            TaskKind::Scan | TaskKind::Plan | TaskKind::Free | TaskKind::Hash | TaskKind::Load => {}
+            TaskKind::Scan
+            | TaskKind::Plan
+            | TaskKind::Free
+            | TaskKind::Hash
+            | TaskKind::Load
+            | TaskKind::Backup => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
         task.run().map_err(cannot_write)?;

@@ -71,19 +71,28 @@ impl<E: Engine> Builder<E> {
             );
             // The last row of a lease completes its holders.
             if !matches!(held.peek(), Some(Ok((next, _))) if *next == lease) {
-                let ranges = layout.ranges();
-                let span = |(start, end): (usize, usize)| KeySpan {
-                    start: ranges[start].start.clone(),
-                    end: ranges[end - 1].keys().end,
-                };
-                self.row(
-                    Holders::default()
-                        .with(std::mem::take(&mut places).into_iter().map(span))
-                        .row(lease),
-                )?;
+                self.holders(layout, lease, std::mem::take(&mut places))?;
             }
         }
         Ok(())
+    }
+
+    /// In a root: adds the ranges that may have keys of a lease. Each pair is the start and the end of [places](Layout::places_of).
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn holders(
+        &mut self,
+        layout: &Layout,
+        lease: LeaseId,
+        places: BTreeSet<(usize, usize)>,
+    ) -> Result<(), ImportError> {
+        let ranges = layout.ranges();
+        let span = |(start, end): (usize, usize)| KeySpan {
+            start: ranges[start].start.clone(),
+            end: ranges[end - 1].keys().end,
+        };
+        self.row(Holders::default().with(places.into_iter().map(span)).row(lease))
     }
 
     /// Adds the next page of a [`Reader`].

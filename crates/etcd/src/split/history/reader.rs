@@ -172,6 +172,30 @@ impl Reader {
         Ok(())
     }
 
+    /// Like [`Reader::receive`]. But if the asked range has changed, this continues with the sources that `current` returns.
+    ///
+    /// # Errors
+    /// See [`Reader::receive`].
+    ///
+    /// # Panics
+    /// If the last step was no query.
+    pub fn receive_or_follow(
+        &mut self,
+        result: Result<HistoryPage, Error>,
+        current: impl FnOnce() -> Option<Vec<Source>>,
+    ) -> Result<(), Error> {
+        let &(_, at) = self.wanted.front().expect("the reader has asked");
+        let is_replaced =
+            |all: &Vec<Source>| all.iter().all(|one| one.span != self.streams[at].source.span);
+        if matches!(result, Err(Error::RangeChanged | Error::KeyspaceNotFound))
+            && let Some(sources) = current().filter(is_replaced)
+        {
+            self.follow(sources);
+            return Ok(());
+        }
+        self.receive(result)
+    }
+
     /// Returns all pages, for a caller that can wait for `ask`. If a range has changed, `current` returns the new sources. Do not
     /// continue after an error.
     pub fn pages(
@@ -184,13 +208,7 @@ impl Reader {
                 match self.step() {
                     ReaderStep::Ask(source, query) => {
                         let result = ask(&source, query);
-                        let is_replaced =
-                            |all: &Vec<Source>| all.iter().all(|one| one.span != source.span);
-                        if matches!(result, Err(Error::RangeChanged | Error::KeyspaceNotFound))
-                            && let Some(sources) = current().filter(is_replaced)
-                        {
-                            self.follow(sources);
-                        } else if let Err(error) = self.receive(result) {
+                        if let Err(error) = self.receive_or_follow(result, &mut current) {
                             return Some(Err(error));
                         }
                     }

@@ -236,7 +236,11 @@ impl<E: Engine> Shard<E> {
                 }
             }
         }
+        self.backups
+            .follow_catalog(&view, changes.is_replaced, &self.ranges.led)
+            .map_err(state_error)?;
         for range in ranges {
+            self.backups.range_changed(range);
             match view.placed(range).map_err(state_error)? {
                 Some(placed) => self.range_exists(now, &placed)?,
                 None if view.was_deleted(range).map_err(state_error)? => self.delete(range),

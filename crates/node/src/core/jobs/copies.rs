@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use backup::NewRange;
 use catalog::{Catalog as _, KeyspaceId, Load, LoadedState};
 use etcd::split::DataSpan;
 use etcd::split::history::{Builder, HistoryPage, HistoryQuery, Reader, ReaderStep, Source};
@@ -15,7 +16,6 @@ use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use prost::Message as _;
 
-use super::loader::NewRange;
 use super::{FIRST_LOAD_TOKEN, LoadError, Loader};
 use crate::core::{Fatal, Shard, Task, TaskKind, Token};
 
@@ -61,7 +61,8 @@ impl<E: Engine> RangeCopy<E> {
         loop {
             match self.reader.step() {
                 ReaderStep::Ask(source, query) => {
-                    return self.loader.count(0).map(|()| Some((self, source, query)));
+                    self.loader.count(0)?;
+                    return Ok(Some((self, source, query)));
                 }
                 ReaderStep::Page(page) => {
                     self.loader.count(page.encoded_len())?;

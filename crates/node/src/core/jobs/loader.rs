@@ -3,11 +3,12 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use backup::{Io, NewRange, RestorePoint};
 use bytes::Bytes;
 use catalog::{Load, LoadedState};
 use control::{LoadError, Permit};
 use etcd::split::history::{self, Cut};
-use etcd::split::{DataSpan, Layout, rows};
+use etcd::split::rows;
 use etcd::{Detached, Error, Machine, Origin, Permissions};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
@@ -19,13 +20,6 @@ use crate::core::{ImportTarget, membership_row};
 
 /// A state with a higher index or term is invalid. It leaves room for any number of entries and elections.
 const POSITION_MAX: u64 = 1 << 56;
-
-/// What a loaded range is in its keyspace.
-pub(super) enum NewRange {
-    Whole,
-    Root(Layout),
-    Data(DataSpan),
-}
 
 /// The permission to write the data of a new keyspace. A driver that has received one must send the result with
 /// [`NodeInput::LoadEnded`](crate::core::NodeInput::LoadEnded).
@@ -64,14 +58,28 @@ impl<E: Engine> Loader<E> {
         self.finish(import.finish()?, origin, pause)
     }
 
+    /// Like [`Loader::load`], with a state from a backup.
+    pub(super) async fn restore(
+        self,
+        io: &Io,
+        point: &RestorePoint,
+        limits: &backup::Limits,
+    ) -> Result<(), LoadError> {
+        let engine = (self.target.partition.clone(), self.target.limits);
+        let state =
+            backup::build_range(io, point, &self.role, engine, limits, |bytes| self.count(bytes))
+                .await?;
+        self.finish(state, Origin::Outside, &|| {})
+    }
+
     /// Adds to the progress of the job. Fails if the job has ended, or the disk has too little room.
-    pub(super) fn count(&self, bytes: usize) -> Result<(), LoadError> {
+    pub(super) fn count(&self, bytes: usize) -> Result<(), Error> {
         let progress = &self.permit.progress;
         let total_bytes = progress.bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
         if progress.is_cancelled.load(Relaxed) {
-            Err(Error::JobCancelled.into())
+            Err(Error::JobCancelled)
         } else if total_bytes > progress.bytes_max.load(Relaxed) {
-            Err(Error::NoSpace.into())
+            Err(Error::NoSpace)
         } else {
             Ok(())
         }

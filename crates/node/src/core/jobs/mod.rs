@@ -17,6 +17,7 @@ mod loader;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use backup::{NewRange, Routine};
 use catalog::{
     AdministratorsChange, Catalog as _, CopiedAdministrators, JobState, KeyspaceId, LoadedState,
     SYSTEM_RANGE, Work,
@@ -43,10 +44,12 @@ use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::table::state_error;
 use crate::core::shards::{Body, slots::Slot};
 use compactor::Compactor;
-use loader::NewRange;
 
 /// The tokens from this one on belong to loads. The rest of a token is the job for a read index, and the new range for a query.
 const FIRST_LOAD_TOKEN: u64 = 1 << 63;
+
+/// How often a restore sends a request to its store, before the job tries another node.
+const RESTORE_ATTEMPTS: u32 = 8;
 
 /// The parts that no single range needs.
 #[derive(Default)]
@@ -154,6 +157,10 @@ impl<E: Engine> Shard<E> {
 
     pub(super) fn start_load(&mut self, permit: Permit, source: Option<View>) -> Result<(), Fatal> {
         let Some(loader) = self.loader(permit) else { return Ok(()) };
+        if let Some(source) = loader.permit.load.backup.clone() {
+            self.begin_restore(loader, *source);
+            return Ok(());
+        }
         let mut is_split = !matches!(loader.role, NewRange::Whole);
         if let Some(view) = &source {
             let needs = Source::needed_revisions(view).map_err(state_error)?;
@@ -184,6 +191,25 @@ impl<E: Engine> Shard<E> {
             })
         }));
         Ok(())
+    }
+
+    fn begin_restore(
+        &mut self,
+        loader: Loader<E>,
+        catalog::BackupSource { location, point, .. }: catalog::BackupSource,
+    ) {
+        let range = loader.range();
+        let limits = self.shared.config.settings.backup;
+        let routine = Routine::new(RESTORE_ATTEMPTS, async move |io| {
+            loader.restore(&io, &point, &limits).await
+        });
+        let routine = routine.map(move |result| -> super::task::Then<E> {
+            Box::new(move |core, _| {
+                core.load_ended(range, result);
+                Ok(())
+            })
+        });
+        self.start_routine(TaskKind::Load, location.into(), routine);
     }
 
     fn role_of(&self, range: RangeId) -> Result<NewRange, Error> {

@@ -169,6 +169,7 @@ impl<E: Engine> Shard<E> {
             control.peer_reports(from, report);
         }
         control.loads_reported(now, take(&mut frame.loads));
+        self.backups.receive(take(&mut frame.backups));
         for &message in &frame.liveness {
             self.shared.node.control_mut().peer_is_alive(now, from);
             match wire::liveness::decode(message) {

@@ -93,6 +93,7 @@ impl<E: Engine> Shard<E> {
         found.extend(self.stalled_ranges(now)?);
         found.extend(self.moves.stalled.iter().cloned());
         found.extend(self.stuck_resizes(now)?);
+        found.extend(self.backup_problems(now));
         // The descriptors show this for all other ranges.
         if self.shared.checks.unclear().any(|range| range == SYSTEM_RANGE) {
             found.push(Problem::corruption(catalog::SYSTEM_KEYSPACE));

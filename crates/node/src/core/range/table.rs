@@ -241,6 +241,7 @@ impl<E: Engine> Shard<E> {
             && !self.shared.checks.concerns(range)
             && state.durable() == state.applied()
             && !state.has_garbage()
+            && self.backups.streams.is_settled(range, state.applied().index)
             && group.under_way() == 0
             && self.shared.writes.is_settled(group)
             && group.applying.is_empty()

@@ -403,6 +403,7 @@ impl<E: Engine> Shard<E> {
                 let distant = self.shared.node.control_mut().choose_distant(now, partners);
                 self.shared.store.set_distant_peers(now, distant);
             }
+            Notice::Backups(report) => self.send_backup_report(report),
             Notice::Loads(loads) => self.shared.node.control_mut().loads_measured(now, loads),
         }
     }

@@ -91,6 +91,7 @@ pub(super) enum Notice {
     Ask(Box<Request>),
     Problems(Vec<Problem>),
     Loads(Vec<RangeLoad>),
+    Backups(backup::Report),
     /// See [`multiraft::Store::partners`].
     Partners(BTreeSet<NodeId>),
 }

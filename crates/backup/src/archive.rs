@@ -1,0 +1,394 @@
+//! Finds what an archive can restore. That needs only the store and its key (B4).
+//!
+//! The directories say which timelines exist, because the index may be an interval older. The index says which must exist.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use proto::quoratepb::KeyspaceCreateRequest;
+
+use crate::chain::Chain;
+use crate::format::{Changes, Head};
+use crate::index::Index;
+use crate::names::{Directory, last_component};
+use crate::{ArchiveId, BackupError, BaseName, Io, RestorePoint, TimelineId, expiry};
+
+/// A description with the most boundaries and rules is smaller.
+const DESCRIPTION_BYTES_MAX: usize = 4 << 20;
+
+/// Which state of a keyspace to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// The last one that was uploaded.
+    Newest,
+    /// The last one with this revision. Changes of leases and users take none, so there can be several.
+    Revision(i64),
+    /// The one at this commit time, in milliseconds since 1970.
+    Time(u64),
+}
+
+/// A timeline that has a base. It can restore all moments from its first base to its end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TimelineInfo {
+    /// Its id.
+    pub id: TimelineId,
+    /// The oldest first. There is at least one.
+    pub bases: Vec<BaseName>,
+    /// The last revision.
+    pub revision: i64,
+    /// It has all changes up to this time, in milliseconds since 1970. An idle cluster writes nothing, so the time does not advance then.
+    pub complete_ms: u64,
+    /// About when its keyspace was deleted, if it was.
+    pub deleted_ms: Option<u64>,
+    pub(crate) directory: Directory,
+    pub(crate) last_segment: u64,
+}
+
+/// A moment that an archive has.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Resolved {
+    /// For [`StateReader`](crate::StateReader).
+    pub point: RestorePoint,
+    /// The timeline that has it.
+    pub timeline: TimelineId,
+    /// A time at which the keyspace had this state, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// Its settings, rules and boundaries at about this time. The caller must check them like those of a client (B8).
+    pub description: KeyspaceCreateRequest,
+    /// The highest revision in any timeline with this name. Clients may have seen it.
+    pub highest_revision: i64,
+    /// The size of the base and of the changes after it, without compression. The state is not larger.
+    pub bytes: u64,
+}
+
+/// An archive, as it was when it was opened. Each method fails with an error that names the object that it could not use.
+#[derive(Clone)]
+pub struct Archive {
+    id: ArchiveId,
+    index: Index,
+    /// The timelines of the index that must have a base, by keyspace.
+    required: BTreeMap<String, Vec<TimelineId>>,
+    forgotten: BTreeSet<TimelineId>,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type describes them")]
+impl Archive {
+    /// The archives at a location: one for each cluster and key.
+    pub async fn all(io: &Io) -> Result<Vec<ArchiveId>, BackupError> {
+        Ok(io.directories("").await?.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Reads the index.
+    pub async fn open(io: &Io, id: ArchiveId) -> Result<Self, BackupError> {
+        let index = Index::load(io, id).await?;
+        let mut forgotten = BTreeSet::new();
+        let add = |name: &str| forgotten.extend(last_component(name).parse::<TimelineId>());
+        io.list_all(&format!("{id}/forgotten"), None, add).await?;
+        let mut required = BTreeMap::<String, Vec<_>>::new();
+        for (timeline, entry) in index.entries() {
+            if entry.tip.base.is_some() && entry.ended_ms.is_none() && !forgotten.contains(timeline)
+            {
+                required.entry(entry.tip.keyspace.clone()).or_default().push(*timeline);
+            }
+        }
+        Ok(Self { id, index, required, forgotten })
+    }
+
+    /// The time up to which all keyspaces are complete, or 0. A restore of several keyspaces to one time can use at most this one (B3).
+    #[must_use]
+    pub fn complete_ms(&self) -> u64 {
+        self.index.complete_ms
+    }
+
+    /// The number of keyspaces that the cluster has backed up elsewhere, or not at all.
+    #[must_use]
+    pub fn other_keyspaces(&self) -> u64 {
+        self.index.others
+    }
+
+    /// The names of all keyspaces, also of deleted ones, in order.
+    pub async fn keyspaces(&self, io: &Io) -> Result<BTreeSet<String>, BackupError> {
+        let listed = io.directories(&format!("{}/keyspaces", self.id)).await?;
+        Ok(listed.into_iter().chain(self.required.keys().cloned()).collect())
+    }
+
+    async fn timeline_ids(
+        &self,
+        io: &Io,
+        keyspace: &str,
+    ) -> Result<BTreeSet<TimelineId>, BackupError> {
+        let listed = io.directories(&format!("{}/keyspaces/{keyspace}", self.id)).await?;
+        let required = self.required.get(keyspace).into_iter().flatten().copied();
+        Ok(listed.iter().filter_map(|name| name.parse().ok()).chain(required).collect())
+    }
+
+    /// Whether a keyspace with this name existed at a time, or else at the end of the archive. It may have no base yet.
+    pub async fn has_existed(
+        &self,
+        io: &Io,
+        keyspace: &str,
+        time_ms: Option<u64>,
+    ) -> Result<bool, BackupError> {
+        let time_ms = time_ms.unwrap_or(u64::MAX);
+        let ids = self.timeline_ids(io, keyspace).await?;
+        let mut ids = ids.difference(&self.forgotten).copied();
+        // Earlier timelines may have expired, but no moment within the retention time is in them.
+        let latest = ids.by_ref().filter(|id| id.began_ms <= time_ms).last();
+        Ok(latest
+            .is_some_and(|id| self.deleted_ms(id).is_none_or(|deleted_ms| time_ms < deleted_ms)))
+    }
+
+    fn deleted_ms(&self, id: TimelineId) -> Option<u64> {
+        let of_range = |began_ms| TimelineId { range: id.range, began_ms, nonce: 0 };
+        match self.index.entries().range(of_range(0)..of_range(u64::MAX)).next_back() {
+            Some((_, latest)) if latest.is_deleted => latest.ended_ms,
+            Some(_) => None,
+            // The time of the index would have waited for this keyspace, unless that was deleted before its first report.
+            None => (id.began_ms < self.index.complete_ms).then_some(id.began_ms),
+        }
+    }
+
+    /// The timelines of all keyspaces that have had a name, the oldest first. A timeline whose base or last segment is damaged is an error.
+    pub async fn timelines(
+        &self,
+        io: &Io,
+        keyspace: &str,
+    ) -> Result<Vec<Result<TimelineInfo, BackupError>>, BackupError> {
+        let mut timelines = Vec::new();
+        for id in self.timeline_ids(io, keyspace).await? {
+            let found = match self.extent(io, keyspace, id).await {
+                Ok(Some(extent)) => extent.with_end(io).await,
+                Ok(None) => continue,
+                Err(error) => Err(error),
+            };
+            match found {
+                Err(error) if !error.is_damage() => return Err(error),
+                found => timelines.push(found),
+            }
+        }
+        Ok(timelines)
+    }
+
+    /// What the listings and the index say of a timeline. Its revision is only that of its last base.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn extent(
+        &self,
+        io: &Io,
+        keyspace: &str,
+        id: TimelineId,
+    ) -> Result<Option<TimelineInfo>, BackupError> {
+        if self.forgotten.contains(&id) {
+            return Ok(None);
+        }
+        let directory = Directory::new(self.id, keyspace, id);
+        let entry = self.index.entries().get(&id);
+        let bases = directory.list_bases(io).await?;
+        let Some(&newest) = bases.last() else {
+            return match entry
+                .filter(|entry| entry.ended_ms.is_none())
+                .and_then(|entry| entry.tip.base)
+            {
+                Some(base) => Err(BackupError::missing(&directory.base(base))),
+                None => Ok(None),
+            };
+        };
+        let indexed = entry.map_or(0, |entry| entry.tip.segments.saturating_sub(1));
+        // broken TrustsListedSegments: let indexed = 0;
+        Ok(Some(TimelineInfo {
+            id,
+            bases,
+            revision: newest.revision,
+            complete_ms: entry.map_or(0, |entry| self.index.complete_ms_of(entry)),
+            deleted_ms: self.deleted_ms(id),
+            last_segment: directory.last_segment(io, newest.number.max(indexed)).await?,
+            directory,
+        }))
+    }
+
+    /// Finds a moment in the latest timeline that has it, or in the given one. Damage after the moment does no harm.
+    ///
+    /// It fails with [`BackupError::Absent`] if the archive cannot prove which state the keyspace had.
+    pub async fn resolve(
+        &self,
+        io: &Io,
+        keyspace: &str,
+        moment: Moment,
+        timeline: Option<TimelineId>,
+    ) -> Result<Resolved, BackupError> {
+        let mut highest_revision = 0;
+        for id in self.timeline_ids(io, keyspace).await?.into_iter().rev() {
+            let is_later = matches!(moment, Moment::Time(time_ms) if time_ms < id.began_ms);
+            let is_wanted = timeline.is_none_or(|wanted| wanted == id) && !is_later;
+            let extent = match self.extent(io, keyspace, id).await {
+                Ok(Some(extent)) => extent,
+                Err(error) if is_wanted || !error.is_damage() => return Err(error),
+                _ => continue,
+            };
+            highest_revision = highest_revision.max(extent.revision);
+            if is_wanted && let Some(found) = extent.resolve(io, moment).await? {
+                return Ok(Resolved {
+                    highest_revision: highest_revision.max(found.point.revision),
+                    ..found
+                });
+            }
+        }
+        let what = match moment {
+            _ if highest_revision == 0 => "no complete state".to_owned(),
+            Moment::Newest => "no such timeline".to_owned(),
+            Moment::Revision(revision) => format!("no revision {revision}"),
+            Moment::Time(_) => "no certain state at this time".to_owned(),
+        };
+        Err(BackupError::Absent(format!(
+            "the backup has {what} of keyspace {keyspace}: `quorate backup list` shows its moments"
+        )))
+    }
+
+    /// Erases all timelines with a name, and returns their number. It can be repeated. No keyspace may still write one of them.
+    pub async fn forget(&self, io: &Io, keyspace: &str) -> Result<usize, BackupError> {
+        let ids = self.timeline_ids(io, keyspace).await?;
+        for &id in &ids {
+            // Otherwise the index would make readers report the objects as missing.
+            io.create(&format!("{}/forgotten/{id}", self.id), Bytes::new()).await?;
+            let directory = Directory::new(self.id, keyspace, id);
+            while !expiry::delete_before(io, &directory, u64::MAX).await? {}
+        }
+        Ok(ids.len())
+    }
+}
+
+impl TimelineInfo {
+    async fn with_end(self, io: &Io) -> Result<Self, BackupError> {
+        let end = Head::get(io, &self.directory.segment(self.last_segment)).await?.end;
+        Ok(Self {
+            revision: end.revision,
+            complete_ms: self.complete_ms.max(end.complete_ms),
+            ..self
+        })
+    }
+
+    /// `None` if the moment is before or after this timeline.
+    async fn resolve(&self, io: &Io, moment: Moment) -> Result<Option<Resolved>, BackupError> {
+        // 1. Begin with the last base before the moment.
+        let revision = if let Moment::Revision(revision) = moment { revision } else { i64::MAX };
+        let time_ms_max = if let Moment::Time(time_ms) = moment { time_ms } else { u64::MAX };
+        let Some(&base) = self
+            .bases
+            .iter()
+            .rfind(|base| base.revision <= revision && base.time_ms <= time_ms_max)
+        else {
+            return Ok(None);
+        };
+        let mut point = RestorePoint {
+            directory: self.directory.clone(),
+            base,
+            last: self.last_segment,
+            revision,
+            time_ms_max,
+        };
+        let mut head = Head::get(io, &self.directory.base(base)).await?;
+
+        // 2. Follow the chain to the first head with a later change, or to its end.
+        let mut reached = head.end;
+        let mut description = description_of(&head)?.unwrap_or_default();
+        let mut bytes = head.bytes;
+        let mut chain = Chain::new(&point, &head);
+        while head.end.complete_ms < time_ms_max
+            && let Some(next) = chain.next(io).await?
+        {
+            head = next;
+            bytes = bytes.saturating_add(head.bytes);
+            if point.covers(head.end) {
+                description = description_of(&head)?.unwrap_or(description);
+            }
+            if !point.precedes(head.end) {
+                reached = head.end;
+            }
+        }
+
+        // 3. Without a later change, the timeline may have ended before the moment.
+        let complete_ms = self.complete_ms.max(head.end.complete_ms);
+        let is_certain = match moment {
+            Moment::Newest => true,
+            Moment::Revision(revision) => revision <= head.end.revision,
+            Moment::Time(time_ms) => point.precedes(head.end) || time_ms <= complete_ms,
+        };
+        if !is_certain {
+            return Ok(None);
+        }
+
+        // 4. Find the moment within the last segment.
+        if point.precedes(head.end) {
+            let mut changes = Changes::new(&self.directory, &head);
+            while let Some(change) = changes.next(io).await? {
+                if point.contains(&change) {
+                    reached.revision = reached.revision.max(change.revision);
+                    reached.seen_ms = reached.seen_ms.max(change.time_ms);
+                }
+            }
+        }
+        point.last = head.number;
+        point.revision =
+            if let Moment::Revision(revision) = moment { revision } else { reached.revision };
+        let time_ms = match moment {
+            Moment::Newest => complete_ms.max(reached.seen_ms),
+            Moment::Revision(_) => reached.seen_ms,
+            Moment::Time(time_ms) => time_ms,
+        };
+        Ok(Some(Resolved {
+            point,
+            timeline: self.id,
+            time_ms,
+            description,
+            highest_revision: 0,
+            bytes,
+        }))
+    }
+}
+
+/// Takes only the fields that a stream writes. The others could copy another keyspace, or set a password (B8).
+pub(crate) fn description_of(head: &Head) -> Result<Option<KeyspaceCreateRequest>, BackupError> {
+    let Some(encoded) = &head.description else { return Ok(None) };
+    if encoded.len() > DESCRIPTION_BYTES_MAX {
+        return Err(BackupError::invalid(&head.name, "its description is too large"));
+    }
+    let KeyspaceCreateRequest {
+        settings,
+        rules,
+        origin,
+        split_at,
+        prefix_rules,
+        automatic_boundaries,
+        ..
+    } = KeyspaceCreateRequest::decode(&encoded[..])
+        .map_err(|error| BackupError::invalid(&head.name, error))?;
+    Ok(Some(KeyspaceCreateRequest {
+        settings,
+        rules,
+        origin,
+        split_at,
+        prefix_rules,
+        automatic_boundaries,
+        ..Default::default()
+    }))
+}
+
+/// Checks that a store permits all that backups need, with an object whose name contains the random `nonce`.
+///
+/// # Errors
+/// If a request fails, or if the store overwrites objects although it is asked not to (B1).
+pub async fn probe(io: &Io, nonce: u64) -> Result<(), BackupError> {
+    let name = format!("probes/{nonce:016x}");
+    io.create(&name, "first".into()).await?;
+    let is_overwritten =
+        io.create(&name, "second".into()).await? || io.get(&name).await? != "first";
+    io.list("probes", None).await?;
+    io.delete(vec![name.clone()]).await?;
+    if is_overwritten {
+        return Err(BackupError::invalid(
+            &name,
+            "the store has overwritten it: use one that supports conditional puts",
+        ));
+    }
+    Ok(())
+}

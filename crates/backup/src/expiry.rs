@@ -1,0 +1,74 @@
+//! Deletes the objects that no moment within the retention time needs (B5).
+//!
+//! A moment needs the last base before it, and the segments between them. So a timeline keeps the last base *before* the retention time,
+//! however old it is. Bases are deleted first, so an interrupted step leaves none whose segments are missing.
+
+use crate::index::{Entry, Index};
+use crate::names::{Directory, number_of};
+use crate::store::NAMES_MAX;
+use crate::{ArchiveId, BackupError, Io};
+
+/// The number of timelines in one step. The next object of the index waits for the step.
+const TIMELINES_AT_ONCE: usize = 4;
+
+/// Deletes some of the objects that only the moments before `oldest_ms` need.
+pub(crate) async fn step(
+    io: &Io,
+    archive: ArchiveId,
+    index: &mut Index,
+    oldest_ms: u64,
+) -> Result<(), BackupError> {
+    // A cluster that was cloned with its disks may still confirm a timeline that the other one has replaced.
+    let is_over =
+        |entry: &Entry| entry.ended_ms.is_some_and(|ms| ms.max(entry.tip.complete_ms) < oldest_ms);
+    let is_due =
+        |entry: &&Entry| is_over(entry) || entry.second_base_ms.is_some_and(|ms| ms <= oldest_ms);
+    let due: Vec<Entry> =
+        index.entries().values().filter(is_due).take(TIMELINES_AT_ONCE).cloned().collect();
+    for entry in due {
+        let directory = Directory::new(archive, &entry.tip.keyspace, entry.tip.timeline);
+        if !is_over(&entry) {
+            let second_base_ms = shorten(io, &directory, oldest_ms).await?;
+            index.put(Entry { second_base_ms, ..entry });
+        } else if delete_before(io, &directory, u64::MAX).await? {
+            index.remove(entry.tip.timeline);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the next [`Entry::second_base_ms`].
+#[cfg_attr(feature = "broken", broken::variants)]
+async fn shorten(
+    io: &Io,
+    directory: &Directory,
+    oldest_ms: u64,
+) -> Result<Option<u64>, BackupError> {
+    let bases = directory.list_bases(io).await?;
+    let first_kept = bases.partition_point(|base| base.time_ms <= oldest_ms).saturating_sub(1);
+    // broken ExpiresBaseOfKeptMoment: let first_kept = bases.len().saturating_sub(1).min(first_kept + 1);
+    let Some(first) = bases.get(first_kept) else { return Ok(None) };
+    if delete_before(io, directory, first.number).await? {
+        Ok(bases.get(first_kept + 1).map(|second| second.time_ms))
+    } else {
+        Ok(Some(oldest_ms))
+    }
+}
+
+/// Deletes some objects that belong to the segments before `number`. Returns whether none remain.
+pub(crate) async fn delete_before(
+    io: &Io,
+    directory: &Directory,
+    number: u64,
+) -> Result<bool, BackupError> {
+    for path in [directory.bases(), directory.data()] {
+        let mut names = io.list(&path, None).await?;
+        names.retain(|name| number_of(name).is_some_and(|own| own < number));
+        let has_more = names.len() == NAMES_MAX;
+        io.delete(names).await?;
+        if has_more {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,217 @@
+//! The index of an archive: how far each timeline reaches, and up to which time all keyspaces are complete (B3).
+//!
+//! Without it, a restore could not tell an idle keyspace from one whose last segments are lost. An index with thousands of keyspaces is large.
+//! So most of its objects have only the entries that have changed since the last *full* one, and a reader needs two objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+
+use crate::format::{pack, unpack};
+use crate::names::last_component;
+use crate::{ArchiveId, BackupError, BaseName, Io, TimelineId};
+
+/// The number of objects from one full object to the next.
+const FULL_EVERY: u64 = 64;
+
+/// An index with more entries is refused.
+const ENTRIES_MAX: usize = 1 << 20;
+
+/// How far a timeline reaches.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Tip {
+    #[prost(string, tag = "1")]
+    pub(crate) keyspace: String,
+    #[prost(message, required, tag = "2")]
+    pub(crate) timeline: TimelineId,
+    /// The number of segments that were uploaded.
+    #[prost(uint64, tag = "3")]
+    pub(crate) segments: u64,
+    /// The newest base. Without one, nothing can be restored.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) base: Option<BaseName>,
+    /// These segments have all changes up to this time.
+    #[prost(uint64, tag = "5")]
+    pub(crate) complete_ms: u64,
+}
+
+impl Tip {
+    /// Increases with each segment and each base of the timeline.
+    pub(crate) fn progress(&self) -> u64 {
+        self.segments.saturating_add(self.base.map_or(0, |base| base.number.saturating_add(1)))
+    }
+
+    /// Stands for all fields but the time.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        self.timeline.nonce.wrapping_add(self.progress())
+    }
+}
+
+/// What the index knows of a timeline.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Entry {
+    #[prost(message, required, tag = "1")]
+    pub(crate) tip: Tip,
+    /// Whether its keyspace still writes it. It is then also complete up to [`Index::complete_ms`].
+    #[prost(bool, tag = "2")]
+    pub(crate) is_current: bool,
+    /// When its keyspace was deleted, or got a base in a later timeline. The timeline expires a retention time later.
+    #[prost(uint64, optional, tag = "3")]
+    pub(crate) ended_ms: Option<u64>,
+    /// Whether its keyspace was deleted.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_deleted: bool,
+    /// The time of its second base, or an earlier one. All that precedes this base expires a retention time later.
+    #[prost(uint64, optional, tag = "5")]
+    pub(crate) second_base_ms: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Object {
+    /// The number of the last full object, which may be this one.
+    #[prost(uint64, tag = "1")]
+    full: u64,
+    #[prost(uint64, tag = "2")]
+    complete_ms: u64,
+    #[prost(uint64, tag = "3")]
+    others: u64,
+    /// Packed.
+    #[prost(bytes = "bytes", tag = "4")]
+    entries: Bytes,
+}
+
+/// See the [module](self).
+#[derive(Clone, Default)]
+pub(crate) struct Index {
+    /// The number of the newest object. The first one has 1.
+    number: u64,
+    /// The number of the last full object. `None` if the next one must be full.
+    full: Option<u64>,
+    changed: BTreeSet<TimelineId>,
+    is_unsaved: bool,
+    entries: BTreeMap<TimelineId, Entry>,
+    /// All keyspaces of the archive are complete up to this time.
+    pub(crate) complete_ms: u64,
+    /// The number of keyspaces that the cluster does not back up here.
+    pub(crate) others: u64,
+}
+
+fn directory(archive: ArchiveId) -> String {
+    format!("{archive}/index")
+}
+
+fn name(archive: ArchiveId, number: u64) -> String {
+    format!("{}/{:016x}", directory(archive), !number)
+}
+
+impl Index {
+    /// An archive without an index has an empty one.
+    pub(crate) async fn load(io: &Io, archive: ArchiveId) -> Result<Self, BackupError> {
+        let mut index = Self::empty_after_newest(io, archive).await?;
+        if index.number == 0 {
+            return Ok(index);
+        }
+        let newest = index.add(io, &name(archive, index.number)).await?;
+        if newest.full != index.number {
+            index.add(io, &name(archive, newest.full)).await?;
+        }
+        Ok(Self { complete_ms: newest.complete_ms, others: newest.others, ..index })
+    }
+
+    /// An empty index, whose first object will follow all existing ones.
+    pub(crate) async fn empty_after_newest(
+        io: &Io,
+        archive: ArchiveId,
+    ) -> Result<Self, BackupError> {
+        let parse = |listed: &String| {
+            let number = !u64::from_str_radix(last_component(listed), 16).ok()?;
+            (name(archive, number) == *listed && number < u64::MAX / 2).then_some(number)
+        };
+        let number = io.list(&directory(archive), None).await?.iter().find_map(parse).unwrap_or(0);
+        Ok(Self { number, ..Self::default() })
+    }
+
+    /// Reads an object, and adds the entries that this index lacks.
+    async fn add(&mut self, io: &Io, name: &str) -> Result<Object, BackupError> {
+        let mut object = Object::decode(io.get(name).await?)
+            .map_err(|error| BackupError::invalid(name, error))?;
+        while let Some(entry) = unpack::<Entry>(&mut object.entries, name)? {
+            // Expiry deletes the directory with this name.
+            let is_name =
+                entry.tip.keyspace.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+            if !is_name || self.entries.len() >= ENTRIES_MAX {
+                return Err(BackupError::invalid(name, "it has an impossible entry"));
+            }
+            self.entries.entry(entry.tip.timeline).or_insert(entry);
+        }
+        Ok(object)
+    }
+
+    pub(crate) fn entries(&self) -> &BTreeMap<TimelineId, Entry> {
+        &self.entries
+    }
+
+    /// The time up to which the timeline of an entry has all changes.
+    pub(crate) fn complete_ms_of(&self, entry: &Entry) -> u64 {
+        entry.tip.complete_ms.max(if entry.is_current { self.complete_ms } else { 0 })
+    }
+
+    pub(crate) fn put(&mut self, entry: Entry) {
+        let id = entry.tip.timeline;
+        if self.entries.get(&id) != Some(&entry) {
+            self.entries.insert(id, entry);
+            self.changed.insert(id);
+            self.is_unsaved = true;
+        }
+    }
+
+    /// Notes that a timeline was idle up to this time. That is no reason for a new object.
+    pub(crate) fn confirm(&mut self, id: TimelineId, complete_ms: u64) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.tip.complete_ms = entry.tip.complete_ms.max(complete_ms);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: TimelineId) {
+        self.entries.remove(&id);
+        self.full = None;
+        self.is_unsaved = true;
+    }
+
+    pub(crate) fn is_unsaved(&self) -> bool {
+        self.is_unsaved
+    }
+
+    /// Creates the next object. Returns false if another leader has done so, and the caller must load the index again.
+    pub(crate) async fn save(&mut self, io: &Io, archive: ArchiveId) -> Result<bool, BackupError> {
+        let number = self.number + 1;
+        let full = self.full.filter(|full| number - full < FULL_EVERY).unwrap_or(number);
+        let mut entries = BytesMut::new();
+        for (id, entry) in &self.entries {
+            if full == number || self.changed.contains(id) {
+                pack(&mut entries, entry);
+            }
+        }
+        let object = Object {
+            full,
+            complete_ms: self.complete_ms,
+            others: self.others,
+            entries: entries.freeze(),
+        };
+        if !io.create(&name(archive, number), object.encode_to_vec().into()).await? {
+            return Ok(false);
+        }
+        self.number = number;
+        self.full = Some(full);
+        self.is_unsaved = false;
+        if full == number {
+            self.changed.clear();
+            // A reader may be between its two objects, so the recent ones remain.
+            if let Some(kept) = number.checked_sub(2 * FULL_EVERY) {
+                io.delete(io.list(&directory(archive), Some(name(archive, kept))).await?).await?;
+            }
+        }
+        Ok(true)
+    }
+}

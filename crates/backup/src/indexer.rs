@@ -1,0 +1,200 @@
+//! Keeps the index of an archive, and removes what has expired. The leader of the catalog runs one [`Round`] in each interval.
+//!
+//! The leaders of the keyspaces send [`Report`]s, which may be lost, late or repeated. A report only says what is in the store, so it
+//! stays true. The time of the index advances when *each* keyspace has confirmed it (B3).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message;
+
+use crate::index::{Entry, Index, Tip};
+use crate::{ArchiveId, BackupError, Io, TimelineId, expiry};
+
+/// How far the keyspaces that one shard leads have come in one archive.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Report {
+    /// The [`ArchiveId`].
+    #[prost(fixed64, tag = "1")]
+    pub archive: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) tips: Vec<Tip>,
+    /// The fingerprints of the tips that have not changed for a while. They keep the reports on idle keyspaces small.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub(crate) idle: Vec<u64>,
+    /// The time up to which all of those are complete.
+    #[prost(uint64, optional, tag = "4")]
+    pub(crate) idle_complete_ms: Option<u64>,
+}
+
+/// The keyspaces in one state of the catalog.
+#[derive(Clone, Debug, Default)]
+pub struct Roster {
+    /// The archive of each ready keyspace, by its first range.
+    pub archives: BTreeMap<u64, Option<ArchiveId>>,
+    /// The first ranges of the keyspaces that are not ready yet.
+    pub loading: BTreeSet<u64>,
+    /// The highest id of a range. The roster says nothing about later ones.
+    pub last_range: u64,
+}
+
+impl Roster {
+    fn is_deleted(&self, range: u64) -> bool {
+        range <= self.last_range
+            && !self.archives.contains_key(&range)
+            && !self.loading.contains(&range)
+    }
+}
+
+/// What an [`Indexer`] learns in one interval.
+pub struct Round {
+    /// The reports since the last round.
+    pub reports: Vec<Report>,
+    /// The keyspaces of the cluster.
+    pub roster: Arc<Roster>,
+    /// When the catalog had this roster, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// For how long a moment can be restored.
+    pub retention_ms: u64,
+}
+
+/// See the module.
+pub struct Indexer {
+    archive: ArchiveId,
+    /// `None` before it was loaded, and after another leader has changed it.
+    index: Option<Index>,
+    /// When the index has last changed, unless the store says that all keyspaces are complete up to then.
+    unconfirmed_ms: Option<u64>,
+}
+
+impl Indexer {
+    /// An indexer that has not read the index yet.
+    #[must_use]
+    pub fn new(archive: ArchiveId) -> Self {
+        Self { archive, index: None, unconfirmed_ms: None }
+    }
+
+    /// Runs a round. It sends no request while all keyspaces are idle, and nothing expires.
+    ///
+    /// # Errors
+    /// Those of the store. The next round continues.
+    pub async fn run(&mut self, io: &Io, round: Round) -> Result<(), BackupError> {
+        let archive = self.archive;
+        let index = match &mut self.index {
+            Some(index) => index,
+            None => match Index::load(io, archive).await {
+                Ok(index) => {
+                    self.unconfirmed_ms = Some(round.time_ms);
+                    self.index.insert(index)
+                }
+                Err(error) => {
+                    // The reports rebuild a damaged index. Only the timelines that have ended then no longer expire.
+                    if error.is_damage() {
+                        self.index = Some(Index::empty_after_newest(io, archive).await?);
+                    }
+                    return Err(error);
+                }
+            },
+        };
+
+        // 1. Update the entries. A timeline that is no longer current must not share the new time of the index.
+        for tip in round.reports.iter().flat_map(|report| &report.tips) {
+            add_tip(index, tip);
+        }
+        confirm_idle(index, &round.reports);
+        classify(index, archive, &round);
+        let others =
+            round.roster.archives.values().filter(|&&own| own != Some(archive)).count() as u64;
+        let has_changed =
+            std::mem::replace(&mut index.others, others) != others || index.is_unsaved();
+        index.complete_ms = index.complete_ms.max(complete_ms(index, archive, &round));
+
+        // 2. Save them. The last change needs one more object, which says that all keyspaces have passed it.
+        if has_changed {
+            self.unconfirmed_ms = Some(round.time_ms);
+        }
+        let is_confirmed = self.unconfirmed_ms.is_some_and(|time_ms| time_ms <= index.complete_ms);
+        if (has_changed || is_confirmed) && !index.save(io, archive).await? {
+            self.index = None;
+            return Ok(());
+        }
+        if is_confirmed {
+            self.unconfirmed_ms = None;
+        }
+
+        // 3. The store now knows which timelines have ended, so no reader misses their objects.
+        expiry::step(io, archive, index, round.time_ms.saturating_sub(round.retention_ms)).await
+    }
+}
+
+fn add_tip(index: &mut Index, tip: &Tip) {
+    let known = index.entries().get(&tip.timeline);
+    if known.is_none_or(|known| known.tip.progress() < tip.progress()) {
+        let mut entry = known.cloned().unwrap_or_default();
+        // Reports may have skipped a base. So this takes the earliest possible time, and expiry corrects it.
+        if entry.tip.base != tip.base && tip.base.is_some_and(|base| base.number > 0) {
+            entry
+                .second_base_ms
+                .get_or_insert(entry.tip.base.map_or(tip.timeline.began_ms, |base| base.time_ms));
+        }
+        entry.tip = Tip { complete_ms: tip.complete_ms.max(entry.tip.complete_ms), ..tip.clone() };
+        index.put(entry);
+    }
+    index.confirm(tip.timeline, tip.complete_ms);
+}
+
+fn confirm_idle(index: &mut Index, reports: &[Report]) {
+    let known: BTreeMap<u64, TimelineId> =
+        index.entries().iter().map(|(&id, entry)| (entry.tip.fingerprint(), id)).collect();
+    for report in reports {
+        for &id in report.idle.iter().filter_map(|fingerprint| known.get(fingerprint)) {
+            index.confirm(id, report.idle_complete_ms());
+        }
+    }
+}
+
+/// Decides which timelines are current, and which have ended.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
+    let mut changed = Vec::new();
+    // The timelines of a keyspace are neighbours, and this loop begins with the latest.
+    let mut range_of_previous = None;
+    let mut range_with_base = None;
+    for (&TimelineId { range, .. }, entry) in index.entries().iter().rev() {
+        let is_latest = range_of_previous.replace(range) != Some(range);
+        let is_protected = round.roster.archives.get(&range) == Some(&Some(archive));
+        let is_current =
+            is_latest && is_protected && index.complete_ms_of(entry) >= index.complete_ms;
+        let is_deleted = round.roster.is_deleted(range);
+        // B5: The last timeline with a base remains for as long as its keyspace exists.
+        let has_ended = is_deleted || range_with_base == Some(range);
+        // broken ExpiresBeforeNextBase: let has_ended = has_ended || !is_latest;
+        if entry.tip.base.is_some() {
+            range_with_base = Some(range);
+        }
+        let ended_ms = has_ended.then(|| entry.ended_ms.unwrap_or(round.time_ms));
+        if is_current != entry.is_current
+            || is_deleted != entry.is_deleted
+            || ended_ms != entry.ended_ms
+        {
+            let tip = Tip { complete_ms: index.complete_ms_of(entry), ..entry.tip.clone() };
+            changed.push(Entry { tip, is_current, ended_ms, is_deleted, ..*entry });
+        }
+    }
+    for entry in changed {
+        index.put(entry);
+    }
+}
+
+/// The time that all keyspaces of the archive have confirmed.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn complete_ms(index: &Index, archive: ArchiveId, round: &Round) -> u64 {
+    // broken TakesSilentKeyspaceForIdle: return round.time_ms;
+    let current =
+        index.entries().values().filter(|entry| entry.is_current && entry.tip.base.is_some());
+    let protected = round.roster.archives.values().filter(|&&own| own == Some(archive));
+    if current.clone().count() < protected.count() {
+        return 0;
+    }
+    current.map(|entry| entry.tip.complete_ms).fold(round.time_ms, u64::min)
+}

@@ -1,0 +1,177 @@
+//! The names of objects.
+//!
+//! ```text
+//!     ARCHIVE/index/NUMBER                                 counts down, so a listing begins with the newest
+//!     ARCHIVE/forgotten/TIMELINE                           an operator has erased this timeline
+//!     ARCHIVE/keyspaces/NAME/TIMELINE/bases/N-REVISION-MS  the state after segment N
+//!     ARCHIVE/keyspaces/NAME/TIMELINE/data/N               segment N
+//!     ARCHIVE/keyspaces/NAME/TIMELINE/data/N-summary-LEN   the LEN segments up to N
+//!     ARCHIVE/keyspaces/NAME/TIMELINE/data/N-part-HASH     a part of the base, the segment or a summary with this N
+//! ```
+
+use std::fmt;
+use std::str::FromStr;
+
+use prost::Message;
+
+use crate::{BackupError, Io};
+
+/// The number of digits of a segment's number. It suffices for ten segments per second over 3,000 years.
+const DIGITS: usize = 12;
+
+/// A timeline with more bases is refused, because their names are kept in memory.
+const BASES_MAX: usize = 1 << 20;
+
+/// Identifies what one cluster writes to one location. It is random, so clusters can share a URL. Its text has 16 hexadecimal digits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ArchiveId(pub u64);
+
+impl fmt::Display for ArchiveId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for ArchiveId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let id = u64::from_str_radix(text, 16).ok().map(Self);
+        id.filter(|id| id.to_string() == text).ok_or("an archive has 16 hexadecimal digits")
+    }
+}
+
+/// Identifies a timeline. The later of two timelines with one name has the higher id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct TimelineId {
+    /// The first range of the keyspace.
+    #[prost(uint64, tag = "1")]
+    pub range: u64,
+    /// When it has begun, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub began_ms: u64,
+    /// A random number.
+    #[prost(fixed64, tag = "3")]
+    pub nonce: u64,
+}
+
+impl fmt::Display for TimelineId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{:x}", self.range, self.began_ms, self.nonce)
+    }
+}
+
+impl FromStr for TimelineId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || {
+            let mut fields = text.split('-');
+            Some(Self {
+                range: fields.next()?.parse().ok()?,
+                began_ms: fields.next()?.parse().ok()?,
+                nonce: u64::from_str_radix(fields.next()?, 16).ok()?,
+            })
+        };
+        parse()
+            .filter(|id| id.to_string() == text)
+            .ok_or("a timeline looks like 7-1798722000000-9f3c51d07b22e6a4")
+    }
+}
+
+/// What the name of a base says. So one listing finds the right base for a moment.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct BaseName {
+    /// The last segment that it contains.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The revision of its state.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// When the keyspace had this state, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+}
+
+/// The directory of a timeline.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Directory {
+    #[prost(string, tag = "1")]
+    path: String,
+}
+
+impl Directory {
+    pub(crate) fn new(archive: ArchiveId, keyspace: &str, timeline: TimelineId) -> Self {
+        Self { path: format!("{archive}/keyspaces/{keyspace}/{timeline}") }
+    }
+
+    pub(crate) fn bases(&self) -> String {
+        format!("{}/bases", self.path)
+    }
+
+    pub(crate) fn data(&self) -> String {
+        format!("{}/data", self.path)
+    }
+
+    pub(crate) fn base(&self, BaseName { number, revision, time_ms }: BaseName) -> String {
+        format!("{}/{number:0DIGITS$}-{revision}-{time_ms}", self.bases())
+    }
+
+    pub(crate) fn segment(&self, number: u64) -> String {
+        format!("{}/{number:0DIGITS$}", self.data())
+    }
+
+    /// The object with the changes of the `len` segments up to `last`: a summary, or the segment itself.
+    pub(crate) fn changes(&self, last: u64, len: u64) -> String {
+        if len == 1 { self.segment(last) } else { format!("{}-summary-{len}", self.segment(last)) }
+    }
+
+    pub(crate) fn part(&self, number: u64, hash: &[u8]) -> String {
+        let digits: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+        format!("{}-part-{digits}", self.segment(number))
+    }
+
+    /// The oldest first.
+    pub(crate) async fn list_bases(&self, io: &Io) -> Result<Vec<BaseName>, BackupError> {
+        let parse = |name: &str| {
+            let mut fields = last_component(name).split('-').skip(1);
+            let base = BaseName {
+                number: number_of(name)?,
+                revision: fields.next()?.parse().ok()?,
+                time_ms: fields.next()?.parse().ok()?,
+            };
+            (self.base(base) == name).then_some(base)
+        };
+        let mut bases = Vec::new();
+        let add = |name: &str| {
+            bases.extend(parse(name));
+            bases.truncate(BASES_MAX);
+        };
+        io.list_all(&self.bases(), None, add).await?;
+        if bases.len() == BASES_MAX {
+            return Err(BackupError::invalid(&self.bases(), "it has too many objects"));
+        }
+        Ok(bases)
+    }
+
+    /// The highest number of a segment in the store, but at least `known`.
+    pub(crate) async fn last_segment(&self, io: &Io, known: u64) -> Result<u64, BackupError> {
+        let mut last = known;
+        let visit = |name: &str| {
+            if let Some(number) = number_of(name).filter(|&number| self.segment(number) == name) {
+                last = last.max(number);
+            }
+        };
+        io.list_all(&self.data(), Some(self.segment(known)), visit).await?;
+        Ok(last)
+    }
+}
+
+pub(crate) fn last_component(name: &str) -> &str {
+    name.rsplit('/').next().unwrap_or(name)
+}
+
+/// The segment to which an object of a timeline belongs.
+pub(crate) fn number_of(name: &str) -> Option<u64> {
+    last_component(name).get(..DIGITS)?.parse().ok()
+}

@@ -1,0 +1,269 @@
+//! Each rule of backups, with one keyspace. A broken variant shows for each scenario that it can fail.
+
+mod world;
+
+use std::time::Duration;
+
+use self::world::{ARCHIVE, Contents, NAME, RANGE, World};
+use crate::{Archive, BackupError, Limits, Moment, NewRange};
+
+fn assert_newest(world: &mut World) {
+    assert_eq!(world.restore(Moment::Newest), Ok(Contents::of(&world.machine.view())));
+}
+
+fn failures_lose_no_moment(seed: u64) {
+    let mut world = World::new(seed);
+    world.failures = 0.2;
+    world.busy(40);
+    world.failures = 0.0;
+    world.idle(30);
+    assert_eq!(world.verify(), Ok(1), "there is no gap");
+    for (revision, expected) in world.by_revision.clone() {
+        assert_eq!(world.restore(Moment::Revision(revision)), Ok(expected), "revision {revision}");
+    }
+    for (time_ms, expected) in world.by_time.clone() {
+        assert_eq!(world.restore(Moment::Time(time_ms)), Ok(expected), "at {time_ms}");
+    }
+}
+
+#[test]
+fn every_revision_and_time_is_restored_despite_failures() {
+    for seed in 0..3 {
+        failures_lose_no_moment(seed);
+    }
+}
+
+#[test]
+fn data_ranges_together_have_all_keys() {
+    let mut world = World::new(1);
+    world.busy(40);
+    world.idle(3);
+    let layout =
+        etcd::split::history::planned_layout(&["key-13".into(), "key-5".into(), "key-8".into()])
+            .unwrap();
+    for (revision, expected) in world.by_revision.clone() {
+        let point = world.resolve(Moment::Revision(revision)).unwrap().point;
+        let ranges = layout
+            .ranges()
+            .iter()
+            .map(|span| world.build(point.clone(), NewRange::Data(span.clone())).unwrap());
+        assert_eq!(ranges.flat_map(|range| range.records).collect::<Vec<_>>(), expected.records);
+    }
+}
+
+#[test]
+fn an_idle_keyspace_causes_no_request_and_no_entry() {
+    let mut world = World::new(1);
+    world.busy(15);
+    world.idle(10);
+    let before = (world.store.requests, world.machine.applied());
+    world.idle(100);
+    assert_eq!((world.store.requests, world.machine.applied()), before);
+    assert!(world.streams.is_settled(RANGE, before.1.index));
+    assert_eq!(world.streams.status(RANGE, world.time_ms()).unwrap().age_ms, 0);
+}
+
+#[test]
+fn a_time_after_a_lost_upload_is_refused_until_the_backup_has_caught_up() {
+    let mut world = World::new(1);
+    world.refused = Some("/data/");
+    world.put("late");
+    world.idle(3);
+    let moment = Moment::Time(world.time_ms());
+    world.elect();
+    world.idle(30);
+    assert!(matches!(world.restore(moment), Err(BackupError::Absent(_))));
+    let status = world.streams.status(RANGE, world.time_ms()).unwrap();
+    assert!(status.age_ms >= 32_000 && status.error.is_some(), "{status:?}");
+    world.refused = None;
+    world.idle(10);
+    assert_eq!(world.restore(moment).unwrap().records.len(), 1);
+}
+
+#[test]
+fn a_missing_or_swapped_object_is_named_and_never_gives_wrong_data() {
+    let mut world = World::new(2);
+    world.busy(30);
+    world.put("last");
+    world.idle(5);
+    let expected = Contents::of(&world.machine.view());
+    let names = world.names_with("/data/");
+    let intact = world.store.clone();
+    for (name, other) in names.iter().zip(names.iter().cycle().skip(1)) {
+        for replacement in [None, Some(intact.objects[other].clone())] {
+            world.store = intact.clone();
+            world.store.objects.remove(name);
+            // A restore can do without a summary.
+            let is_damage = replacement.is_some() || !name.contains("summary");
+            world.store.objects.extend(replacement.map(|content| (name.clone(), content)));
+            match world.restore(Moment::Newest) {
+                Ok(found) => assert_eq!(found, expected, "without {name}"),
+                Err(error) => assert!(error.to_string().contains(name), "{name}: {error}"),
+            }
+            assert_eq!(
+                world.verify().is_err_and(|error| error.to_string().contains(name)),
+                is_damage,
+                "{name}"
+            );
+        }
+    }
+}
+
+/// Two clusters with the same disks and timeline, which have then accepted different writes.
+fn original_and_clone() -> [World; 2] {
+    let mut worlds = [World::new(3), World::new(3)];
+    worlds[1].elect();
+    worlds[0].put("original");
+    worlds[1].put("clone");
+    worlds
+}
+
+#[test]
+fn a_clone_of_the_cluster_leaves_the_timeline() {
+    let [mut original, mut clone] = original_and_clone();
+    original.idle(3);
+    clone.store = original.store.clone();
+    clone.idle(10);
+    assert_eq!(clone.verify(), Ok(2));
+    assert_newest(&mut clone);
+    assert!(
+        original.store.objects.iter().all(|(name, content)| clone.store.objects[name] == content)
+    );
+}
+
+#[test]
+fn a_segment_of_another_history_is_refused() {
+    let mut worlds = original_and_clone();
+    for world in &mut worlds {
+        world.idle(3);
+        world.put("later");
+        world.idle(3);
+    }
+    let name = worlds[0].names_with("/data/000000000001").remove(0);
+    worlds[0].store.objects.insert(name.clone(), worlds[1].store.objects[&name].clone());
+    assert!(
+        worlds[0].restore(Moment::Newest).is_err_and(|error| error.to_string().contains(&name))
+    );
+}
+
+fn with_short_retention() -> World {
+    let mut world = World::new(4);
+    world.retention = Duration::from_secs(10);
+    world.elect();
+    world
+}
+
+#[test]
+fn only_the_moments_before_the_retention_time_expire() {
+    let mut world = with_short_retention();
+    world.busy(12);
+    for _ in 0..40 {
+        world.busy(1);
+        let (time_ms, expected) =
+            world.by_time.clone().split_off(&(world.time_ms() - 10_000)).pop_first().unwrap();
+        assert_eq!(world.restore(Moment::Time(time_ms)), Ok(expected));
+    }
+    assert!(matches!(world.restore(Moment::Revision(5)), Err(BackupError::Absent(_))));
+    world.idle(50);
+    assert_eq!(world.names_with("/bases/").len(), 1);
+    assert_newest(&mut world);
+}
+
+#[test]
+fn a_timeline_remains_until_the_next_one_has_a_base() {
+    let mut world = with_short_retention();
+    world.busy(3);
+    world.idle(3);
+    world.refused = Some("/bases/");
+    world.epoch += 1;
+    world.elect();
+    world.idle(30);
+    assert_newest(&mut world);
+    world.refused = None;
+    world.idle(30);
+    assert_eq!(world.verify(), Ok(1));
+    assert_newest(&mut world);
+}
+
+#[test]
+fn a_deleted_keyspace_can_be_restored_until_it_expires_or_is_forgotten() {
+    for is_forgotten in [false, true] {
+        let mut world = with_short_retention();
+        world.busy(3);
+        world.idle(3);
+        let before_ms = world.time_ms();
+        world.streams.remove(Duration::ZERO, RANGE);
+        world.roster.archives.clear();
+        world.idle(8);
+        assert_newest(&mut world);
+        world.store.run(async move |io| {
+            let archive = Archive::open(&io, ARCHIVE).await.unwrap();
+            assert_eq!(archive.has_existed(&io, NAME, Some(before_ms)).await, Ok(true));
+            assert_eq!(archive.has_existed(&io, NAME, None).await, Ok(false));
+            if is_forgotten {
+                assert_eq!(archive.forget(&io, NAME).await, Ok(1));
+            }
+        });
+        world.idle(if is_forgotten { 0 } else { 5 });
+        assert_eq!(world.names_with(NAME), [""; 0]);
+        assert_eq!(world.verify(), Ok(0));
+    }
+}
+
+/// The most objects besides the base that a restore reads, for the last moments before each summary and the end.
+fn most_objects(segments: i64) -> u64 {
+    let mut world = World::with(1, Limits::default());
+    for _ in 0..segments {
+        world.put("key");
+        world.idle(1);
+    }
+    world.idle(3);
+    let mut most = 0;
+    for revision in (0..segments).step_by(144).skip(1).chain([segments + 1]) {
+        let point = world.resolve(Moment::Revision(revision)).unwrap().point;
+        let before = world.store.requests;
+        assert_eq!(world.build(point, NewRange::Whole).unwrap(), world.by_revision[&revision]);
+        most = most.max(world.store.requests - before - 1);
+    }
+    most
+}
+
+#[test]
+fn summaries_keep_restores_short() {
+    assert!(most_objects(300) <= 26);
+}
+
+#[test]
+#[ignore = "night: writes the segments of a day"]
+fn a_restore_after_a_day_reads_at_most_50_objects() {
+    let most = most_objects(24 * 3600 / 3);
+    println!("at most {most} objects");
+    assert!(most <= 50);
+}
+
+#[test]
+fn every_variant_is_caught() {
+    let variants: [(_, fn(u64)); 9] = [
+        ("BacksUpOnlyKeys", failures_lose_no_moment),
+        ("RestoresWholeSegments", failures_lose_no_moment),
+        ("ReleasesHistoryBeforeUpload", failures_lose_no_moment),
+        ("TakesExistingObjectForOwn", |_| a_clone_of_the_cluster_leaves_the_timeline()),
+        ("IgnoresChainOfHashes", |_| a_segment_of_another_history_is_refused()),
+        ("TrustsListedSegments", |_| {
+            a_missing_or_swapped_object_is_named_and_never_gives_wrong_data()
+        }),
+        ("TakesSilentKeyspaceForIdle", |_| {
+            a_time_after_a_lost_upload_is_refused_until_the_backup_has_caught_up()
+        }),
+        ("ExpiresBaseOfKeptMoment", |_| only_the_moments_before_the_retention_time_expire()),
+        ("ExpiresBeforeNextBase", |_| a_timeline_remains_until_the_next_one_has_a_base()),
+    ];
+    let mut search = broken::Search::new("backup");
+    for (name, scenario) in variants {
+        search.variant(name, None, 0..=0, |seed| {
+            scenario(seed);
+            Ok(())
+        });
+    }
+    search.end();
+}
