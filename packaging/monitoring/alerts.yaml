@@ -125,6 +125,15 @@ groups:
         annotations:
           summary: "A range of keyspace {{ $labels.keyspace }} holds up writes or watches. See `quorate status`."
           runbook: runbooks.md#a-range-is-stalled
+      - alert: QuorateBackup
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="backup"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="backup"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of keyspace {{ $labels.keyspace }} is behind, has a gap, or is prevented by its rules. See `quorate status`."
+          runbook: runbooks.md#a-backup-is-behind
       - alert: QuorateLargeRange
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="large_range"})

@@ -167,6 +167,17 @@ impl Backups {
         Ok(Self { settings: BackupSettings::of(catalog)?, targets: targets.collect() })
     }
 
+    /// Reads only the records that decide the [coverage](Backups::coverage) of one keyspace.
+    pub fn of_keyspace(catalog: &impl Catalog, keyspace: &Keyspace) -> Result<Self, Error> {
+        let mut backups = Self { settings: BackupSettings::of(catalog)?, targets: BTreeMap::new() };
+        if let Some(id) = keyspace.backup.target.or(backups.settings.target)
+            && let Some(target) = record(catalog, &keys::numbered(keys::TARGETS, id))?
+        {
+            backups.targets.insert(id, target);
+        }
+        Ok(backups)
+    }
+
     /// The archive that this cluster has, or would have, at a checked location.
     #[must_use]
     pub fn archive_at(&self, location: &Location) -> ArchiveId {

@@ -84,6 +84,13 @@ fn format(rows: &[Row]) -> String {
         }
         registry.register(name, help, family);
     }
+    let ages = Family::<Labels, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
+    for row in rows {
+        if let Some(backup) = &row.report.backup {
+            ages.get_or_create(&row.labels).set(backup.age_ms as f64 / 1e3);
+        }
+    }
+    registry.register("backup_age_seconds", "On the leader, for how long the backup has lacked a change", ages);
     let calls = Family::<Labels, Counter>::default();
     for row in rows {
         calls.get_or_create(&row.labels).inc_by(row.report.calls);

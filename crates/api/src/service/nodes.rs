@@ -35,6 +35,9 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 const PATIENCE_MIN_TIMEOUTS: u32 = 2;
 const PATIENCE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// The number of backups whose ages the status shows.
+const OLDEST_BACKUPS: usize = 10;
+
 /// What the records of all keyspaces say.
 #[derive(Default)]
 struct Survey {
@@ -91,6 +94,19 @@ pub(super) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
     pb::Node { id, name, locality, is_voter, duty, health, has_joined, disk: disk.into(), ..own }
 }
 
+/// The keyspaces with the highest of these ages, which are by range.
+fn oldest_backups(catalog: &View, ages_ms: BTreeMap<u64, u64>) -> Result<Vec<pb::BackupAge>, Error> {
+    let mut ages_ms = Vec::from_iter(ages_ms);
+    keep_top(&mut ages_ms, OLDEST_BACKUPS, |&(_, age_ms)| age_ms);
+    let mut oldest = Vec::new();
+    for (range, age_ms) in ages_ms {
+        if let Some(placed) = catalog.placed(node::RangeId(range))? {
+            oldest.push(pb::BackupAge { keyspace: placed.keyspace.name, age_ms });
+        }
+    }
+    Ok(oldest)
+}
+
 pub(crate) async fn list(
     context: Rc<Context>,
     request: pb::NodeListRequest,
@@ -127,7 +143,10 @@ pub(crate) async fn list(
     let sizes = reports.values().flat_map(|report| report.size_bytes.clone());
     let rates = reports.values().flat_map(|report| report.calls_per_s.clone());
     let problems = reports.values().flat_map(|report| &report.problems);
+    let ages_ms: BTreeMap<_, _> = reports.values().flat_map(|report| report.backup_ages_ms.clone()).collect();
     Ok(pb::NodeListResponse {
+        backed_up: ages_ms.len() as u64,
+        oldest_backups: oldest_backups(&handle.view(), ages_ms)?,
         nodes,
         problems: status::merge_problems(status::own_problems(&handle), problems),
         observer: Some(status::observer(&handle)),

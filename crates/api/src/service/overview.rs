@@ -87,7 +87,7 @@ pub(crate) async fn report(
     let own = handle.member_id();
     let nodes = handle.nodes();
     let figures = |(range, report): (RangeId, RangeReport)| {
-        let RangeReport { size_bytes, revision, keys, calls_per_s, leader, last, lags, .. } =
+        let RangeReport { size_bytes, revision, keys, calls_per_s, leader, last, lags, backup, .. } =
             report;
         let led_term = last?.term.0 * u64::from(leader == Some(NodeId(own)));
         let lag_entries = lags.iter().map(|&(_, lag)| lag).max().unwrap_or(0);
@@ -99,6 +99,8 @@ pub(crate) async fn report(
             keys,
             calls_per_s,
             lag_entries,
+            backup_age_ms: backup.as_ref().map(|status| status.age_ms),
+            backup_revision: backup.and_then(|status| status.revision).unwrap_or(0),
         };
         (led_term > 0 || leader.is_none() || calls_per_s > 0).then_some(found)
     };
@@ -243,6 +245,7 @@ pub(super) fn describe(
         keys,
         leaderless_ranges,
         lag_entries,
+        backup: Some(pb::BackupStatus { age_ms: newest.backup_age_ms, revision: newest.backup_revision, ..Default::default() }),
         ..Default::default()
     };
     for replica in &placed.range.placement.replicas {

@@ -131,6 +131,12 @@ pub(crate) async fn replicas(
             revision,
             keys,
             calls_per_s,
+            backup: report.backup.map(|status| pb::BackupStatus {
+                age_ms: Some(status.age_ms),
+                revision: status.revision.unwrap_or(0),
+                error: status.error.unwrap_or_default(),
+                ..Default::default()
+            }),
             ..pb::Keyspace::default()
         };
         let (last_term, last_index) = last.map_or((0, 0), |last| (last.term.0, last.index.0));
@@ -181,7 +187,12 @@ pub(crate) async fn report(
     // The size of a root includes its data ranges.
     let is_first = |&(range, _): &(u64, u64)| matches!(handle.view().descriptor(RangeId(range)), Ok(Some(found)) if found.root().is_none());
     let searched = if request.largest_keys { &sizes[..] } else { &[] };
+    let backup_age = |(range, report): &(RangeId, RangeReport)| {
+        let status = report.backup.as_ref().filter(|status| status.revision.is_some())?;
+        Some((range.0, status.age_ms))
+    };
     Ok(pb::PeerReportResponse {
+        backup_ages_ms: led.iter().filter_map(backup_age).collect(),
         node: Some(pb::Node { leaders, ..own_node(handle) }),
         problems: super::status::own_problems(handle),
         lag_entries,

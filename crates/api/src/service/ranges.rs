@@ -230,12 +230,30 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
     pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
 }
 
+/// Combines what the catalog wants of a backup with what its leader has reported.
+fn backup_status(handle: &Handle, placed: &Placed, reported: Option<pb::BackupStatus>) -> Option<pb::BackupStatus> {
+    if placed.range.root().is_some() {
+        return None;
+    }
+    let backups = catalog::Backups::of_keyspace(&handle.catalog().view(), &placed.keyspace).ok()?;
+    Some(match backups.coverage(&placed.keyspace) {
+        catalog::Coverage::Off => pb::BackupStatus::default(),
+        catalog::Coverage::Constrained => pb::BackupStatus { coverage: pb::BackupCoverage::BackupConstrained.into(), ..Default::default() },
+        catalog::Coverage::Target(target) => pb::BackupStatus {
+            coverage: pb::BackupCoverage::BackupOn.into(),
+            url: target.location.url.clone(),
+            ..reported.unwrap_or_default()
+        },
+    })
+}
+
 pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
     let mut problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
     if placed.is_root() && placed.keyspace.owes_bump() {
         problems.push(catalog::OWES_BUMP.to_owned());
     }
+    let backup = backup_status(handle, &placed, state.backup);
     let own_state = shown_state(placed.state(&handle.nodes()));
     // A root shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
@@ -278,6 +296,7 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         },
         span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
         problems,
+        backup,
         joining: with(ReplicaState::Joining),
         leaving: with(ReplicaState::Leaving),
         move_reason: placement.reason().to_string(),

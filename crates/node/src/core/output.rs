@@ -112,6 +112,8 @@ pub struct RangeReport {
     pub revision: i64,
     /// The number of keys. A root counts those of its data ranges.
     pub keys: u64,
+    /// The backup of the keyspace, if this member writes it. The driver adds it.
+    pub backup: Option<backup::Status>,
 }
 
 /// A snapshot to send to a peer.

@@ -267,7 +267,7 @@ impl CoreThread {
                 Input::Frame(from, bytes)
             }
             Event::Describe(ranges, reply, _permits) => {
-                let _ = reply.send(ranges.into_iter().map(|range| self.describe(range)).collect());
+                let _ = reply.send(ranges.into_iter().map(|range| self.describe(now, range)).collect());
                 return Ok(None);
             }
             Event::RangesLed(reply) => {
@@ -284,9 +284,10 @@ impl CoreThread {
         Ok(None)
     }
 
-    fn describe(&mut self, range: RangeId) -> Result<RangeReport, Error> {
+    fn describe(&mut self, now: Duration, range: RangeId) -> Result<RangeReport, Error> {
         let (calls, calls_per_s) = self.calls().of(range);
-        Ok(RangeReport { calls, calls_per_s, ..self.shard.describe(range)? })
+        let backup = self.shard.backup_status(now, range);
+        Ok(RangeReport { calls, calls_per_s, backup, ..self.shard.describe(range)? })
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {

@@ -128,6 +128,29 @@ pub struct Keyspace {
     /// The nodes that do not run their replica of this range, because it has crashed them.
     #[prost(uint64, repeated, tag = "31")]
     pub isolated: ::prost::alloc::vec::Vec<u64>,
+    /// Its continuous backup. A data range has none.
+    #[prost(message, optional, tag = "32")]
+    pub backup: ::core::option::Option<BackupStatus>,
+}
+/// How far the continuous backup of a keyspace has come.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStatus {
+    /// Whether it has one.
+    #[prost(enumeration = "BackupCoverage", tag = "1")]
+    pub coverage: i32,
+    /// The URL of its target.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// For how long the backup has lacked a change: 0 if the keyspace is idle, and up to about one interval if it is busy. Absent
+    /// if no leader has reported it.
+    #[prost(uint64, optional, tag = "3")]
+    pub age_ms: ::core::option::Option<u64>,
+    /// The last revision that its current timeline can restore. 0: the first base is not complete yet.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    /// Why the last upload has failed, if it has. The service Monitor leaves this field out.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
 }
 /// The settings of a keyspace, as requests, responses, the catalog and backups have them. An absent setting keeps its value in an
 /// update, and otherwise has its default.
@@ -401,6 +424,39 @@ pub struct RangeMoveRequest {
     #[prost(uint64, tag = "3")]
     pub to: u64,
 }
+/// Whether a keyspace is backed up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BackupCoverage {
+    /// No target applies to it, or it is not ready.
+    BackupOff = 0,
+    /// Its rules have constraints, which the target of the cluster may violate.
+    BackupConstrained = 1,
+    /// Its leader uploads its changes.
+    BackupOn = 2,
+}
+impl BackupCoverage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::BackupOff => "BACKUP_OFF",
+            Self::BackupConstrained => "BACKUP_CONSTRAINED",
+            Self::BackupOn => "BACKUP_ON",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BACKUP_OFF" => Some(Self::BackupOff),
+            "BACKUP_CONSTRAINED" => Some(Self::BackupConstrained),
+            "BACKUP_ON" => Some(Self::BackupOn),
+            _ => None,
+        }
+    }
+}
 /// What the clients of a keyspace get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -539,6 +595,22 @@ pub struct NodeListResponse {
     /// The node that has answered.
     #[prost(message, optional, tag = "12")]
     pub observer: ::core::option::Option<Observer>,
+    /// The number of keyspaces whose leaders report a backup that can be restored.
+    #[prost(uint64, tag = "20")]
+    pub backed_up: u64,
+    /// The ten of them with the oldest backups, in order.
+    #[prost(message, repeated, tag = "21")]
+    pub oldest_backups: ::prost::alloc::vec::Vec<BackupAge>,
+}
+/// The age of one backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupAge {
+    /// The name of its keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// See BackupStatus.age_ms.
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
 }
 /// The node that has answered a request from its own knowledge.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -968,6 +1040,9 @@ pub struct PeerReportResponse {
     /// The problems that it knows.
     #[prost(message, repeated, tag = "7")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// By range, the ages of the backups that it writes, if they can be restored.
+    #[prost(map = "uint64, uint64", tag = "20")]
+    pub backup_ages_ms: ::std::collections::HashMap<u64, u64>,
 }
 /// Lets a node remove the lost replicas of the catalog by force.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1665,6 +1740,12 @@ pub struct ReplicaFigures {
     /// The number of committed entries that its slowest follower lacks.
     #[prost(uint64, tag = "7")]
     pub lag_entries: u64,
+    /// See BackupStatus.age_ms.
+    #[prost(uint64, optional, tag = "8")]
+    pub backup_age_ms: ::core::option::Option<u64>,
+    /// See BackupStatus.revision.
+    #[prost(int64, tag = "9")]
+    pub backup_revision: i64,
 }
 /// Asks a node for the samples of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

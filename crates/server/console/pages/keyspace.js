@@ -10,7 +10,7 @@ import { Bar, Card, Figures, Heading, Pager, Pending, Table, WindowChoice, html,
 import { ClientRanking } from './clients.js';
 import { keyLink } from './key.js';
 import { entrySize } from './keys.js';
-import { RangeState, quota, reported } from './keyspaces.js';
+import { RangeState, backupAge, quota, reported } from './keyspaces.js';
 import { Login } from './login.js';
 
 const RANGES_PER_PAGE = 25;
@@ -41,7 +41,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     ${(first.state || first.problems || first.leaderless_ranges || !first.leader) && html`<p><${RangeState} range=${first} nameOf=${nameOf} /></p>`}
     <${Figures} items=${[
       ['Keys', reported(count, 'keys')(first)], ['Size with history', reported(size, 'size_bytes')(first)], ['Quota', quota(first)],
-      ['Requests', rate(first.calls_per_s)], ['Revision', reported(count, 'revision')(first)],
+      ['Requests', rate(first.calls_per_s)], ['Revision', reported(count, 'revision')(first)], ['Backup', backupAge(first)],
     ]} />
     <${Card} title="Requests by key and time" tools=${html`<${WindowChoice} value=${windowS} onChange=${setWindowS} />`}>
       <${HeatMap} keyspace=${keyspace} activity=${poll.data} />

@@ -2,7 +2,7 @@
 
 import { createKeyspace } from '../actions.js';
 import { administer } from '../api.js';
-import { count, namer, number, plural, rate, size } from '../format.js';
+import { count, duration, namer, number, plural, rate, size } from '../format.js';
 import { Badge, Bar, Card, Choice, Heading, Pager, Pending, Search, Table, html, link, usePoll, useState } from '../ui.js';
 
 const PAGE_LENGTH = 50;
@@ -44,6 +44,15 @@ export function quota({ settings = {}, size_bytes: used }) {
   return bytes ? html`${size(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : share >= QUOTA_WARNING ? 'warn' : ''} />` : 'none';
 }
 
+/** For how long the backup of a keyspace has lacked a change. */
+export function backupAge({ backup = {} }) {
+  if (!backup.coverage) return 'none';
+  if (backup.coverage === 'BACKUP_CONSTRAINED') return html`<${Badge} kind="warn">none: constraints<//>`;
+  if (backup.age_ms === undefined) return 'unknown';
+  if (!backup.revision) return html`<${Badge} kind="warn">no base yet<//>`;
+  return number(backup.age_ms) ? `${duration(Math.ceil(number(backup.age_ms) / 1000))} behind` : 'current';
+}
+
 export function KeyspacesPage({ cluster, act }) {
   const [query, setQuery] = useState({ text: '', order: 'NAME', skip: 0 });
   const poll = usePoll((signal) => administer('monitor/ranges', { ...query, text: query.text.trim().toLowerCase(), limit: PAGE_LENGTH }, signal), [query]);
@@ -64,6 +73,7 @@ export function KeyspacesPage({ cluster, act }) {
         ['Keys', reported(count, 'keys'), 'number optional'],
         ['Size', reported(size, 'size_bytes'), 'number'],
         ['Quota', quota, 'number optional'],
+        ['Backup', backupAge, 'number optional'],
         ['Requests', (one) => rate(one.calls_per_s), 'number'],
       ]} />`}
       <${Pager} skip=${query.skip} length=${PAGE_LENGTH} total=${number(poll.data?.total)} onChange=${change('skip')} />
