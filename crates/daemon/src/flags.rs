@@ -307,6 +307,12 @@ flags! {
             background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
             /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 33554432]
             move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" u64;
+            /// Number of keyspaces whose changes each core thread uploads to one backup target at a time. It writes a quarter
+            /// as many bases [default: 16]
+            backup_uploads: "backup-uploads" "QUORATE_BACKUP_UPLOADS" u64;
+            /// Memory in which a restore sorts the changes after its base. With more changes, it reads them several times.
+            /// A node runs four restores at a time [default: 134217728]
+            restore_sort_bytes: "restore-sort-bytes" "QUORATE_RESTORE_SORT_BYTES" u64;
             /// Maximum number of keyspaces, without default [default: 100000]
             max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
             /// Maximum number of running jobs, and of ended ones that `quorate job list --all` shows [default: 1000]

@@ -90,7 +90,11 @@ fn format(rows: &[Row]) -> String {
             ages.get_or_create(&row.labels).set(backup.age_ms as f64 / 1e3);
         }
     }
-    registry.register("backup_age_seconds", "On the leader, for how long the backup has lacked a change", ages);
+    registry.register(
+        "backup_age_seconds",
+        "On the leader, for how long the backup has lacked a change",
+        ages,
+    );
     let calls = Family::<Labels, Counter>::default();
     for row in rows {
         calls.get_or_create(&row.labels).inc_by(row.report.calls);

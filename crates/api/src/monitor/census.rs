@@ -118,7 +118,8 @@ impl Census {
             let is_fresh = self.fresh(node).is_some();
             for &replica in self.reports.get(&node.id).iter().flat_map(|one| &one.content.replicas)
             {
-                let past = ReplicaFigures { led_term: 0, calls_per_s: 0, backup_age_ms: None, ..replica };
+                let past =
+                    ReplicaFigures { led_term: 0, calls_per_s: 0, backup_age_ms: None, ..replica };
                 let new = if is_fresh { replica } else { past };
                 let known = all.entry(new.range).or_default();
                 known.calls_per_s = known.calls_per_s.saturating_add(new.calls_per_s);

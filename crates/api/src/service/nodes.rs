@@ -95,7 +95,10 @@ pub(super) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
 }
 
 /// The keyspaces with the highest of these ages, which are by range.
-fn oldest_backups(catalog: &View, ages_ms: BTreeMap<u64, u64>) -> Result<Vec<pb::BackupAge>, Error> {
+fn oldest_backups(
+    catalog: &View,
+    ages_ms: BTreeMap<u64, u64>,
+) -> Result<Vec<pb::BackupAge>, Error> {
     let mut ages_ms = Vec::from_iter(ages_ms);
     keep_top(&mut ages_ms, OLDEST_BACKUPS, |&(_, age_ms)| age_ms);
     let mut oldest = Vec::new();
@@ -143,7 +146,8 @@ pub(crate) async fn list(
     let sizes = reports.values().flat_map(|report| report.size_bytes.clone());
     let rates = reports.values().flat_map(|report| report.calls_per_s.clone());
     let problems = reports.values().flat_map(|report| &report.problems);
-    let ages_ms: BTreeMap<_, _> = reports.values().flat_map(|report| report.backup_ages_ms.clone()).collect();
+    let ages_ms: BTreeMap<_, _> =
+        reports.values().flat_map(|report| report.backup_ages_ms.clone()).collect();
     Ok(pb::NodeListResponse {
         backed_up: ages_ms.len() as u64,
         oldest_backups: oldest_backups(&handle.view(), ages_ms)?,

@@ -87,8 +87,9 @@ pub(crate) async fn report(
     let own = handle.member_id();
     let nodes = handle.nodes();
     let figures = |(range, report): (RangeId, RangeReport)| {
-        let RangeReport { size_bytes, revision, keys, calls_per_s, leader, last, lags, backup, .. } =
-            report;
+        let RangeReport {
+            size_bytes, revision, keys, calls_per_s, leader, last, lags, backup, ..
+        } = report;
         let led_term = last?.term.0 * u64::from(leader == Some(NodeId(own)));
         let lag_entries = lags.iter().map(|&(_, lag)| lag).max().unwrap_or(0);
         let found = pb::ReplicaFigures {
@@ -245,7 +246,11 @@ pub(super) fn describe(
         keys,
         leaderless_ranges,
         lag_entries,
-        backup: Some(pb::BackupStatus { age_ms: newest.backup_age_ms, revision: newest.backup_revision, ..Default::default() }),
+        backup: Some(pb::BackupStatus {
+            age_ms: newest.backup_age_ms,
+            revision: newest.backup_revision,
+            ..Default::default()
+        }),
         ..Default::default()
     };
     for replica in &placed.range.placement.replicas {

@@ -231,14 +231,21 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
 }
 
 /// Combines what the catalog wants of a backup with what its leader has reported.
-fn backup_status(handle: &Handle, placed: &Placed, reported: Option<pb::BackupStatus>) -> Option<pb::BackupStatus> {
+fn backup_status(
+    handle: &Handle,
+    placed: &Placed,
+    reported: Option<pb::BackupStatus>,
+) -> Option<pb::BackupStatus> {
     if placed.range.root().is_some() {
         return None;
     }
     let backups = catalog::Backups::of_keyspace(&handle.catalog().view(), &placed.keyspace).ok()?;
     Some(match backups.coverage(&placed.keyspace) {
         catalog::Coverage::Off => pb::BackupStatus::default(),
-        catalog::Coverage::Constrained => pb::BackupStatus { coverage: pb::BackupCoverage::BackupConstrained.into(), ..Default::default() },
+        catalog::Coverage::Constrained => pb::BackupStatus {
+            coverage: pb::BackupCoverage::BackupConstrained.into(),
+            ..Default::default()
+        },
         catalog::Coverage::Target(target) => pb::BackupStatus {
             coverage: pb::BackupCoverage::BackupOn.into(),
             url: target.location.url.clone(),

@@ -124,7 +124,10 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("split", split_mode(keyspace))
         .with("range_bytes", keyspace.settings().range_bytes())
         .with_nonzero("span", keyspace.span.as_ref().map(span))
-        .with_nonzero("backup", keyspace.backup.as_ref().filter(|backup| !backup.url.is_empty()).map(backup_object))
+        .with_nonzero(
+            "backup",
+            keyspace.backup.as_ref().filter(|backup| !backup.url.is_empty()).map(backup_object),
+        )
         .with("is_manual", keyspace.is_manual)
         .with("joining", list(keyspace.joining.iter().copied()))
         .with("leaving", list(keyspace.leaving.iter().copied()))
@@ -133,7 +136,10 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
 }
 
 fn backup_object(backup: &BackupStatus) -> Object {
-    let object = Object::default().with("url", backup.url.as_str()).with("revision", backup.revision).with("error", backup.error.as_str());
+    let object = Object::default()
+        .with("url", backup.url.as_str())
+        .with("revision", backup.revision)
+        .with("error", backup.error.as_str());
     match backup.age_ms {
         Some(age_ms) => object.with("age_ms", age_ms),
         None => object,
@@ -145,10 +151,14 @@ fn backup_text(backup: &BackupStatus) -> String {
     let BackupStatus { url, age_ms, revision, error, .. } = backup;
     let progress = match (backup.coverage(), age_ms) {
         (BackupCoverage::BackupOff, _) => return String::new(),
-        (BackupCoverage::BackupConstrained, _) => return "none, because of its constraints".to_owned(),
+        (BackupCoverage::BackupConstrained, _) => {
+            return "none, because of its constraints".to_owned();
+        }
         (_, None) => "unknown without a leader".to_owned(),
         _ if *revision == 0 => "waiting for its base".to_owned(),
-        (_, Some(age_ms)) => format!("{}, up to revision {revision}", super::status::backup_age(*age_ms)),
+        (_, Some(age_ms)) => {
+            format!("{}, up to revision {revision}", super::status::backup_age(*age_ms))
+        }
     };
     let separator = if error.is_empty() { "" } else { ": " };
     format!("{progress}, at {url}{separator}{error}")

@@ -71,16 +71,29 @@ pub(super) fn write_problems(cluster: &NodeListResponse, out: &mut String) {
 
 /// The age of a backup.
 pub(super) fn backup_age(age_ms: u64) -> String {
-    if age_ms == 0 { "current".to_owned() } else { format!("{} behind", seconds(age_ms.div_ceil(1000))) }
+    if age_ms == 0 {
+        "current".to_owned()
+    } else {
+        format!("{} behind", seconds(age_ms.div_ceil(1000)))
+    }
 }
 
-fn backups(NodeListResponse { keyspaces, backed_up, oldest_backups, .. }: &NodeListResponse) -> String {
+fn backups(
+    NodeListResponse { keyspaces, backed_up, oldest_backups, .. }: &NodeListResponse,
+) -> String {
     if *backed_up == 0 {
         return "No keyspace reports a backup: see `quorate backup --help`.\n\n".to_owned();
     }
-    let ages: Vec<_> = oldest_backups.iter().map(|one| format!("{} ({})", one.keyspace, backup_age(one.age_ms))).collect();
-    let rest = if (ages.len() as u64) < *keyspaces { ". `quorate backup status` lists all" } else { "" };
-    format!("Backups of {backed_up} of {keyspaces} keyspaces, the oldest first: {}{rest}.\n\n", ages.join(", "))
+    let ages: Vec<_> = oldest_backups
+        .iter()
+        .map(|one| format!("{} ({})", one.keyspace, backup_age(one.age_ms)))
+        .collect();
+    let rest =
+        if (ages.len() as u64) < *keyspaces { ". `quorate backup status` lists all" } else { "" };
+    format!(
+        "Backups of {backed_up} of {keyspaces} keyspaces, the oldest first: {}{rest}.\n\n",
+        ages.join(", ")
+    )
 }
 
 impl Status {
@@ -94,7 +107,14 @@ impl Status {
             .with("keyspaces", cluster.keyspaces)
             .with("moving", cluster.moving)
             .with("backed_up", cluster.backed_up)
-            .with("oldest_backups", list(cluster.oldest_backups.iter().map(|one| Object::default().with("keyspace", one.keyspace.as_str()).with("age_ms", one.age_ms))))
+            .with(
+                "oldest_backups",
+                list(cluster.oldest_backups.iter().map(|one| {
+                    Object::default()
+                        .with("keyspace", one.keyspace.as_str())
+                        .with("age_ms", one.age_ms)
+                })),
+            )
             .with("problems", list(cluster.problems.iter().map(problem_object)))
             .with("nodes", list(cluster.nodes.iter().map(node_object)))
     }

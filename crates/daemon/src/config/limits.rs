@@ -40,6 +40,17 @@ pub(super) fn read_for_node(
     let batch = flags.compaction_batch_limit.filter(|&changes| changes > 0);
     set(&mut node.compaction_batch, size("compaction-batch-limit", batch)?);
 
+    if flags.backup_uploads == Some(0)
+        || flags.restore_sort_bytes.is_some_and(|bytes| bytes < 1 << 20)
+    {
+        return Err(
+            "--backup-uploads must be at least 1, and --restore-sort-bytes at least 1048576"
+                .to_owned(),
+        );
+    }
+    set(&mut node.core.backup.uploads, size("backup-uploads", flags.backup_uploads)?);
+    set(&mut node.core.backup.sort_bytes, size("restore-sort-bytes", flags.restore_sort_bytes)?);
+
     let catalog = &mut node.core.catalog_limits;
     set(&mut catalog.keyspaces_max, flags.max_keyspaces);
     set(&mut catalog.jobs_max, flags.max_jobs);

@@ -267,7 +267,8 @@ impl CoreThread {
                 Input::Frame(from, bytes)
             }
             Event::Describe(ranges, reply, _permits) => {
-                let _ = reply.send(ranges.into_iter().map(|range| self.describe(now, range)).collect());
+                let _ =
+                    reply.send(ranges.into_iter().map(|range| self.describe(now, range)).collect());
                 return Ok(None);
             }
             Event::RangesLed(reply) => {

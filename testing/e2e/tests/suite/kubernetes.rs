@@ -337,6 +337,57 @@ fn no_call_fails_and_no_cache_is_rebuilt_while_ranges_split() {
     check(run_clients(true));
 }
 
+/// The cache has a pod that the backup lacks. It must drop that pod, although the API server keeps running.
+#[test]
+#[ignore = "night: needs kube-apiserver"]
+fn a_cache_follows_the_restore_of_a_destroyed_cluster() {
+    let scenario = || {
+        let mut s3 = e2e::seaweed::Seaweed::start()?;
+        let mut store = Store::start(&format!("--split-at={BOUNDARIES}"))?;
+        let access = format!("{} --credentials={}", s3.https_url("backups"), s3.credentials_file());
+        s3.wait_writable()?;
+        store.administer(&format!("backup enable {access}"))?;
+        let server = ApiServer::start(&store.files, &store.endpoints, true)?;
+        server.send("POST", "/api/v1/namespaces", &json!({ "metadata": { "name": "a" } }))?;
+        let create = |pod| server.send("POST", "/api/v1/namespaces/a/pods", &new_pod(pod));
+        let cache_has = |expected: &[&str]| {
+            let cached = || {
+                let list = json(output(&mut server.curl("/api/v1/pods?resourceVersion=0"))).ok()?;
+                let names = list["items"].as_array()?.iter().map(|pod| &pod["metadata"]["name"]);
+                if names.eq(expected) { revision(&list).ok() } else { None }
+            };
+            wait_for(&format!("a cache with {expected:?}"), 3 * TIMEOUT, cached)
+                .with_context(|| server.log())
+        };
+        let kept = revision(&create("kept")?)?;
+        let uploaded = || {
+            json(store.administer("keyspace show prod -w json")).ok()?["backup"]["revision"]
+                .as_u64()
+        };
+        wait_for("the upload", TIMEOUT, || uploaded().filter(|&revision| revision >= kept))?;
+        s3.kill()?;
+        create("lost")?;
+        cache_has(&["kept", "lost"])?;
+
+        for node in &mut store.cluster.servers {
+            node.kill()?;
+            node.wipe()?;
+        }
+        s3.restart()?;
+        for node in &mut store.cluster.servers {
+            node.restart()?;
+        }
+        wait_for("the new cluster", TIMEOUT, || store.administer("get k").ok())?;
+        store.administer(&format!("backup restore --all --from={access}"))?;
+
+        let watch = Watch::start(&server, cache_has(&["kept"])?)?;
+        let new = revision(&create("new")?)?;
+        ensure!(watch.events_up_to(new)?.len() == 1, "the watch has other events");
+        cache_has(&["kept", "new"]).map(drop)
+    };
+    check(scenario());
+}
+
 fn run_clients(splits: bool) -> Result<()> {
     let (what, rounds, options) = match splits {
         true => ("splits", 100, "--split=never".to_owned()),

@@ -14,6 +14,7 @@ mod catch_up;
 mod clients;
 mod cluster;
 mod console;
+mod continuous_backup;
 mod corrupt_check;
 mod differential;
 mod discovery;
