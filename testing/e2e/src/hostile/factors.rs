@@ -43,6 +43,19 @@ pub const FACTORS: &[Factor] = &[
         raise: |plan, rng| plan.resizes = rng.choose(&[1, 16, 200]),
     },
     Factor {
+        name: "backups",
+        limits: &[
+            "uploads of backups",
+            "compacted history and changes",
+            "memory for the changes in a restore",
+        ],
+        raise: |plan, rng| {
+            plan.backup_wait_bytes = Some(rng.choose(&[1 << 20, 1 << 30]));
+            call(plan, rng, &[Call::Leases, Call::Roles, Call::DeleteAll { prev_kv: false }]);
+            call(plan, rng, &[Call::Compact]);
+        },
+    },
+    Factor {
         name: "long keys",
         limits: &["size of a request", "work for a write after its timeout"],
         raise: |plan, rng| {

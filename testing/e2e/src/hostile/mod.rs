@@ -185,6 +185,13 @@ impl Testbed {
     fn attack(&mut self, name: &str, plan: &Plan) -> Result<String> {
         let urls = self.nodes.urls[self.is_forwarded.into()..].to_vec();
         let nodes = Nodes { urls, ..self.nodes.clone() };
+        let backups = self.cluster.file(&format!("{name}.backups"));
+        let enable =
+            format!("backup enable file://{} --only={name} --interval=200ms", backups.display());
+        if let Some(bytes) = plan.backup_wait_bytes {
+            std::fs::create_dir(&backups)?;
+            self.administer(&format!("{enable} --wait-bytes={bytes}"), true)?;
+        }
         let tenant = self.runtime.block_on(Tenant::new(&nodes, name, plan.data))?;
         self.runtime.block_on(self.queue_resizes(name, plan))?;
         let mut quota_bytes = QUOTA_BYTES;
@@ -203,6 +210,12 @@ impl Testbed {
             let size_bytes = self.size_bytes(name)?;
             let bytes_max = quota_bytes + quota_bytes / 4 + (4 << 20);
             ensure!(size_bytes <= bytes_max, "{size_bytes} bytes in a quota of {quota_bytes}");
+        }
+        if plan.backup_wait_bytes.is_some() {
+            // This waits for a new base if the attack has caused a gap.
+            self.administer(&enable, true)?;
+            self.administer(&format!("backup restore {name} --as=from-{name}"), true)?;
+            self.administer(&format!("keyspace delete from-{name} --yes"), true)?;
         }
         if plan.is_restored {
             let file = self.cluster.file(&format!("{name}.db")).display().to_string();
