@@ -372,7 +372,7 @@ fn a_replaced_state_does_not_count_towards_the_quota() {
     for config in &mut configs {
         config.limits.quota_bytes = Some(3 << 20);
         config.snapshot_catchup_entries = 1;
-        // No election may interrupt a write, and the replaced state must remain until the end.
+        // No election may interrupt a write, and no checkpoint may correct the size of the range.
         config.election_timeout *= 5;
         config.checkpoint_interval *= 100;
     }
@@ -392,8 +392,8 @@ fn a_replaced_state_does_not_count_towards_the_quota() {
     let restarted = Node::start(&configs[behind]).unwrap();
     let handle = &data(&restarted);
     run(support::serves(handle));
-    let (_, engine_bytes) = handle.state_bytes().unwrap();
-    assert!(engine_bytes > 3 << 20, "the member has not received a snapshot");
+    // The size of the engine does not show this, because a task may have removed the replaced state already.
+    assert!(support::received_snapshots(&restarted) > 0, "the member has not received a snapshot");
     run(leader.move_leader(handle.member_id())).unwrap();
     // The member measures its state twice per second.
     let began = Instant::now();

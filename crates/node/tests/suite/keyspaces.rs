@@ -252,22 +252,11 @@ fn a_member_receives_snapshots_after_an_outage() {
         nodes.iter().all(|node| node.handle().status().ranges_awake == ALWAYS_AWAKE)
     }));
     nodes.push(Node::start(&configs[2]).unwrap());
-    run(until(async || received(&nodes[2]) >= NAMES.len() as u64));
+    run(until(async || crate::support::received_snapshots(&nodes[2]) >= NAMES.len() as u64));
     nodes.remove(0).stop();
     assert_contents(&nodes[1]);
     stop(nodes);
     let nodes = start(&configs[1..]);
     assert_contents(&nodes[1]);
     stop(nodes);
-}
-
-/// The number of snapshots that a node has received, according to its metrics.
-fn received(node: &Node) -> u64 {
-    let mut registry = prometheus_client::registry::Registry::default();
-    node.handle().register_metrics(&mut registry);
-    let mut text = String::new();
-    prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-    let line =
-        text.lines().find(|line| line.starts_with("etcd_network_snapshot_receive_success_total "));
-    line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_else(|| panic!("{text}"))
 }

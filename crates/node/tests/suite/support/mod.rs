@@ -66,3 +66,14 @@ pub(crate) fn data(node: &Node) -> Handle {
     };
     std::thread::spawn(move || run(find)).join().unwrap()
 }
+
+/// The number of snapshots that a node has received, according to its metrics.
+pub(crate) fn received_snapshots(node: &Node) -> u64 {
+    let mut registry = prometheus_client::registry::Registry::default();
+    node.handle().register_metrics(&mut registry);
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+    let line =
+        text.lines().find(|line| line.starts_with("etcd_network_snapshot_receive_success_total "));
+    line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_else(|| panic!("{text}"))
+}
