@@ -11,6 +11,7 @@
 //! | module | decides |
 //! |---|---|
 //! | `nodes` | how healthy each node is, and which node relays around a broken link |
+//! | `clocks` | whether the wall clock of this node is wrong, and which time it uses then |
 //! | `controller` | on the leader of the catalog: where replicas and leaders should be |
 //! | `busy` | for the controller: which split keyspaces spread by their load |
 //! | `jobs` | which copies and restores this node writes |
@@ -20,6 +21,7 @@
 //! Each part is a closed type, and `Control` passes facts to it. The first shard of a node calls `Control`, and executes its commands.
 
 mod busy;
+mod clocks;
 mod controller;
 mod disk;
 mod jobs;
@@ -36,6 +38,7 @@ use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, WriteId};
 use mvcc::{Reader, View};
 
+use clocks::Clocks;
 use controller::{Controller, Plan};
 use disk::Disks;
 use jobs::Jobs;
@@ -185,6 +188,7 @@ pub struct Control {
     known: Known,
     observer: Observer,
     quorum: QuorumWatch,
+    clocks: Clocks,
     disks: Disks,
     controller: Controller,
     jobs: Jobs,
@@ -204,6 +208,7 @@ impl Control {
         Self {
             observer: Observer::default(),
             quorum: QuorumWatch::default(),
+            clocks: Clocks::default(),
             disks: Disks::new(config),
             controller: Controller::default(),
             jobs: Jobs::default(),
@@ -289,6 +294,7 @@ impl Control {
         let Known { config, catalog, view, .. } = &mut self.known;
         let catalog = catalog.view();
         view.links.set_peers(now, peers);
+        self.clocks.set_peers(peers);
         view.nodes.settings = catalog.settings()?;
         view.nodes.all = catalog.nodes()?;
         view.patience = view.nodes.settings.patience(config.settings.dead_after);
@@ -331,7 +337,11 @@ impl Control {
     }
 
     /// A peer has reported on itself.
-    pub fn peer_reports(&mut self, peer: NodeId, report: NodeReport) {
+    pub fn peer_reports(&mut self, now: Duration, peer: NodeId, report: NodeReport) {
+        if let Some(unix_time_ms) = report.unix_time_ms {
+            self.clocks.peer_reports(now, peer, unix_time_ms);
+            self.known.view.set_clock(self.clocks.origin());
+        }
         if self.known.leadership.leader == Some(peer) {
             self.disks.leader_reports(peer, report.checkpoint_progress);
         }
@@ -340,9 +350,10 @@ impl Control {
 
     /// What this node reports to its peers.
     #[must_use]
-    pub fn report(&self) -> NodeReport {
+    pub fn report(&self, sent_at: Option<Duration>) -> NodeReport {
         NodeReport {
             checkpoint_progress: self.disks.checkpoint_progress(),
+            unix_time_ms: sent_at.and_then(|now| self.clocks.own_ms(now)),
             ..self.observer.report(self.view())
         }
     }
@@ -438,9 +449,11 @@ impl Control {
         self.observer.write_ends(now, id, &self.known.config, &mut self.known.view.nodes);
     }
 
-    /// The wall-clock time, in seconds since 1970.
-    pub fn set_wall_time(&mut self, seconds: u64) {
-        self.known.view.unix_time_s = seconds;
+    /// The wall-clock time since 1970.
+    pub fn set_wall_time(&mut self, now: Duration, unix_time: Duration) {
+        self.known.view.unix_time_s = unix_time.as_secs();
+        self.clocks.set_own(now, unix_time);
+        self.known.view.set_clock(self.clocks.origin());
     }
 
     /// The size of all ranges in the state engine.
@@ -570,6 +583,11 @@ impl Control {
 
     /// Updates the list, and reports its changes to the catalog.
     pub fn find_problems(&mut self, now: Duration) {
-        self.problems.find(self.known.at(now), &self.observer.stuck_shards, &mut self.commands);
+        self.problems.find(
+            self.known.at(now),
+            &self.observer.stuck_shards,
+            self.clocks.skew(),
+            &mut self.commands,
+        );
     }
 }

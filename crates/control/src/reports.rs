@@ -34,6 +34,9 @@ pub struct NodeReport {
     pub(crate) refused_keyspaces: Vec<u64>,
     #[prost(message, optional, tag = "11")]
     pub(crate) stuck_shards: Option<StuckShards>,
+    /// Its own wall clock, in milliseconds since 1970.
+    #[prost(uint64, optional, tag = "12")]
+    pub(crate) unix_time_ms: Option<u64>,
 }
 
 /// The shards of a node that have been stuck for a while.

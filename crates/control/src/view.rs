@@ -1,5 +1,7 @@
 //! What control tells the ranges of its node.
 
+use std::time::Duration;
+
 use multiraft::NodeId;
 use mvcc::engine::Merging;
 
@@ -27,6 +29,8 @@ pub struct NodeView {
     pub patience: catalog::Patience,
     /// The wall-clock time, in seconds since 1970. Safety does not depend on it.
     pub unix_time_s: u64,
+    /// The time since 1970 at which the monotonic clock was zero. If the clock of this node is wrong, this follows its peers.
+    pub clock_origin: Option<Duration>,
     /// What a shard must react to.
     pub marks: Marks,
 }
@@ -38,6 +42,8 @@ pub struct Marks {
     pub nodes: u64,
     /// Increases when the frames for a peer take a new relay.
     pub relays: u64,
+    /// Increases when the wall clock jumps.
+    pub clock_jumps: u64,
     /// The number of measurements of the disks.
     pub measurements: u64,
     /// The number of rounds of checkpoints. In a round, each range with new data writes it.
@@ -64,7 +70,23 @@ impl NodeView {
             disk_bytes: u64::MAX,
             merging: Merging::default(),
             unix_time_s: 0,
+            clock_origin: None,
             marks: Marks::default(),
+        }
+    }
+
+    /// The time of the clock for commit times, in milliseconds since 1970, or 0 while it is unknown.
+    #[must_use]
+    pub fn unix_time_ms(&self, now: Duration) -> u64 {
+        let time = self.clock_origin.map_or(Duration::ZERO, |origin| origin.saturating_add(now));
+        u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn set_clock(&mut self, origin: Option<Duration>) {
+        let before = std::mem::replace(&mut self.clock_origin, origin);
+        if before.unwrap_or_default().abs_diff(origin.unwrap_or_default()) > Duration::from_secs(1)
+        {
+            self.marks.clock_jumps += 1;
         }
     }
 

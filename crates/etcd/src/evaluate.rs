@@ -26,6 +26,7 @@ use crate::long::Long;
 use crate::machine::{Config, Leading, Machine};
 use crate::request::{Command, Part, Request, Response};
 use crate::split::{self, DistributedTxn, Scope};
+use crate::times;
 
 /// The result of an evaluation.
 #[derive(Clone, Debug, PartialEq)]
@@ -96,6 +97,7 @@ impl<E: Engine> Machine<E> {
             revision: leading.next_revision(&view),
             config: &self.config,
             size_bytes: self.size_bytes,
+            time_ms: leading.clock.read(self.clock_origin, now),
         };
         let checks =
             if bypasses_cache { &mut Checks::default() } else { &mut leading.keyspace.checks };
@@ -143,6 +145,8 @@ pub(crate) struct Evaluation<'a> {
     pub(crate) config: &'a Config,
     /// The size of the applied state.
     pub(crate) size_bytes: u64,
+    /// The commit time for a write.
+    pub(crate) time_ms: u64,
 }
 
 /// The result of an evaluation, before the leader acts on it.
@@ -224,7 +228,10 @@ impl<'a> Evaluation<'a> {
         if let Scope::Root(_) = self.scope {
             split::end_epochs(&mut draft)?;
         }
-        let write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
+        let mut write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
+        if let Some(write_batch) = &mut write_batch {
+            times::stamp(write_batch, self.time_ms);
+        }
         Ok(Outcome { response, event, write_batch })
     }
 

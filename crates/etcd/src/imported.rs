@@ -97,6 +97,7 @@ pub fn check_state(
         role_bytes: BTreeMap::new(),
     };
     checker.number("the revision", view.revision().0.cast_unsigned())?;
+    crate::times::check(view, pause)?;
     // Looking up millions of attached keys would take longer than the sender of a snapshot waits.
     let KeySpan { start, end } = KeySpan::prefix(meta::ATTACHED);
     let after = end.expect("the prefix is text");
@@ -181,7 +182,9 @@ impl Checker<'_> {
         } else if key == meta::GENERATION {
             self.number("the generation of the replicas", decode(key, value)?)
         } else {
-            let is_known = key == meta::COMPACTED || key == self.expected.own_row;
+            let is_known = key == meta::COMPACTED
+                || key.starts_with(meta::TIMES)
+                || key == self.expected.own_row;
             require(is_known || self.expected.origin == Origin::Cluster, || {
                 format!("the row {} is unknown", shown_key(key))
             })

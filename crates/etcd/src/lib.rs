@@ -35,6 +35,7 @@
 //! - [`Transaction`]: lets a function of the caller change keys. The catalog of a cluster uses it for the service Cluster.
 //! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
+//! - [`times`]: when each revision was written.
 //! - [`split`]: a keyspace in many ranges.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
 //!
@@ -96,6 +97,7 @@ mod replicas;
 mod request;
 pub mod restore;
 pub mod split;
+pub mod times;
 mod transaction;
 mod urls;
 pub mod watch;

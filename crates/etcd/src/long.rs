@@ -33,6 +33,7 @@ use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
 use crate::machine::{Applied, Machine, batch_of};
 use crate::request::Command;
 use crate::split::Scope;
+use crate::times::Recorder;
 
 /// An operation that needs more than [`Limits::rows_at_once`](crate::Limits::rows_at_once) or
 /// [`Limits::bytes_at_once`](crate::Limits::bytes_at_once). It has not changed anything yet.
@@ -112,6 +113,7 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view().monitored(allowance);
         let (config, size_bytes) = (self.config.clone(), self.size_bytes);
         let (term, revision) = (leading.term, leading.next_revision(&view));
+        let time_ms = leading.clock.read(self.clock_origin, now);
         move || {
             let (view, config, overlay, budget) = (&view, &config, None, None);
             let evaluation = Evaluation {
@@ -123,6 +125,7 @@ impl<E: Engine> Machine<E> {
                 revision,
                 config,
                 size_bytes,
+                time_ms,
             };
             let result = match &long {
                 Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),
@@ -193,7 +196,12 @@ impl<E: Engine> Machine<E> {
                 row,
                 (inserter.view().revision(), numbering),
             );
-            InsertionDone(batch.map(|(batch, applied)| (inserter.insert(batch), term, applied)))
+            InsertionDone(batch.and_then(|(mut batch, applied)| {
+                let view = inserter.view();
+                Recorder::default()
+                    .record(&mut batch, applied.time_ms, view.revision(), || view.clone())?;
+                Ok((inserter.insert(batch), term, applied))
+            }))
         }
     }
 

@@ -21,7 +21,7 @@
 //!    are applied, and when a leadership check that began after the evaluation has succeeded.
 //! 4. Call `follow` as soon as the leadership ends. It is unknown whether requests without a response will be applied.
 //!
-//! Times are monotonic and relative to any fixed point. Only the deadlines of leases depend on them.
+//! Times are monotonic and relative to any fixed point. Only the deadlines of leases and the commit times depend on them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +41,7 @@ use crate::limits::Limits;
 use crate::long::{Long, Running};
 use crate::meta;
 use crate::split::{self, Decision, DistributedTxn, Role, Scope, WriteId};
+use crate::times::{CommitClock, Recorder};
 
 /// The configuration of a state machine.
 #[derive(Clone, Debug)]
@@ -59,6 +60,8 @@ pub struct Config {
 pub struct Applied {
     /// The changes of users' keys, for watchers. [`View::previous`] returns the previous versions.
     pub commit: Option<Arc<Commit>>,
+    /// The [commit time](crate::times), or 0 if the entry has none.
+    pub time_ms: u64,
     /// The new compacted revision.
     pub compacted: Option<Revision>,
     /// Whether the entry has begun a corruption [`Check`](crate::Check), or has counted a hash for it.
@@ -137,6 +140,7 @@ pub(crate) fn batch_of(
     }
     let mut applied =
         Applied { proposed: write_batch.revision(), evaluated: true, ..Applied::default() };
+    applied.time_ms = write_batch.time_ms;
     match &numbering {
         Numbering::Dense => {}
         Numbering::Root => {
@@ -186,6 +190,8 @@ pub struct Machine<E: Engine> {
     pub(crate) work_bytes: u64,
     pub(crate) leading: Option<Leading>,
     pub(crate) role: Role,
+    pub(crate) clock_origin: Option<Duration>,
+    times: Recorder,
 }
 
 /// The data that only a leader has.
@@ -194,13 +200,23 @@ pub(crate) struct Leading {
     pub(crate) overlay: Overlay,
     pub(crate) keyspace: keyspace::Leader,
     pub(crate) long: Option<Running>,
+    pub(crate) clock: CommitClock,
 }
 
 impl<E: Engine> Machine<E> {
     /// Creates a state machine for `state`. It starts as a follower.
     #[must_use]
     pub fn open(state: State<E>, config: Config) -> Self {
-        Self { state, config, size_bytes: 0, work_bytes: 0, leading: None, role: Role::Whole }
+        Self {
+            state,
+            config,
+            size_bytes: 0,
+            work_bytes: 0,
+            leading: None,
+            role: Role::Whole,
+            clock_origin: None,
+            times: Recorder::default(),
+        }
     }
 
     /// The multi-version state, for reads, checkpoints and snapshots.
@@ -256,6 +272,12 @@ impl<E: Engine> Machine<E> {
         self.size_bytes = bytes;
     }
 
+    /// Sets the clock for [commit times](crate::times). `origin` is the time since 1970 at which the monotonic time was zero. Without
+    /// one, a leader repeats the latest commit time, if there is any.
+    pub fn set_clock(&mut self, origin: Option<Duration>) {
+        self.clock_origin = origin;
+    }
+
     /// Replaces [`Limits::quota_bytes`].
     pub fn set_quota(&mut self, bytes: Option<u64>) {
         self.config.limits.quota_bytes = bytes;
@@ -274,10 +296,12 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let (state, seed) = (Draft::new(&view, None), self.config.seed ^ term);
         let keyspace = keyspace::Leader::new(now, &state, seed, &self.config.limits)?;
+        let clock = CommitClock::after(&view)?;
         if let Some(data) = self.data_range_mut() {
             data.lead(term);
         }
-        self.leading = Some(Leading { term, overlay: Overlay::default(), keyspace, long: None });
+        self.leading =
+            Some(Leading { term, overlay: Overlay::default(), keyspace, long: None, clock });
         Ok(())
     }
 
@@ -351,13 +375,15 @@ impl<E: Engine> Machine<E> {
         row: Option<(Bytes, Option<Bytes>)>,
     ) -> Result<Applied, MalformedWriteBatch> {
         let decoded = self.take_decoded(term, write_batch);
-        let (batch, applied) = batch_of(
+        let (mut batch, applied) = batch_of(
             (index, term),
             write_batch,
             decoded,
             row,
             (self.state.revision(), self.numbering(index, term)),
         )?;
+        self.times
+            .record(&mut batch, applied.time_ms, self.state.revision(), || self.state.view())?;
         self.state.apply_unpublished(batch);
         if applied.is_proposal() {
             self.entry_applied(now, term, &applied);
@@ -469,6 +495,7 @@ impl<E: Engine> Machine<E> {
                 revision: leading.next_revision(&view),
                 config: &self.config,
                 size_bytes: self.size_bytes,
+                time_ms: leading.clock.read(self.clock_origin, now),
             };
             match evaluation.expiry(id) {
                 _ if budget.as_ref().is_some_and(Budget::is_exhausted) => {

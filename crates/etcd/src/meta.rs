@@ -11,6 +11,7 @@
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
+//! | `time/head`, `time/page/` number | the table of [commit times](crate::times) |
 //!
 //! Numbers in keys are big endian, so that the rows are sorted by number. Lease IDs are signed, so their sign bit is
 //! inverted.
@@ -30,6 +31,7 @@ pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
 pub(crate) const GENERATION: &[u8] = b"replicas";
 pub(crate) const LEASES: &[u8] = b"lease/";
+pub(crate) const TIMES: &[u8] = b"time/";
 
 /// A lease, as it is stored.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

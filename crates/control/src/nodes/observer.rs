@@ -95,13 +95,14 @@ impl Observer {
         self.has_suspect_disk = !nodes.own.has_slow_disk && self.latency.is_suspect(now, timeout);
     }
 
-    /// The report of this node, without its checkpoints.
+    /// The report of this node, without its checkpoints and its clock.
     pub(crate) fn report(&self, view: &NodeView) -> NodeReport {
         let Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up } =
             view.nodes.own;
         NodeReport {
             is_disk_full: view.marks.is_disk_full,
             checkpoint_progress: 0,
+            unix_time_ms: None,
             // A new leader serves nothing before it has applied its whole log.
             declines_leadership: self.is_stopping || self.is_behind || self.is_impaired(view),
             disk_percent: self.own_disk.percent,

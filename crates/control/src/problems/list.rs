@@ -69,6 +69,8 @@ kinds! {
     StuckMove = "stuck_move",
     /// The nodes do not permit the rules of some keyspaces.
     ViolatedRules = "violated_rules",
+    /// The wall clock of this node differs from those of its peers.
+    WrongClock = "wrong_clock",
     /// A certificate of this node expires soon.
     Certificate = "certificate",
     /// This node cannot listen on the port of a keyspace.

@@ -15,6 +15,7 @@ use multiraft::NodeId;
 use placement::{Disk, Node};
 
 use self::list::{Problem, ProblemKind, ProblemList};
+use crate::clocks::Skew;
 use crate::{Command, Context, Finished, Found, NodeView};
 
 /// The kinds that only shards find.
@@ -80,6 +81,7 @@ impl Problems {
         &mut self,
         context: Context<'_>,
         stuck_shards: &BTreeMap<usize, Duration>,
+        skew: Option<Skew>,
         commands: &mut Vec<Command>,
     ) {
         let Context { now, view, .. } = context;
@@ -94,6 +96,7 @@ impl Problems {
             (ProblemKind::FullDisk, Vec::from_iter(full_disk_problem(context, own))),
             (ProblemKind::SlowDisk, Vec::from_iter(slow_disk_problem(view, own))),
             (ProblemKind::BrokenLink, link_problems(context, own)),
+            (ProblemKind::WrongClock, Vec::from_iter(skew.map(|skew| clock_problem(own, skew)))),
             (ProblemKind::Corruption, self.corruptions()),
             (ProblemKind::Paused, Vec::from_iter(pause_problem(view))),
         ];
@@ -239,6 +242,21 @@ fn link_problems(Context { now, config, view, .. }: Context<'_>, own: &Node) -> 
         Some(Problem::new(ProblemKind::BrokenLink, &names, text, remedy))
     };
     peers.filter_map(problem).collect()
+}
+
+fn clock_problem(own: &Node, skew: Skew) -> Problem {
+    let name = own.label();
+    let (error, direction) = match skew {
+        Skew::Ahead(error) => (error, "ahead of"),
+        Skew::Behind(error) => (error, "behind"),
+    };
+    let seconds = error.as_secs_f64();
+    let text = format!(
+        "the clock of node {name} is {seconds:.0} s {direction} its peers, so it uses their time for commits"
+    );
+    let remedy =
+        "synchronize the clocks of all nodes. See \"A clock is wrong\" in docs/guides/runbooks.md";
+    Problem::new(ProblemKind::WrongClock, &name, text, remedy)
 }
 
 fn pause_problem(view: &NodeView) -> Option<Problem> {

@@ -590,7 +590,8 @@ impl<'a> Draft<'a> {
         let commit =
             revision.map(|revision| Arc::new(Commit { revision, changes, span_deletions }));
         let rows = self.rows.into_iter().collect();
-        let write_batch = WriteBatch { term, commit, rows, compact: self.compact, preamble: None };
+        let write_batch =
+            WriteBatch { term, commit, rows, compact: self.compact, ..WriteBatch::default() };
         assert!(write_batch.bytes_max() <= self.bytes, "the draft has counted every write");
         Ok(write_batch)
     }

@@ -14,6 +14,7 @@
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
 //! 8 preamble   only in a data range, and always first: what the root must know, and its earlier decisions
 //! 9 bump       alone, without a term: raises the revision by this number, and compacts there
+//! 10 time      the commit time; absent if the entry has none
 //! ```
 
 use std::sync::Arc;
@@ -131,6 +132,8 @@ pub(crate) struct WriteBatchMessage {
     spans: Option<SpanDeletionsMessage>,
     #[prost(message, optional, boxed, tag = "8")]
     preamble: Option<Box<Preamble>>,
+    #[prost(uint64, tag = "10")]
+    time_ms: u64,
 }
 
 /// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
@@ -145,6 +148,7 @@ const FORMAT_TAG: u32 = 6;
 const SPANS_TAG: u32 = 7;
 const PREAMBLE_TAG: u32 = 8;
 const BUMP_TAG: u32 = 9;
+const TIME_TAG: u32 = 10;
 
 /// How far the revision jumps when a keyspace goes back to an earlier state. Clients cannot have seen so many further revisions.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
@@ -159,8 +163,8 @@ pub fn revision_bump(amount: u64) -> Bytes {
     out.into()
 }
 
-/// The maximum size of a write batch without its changes and rows: three numbers.
-pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
+/// The maximum size of a write batch without its changes and rows: four numbers.
+pub(crate) const NUMBERS_BYTES: usize = 4 * 11;
 
 /// The size of a change. `bytes` is the length of the version or of the deleted key.
 pub(crate) fn change_bytes(bytes: usize) -> usize {
@@ -223,6 +227,8 @@ pub(crate) struct WriteBatch {
     pub(crate) commit: Option<Arc<Commit>>,
     pub(crate) rows: Vec<(Bytes, Option<Bytes>)>,
     pub(crate) compact: Option<Revision>,
+    /// The [commit time](crate::times), or 0 if the entry has none.
+    pub(crate) time_ms: u64,
 }
 
 impl WriteBatch {
@@ -337,6 +343,9 @@ impl WriteBatch {
                 &mut out,
             );
         }
+        if self.time_ms > 0 {
+            uint64::encode(TIME_TAG, &self.time_ms, &mut out);
+        }
         assert!(out.len() <= bytes_max, "the size of a write batch was calculated correctly");
         out.into()
     }
@@ -367,6 +376,7 @@ impl WriteBatch {
             commit: commit.map(Arc::new),
             rows: message.rows.into_iter().map(|row| (row.key, row.value)).collect(),
             compact: message.compact.map(Revision),
+            time_ms: message.time_ms,
         })
     }
 
@@ -500,6 +510,7 @@ mod tests {
                 (Bytes::from_static(b"y"), Some(Bytes::new())),
             ],
             compact: Some(Revision(0)),
+            time_ms: 1_700_000_000_000,
         }
     }
 

@@ -40,7 +40,7 @@ use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
 use crate::machine::Machine;
-use crate::{meta, restore};
+use crate::{meta, restore, times};
 
 /// An entry ends when it has this many decisions and checks of leases.
 const WORK_MAX: usize = 4096;
@@ -111,7 +111,8 @@ impl<E: Engine> Machine<E> {
         };
         entry.fill()?;
         let event = entry.revoked.map(LeaseEvent::Revoked);
-        let Some(write_batch) = entry.finish(leading.term, totals)? else { return Ok(None) };
+        let Some(mut write_batch) = entry.finish(leading.term, totals)? else { return Ok(None) };
+        times::stamp(&mut write_batch, leading.clock.read(self.clock_origin, now));
         leading.keyspace.proposed(&write_batch, event);
         Ok(Some(leading.overlay.push(write_batch)))
     }

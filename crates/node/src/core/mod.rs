@@ -322,6 +322,9 @@ impl<E: Engine> Shard<E> {
         let group = self.groups.get_mut(range)?;
         self.touched.insert(range);
         self.stepped.insert(range);
+        if range != SYSTEM_RANGE {
+            group.machine.set_clock(self.shared.node.clock_origin);
+        }
         Some(Turn { group, shared: &mut self.shared, _blame: Blame::on(range) })
     }
 

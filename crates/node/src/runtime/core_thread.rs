@@ -166,6 +166,12 @@ impl CoreThread {
         if let Err(fatal) = self.shard.begin(self.now()) {
             return Ended::Fatal(fatal.to_string());
         }
+        // The first write already needs a commit time.
+        if let Some(gauges) = &self.gauges
+            && let Err(fatal) = gauges.report_time(&mut self.shard)
+        {
+            return Ended::Fatal(fatal.to_string());
+        }
         loop {
             match self.turn() {
                 Ok(None) => {}

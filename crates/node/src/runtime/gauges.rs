@@ -69,6 +69,17 @@ impl Gauges {
         }
     }
 
+    /// Reports the wall-clock time to the core, and returns the monotonic time of that report.
+    pub(super) fn report_time(&self, shard: &mut Shard<Engine>) -> Result<Duration, Fatal> {
+        let read =
+            || (self.inbox.now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+        // If the thread is preempted between the two clocks, the wall clock seems ahead. That rarely happens twice.
+        let (now, unix_time) =
+            std::cmp::min_by_key(read(), read(), |&(now, unix_time)| unix_time.saturating_sub(now));
+        shard.step(now, NodeInput::WallTime(unix_time).into())?;
+        Ok(now)
+    }
+
     /// Reports the time, the size of the state and the free disk space to the core.
     pub(super) fn measure(
         &mut self,
@@ -84,8 +95,7 @@ impl Gauges {
             self.shared.metrics.observe_shards(&loads);
             self.shared.shard_loads.store(Arc::new(loads));
         }
-        let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        shard.step(now, NodeInput::WallTime(unix.as_secs()).into())?;
+        let now = self.report_time(shard)?;
         let engine = &self.shared.engine;
         if let Some(damage) = engine.damage() {
             return Err(self.damaged(&damage));

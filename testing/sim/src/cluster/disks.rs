@@ -128,7 +128,7 @@ impl Cluster {
     /// Reports the wall-clock time and the free disk space to the core.
     pub(super) fn measure(&mut self, id: NodeId) -> Result<(), Finding> {
         let Some(host) = self.hosts.get(&id) else { return Ok(()) };
-        let unix = host.clock.unix_s(self.now);
+        let unix = host.clock.unix_time(self.now);
         let space = host.disk_space();
         self.step(id, NodeInput::WallTime(unix))?;
         self.step(id, NodeInput::DiskSpace(space))?;

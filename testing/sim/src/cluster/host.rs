@@ -80,6 +80,11 @@ impl Clock {
         self.base.0 = self.base.0.min(now);
     }
 
+    /// The wall-clock time since 1970.
+    pub(crate) fn unix_time(&self, now: Duration) -> Duration {
+        Duration::new(self.unix_s(now), now.subsec_nanos())
+    }
+
     /// The wall-clock time in seconds since 1970.
     pub(crate) fn unix_s(&self, now: Duration) -> u64 {
         (1_700_000_000_i64 + self.wall_s).saturating_add_unsigned(now.as_secs()).unsigned_abs()

@@ -166,7 +166,8 @@ impl<E: Engine> Builder<E> {
         Ok((builder.finish()?, leased))
     }
 
-    /// Adds the [`keyspace_rows`] of a state, except for the alarm of an unclear corruption check. No check of the copy would end it.
+    /// Adds the commit times and the [`keyspace_rows`] of a state, except for the alarm of an unclear corruption check.
+    /// No check of the copy would end it.
     ///
     /// # Errors
     /// Those of both engines.
@@ -181,6 +182,9 @@ impl<E: Engine> Builder<E> {
             if !is_unclear || row.0 != alarm {
                 self.row(row)?;
             }
+        }
+        for row in source.meta_scan(meta::TIMES).map_err(Error::from)? {
+            self.row(row.map_err(Error::from)?)?;
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Collects messages for peers into frames.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use control::{Control, LinkReport, Links};
 use multiraft::{Envelope, NodeId};
@@ -19,7 +20,7 @@ const FRAME_BYTES: usize = 4 << 20;
 const MESSAGE_OVERHEAD_BYTES: usize = 16;
 
 /// The usual size of the reports in a frame.
-const HEAD_BYTES: usize = 48;
+const HEAD_BYTES: usize = 56;
 
 /// The shard that sends frames.
 #[derive(Clone, Copy)]
@@ -28,6 +29,8 @@ pub(in crate::core) struct Sender<'a> {
     pub(in crate::core) links: &'a Links,
     /// Only the first shard reports on its node. The copies in the others may be older than its last report.
     pub(in crate::core) control: Option<&'a Control>,
+    /// `None` for frames that wait for a write. They report no clock, because it would seem behind.
+    pub(in crate::core) sent_at: Option<Duration>,
 }
 
 /// A frame that takes no relay, and reports only the links.
@@ -151,7 +154,7 @@ impl FramesOut {
             for Building { mut frame, bytes } in frames {
                 frame.process = sender.process;
                 if let (Lane::First, Some(control)) = (lane, sender.control) {
-                    frame.report = Some(control.report());
+                    frame.report = Some(control.report(sender.sent_at));
                     frame.links = Some(sender.links.report().clone());
                 }
                 // The exact length would cost another pass over all entries.
@@ -200,7 +203,7 @@ mod tests {
         let said =
             |out: &FrameOut| (out.lane, crate::core::FrameContents::of(&out.bytes).messages.len());
         let sent: Vec<_> = frames
-            .encode(Sender { process: 1, links: &Links::default(), control: None })
+            .encode(Sender { process: 1, links: &Links::default(), control: None, sent_at: None })
             .iter()
             .map(said)
             .collect();
@@ -220,7 +223,7 @@ mod tests {
             .read_indexes
             .push(pb::ReadIndex { id: 9, ..Default::default() });
         let sent: Vec<_> = frames
-            .encode(Sender { process: 1, links: &Links::default(), control: None })
+            .encode(Sender { process: 1, links: &Links::default(), control: None, sent_at: None })
             .into_iter()
             .map(|out| {
                 let frame = pb::Frame::decode(out.bytes).unwrap();

@@ -166,7 +166,7 @@ impl<E: Engine> Shard<E> {
             control.links_reported(from, links);
         }
         if let Some(report) = frame.report.take() {
-            control.peer_reports(from, report);
+            control.peer_reports(now, from, report);
         }
         control.loads_reported(now, take(&mut frame.loads));
         for &message in &frame.liveness {

@@ -332,13 +332,13 @@ impl<E: Engine> ShardState<E> {
     /// What the frames of this shard report about it.
     pub(super) fn sender(&self) -> Sender<'_> {
         let control = (self.shard == ShardId::FIRST).then(|| self.node.control());
-        Sender { process: self.config.process, links: &self.node.links, control }
+        Sender { process: self.config.process, links: &self.node.links, control, sent_at: None }
     }
 
     /// Encodes the frames of a turn.
     pub(super) fn take_frames(&mut self, now: Duration) -> Frames {
         self.outbox.release(now, || self.store.round_trip(), &mut self.frames);
-        std::mem::take(&mut self.frames).encode(self.sender())
+        std::mem::take(&mut self.frames).encode(Sender { sent_at: Some(now), ..self.sender() })
     }
 
     /// Whether an address names this shard.
