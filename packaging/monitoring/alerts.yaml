@@ -155,6 +155,13 @@ groups:
         annotations:
           summary: "The nodes do not permit the rules of some keyspaces. See `quorate status`."
           runbook: runbooks.md#keyspaces-lack-replicas-or-violate-their-rules
+      - alert: QuorateWrongClock
+        expr: quorate_problems{job="quorate",kind="wrong_clock"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from those of its peers. See `quorate status`."
+          runbook: runbooks.md#a-clock-is-wrong
       - alert: QuorateCertificateExpires
         expr: quorate_problems{job="quorate",kind="certificate"} > 0
         for: 10m

@@ -5,7 +5,7 @@ use std::time::Duration;
 use node::Lane;
 use proto::method::{
     auth, clients, cluster, election, health, keyspaces, kv, lease, lock, maintenance, monitor,
-    nodes, peer, peer_clients, peer_monitor, watch,
+    nodes, peer, peer_clients, peer_monitor, times, watch,
 };
 
 use crate::failure::Failure;
@@ -37,6 +37,8 @@ pub struct CallOptions {
     pub wants_version: bool,
     /// A read may lack the writes of this time. Whole milliseconds, like the staleness in the response.
     pub staleness_max: Option<Duration>,
+    /// A read without a revision shows this time, and such a watch begins after it. Milliseconds since 1970.
+    pub time_ms: Option<u64>,
 }
 
 /// The type of a method: whether each side sends one message or a stream.
@@ -197,6 +199,8 @@ calls! {
     ClientList = clients::LIST, Unary;
     SlowCallList = clients::SLOW_CALLS, Unary;
     RenewalList = clients::RENEWALS, Unary;
+    RevisionAt = times::REVISION_AT, Unary;
+    CommitTimes = times::COMMIT_TIMES, Unary;
     HealthCheck = health::CHECK, Unary;
     HealthWatch = health::WATCH, ServerStream;
 }
@@ -221,6 +225,11 @@ impl Call {
         matches!(self, Call::Range | Call::RangeStream | Call::Txn)
     }
 
+    /// Whether the header `quorate-time` applies to this method.
+    pub(crate) fn may_have_time(self) -> bool {
+        matches!(self, Call::Range | Call::RangeStream | Call::Watch)
+    }
+
     /// Whether this call concerns the whole cluster, so that tenants cannot make it.
     pub fn concerns_cluster(self) -> bool {
         matches!(
@@ -238,7 +247,10 @@ impl Call {
     pub fn is_extension(self) -> bool {
         self.is_for_catalog()
             || self.describes_clients()
-            || matches!(self, Call::Activity | Call::PrefixList)
+            || matches!(
+                self,
+                Call::Activity | Call::PrefixList | Call::RevisionAt | Call::CommitTimes
+            )
     }
 
     /// Whether this call shows an administrator the clients of all keyspaces, and a tenant its own.
@@ -283,6 +295,7 @@ impl Call {
             LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
         ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
             || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples | PeerPort)
+            || matches!(self, RevisionAt | CommitTimes)
             || matches!(self, PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals)
             || self.describes_clients()
     }

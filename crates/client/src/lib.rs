@@ -44,6 +44,7 @@ pub mod lock;
 pub mod maintenance;
 pub mod nodes;
 mod pool;
+pub mod times;
 mod user;
 pub mod watch;
 

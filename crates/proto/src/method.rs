@@ -81,6 +81,8 @@ methods! {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
         DUMP = "PeerDump", PORT = "PeerPort", FINALIZE = "PeerFinalize",
     }
+    /// Commit times. Only Quorate has this service.
+    times = "quoratepb.Times" { REVISION_AT = "RevisionAt", COMMIT_TIMES = "CommitTimes", }
     /// What the console shows. Only Quorate has this service.
     monitor = "quoratepb.Monitor" {
         OVERVIEW = "Overview", RANGE_SEARCH = "RangeSearch", PREVIEW = "Preview",

@@ -134,6 +134,11 @@ impl SlowSyncs {
         self.set_mode(4)
     }
 
+    /// The same library can put the wall clock of the node ahead.
+    pub fn set_clock_ahead(&self, by: Duration) -> Result<()> {
+        Ok(self.0.write_all_at(&i64::try_from(by.as_nanos())?.to_ne_bytes(), 0)?)
+    }
+
     fn set_mode(&self, mode: u64) -> Result<()> {
         let context = || self.1.path().display().to_string();
         self.0.write_all_at(&mode.to_ne_bytes(), 8).with_context(context)

@@ -52,6 +52,7 @@ pub struct Client {
     token: Option<AsciiMetadataValue>,
     keyspace: Option<AsciiMetadataValue>,
     requires_leader: bool,
+    time_ms: Option<u64>,
 }
 
 impl Client {
@@ -63,6 +64,7 @@ impl Client {
             token: None,
             keyspace: None,
             requires_leader: false,
+            time_ms: None,
         })
     }
 
@@ -79,6 +81,7 @@ impl Client {
             token: None,
             keyspace: None,
             requires_leader: false,
+            time_ms: None,
         })
     }
 
@@ -114,10 +117,19 @@ impl Client {
         Self { requires_leader: true, ..self.clone() }
     }
 
+    /// The same connection, whose reads and watches name this time.
+    #[must_use]
+    pub fn at_time(&self, time_ms: u64) -> Self {
+        Self { time_ms: Some(time_ms), ..self.clone() }
+    }
+
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
+        }
+        if let Some(time_ms) = self.time_ms {
+            request.metadata_mut().insert("quorate-time", time_ms.into());
         }
         if self.requires_leader {
             request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));

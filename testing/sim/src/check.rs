@@ -15,6 +15,7 @@
 //!   ([`judge`](crate::judge)).
 //! - All replicas apply the same changes at the same revision, have identical states at the same applied index, and skip
 //!   no revision.
+//! - The commit times in a log never decrease, whatever the clocks show.
 //! - After all faults are repaired, the cluster serves requests within a limit, and all replicas have the same state.
 
 mod sent;
@@ -95,6 +96,8 @@ pub(crate) struct Rules {
     leaders: BTreeMap<Term, ReplicaId>,
     /// Every entry that was appended to any log: its payload, and the position of the entry before it.
     written: BTreeMap<LogPosition, (Payload, LogPosition)>,
+    /// For each of them, the latest commit time up to it.
+    times_ms: BTreeMap<LogPosition, u64>,
 
     /// For each committed entry, its term and the term in which the first member had committed it.
     committed: BTreeMap<LogIndex, (Term, Term)>,
@@ -158,8 +161,25 @@ impl Rules {
                 );
                 return Err(("log matching", what));
             }
+            self.time_follows(before, entry)?;
             before = entry.position();
         }
+        Ok(())
+    }
+
+    fn time_follows(&mut self, before: LogPosition, entry: &Entry) -> Result<(), Finding> {
+        let latest_ms = self.times_ms.get(&before).copied().unwrap_or(0);
+        let time_ms = match &entry.payload {
+            Payload::Data(write_batch) => {
+                etcd::times::time_of_entry(write_batch).unwrap_or(latest_ms)
+            }
+            _ => latest_ms,
+        };
+        if time_ms < latest_ms {
+            let what = format!("{} has the time {time_ms} after {latest_ms}", entry.position());
+            return Err(("commit times never decrease", what));
+        }
+        self.times_ms.insert(entry.position(), time_ms);
         Ok(())
     }
 

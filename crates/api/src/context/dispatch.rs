@@ -17,7 +17,7 @@ use crate::protocol::{LocalFuture, RequestStream};
 use crate::service::{
     activity, auth, bundle, clients, election, health, import, jobs, keyspaces, lease, lock,
     maintenance, members, nodes, overview, peer, prefixes, preview, range_stream, ranges, recovery,
-    requests, status, watch_route,
+    requests, status, times, watch_route,
 };
 
 /// Runs a call with one request message and one response message.
@@ -168,6 +168,8 @@ async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failur
         Call::PeerRecover => unary(cx, message, peer::recover).await,
         Call::PeerPort => unary(cx, message, crate::ports::report).await,
         Call::PeerFinalize => unary(cx, message, peer::finalize).await,
+        Call::RevisionAt => unary(cx, message, times::revision_at).await,
+        Call::CommitTimes => unary(cx, message, times::commit_times).await,
         Call::HealthCheck => unary(cx, message, health::check).await,
         Call::Authenticate => unary(cx, message, auth::authenticate).await,
         Call::UserAdd => unary(cx, message, auth::user_add).await,

@@ -127,11 +127,20 @@ impl Api {
         };
         let host = || String::from_utf8_lossy(host.unwrap_or_default()).into_owned();
         let (mut options, name) = match (selected, options) {
+            // Its reads would silently return the present.
+            (_, Ok(options)) if call == Call::Txn && options.time_ms.is_some() => {
+                let text =
+                    "quorate-time: a transaction needs revisions: ask for one with RevisionAt";
+                (options, Err(Failure::new(Code::InvalidArgument, text)))
+            }
             (Ok(selected), Ok(options)) => (options, keyspace_for(call, selected.name)),
             (Err(failure), _) | (_, Err(failure)) => (CallOptions::default(), Err(failure)),
         };
         if !call.may_be_stale() {
             options.staleness_max = None;
+        }
+        if !call.may_have_time() {
+            options.time_ms = None;
         }
         let open = name.as_ref().ok().and_then(|name| self.keyspaces.get(name));
         let to_open = name.map(|name| open.is_none().then(|| name.into_owned()));

@@ -86,7 +86,7 @@ impl<'a> Outgoing<'a> {
     }
 
     fn head(&self, attempt: Attempt) -> Head {
-        let CallOptions { token, timeout, require_leader, wants_version, staleness_max } =
+        let CallOptions { token, timeout, require_leader, wants_version, staleness_max, time_ms } =
             &self.options;
         Head {
             client: self.client.description(),
@@ -96,6 +96,7 @@ impl<'a> Outgoing<'a> {
             token: token.as_deref().map(<[u8]>::to_vec),
             timeout_us: timeout.map(micros),
             staleness_max_us: staleness_max.map(micros),
+            time_ms: *time_ms,
             require_leader: *require_leader,
             wants_version: *wants_version,
             wants_tenant: self.client.account.tenant().is_none(),

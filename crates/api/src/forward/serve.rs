@@ -136,6 +136,7 @@ impl Served {
         let options = Ok(CallOptions {
             token: head.token.take().map(Vec::into_boxed_slice),
             timeout: head.timeout_us.map(Duration::from_micros),
+            time_ms: head.time_ms,
             require_leader: head.require_leader,
             wants_version: head.wants_version,
             staleness_max: head.staleness_max_us.map(Duration::from_micros),

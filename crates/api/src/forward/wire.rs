@@ -52,6 +52,8 @@ pub(super) struct Head {
     pub(super) wants_tenant: bool,
     #[prost(message, required, tag = "11")]
     pub(super) attempt: Attempt,
+    #[prost(uint64, optional, tag = "12")]
+    pub(super) time_ms: Option<u64>,
 }
 
 /// What the forwarding node adds to a call.

@@ -28,5 +28,6 @@ pub(crate) mod recovery;
 pub(crate) mod requests;
 mod session;
 pub(crate) mod status;
+pub(crate) mod times;
 mod watch;
 pub(crate) mod watch_route;

@@ -20,11 +20,12 @@ use crate::protocol::ResponseStream;
 pub(crate) async fn run(
     context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
-    request: pb::RangeRequest,
+    mut request: pb::RangeRequest,
 ) -> Result<(), Failure> {
     let keyspace = &context.keyspace;
     context.view(!request.serializable).await?;
     let caller = context.caller().await?;
+    super::times::resolve_read(&context, &caller, &keyspace.node.view(), &mut request)?;
     let authorize = |view: &mvcc::View| {
         keyspace.permissions.borrow_mut().check(
             view,

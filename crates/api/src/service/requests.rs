@@ -64,7 +64,7 @@ async fn run<T: Send + 'static>(
     let keyspace = &context.keyspace;
     let route = route(context, &request)?;
     keyspace.node.count_call();
-    let command = command(context, request).await?;
+    let mut command = command(context, request).await?;
     super::activity::count(context, &command.caller, &command.request);
     let view = match route {
         Route::Leader => {
@@ -95,6 +95,9 @@ async fn run<T: Send + 'static>(
     let account = &context.client().account;
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
+    }
+    if let Request::Range(range) = &mut command.request {
+        super::times::resolve_read(context, &command.caller, &view, range)?;
     }
     // A get in a keyspace with one range is the most frequent call. It needs neither an allowance nor other nodes, so it saves the
     // box, the copy of the request and the further views of a `Reading`.

@@ -17,7 +17,7 @@ use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::Notify;
 
-use super::watch;
+use super::{times, watch};
 use crate::attribution::connections::CountedWatches;
 use crate::budget::Charge;
 use crate::context::{Context, OpenStream};
@@ -62,7 +62,7 @@ impl Inbox {
     }
 
     /// Reads one request at a time. After the last one, the client still receives events.
-    async fn fill(&self, context: &Context, mut messages: Box<dyn RequestStream>) -> Failure {
+    async fn fill(&self, context: &Rc<Context>, mut messages: Box<dyn RequestStream>) -> Failure {
         loop {
             while !self.requests.borrow().is_empty() {
                 self.emptied.notified().await;
@@ -80,6 +80,11 @@ impl Inbox {
                 create.range_end = Bytes::copy_from_slice(&create.range_end);
             }
             self.charge.borrow_mut().set(request.encoded_len());
+            if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union
+                && let Err(failure) = times::resolve_watch(context, create).await
+            {
+                return failure;
+            }
             self.requests.borrow_mut().push_back(request);
             self.filled.notify_one();
         }

@@ -8,6 +8,7 @@ use client::kv::prefix_end;
 use client::{Delete, Get, Put};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
+use super::time::parse_time;
 use super::{Cluster, lease_id};
 use crate::exit::{Exit, Result};
 use crate::print::text::{duration, parse_duration};
@@ -136,6 +137,7 @@ Examples:
   quorate get a f                             keys from a up to f, without f
   quorate get '' --from-key --limit 10        the first ten keys
   quorate get colour --rev 7                  the value at revision 7
+  quorate get colour --at 10m                 the value ten minutes ago; or --at 14:02
   quorate get /jobs/ --prefix --sort-by modify --order descend --limit 1
                                               the key that was written last
   quorate get colour -w json                  include revisions; keys and values are base64
@@ -150,6 +152,9 @@ pub(crate) struct GetArgs {
     /// Read at this revision; 0 for the newest
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
+    /// Read at this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["rev", "max_staleness"])]
+    pub(super) at: Option<u64>,
     /// Sort by create, key, modify, value or version
     #[arg(long, value_name = "WHAT", default_value = "")]
     sort_by: String,
@@ -217,12 +222,15 @@ impl GetArgs {
     ///
     /// # Errors
     /// If the arguments are invalid or the request fails.
-    pub(crate) async fn run(self, cluster: Cluster) -> Result<()> {
+    pub(crate) async fn run(mut self, cluster: Cluster) -> Result<()> {
         let style = Style { value_only: self.print_value_only, ..cluster.style };
         if self.print_value_only && style.format != Format::Simple {
             return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
         }
         let count = self.count_only && style.format == Format::Simple;
+        if let Some(time_ms) = self.at {
+            self.rev = cluster.client.revision_at(time_ms, self.consistency == "s").await?;
+        }
         let response = match self.max_staleness {
             None => cluster.client.get(self.request()?).await?,
             Some(limit) => {

@@ -31,6 +31,7 @@ mod rules;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod time;
 pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod watch;

@@ -153,6 +153,9 @@ fn op(line: &str) -> Result<pb::RequestOp> {
         Op::Get(get) if get.max_staleness.is_some() => {
             return Err(invalid(Exit::bad_args("--max-staleness is only for `quorate get`")));
         }
+        Op::Get(get) if get.at.is_some() => {
+            return Err(invalid(Exit::bad_args("--at is only for `quorate get`")));
+        }
         Op::Get(get) => get.request().map_err(invalid)?.into(),
         Op::Del(del) => del.request().map_err(invalid)?.into(),
     })

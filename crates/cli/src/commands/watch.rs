@@ -9,6 +9,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::broadcast;
 
 use super::Cluster;
+use super::time::parse_time;
 use super::words::split;
 use crate::exit::{Exit, Result};
 use crate::print::kv::Watched;
@@ -27,6 +28,7 @@ Examples:
   quorate watch colour                        watch one key
   quorate watch /jobs/ --prefix --prev-kv     watch all jobs, and print the previous values
   quorate watch colour --rev 7                print all events since revision 7, then new ones
+  quorate watch colour --since 10m            begin with the events of the last ten minutes
   quorate watch /jobs/ --prefix -- sh -c 'echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY'
                                               run a command for each event
   quorate watch -i                            read lines like: watch a --prefix, or: progress")]
@@ -45,6 +47,9 @@ pub(crate) struct WatchArgs {
     /// Start at this revision; 0 for the next one
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
+    /// Start after this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "rev")]
+    since: Option<u64>,
     /// Print the previous value, too
     #[arg(long)]
     prev_kv: bool,
@@ -98,10 +103,13 @@ impl WatchArgs {
 
 /// Prints the events of one watch until the server ends it.
 async fn follow(
-    args: WatchArgs,
+    mut args: WatchArgs,
     cluster: Cluster,
     mut progress: broadcast::Receiver<()>,
 ) -> Result<()> {
+    if let Some(time_ms) = args.since {
+        args.rev = cluster.client.revision_at(time_ms, false).await?.saturating_add(1);
+    }
     let mut watcher = match cluster.client.watch(args.request()?).await {
         Ok(watcher) => watcher,
         Err(error) => return report_end(&cluster, error),

@@ -26,6 +26,7 @@ mod tests;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use mvcc::{Batch, Revision, View};
 
 use crate::error::Error;
@@ -95,6 +96,12 @@ pub fn between(
 /// If the state cannot be read.
 pub fn latest(view: &View) -> Result<u64, Error> {
     Ok(Table::of(view)?.latest_ms())
+}
+
+/// The commit time in the payload of a log entry, if it has one.
+#[must_use]
+pub fn time_of_entry(write_batch: &Bytes) -> Option<u64> {
+    Some(WriteBatch::decode(write_batch).ok()?.time_ms).filter(|&time_ms| time_ms > 0)
 }
 
 /// Gives out the commit times of one leader.

@@ -1736,3 +1736,37 @@ impl RangeOrder {
         }
     }
 }
+/// Asks which revision the keyspace had at a time. Fails with OUT_OF_RANGE if its commit times begin later.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevisionAtRequest {
+    /// The time. One in the future selects the newest revision.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    /// Whether the node may answer from its own state, which can lack recent writes.
+    #[prost(bool, tag = "2")]
+    pub serializable: bool,
+}
+/// The revision of a time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevisionAtResponse {
+    /// The newest revision whose commit time is not later. It may be compacted.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+}
+/// Asks when revisions were written.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitTimesRequest {
+    /// At most 128.
+    #[prost(int64, repeated, tag = "1")]
+    pub revisions: ::prost::alloc::vec::Vec<i64>,
+    /// Whether the node may answer from its own state, which can lack recent writes.
+    #[prost(bool, tag = "2")]
+    pub serializable: bool,
+}
+/// The times of revisions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitTimesResponse {
+    /// One for each revision of the request. 0: unknown, because the revision is compacted, is in the future, or came from a snapshot.
+    #[prost(uint64, repeated, tag = "1")]
+    pub times_ms: ::prost::alloc::vec::Vec<u64>,
+}

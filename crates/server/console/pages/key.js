@@ -2,7 +2,7 @@
 
 import { call } from '../api.js';
 import { fromText, fromWire, parseKey, showKey, toArray, toText, toWire } from '../bytes.js';
-import { count, cut, hexId, size } from '../format.js';
+import { count, cut, hexId, size, time } from '../format.js';
 import {
   Card, CloseButton, Dialog, Failure, Field, Figures, Pending, download, html, link, refresh, submitted,
   useLayoutEffect, useMemo, usePoll, useRef, useState, useWork,
@@ -20,12 +20,23 @@ async function read(keyspace, key, options, signal) {
   return (await call(keyspace, 'kv/range', { key: toWire(key), serializable: true, ...options }, signal)).kvs?.[0];
 }
 
+/** Reads a version with its commit times. A time is 0 if the keyspace does not know it. */
+async function readWithTimes(keyspace, key, options, signal) {
+  const kv = await read(keyspace, key, options, signal);
+  if (!kv) return kv;
+  const found = await call(keyspace, 'times/commits', { revisions: [kv.create_revision, kv.mod_revision], serializable: true }, signal);
+  const [createdMs, changedMs] = found.times_ms.map(Number);
+  return { ...kv, createdMs, changedMs };
+}
+
+const moment = (revision, timeMs) => (timeMs ? `${time(timeMs / 1000)}, revision ${revision}` : `revision ${revision}`);
+
 export function KeyView({ keyspace, name }) {
   const [edit, setEdit] = useState(null);
   const [historyOf, showHistory] = useState(null);
   const poll = usePoll(async (signal, known) => {
     const isSame = known && (await read(keyspace, name, { keys_only: true }, signal))?.mod_revision === known.kv?.mod_revision;
-    return isSame ? known : { kv: await read(keyspace, name, {}, signal) };
+    return isSame ? known : { kv: await readWithTimes(keyspace, name, {}, signal) };
   }, []);
   const title = useRef();
   useLayoutEffect(() => title.current.scrollIntoView({ block: 'nearest' }), []);
@@ -39,7 +50,7 @@ export function KeyView({ keyspace, name }) {
       ${kv && html`
         <${Figures} items=${[
           ['Value', `${value.kind}, ${size(bytes.length)}`], ['Version', count(kv.version)],
-          ['Created', `revision ${kv.create_revision}`], ['Changed', `revision ${kv.mod_revision}`],
+          ['Created', moment(kv.create_revision, kv.createdMs)], ['Changed', moment(kv.mod_revision, kv.changedMs)],
           ...(kv.lease ? [['Lease', html`<a href=${link('leases', { keyspace, lease: hexId(kv.lease) })}>${hexId(kv.lease)}</a>`]] : []),
         ]} />
         <${Value} value=${value} />
@@ -64,7 +75,7 @@ function History({ keyspace, name, newest }) {
     const known = { versions: [...versions] };
     try {
       while (known.versions.length < versions.length + VERSIONS_AT_ONCE && known.versions.at(-1).version > 1) {
-        known.versions.push(await read(keyspace, name, { revision: String(BigInt(known.versions.at(-1).mod_revision) - 1n) }));
+        known.versions.push(await readWithTimes(keyspace, name, { revision: String(BigInt(known.versions.at(-1).mod_revision) - 1n) }));
       }
     } catch (failure) {
       known.isCompacted = failure.message.includes('compacted');
@@ -74,7 +85,7 @@ function History({ keyspace, name, newest }) {
   });
   useLayoutEffect(() => void readMore(), []);
   const picker = (side) => html`<label>${side} <select value=${chosen[side]} onChange=${(event) => choose({ ...chosen, [side]: Number(event.target.value) })}>
-    ${versions.map((kv, at) => html`<option value=${at}>version ${kv.version}, revision ${kv.mod_revision}</option>`)}
+    ${versions.map((kv, at) => html`<option value=${at}>version ${kv.version}, ${moment(kv.mod_revision, kv.changedMs)}</option>`)}
   </select></label>`;
   const older = isCompacted ? html`<small>Older versions are compacted.</small>`
     : versions.at(-1).version > 1 && html`<button class="small" onClick=${readMore}>${isBusy ? 'Loading…' : 'Load older versions'}</button>`;

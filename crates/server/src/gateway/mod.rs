@@ -50,6 +50,8 @@ const PATHS: &[(&str, &str)] = &[
     ("kv/deleterange", kv::DELETE_RANGE),
     ("kv/txn", kv::TXN),
     ("kv/compaction", kv::COMPACT),
+    ("times/revision", proto::method::times::REVISION_AT),
+    ("times/commits", proto::method::times::COMMIT_TIMES),
     ("watch", watch::WATCH),
     ("lease/grant", lease::GRANT),
     ("lease/revoke", lease::REVOKE),
@@ -321,13 +323,13 @@ fn check_timeout(headers: &HeaderMap) -> Result<(), Failure> {
     }
 }
 
-/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, the token and the keyspace.
+/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, the token, the keyspace and the time.
 fn head(call: Call, headers: &HeaderMap) -> CallHead<'_> {
     let header = |index: usize| {
         let name = KNOWN_HEADERS[index];
         let plain = match name {
             "grpc-timeout" => headers.get(name).filter(|value| !value.is_empty()),
-            "authorization" | "token" | KEYSPACE => headers.get(name),
+            "authorization" | "token" | KEYSPACE | metadata::TIME => headers.get(name),
             _ => None,
         };
         let has_name = |(other, _): &(&HeaderName, _)| {

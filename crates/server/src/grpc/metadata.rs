@@ -28,6 +28,9 @@ pub(crate) const JSON_STALENESS: &str = "grpc-metadata-quorate-staleness";
 pub(crate) const KEYSPACE: &str = "quorate-keyspace";
 pub(crate) const JSON_KEYSPACE: &str = "grpc-metadata-quorate-keyspace";
 
+/// The header with the time of a read or a watch.
+pub(crate) const TIME: &str = "quorate-time";
+
 /// The value of [`STALENESS`].
 pub(crate) fn staleness_value(staleness: Duration) -> Bytes {
     format!("{}ms", staleness.as_nanos().div_ceil(1_000_000)).into()
@@ -38,6 +41,14 @@ fn parse_staleness_max(value: &[u8]) -> Result<Duration, Failure> {
         |why| Failure::new(Code::InvalidArgument, format!("quorate-max-staleness: {why}"));
     let exact = etcd::parse_duration(&String::from_utf8_lossy(value)).map_err(invalid)?;
     Ok(Duration::from_millis(u64::try_from(exact.as_millis()).unwrap_or(u64::MAX)))
+}
+
+fn parse_time_ms(value: &[u8]) -> Result<u64, Failure> {
+    let time_ms = String::from_utf8_lossy(value).parse().ok();
+    // A larger number probably has a smaller unit, and would silently select the present.
+    time_ms.filter(|&time_ms| time_ms <= etcd::times::TIME_MS_MAX).ok_or_else(|| {
+        Failure::new(Code::InvalidArgument, "quorate-time: use a number of milliseconds since 1970")
+    })
 }
 
 /// The headers that the server reads. Other headers are not stored.
@@ -55,6 +66,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "origin",
     "sec-fetch-site",
     "user-agent",
+    TIME,
     // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
 ];
@@ -71,6 +83,7 @@ const MAX_STALENESS: usize = 9;
 const ORIGIN: usize = 10;
 const FETCH_SITE: usize = 11;
 const USER_AGENT: usize = 12;
+const TIME_MS: usize = 13;
 
 /// What an HTTP/2 request of any protocol says about its sender.
 pub(crate) fn provenance(is_tls: bool, head: &Head) -> Provenance<'_> {
@@ -110,7 +123,7 @@ impl<'a> Metadata<'a> {
     /// Parses the headers.
     ///
     /// # Errors
-    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout or staleness
+    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout, staleness or time
     /// is malformed.
     pub(crate) fn from_headers(
         header: impl Fn(usize) -> Option<&'a [u8]>,
@@ -142,6 +155,7 @@ impl<'a> Metadata<'a> {
             require_leader: header(HAS_LEADER) == Some(b"true"),
             wants_version: header(SHOW_VERSION).is_some(),
             staleness_max: header(MAX_STALENESS).map(parse_staleness_max).transpose()?,
+            time_ms: header(TIME_MS).map(parse_time_ms).transpose()?,
         };
         Ok(Metadata { options, encoding, client_version })
     }
@@ -197,6 +211,10 @@ mod tests {
         headers[CLIENT_API_VERSION] = Some(b"\xff");
         assert_eq!(read(&headers), Err(Error::InvalidClientApiVersion.into()));
         headers[CLIENT_API_VERSION] = None;
+        for malformed in ["10m", "-1", "1798722120000000"] {
+            headers[TIME_MS] = Some(malformed.as_bytes());
+            assert_eq!(read(&headers).unwrap_err().code, Code::InvalidArgument);
+        }
         headers[ENCODING] = Some(b"snappy");
         assert_eq!(read(&headers).unwrap_err().code, Code::Unimplemented);
     }
@@ -210,6 +228,7 @@ mod tests {
             (HAS_LEADER, "hasleader"),
             (CLIENT_API_VERSION, "client-api-version"),
             (KEYSPACE_NAME, "quorate-keyspace"),
+            (TIME_MS, "quorate-time"),
             (MAX_STALENESS, "quorate-max-staleness"),
         ] {
             assert_eq!(KNOWN_HEADERS[index], name);

@@ -326,6 +326,8 @@ fn keys_are_text_and_an_edit_overwrites_no_other() {
         visitor.presses("History")?;
         visitor.waits(r#"document.querySelector('del + ins')?.textContent === '+   "b": 2'"#)?;
         visitor
+            .waits(r"/version 1, [-\d ]*\d:\d\d:\d\d, revision/.test(document.body.textContent)")?;
+        visitor
             .presses("Edit")
             .and_then(|()| visitor.types("textarea", "", &format!("mine{TAB}{ENTER}")))?;
         visitor.sees("pre", "mine")?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
+use e2e::disk::SlowSyncs;
 use e2e::ports;
 use e2e::server::{http_get, wait_for};
 use e2e::shell::{TIMEOUT, add_node, check, command, json, refused, run, settled};
@@ -41,6 +42,31 @@ fn wait_for_page(port: u16, path: &str, text: &str) -> Result<()> {
     wait_for(path, TIMEOUT, || get().ok().filter(|page| page.contains(text)))
         .map(drop)
         .with_context(|| format!("{text:?} in {:?}", get()))
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_leader_with_a_wrong_clock_is_reported_and_uses_the_time_of_its_peers() {
+    check((|| {
+        let mut library = None;
+        let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| {
+            node.program.extra.push(format!("--locality=node={}", node.name));
+            if node.name == "m3" {
+                library = Some(SlowSyncs::prepare(node));
+            }
+        })?;
+        cluster.wait_ready()?;
+        let library = library.context("no node m3")??;
+        let first = cluster.servers[0].settings.endpoint();
+        run(&first, "keyspace create a --replicas 1 --constraint node=m3")?;
+        library.set_clock_ahead(Duration::from_secs(86_400))?;
+        wait_for_text(&first, "status", &["the clock of node m3 is", "ahead of its peers"])?;
+        run(&first, "--keyspace a put k written")?;
+        wait_for_text(&first, "--keyspace a get k --at 0s", &["written"])?;
+        ensure!(run(&first, "--keyspace a get k --at 1h")?.is_empty());
+        library.set_clock_ahead(Duration::ZERO)?;
+        wait_for_text(&first, "status", &["No problems."]).map(drop)
+    })());
 }
 
 #[test]

@@ -470,6 +470,7 @@ impl Cluster {
                 }
                 self.tally
                     .add("start with several shards", (self.shards_of(id).count() > 1).into());
+                self.step(id, NodeInput::WallTime(self.hosts[&id].clock.unix_time(self.now)))?;
                 self.step(id, NodeInput::Publish(Box::new(self.hosts[&id].description())))
             }
             Err(BootFailure::Disk(reason)) => {

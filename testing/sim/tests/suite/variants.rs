@@ -96,6 +96,22 @@ mod every_variant_is_caught {
         ends_merge_before_last_step: "EndsMergeBeforeLastStep", 33..=232;
     }
 
+    /// A new leader uses its clock, although that is behind the one of its predecessor.
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn forgets_latest_commit_time() {
+        let mut search = Search::new("commit times");
+        search.variant("ForgetsLatestCommitTime", None, 1..=100, |seed| {
+            match sim::run(&Plan::draw(seed), Detail::Nothing).violation {
+                Some(found) if found.rule == "commit times never decrease" => {
+                    Err(found.to_string())
+                }
+                _ => Ok(()),
+            }
+        });
+        search.end();
+    }
+
     /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
     /// checkpoint notices it with an assertion.
     #[test]

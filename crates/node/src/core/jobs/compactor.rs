@@ -1,8 +1,10 @@
 //! Automatic compaction.
 //!
-//! Each replica records the revisions of its keyspace, and the leader compacts it. A new replica or process has no recorded
-//! revisions, which delays the compaction. It never causes an earlier one. The compactor forgets a keyspace that has nothing
-//! to compact, so an idle one wakes at most until its last history is gone.
+//! Each replica samples the revisions of its keyspace, and the leader compacts it. A new replica or process takes its first samples from
+//! the commit times, so a restart does not delay the compaction. Later samples use the monotonic clock. So revisions without a time, or
+//! with one in the future, are compacted, too.
+//!
+//! The compactor forgets a keyspace that has nothing to compact, so an idle one wakes at most until its last history is gone.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,7 +24,8 @@ pub enum AutoCompaction {
     /// None.
     #[default]
     Off,
-    /// The history that is older than this time. It may remain for a tenth longer, and at most for six minutes.
+    /// The history that is older than this time. It may remain for a tenth longer, and at most for six minutes unless the
+    /// node has restarted.
     Periodic(Duration),
     /// All but this number of revisions, every five minutes.
     Revision(i64),
@@ -32,19 +35,24 @@ pub enum AutoCompaction {
 struct History {
     revision: i64,
     compacted: i64,
-    /// Different revisions, each with the time at which it was first sampled.
+    /// Revisions, in the order of the times at which they reach the retention time.
     samples: VecDeque<(Duration, i64)>,
+    /// The newest revision that has reached it.
+    expired: i64,
+    has_read_commit_times: bool,
 }
 
 impl History {
     /// Records the current revision. Returns the newest one that is older than the retention time.
     fn sample(&mut self, now: Duration, retention: Duration) -> i64 {
         if self.samples.back().is_none_or(|&(_, last)| last != self.revision) {
-            self.samples.push_back((now, self.revision));
+            self.samples.push_back((now.saturating_add(retention), self.revision));
         }
-        let old = self.samples.partition_point(|&(seen, _)| now.saturating_sub(seen) >= retention);
-        self.samples.drain(..old.saturating_sub(1));
-        if old == 0 { 0 } else { self.samples[0].1 }
+        let old = self.samples.partition_point(|&(expires_at, _)| expires_at <= now);
+        for (_, revision) in self.samples.drain(..old) {
+            self.expired = self.expired.max(revision);
+        }
+        self.expired
     }
 }
 
@@ -75,6 +83,28 @@ impl Compactor {
         }
         let history = self.histories.entry(range).or_default();
         (history.revision, history.compacted) = (revision, compacted);
+    }
+
+    /// Adds samples from before this process has observed a keyspace, once. `revision_of_age` returns its revision that long ago.
+    pub(super) fn recall(
+        &mut self,
+        now: Duration,
+        mode: AutoCompaction,
+        range: RangeId,
+        revision_of_age: impl Fn(Duration) -> Option<i64>,
+    ) {
+        let AutoCompaction::Periodic(retention) = mode else { return };
+        let Some(history) = self.histories.get_mut(&range) else { return };
+        if std::mem::replace(&mut history.has_read_commit_times, true) {
+            return;
+        }
+        for number in 0..SAMPLES_PER_RETENTION {
+            let left = retention / SAMPLES_PER_RETENTION * number;
+            if let Some(revision) = revision_of_age(retention.saturating_sub(left)) {
+                history.samples.push_back((now.saturating_add(left), revision));
+            }
+        }
+        history.samples.make_contiguous().sort_unstable();
     }
 
     pub(in crate::core) fn forget(&mut self, range: RangeId) {
@@ -131,6 +161,19 @@ mod tests {
         }
         assert_eq!(compacted, 150);
         assert!(compactor.histories.is_empty(), "an idle keyspace costs nothing");
+    }
+
+    #[test]
+    fn a_restart_does_not_delay_the_compaction() {
+        let mut compactor = Compactor::default();
+        let mode = AutoCompaction::Periodic(Duration::from_secs(100));
+        // The keyspace had one write per second before this process started.
+        compactor.observe(mode, RANGE, 500, 0);
+        compactor
+            .recall(Duration::ZERO, mode, RANGE, |age| Some(500 - age.as_secs().cast_signed()));
+        for (second, revision) in [(10, 410), (55, 450), (110, 500)] {
+            assert_eq!(compactor.due(Duration::from_secs(second), mode), [(RANGE, revision)]);
+        }
     }
 
     #[test]

@@ -289,6 +289,14 @@ impl<E: Engine> Shard<E> {
                     state.revision().0,
                     state.compacted().0,
                 );
+                // Before it hears of a leader, this node may not have compared its clock with any other.
+                if group.leader.is_some() {
+                    self.jobs.compactor.recall(now, auto_compaction, range, |age| {
+                        let age_ms = age.as_millis().try_into().ok()?;
+                        let time_ms = self.shared.node.unix_time_ms(now).checked_sub(age_ms)?;
+                        Some(etcd::times::revision_at(&state.view(), time_ms).ok()?.0)
+                    });
+                }
             }
             let has_peers = || self.raft_of(range).peers().next().is_some();
             if group.may_propose()

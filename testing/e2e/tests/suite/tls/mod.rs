@@ -2,6 +2,7 @@
 
 mod chains;
 mod tenants;
+mod times;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
