@@ -296,6 +296,8 @@ errors! {
     UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: the previous version cannot do this: upgrade all members, and run `quorate upgrade finalize`";
     /// The request names an earlier generation of its range. The catalog has the current descriptor.
     RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
+    /// A request of a backup names another version of its keyspace's protection. Clients never see this error.
+    ProtectionChanged: FailedPrecondition, Never, NotApplied, "quorate: the state of the backup has changed: read it again";
     /// Other ranges must check permissions for this write. The node sends it to the root, so clients never see this error.
     NeedsCoordinator: Unavailable, Later, NotApplied, "quorate: the request concerns several ranges";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts

@@ -77,6 +77,7 @@ fn write_batches() -> Vec<WriteBatch> {
         WriteBatch {
             rows: vec![(meta::alarm(1, 7), Some(Bytes::new()))],
             compact: Some(Revision(2)),
+            keep_from: Some(Revision(1)),
             ..nothing
         },
     ]
@@ -201,7 +202,7 @@ pub fn state_stream_samples() -> Vec<Vec<u8>> {
         for (index, revision, changes) in [(1, Revision(2), first), (2, revision, changes)] {
             let commit = Some(Arc::new(Commit::new(revision, changes)));
             let meta = rows.clone().map(|(key, value)| (key, Some(value))).into();
-            state.apply(mvcc::Batch { index, term: TERM, commit, meta, compact: None });
+            state.apply(mvcc::Batch { index, term: TERM, commit, meta, ..Default::default() });
         }
         mvcc::fuzzing::state_stream_of(&state.view())
     };

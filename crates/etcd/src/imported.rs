@@ -114,6 +114,7 @@ pub fn check_state(
         }
     }
     if expected.origin == Origin::Outside {
+        require(view.kept() == view.compacted(), || "it has compacted history".to_owned())?;
         let mut leased = 0;
         for record in view.scan(&KeySpan::all(), view.revision())? {
             leased += u64::from(record?.lease.is_some());
@@ -176,6 +177,8 @@ impl Checker<'_> {
             }
         } else if key.starts_with(rows::PREFIX) && self.expected.origin == Origin::Cluster {
             self.split(key, value)
+        } else if key.starts_with(mvcc::kept::PREFIX) && self.expected.origin == Origin::Cluster {
+            if crate::protection::is_valid_row(key, value) { Ok(()) } else { Err(malformed(key)) }
         } else if key == meta::CHECK {
             self.number("the number of checks", decode::<Check>(key, value)?.number)
         } else if key == meta::GENERATION {
@@ -323,7 +326,7 @@ mod tests {
         let commit = Some(Arc::new(Commit::new(revision, changes.into())));
         let meta = rows.iter().cloned().map(|(key, value)| (key, Some(value))).collect();
         let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
-        state.apply(Batch { index: 1, term: 1, commit, meta, compact: None });
+        state.apply(Batch { index: 1, term: 1, commit, meta, ..Batch::default() });
         let expected = Expected { origin, own_row: b"own" };
         check_state(&state.view(), expected, &|| {})
             .err()

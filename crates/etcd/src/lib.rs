@@ -35,6 +35,7 @@
 //! - [`Transaction`]: lets a function of the caller change keys. The catalog of a cluster uses it for the service Cluster.
 //! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
+//! - [`protection`]: what a keyspace keeps for its backup.
 //! - [`split`]: a keyspace in many ranges.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
 //!
@@ -91,6 +92,7 @@ mod long;
 mod machine;
 mod meta;
 mod preview;
+pub mod protection;
 mod read;
 mod replicas;
 mod request;

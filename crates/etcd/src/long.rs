@@ -30,7 +30,7 @@ use crate::admission::Refusal;
 use crate::evaluate::{Evaluated, Evaluation, Outcome};
 use crate::keyspace::{Checks, LeaseFacts};
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
-use crate::machine::{Applied, Machine, batch_of};
+use crate::machine::{Applied, Machine, add_journal, batch_of};
 use crate::request::Command;
 use crate::split::Scope;
 
@@ -193,7 +193,10 @@ impl<E: Engine> Machine<E> {
                 row,
                 (inserter.view().revision(), numbering),
             );
-            InsertionDone(batch.map(|(batch, applied)| (inserter.insert(batch), term, applied)))
+            InsertionDone(batch.and_then(|(mut batch, applied)| {
+                add_journal(&mut batch, &applied, || inserter.view().clone())?;
+                Ok((inserter.insert(batch), term, applied))
+            }))
         }
     }
 

@@ -88,6 +88,11 @@ impl Applied {
         self.commit.as_ref().map_or(0, |commit| commit.changes.len())
     }
 
+    /// Whether the entry was a [`revision_bump`](crate::revision_bump).
+    pub(crate) fn is_bump(&self) -> bool {
+        !self.evaluated && self.compacted.is_some()
+    }
+
     pub(crate) fn is_proposal(&self) -> bool {
         self.evaluated && !self.stale
     }
@@ -165,6 +170,16 @@ pub(crate) fn batch_of(
         ..applied
     };
     Ok((batch, applied))
+}
+
+/// Completes the result of [`batch_of`]. `before` returns the state before the entry.
+pub(crate) fn add_journal(
+    batch: &mut Batch,
+    applied: &Applied,
+    before: impl FnOnce() -> View,
+) -> Result<(), MalformedWriteBatch> {
+    crate::protection::extend_batch(batch, applied, before)
+        .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))
 }
 
 /// The result of [`Machine::expire`].
@@ -351,13 +366,14 @@ impl<E: Engine> Machine<E> {
         row: Option<(Bytes, Option<Bytes>)>,
     ) -> Result<Applied, MalformedWriteBatch> {
         let decoded = self.take_decoded(term, write_batch);
-        let (batch, applied) = batch_of(
+        let (mut batch, applied) = batch_of(
             (index, term),
             write_batch,
             decoded,
             row,
             (self.state.revision(), self.numbering(index, term)),
         )?;
+        add_journal(&mut batch, &applied, || self.state.view())?;
         self.state.apply_unpublished(batch);
         if applied.is_proposal() {
             self.entry_applied(now, term, &applied);

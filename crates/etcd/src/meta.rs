@@ -9,6 +9,9 @@
 //! | `auth/user/` name | a [`UserRow`] |
 //! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
+//! | `kept/journal/` index | the changes of leases, users and roles in this log entry |
+//! | `kept/protection` | the [`Protection`](crate::protection::Protection) |
+//! | `kept/trimmed` | how far the journal is removed |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
 //!
@@ -29,6 +32,9 @@ pub(crate) const USERS: &[u8] = b"auth/user/";
 pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
 pub(crate) const GENERATION: &[u8] = b"replicas";
+pub(crate) const JOURNAL: &[u8] = b"kept/journal/";
+pub(crate) const PROTECTION: &[u8] = b"kept/protection";
+pub(crate) const TRIMMED: &[u8] = b"kept/trimmed";
 pub(crate) const LEASES: &[u8] = b"lease/";
 
 /// A lease, as it is stored.

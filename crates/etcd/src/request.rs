@@ -107,6 +107,10 @@ pub enum Request {
     BeginCheck(u64),
     /// Counts the hash of a replica for that check.
     ReportHash(HashReport),
+    /// Changes what the keyspace keeps for its backup.
+    Protect(crate::protection::ProtectRequest),
+    /// Removes some obsolete records of the [journal](crate::protection::journal).
+    TrimJournal,
     /// An encoded change of the cluster's catalog.
     Catalog(Bytes),
     /// A subrequest of a transaction over several ranges.
@@ -143,6 +147,8 @@ impl Request {
             | Request::LeaseLeases(_)
             | Request::BeginCheck(_)
             | Request::ReportHash(_)
+            | Request::Protect(_)
+            | Request::TrimJournal
             | Request::Alarm(_) => Part::Keyspace,
             Request::AuthStatus(_)
             | Request::AuthEnable(_)
@@ -207,6 +213,7 @@ impl Request {
             | Request::RoleList(_)
             | Request::SetTokenKey(_)
             | Request::BeginCheck(_)
+            | Request::TrimJournal
             | Request::ReportHash(_) => true,
             Request::Put(_)
             | Request::DeleteRange(_)
@@ -230,6 +237,7 @@ impl Request {
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
             | Request::Catalog(_)
+            | Request::Protect(_)
             | Request::Alarm(_) => false,
             Request::Subrequest(subrequest) => !subrequest.is_part(),
         }

@@ -73,7 +73,7 @@ impl<E: Engine> Job<E> {
         sink: &mut dyn Sink,
     ) -> Result<Option<Bytes>, EngineError> {
         let (compacted, bytes_max) = match self.is_one_write() {
-            true => (self.mark.compacted, usize::MAX),
+            true => (self.mark.kept, usize::MAX),
             false => (Revision(0), self.limits.checkpoint_write_bytes),
         };
         let mut deleted = Tombstones::new(frozen, &start)?;

@@ -9,6 +9,8 @@
 //! the removal of its tombstone. Rows of `Events` are removed if all their commits are below the compacted revision.
 //! The commit at the compacted revision stays, because a watch may start there.
 //!
+//! The removal stops at the [kept history](crate::kept). The further steps only count its size.
+//!
 //! A step may end within a large commit. The mark then says how many of its changes are done.
 //!
 //! A step only considers compactions that are part of the engine's [`Mark`]. After a crash, the state starts with the
@@ -29,17 +31,24 @@ use crate::types::Revision;
 impl<E: Engine> Job<E> {
     /// Returns the write of one step, and the mark after it.
     pub(crate) fn collect(&self) -> Result<(Vec<Write>, Mark), EngineError> {
-        let (keys, next) = self.walk()?;
-        let (collected, collected_changes) = (next.revision().previous(), next.offset());
         let mut batch = Vec::new();
-        for (key, changed) in &keys {
-            self.versions_behind(key, changed, &mut batch)?;
-            self.engine.pause();
-        }
-        self.events_behind(collected, &mut batch)?;
-        let mark = Mark { collected, collected_changes, ..self.disk.mark };
+        let has_garbage = self.disk.mark.collected < self.disk.mark.kept;
+        let mark = if has_garbage { self.remove_garbage(&mut batch)? } else { self.count_kept()? };
         batch.push(Write::Put(Table::Meta, layout::MARK.into(), mark.encode()));
         Ok((batch, mark))
+    }
+
+    fn remove_garbage(&self, batch: &mut Vec<Write>) -> Result<Mark, EngineError> {
+        let (keys, next) = self.walk()?;
+        let (collected, collected_changes) = (next.revision().previous(), next.offset());
+        let mut removed_bytes = 0;
+        for (key, changed) in &keys {
+            removed_bytes += self.versions_behind(key, changed, batch)?;
+            self.engine.pause();
+        }
+        self.events_behind(collected, batch)?;
+        let tally = self.disk.mark.tally.after_collection(collected, removed_bytes);
+        Ok(Mark { collected, collected_changes, tally, ..self.disk.mark })
     }
 
     /// Returns the keys that the next commits changed, each with its last change, and the position after them.
@@ -50,8 +59,8 @@ impl<E: Engine> Job<E> {
         let mut next = EventPosition::new(mark.collected.next(), mark.collected_changes);
         while changes < self.limits.collect_changes && bytes < self.limits.collect_bytes {
             let part = next_on_disk(&self.disk, &mut row, &next)?;
-            let Some(part) = part.filter(|part| part.revision <= mark.compacted) else {
-                return Ok((keys, mark.compacted.next().into()));
+            let Some(part) = part.filter(|part| part.revision <= mark.kept) else {
+                return Ok((keys, mark.kept.next().into()));
             };
             next = EventPosition::after(&part);
             let (revision, count) = (part.revision, part.changes.len());
@@ -65,13 +74,14 @@ impl<E: Engine> Job<E> {
         Ok((keys, next))
     }
 
+    /// Returns what the tally of the kept history loses.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn versions_behind(
         &self,
         key: &[u8],
         last: &LastChange,
         batch: &mut Vec<Write>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<u64, EngineError> {
         // The next change of the commit may create the key again. Its version then has the place of the tombstone.
         let row =
             || self.disk.snapshot.get(Table::Versions, &layout::version_row(key, last.revision));
@@ -80,10 +90,20 @@ impl<E: Engine> Job<E> {
             if last.deleted && !is_created { last.revision } else { last.revision.previous() };
         // broken CollectsReadableVersion: let newest = last.revision;
         let (start, end) = (layout::version_row(key, newest), layout::versions_end(key));
-        self.disk.snapshot.scan_keys(Table::Versions, &start, Some(&end), &mut |row| {
+        let mut remove = |row: &[u8]| {
             batch.push(Write::Delete(Table::Versions, Bytes::copy_from_slice(row)));
             ControlFlow::Continue(())
-        })
+        };
+        let mut bytes = 0;
+        if self.disk.mark.tally.bytes == 0 {
+            self.disk.snapshot.scan_keys(Table::Versions, &start, Some(&end), &mut remove)?;
+        } else {
+            self.disk.snapshot.scan(Table::Versions, &start, Some(&end), &mut |row, value| {
+                bytes += crate::kept::version_bytes(row, value);
+                remove(row)
+            })?;
+        }
+        Ok(bytes)
     }
 
     fn events_behind(
@@ -91,7 +111,7 @@ impl<E: Engine> Job<E> {
         collected: Revision,
         batch: &mut Vec<Write>,
     ) -> Result<(), EngineError> {
-        let keep_from = collected.next().min(self.disk.mark.compacted);
+        let keep_from = collected.next().min(self.disk.mark.kept);
         let end = layout::events_row(keep_from, 0);
         self.disk.snapshot.scan_keys(Table::Events, &[], Some(&end), &mut |row| {
             batch.push(Write::Delete(Table::Events, Bytes::copy_from_slice(row)));

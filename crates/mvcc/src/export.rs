@@ -24,10 +24,11 @@ use crate::engine::EngineError;
 use crate::error::ReadError;
 use crate::events::Events;
 use crate::history::History;
+use crate::kept::{self, Tally};
 use crate::layout::{self, EventsWriter, Mark};
 use crate::meta::MetaScan;
 use crate::record::put_len;
-use crate::types::KeySpan;
+use crate::types::{KeySpan, Revision};
 use crate::view::View;
 
 /// The maximum length of a chunk.
@@ -75,6 +76,8 @@ enum Stage<'a> {
 /// The iterator ends after an error. The receiver must then discard what it has received.
 pub struct Export<'a> {
     view: &'a View,
+    /// Whether the export omits all that is [kept](crate::kept) for a backup.
+    is_copy: bool,
     stage: Stage<'a>,
     /// The key whose newest version was exported last.
     key: Option<Bytes>,
@@ -91,6 +94,7 @@ impl View {
     pub fn export(&self) -> Export<'_> {
         Export {
             view: self,
+            is_copy: false,
             stage: Stage::Mark,
             key: None,
             rows: 0,
@@ -99,9 +103,22 @@ impl View {
             ordinal: 0,
         }
     }
+
+    /// Like [`View::export`], for another keyspace: without all that is [kept](crate::kept) for a backup.
+    #[must_use]
+    pub fn export_copy(&self) -> Export<'_> {
+        Export { is_copy: true, ..self.export() }
+    }
 }
 
 impl Export<'_> {
+    /// The oldest revision of the exported history.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn kept(&self) -> Revision {
+        // broken ExportsNoKeptHistory: return self.view.compacted();
+        if self.is_copy { self.view.compacted() } else { self.view.kept() }
+    }
+
     fn row(&mut self, kind: Kind, key: &[u8], value: &[u8]) {
         self.buffer.put_u8(kind as u8);
         put_len(&mut self.buffer, key.len());
@@ -117,8 +134,7 @@ impl Export<'_> {
             Stage::Mark => {
                 let mark = self.mark();
                 self.row(Kind::Mark, &[], &mark.encode());
-                let (compacted, revision) = (self.view.compacted(), self.view.revision());
-                let history = History::new(self.view.levels(), compacted, revision)?;
+                let history = History::new(self.view.levels(), mark.kept, mark.revision)?;
                 self.stage = Stage::Versions(history);
             }
             Stage::Versions(history) => match history.next()? {
@@ -162,6 +178,7 @@ impl Export<'_> {
                 }
             }
             Stage::Meta(rows) => match rows.next_row()? {
+                Some((key, _)) if self.is_copy && key.starts_with(kept::PREFIX) => {}
                 Some((key, value)) => self.row(Kind::Meta, &key, &value),
                 None => self.stage = Stage::End,
             },
@@ -176,7 +193,7 @@ impl Export<'_> {
     }
 
     fn begin_events(&mut self) {
-        let events = Events::new(self.view.levels(), self.view.compacted(), self.view.revision());
+        let events = Events::new(self.view.levels(), self.kept(), self.view.revision());
         self.stage = Stage::Events(events, EventsWriter::new(EVENTS_ROW_BYTES));
     }
 
@@ -186,7 +203,9 @@ impl Export<'_> {
             applied: self.view.applied(),
             revision: self.view.revision(),
             compacted: self.view.compacted(),
-            collected: self.view.compacted(),
+            kept: self.kept(),
+            tally: Tally::at(self.kept()),
+            collected: self.kept(),
             collected_changes: 0,
             live_keys: self.view.live_keys(),
             span_version: self.view.span_version(),

@@ -87,6 +87,8 @@ pub fn state_row_samples() -> Vec<Vec<u8>> {
         applied: AppliedMark { index: 9, term: 3 },
         revision: Revision(7),
         compacted: Revision(5),
+        kept: Revision(5),
+        tally: crate::kept::Tally::at(Revision(4)),
         collected: Revision(4),
         collected_changes: 1,
         live_keys: 2,

@@ -82,8 +82,8 @@ impl View {
         hasher.number(self.revision().0.cast_unsigned());
         hasher.number(self.compacted().0.cast_unsigned());
         hasher.number(self.live_keys());
-        self.hash_history(self.compacted(), self.revision(), &mut hasher, pause)?;
-        let mut events = Events::new(self.levels(), self.compacted(), self.revision());
+        self.hash_history(self.kept(), self.revision(), &mut hasher, pause)?;
+        let mut events = Events::new(self.levels(), self.kept(), self.revision());
         while let Some(commit) = events.next_keys()? {
             if commit.offset == 0 {
                 hasher.number(commit.revision.0.cast_unsigned());

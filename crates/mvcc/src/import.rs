@@ -17,6 +17,7 @@ use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, Replace, Table, Write};
 use crate::events::EventPosition;
 use crate::export::{CHUNK_HEAD_BYTES, Kind, chunk_sum};
+use crate::kept::Tally;
 use crate::layout::{self, Mark};
 use crate::record::{RecordError, get_varint};
 use crate::state::{Limits, OpenError, State};
@@ -131,7 +132,8 @@ impl<E: Engine> Import<E> {
         let Some(mark) = self.mark.filter(|_| is_whole) else {
             return Err(ImportError::CutShort);
         };
-        let mark = Mark { collected_changes: 0, ..mark };
+        let tally = Tally::repeating(mark.collected, mark.compacted);
+        let mark = Mark { collected_changes: 0, tally, ..mark };
         let staged_keys = self.staged_keys()?;
         self.audit
             .finish(&Mark { live_keys: mark.live_keys.saturating_add(staged_keys), ..mark })?;
@@ -186,7 +188,7 @@ impl<E: Engine> Import<E> {
         let newest = match (&self.mark, kind) {
             (None, Kind::Mark) => {
                 let mark = self.mark.insert(Mark::decode(&value)?);
-                self.audit = Audit::new(mark.revision, mark.compacted);
+                self.audit = Audit::new(mark.revision, mark.kept);
                 self.rows += 1;
                 return Ok(());
             }

@@ -74,11 +74,13 @@ impl<E: Engine> Job<E> {
     /// After a restart, the compaction is then in effect before its entry is replayed. This is safe, because the entry is
     /// committed.
     pub fn omit_compacted(&mut self) -> bool {
-        let compacted = self.reader.view().compacted().min(self.mark.revision);
-        let omitted = if self.is_one_write() { self.mark } else { self.disk.mark }.compacted;
-        let changes = matches!(self.kind, Kind::Checkpoint(_)) && compacted > omitted;
+        let kept = self.reader.view().kept().min(self.mark.revision);
+        let omitted = if self.is_one_write() { self.mark } else { self.disk.mark }.kept;
+        let changes = matches!(self.kind, Kind::Checkpoint(_)) && kept > omitted;
         if changes {
-            (self.mark.compacted, self.limits.checkpoint_write_bytes) = (compacted, usize::MAX);
+            self.mark.kept = kept;
+            self.mark.compacted = self.mark.compacted.max(kept);
+            self.limits.checkpoint_write_bytes = usize::MAX;
         }
         changes
     }

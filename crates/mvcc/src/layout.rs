@@ -26,6 +26,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::engine::EngineError;
+use crate::kept::Tally;
 use crate::record::{get_varint, put_len, put_varint};
 use crate::state::AppliedMark;
 use crate::types::Revision;
@@ -331,6 +332,9 @@ pub(crate) struct Mark {
     pub(crate) revision: Revision,
     /// The oldest revision that can be read.
     pub(crate) compacted: Revision,
+    /// The oldest revision of the [kept history](crate::kept).
+    pub(crate) kept: Revision,
+    pub(crate) tally: Tally,
     /// The obsolete versions of all commits up to this revision were removed.
     pub(crate) collected: Revision,
     /// The same for this number of changes of the next revision.
@@ -347,6 +351,8 @@ impl Mark {
         applied: AppliedMark { index: 0, term: 0 },
         revision: Revision::FIRST,
         compacted: Revision(0),
+        kept: Revision(0),
+        tally: Tally::at(Revision(0)),
         collected: Revision(0),
         collected_changes: 0,
         live_keys: 0,
@@ -355,7 +361,7 @@ impl Mark {
 
     pub(crate) fn encode(&self) -> Bytes {
         self.check().expect("an applied state has a valid mark");
-        let mut row = BytesMut::with_capacity(1 + 8 * 8);
+        let mut row = BytesMut::with_capacity(1 + 13 * 8);
         row.put_u8(FORMAT);
         row.put_u64(self.applied.index);
         row.put_u64(self.applied.term);
@@ -365,6 +371,13 @@ impl Mark {
         row.put_u64(self.collected_changes);
         row.put_u64(self.live_keys);
         row.put_u64(self.span_version);
+        if self.kept < self.compacted || self.tally != Tally::at(self.collected) {
+            row.put_i64(self.kept.0);
+            row.put_i64(self.tally.revision.0);
+            row.put_u64(self.tally.changes);
+            row.put_u64(self.tally.bytes);
+            row.put_i64(self.tally.repeats_until.0);
+        }
         row.freeze()
     }
 
@@ -384,9 +397,14 @@ impl Mark {
             collected_changes,
             live_keys,
             span_version,
+            ref of_kept_history @ ..,
         ] = words
         else {
             return Err(corrupted("the mark has an unknown length"));
+        };
+        let [kept, counted, counted_changes, counted_bytes, repeats_until] = match of_kept_history {
+            [] => [compacted, collected, [0; 8], [0; 8], [0; 8]],
+            words => words.try_into().map_err(|_| corrupted("the mark has an unknown length"))?,
         };
         let mark = Self {
             applied: AppliedMark {
@@ -395,6 +413,13 @@ impl Mark {
             },
             revision: Revision(i64::from_be_bytes(revision)),
             compacted: Revision(i64::from_be_bytes(compacted)),
+            kept: Revision(i64::from_be_bytes(kept)),
+            tally: Tally {
+                revision: Revision(i64::from_be_bytes(counted)),
+                changes: u64::from_be_bytes(counted_changes),
+                bytes: u64::from_be_bytes(counted_bytes),
+                repeats_until: Revision(i64::from_be_bytes(repeats_until)),
+            },
             collected: Revision(i64::from_be_bytes(collected)),
             collected_changes: u64::from_be_bytes(collected_changes),
             live_keys: u64::from_be_bytes(live_keys),
@@ -406,7 +431,8 @@ impl Mark {
 
     fn check(&self) -> Result<(), EngineError> {
         let ordered = Revision(0) <= self.collected
-            && self.collected <= self.compacted
+            && (self.collected..=self.compacted).contains(&self.kept)
+            && (self.collected..=self.compacted).contains(&self.tally.revision)
             && self.compacted <= self.revision
             && Revision::FIRST <= self.revision;
         if ordered { Ok(()) } else { Err(corrupted("the revisions of the mark are out of order")) }
@@ -486,6 +512,8 @@ mod tests {
             applied: AppliedMark { index: 9, term: 3 },
             revision: Revision(7),
             compacted: Revision(5),
+            kept: Revision(5),
+            tally: Tally::at(Revision(4)),
             collected: Revision(4),
             collected_changes: 1,
             live_keys: 2,
@@ -495,6 +523,10 @@ mod tests {
         for end in 0..row.len() {
             assert!(Mark::decode(&row[..end]).is_err());
         }
+        let tally =
+            Tally { revision: Revision(6), changes: 8, bytes: 90, repeats_until: Revision(7) };
+        let keeping = Mark { compacted: Revision(7), tally, ..mark };
+        assert_eq!(Mark::decode(&keeping.encode()).unwrap(), keeping);
         let mut other = row.to_vec();
         other[0] = FORMAT + 1;
         assert!(Mark::decode(&other).is_err());

@@ -58,6 +58,7 @@
 //! - `layout`, `disk`: the format of the engine's rows, and reading them
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
 //! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
+//! - [`kept`]: compacted history that remains on disk for a backup
 //! - `hash`, `export`, `import`: compare states and copy them to other members
 //! - `relocate`: moves an imported state into the partition of its range
 //! - `resize`, [`staging`]: splits and merges
@@ -95,6 +96,7 @@ mod import;
 mod index;
 mod insert;
 mod job;
+pub mod kept;
 mod layout;
 mod load;
 mod memtable;

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use crate::audit::Audit;
 use crate::engine::{Engine, Table, Write};
 use crate::import::{self, ImportError};
+use crate::kept::Tally;
 use crate::layout::{self, EventKey, EventsWriter, Mark};
 use crate::state::{AppliedMark, Limits, State};
 use crate::types::{Record, Revision};
@@ -157,6 +158,8 @@ impl<E: Engine> Load<E> {
             applied,
             revision: self.revision,
             compacted: self.compacted,
+            kept: self.compacted,
+            tally: Tally::at(self.compacted),
             collected: self.compacted,
             collected_changes: 0,
             live_keys: self.audit.live_keys(),

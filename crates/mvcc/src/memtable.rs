@@ -65,6 +65,8 @@ pub(crate) struct Memtable {
     /// The free part of the last chunk. Only the writer uses it.
     chunk: Mutex<BytesMut>,
     bytes: AtomicUsize,
+    /// The part of `bytes` in meta rows that exist only for a backup.
+    kept_bytes: AtomicUsize,
 }
 
 /// The stamp of a revision in a chain.
@@ -83,6 +85,7 @@ impl Memtable {
             deletions: OnceLock::new(),
             chunk: Mutex::default(),
             bytes: AtomicUsize::new(0),
+            kept_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -157,7 +160,15 @@ impl Memtable {
     pub(crate) fn insert_meta(&self, key: Bytes, sequence: u64, value: Option<Bytes>) {
         let len = key.len() + value.as_ref().map_or(0, Bytes::len);
         let (_, added) = self.meta.insert(&key, sequence, value);
-        self.bytes.fetch_add(len + added + BUFFER_OVERHEAD_BYTES, Ordering::Relaxed);
+        let bytes = len + added + BUFFER_OVERHEAD_BYTES;
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        if key.starts_with(crate::kept::PREFIX) {
+            self.kept_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn kept_bytes(&self) -> usize {
+        self.kept_bytes.load(Ordering::Relaxed)
     }
 
     fn commits_from(&self, from: Revision) -> impl Iterator<Item = &Stored> {

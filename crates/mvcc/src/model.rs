@@ -46,6 +46,7 @@ fn every_variant_is_caught() {
         ("OpensPartialSnapshot", Some(19)),
         ("CollectsReadableVersion", None),
         ("DeletesLaterVersions", None),
+        ("ExportsNoKeptHistory", None),
     ] {
         search.variant(name, mistake, 0..SEEDS, |seed| {
             run(seed);

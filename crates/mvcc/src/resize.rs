@@ -22,6 +22,7 @@ use crate::disk::Disk;
 use crate::engine::partition::Partition;
 use crate::engine::{Engine, EngineError, Replace, Sink, Table};
 use crate::events::next_on_disk;
+use crate::kept::Tally;
 use crate::layout::{self, EventsWriter, Mark};
 use crate::staging::{self, Staged};
 use crate::{
@@ -58,12 +59,14 @@ pub enum MovedKeys {
 pub struct Arrival {
     /// No key that arrives is before this one, and all keys that the state shows are.
     pub from: Bytes,
-    /// Their versions in key order, all older than `compacted`.
+    /// Their versions in key order, all older than `kept`.
     pub records: Vec<Record>,
     /// The state has at least this revision afterwards.
     pub revision: Revision,
     /// It is compacted at least here. This must not exceed `revision`.
     pub compacted: Revision,
+    /// It keeps no history before this revision, which must not exceed `compacted`.
+    pub kept: Revision,
     /// Whether the records follow the staged keys. Otherwise those are dropped.
     pub keeps_staged: bool,
     /// The keys are staged for this [span version](Staged::span_version). With `None`, the state shows them all.
@@ -140,9 +143,10 @@ impl<E: Engine> Resizer<E> {
         meta: &[(Bytes, Bytes)],
         arrival: &Arrival,
     ) -> Result<(), EngineError> {
-        let Arrival { from, records, revision, compacted, keeps_staged, staged_for } = arrival;
+        let Arrival { from, records, revision, compacted, keeps_staged, staged_for, .. } = arrival;
         mark.revision = mark.revision.max(*revision);
         mark.compacted = mark.compacted.max(*compacted);
+        mark.kept = mark.kept.max(arrival.kept);
 
         // 1. The keys of earlier steps stay where they are, or are dropped. Their meta rows remain only while they are staged.
         let kept = if *keeps_staged { self.view.staged() } else { None };
@@ -240,8 +244,10 @@ impl<E: Engine> Resizer<E> {
             spans.push(own.replaced_in(Table::Meta, &start, end.as_deref(), None));
         }
         let live_keys = self.job.disk.count_rows(&[], Some(from))?;
+        let counted = mark.tally.revision.max(mark.tally.repeats_until);
+        let tally = Tally::repeating(mark.collected, counted);
         // The collection repeats its current revision, whose changes have other offsets now.
-        let kept = Mark { live_keys, collected_changes: 0, ..mark };
+        let kept = Mark { live_keys, collected_changes: 0, tally, ..mark };
         own.inner().write_with(&spans, &|inner| {
             let sink = &mut own.inward(inner);
             self.write_events(from, false, sink)?;
@@ -278,9 +284,9 @@ impl<E: Engine> Resizer<E> {
         let mut flush = |writer: &mut EventsWriter| {
             writer.take().iter().try_for_each(|(key, row)| sink.set(Table::Events, key, Some(row)))
         };
-        let Mark { collected, compacted, .. } = self.job.mark;
+        let Mark { collected, kept, .. } = self.job.mark;
         let (mut next, mut row) =
-            (EventPosition::from(collected.next().min(compacted)), VecDeque::new());
+            (EventPosition::from(collected.next().min(kept)), VecDeque::new());
         let (mut raised, mut previous) = (0_u32, None::<crate::EventKey>);
         while !from.is_empty()
             && let Some(part) = next_on_disk(&self.job.disk, &mut row, &next)?

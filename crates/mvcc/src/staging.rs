@@ -174,7 +174,7 @@ mod tests {
             |key| Change { key: record(key).key(), record: Some(record(key)), position: 0 };
         let commit = Some(Arc::new(Commit::new(Revision(2), vec![change("a"), change("b")])));
         let meta = ["a", "b"].map(|key| (attached::row(LEASE, key.as_bytes()), Some(Bytes::new())));
-        state.apply(Batch { index: 1, term: 1, commit, meta: meta.into(), compact: None });
+        state.apply(Batch { index: 1, term: 1, commit, meta: meta.into(), ..Batch::default() });
         let done = state.freeze().unwrap().run().unwrap();
         drop(state.finish(done));
         arrive(&mut state, &[], false, false);
@@ -197,6 +197,7 @@ mod tests {
             records: keys.iter().map(|key| record(key)).collect(),
             revision: Revision(3),
             compacted: Revision(3),
+            kept: Revision(3),
             keeps_staged,
             staged_for: stages.then_some(9),
         };

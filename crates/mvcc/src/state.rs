@@ -35,6 +35,8 @@ pub struct Batch {
     pub meta: Vec<(Bytes, Option<Bytes>)>,
     /// Compacts the state: revisions below this one can no longer be read.
     pub compact: Option<Revision>,
+    /// That compaction [keeps](crate::kept) the history from this revision on. Repeat it to release more.
+    pub keep_from: Option<Revision>,
 }
 
 /// Limits for the size of writes and background steps.
@@ -125,6 +127,7 @@ impl<E: Engine> State<E> {
             levels: Arc::new(levels),
             revision: mark.revision,
             compacted: mark.compacted,
+            kept: mark.kept,
             sequence: 0,
             applied: mark.applied,
             live_keys: mark.live_keys,
@@ -163,13 +166,14 @@ impl<E: Engine> State<E> {
         self.now.levels.disk.mark.applied
     }
 
-    /// The engine contains no obsolete versions of commits up to this revision.
+    /// The engine contains no obsolete versions of commits up to this revision, except those in [`State::kept_row_bytes`].
     #[must_use]
     pub fn collected(&self) -> Revision {
-        self.now.levels.disk.mark.collected
+        let mark = &self.now.levels.disk.mark;
+        if mark.collected < mark.kept { mark.collected } else { mark.tally.revision }
     }
 
-    /// Whether the engine contains rows that [`State::collect`] can remove.
+    /// Whether the engine contains rows that [`State::collect`] can remove, or must count.
     #[must_use]
     pub fn has_garbage(&self) -> bool {
         self.collected() < self.now.levels.disk.mark.compacted
@@ -197,6 +201,12 @@ impl<E: Engine> State<E> {
     #[must_use]
     pub fn memtable_bytes(&self) -> usize {
         self.now.levels.active.bytes() + self.frozen_bytes()
+    }
+
+    /// The part of [`State::memtable_bytes`] that exists only for a backup: the rows with the prefix of [`kept`](crate::kept).
+    #[must_use]
+    pub fn kept_memtable_bytes(&self) -> usize {
+        self.now.levels.memtables().map(Memtable::kept_bytes).sum()
     }
 
     /// The part of [`State::memtable_bytes`] that a checkpoint is writing.
@@ -310,6 +320,7 @@ impl<E: Engine> State<E> {
             applied: now.applied,
             revision: now.revision,
             compacted: now.compacted,
+            kept: now.kept,
             live_keys: now.live_keys,
             ..disk.mark
         };
@@ -371,11 +382,19 @@ impl<E: Engine> State<E> {
     pub fn resized(&mut self, done: Done) -> Option<Retired> {
         self.job.take_if(|ticket| *ticket == done.ticket)?;
         assert_eq!(self.durable(), self.applied(), "no entry overtakes a resize");
-        let Mark { applied, revision, compacted, live_keys, .. } = done.disk.mark;
+        let Mark { applied, revision, compacted, kept, live_keys, .. } = done.disk.mark;
         let retired = Retired { levels: Some(Arc::clone(&self.now.levels)) };
         let active = Arc::clone(&self.now.levels.active);
         let levels = Arc::new(Levels { active, frozen: None, disk: Arc::new(done.disk) });
-        self.replace(Published { levels, revision, compacted, applied, live_keys, ..*self.now });
+        self.replace(Published {
+            levels,
+            revision,
+            compacted,
+            kept,
+            applied,
+            live_keys,
+            ..*self.now
+        });
         Some(retired)
     }
 

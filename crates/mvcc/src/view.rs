@@ -96,6 +96,7 @@ pub(crate) struct Published {
     pub(crate) levels: Arc<Levels>,
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
+    pub(crate) kept: Revision,
     /// The number of the newest batch since the state was opened.
     pub(crate) sequence: u64,
     pub(crate) applied: AppliedMark,
@@ -192,6 +193,20 @@ impl View {
     #[must_use]
     pub fn compacted(&self) -> Revision {
         self.published.compacted
+    }
+
+    /// The oldest revision of the [kept history](crate::kept). Without one, it equals [`View::compacted`].
+    #[must_use]
+    pub fn kept(&self) -> Revision {
+        self.published.kept
+    }
+
+    /// The same state, as if it were compacted only at [`View::kept`].
+    #[must_use]
+    pub fn with_kept_history(&self) -> View {
+        let levels = Arc::clone(&self.published.levels);
+        let published = Published { levels, compacted: self.kept(), ..*self.published };
+        View { published: Arc::new(published), ..self.clone() }
     }
 
     /// The last log entry that the view contains.

@@ -159,6 +159,7 @@ fn local_pages(view: &View) -> Result<Pages<'_>, Error> {
             deleted,
             key,
             position,
+            ..HistoryEvent::default()
         };
         let mut page = HistoryPage::default();
         page.events.extend(changes.into_iter().map(event));

@@ -312,7 +312,7 @@ fn end(
         (change.clone(), shown_key(&change.key));
     let what = match is_merge {
         true if is_refused => format!(
-            "range {right} is not merged into range {left}, because it is not idle, or the nodes cannot copy its keys"
+            "range {right} is not merged into range {left}, because it is not idle, a backup still needs its history, or the nodes cannot copy its keys"
         ),
         true => {
             format!("range {right} is merged into range {left}, which removes the boundary {key}")

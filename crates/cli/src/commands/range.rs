@@ -173,7 +173,8 @@ async fn merge(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspa
     }
     Err(Exit::failed(format!(
         "the range at {} is not idle, or `quorate status` shows a full disk or a lost range. A merge needs a compaction at a \
-         later revision than that of the range's last write: put a key into another range, and compact at that revision",
+         later revision than that of the range's last write: put a key into another range, and compact at that revision. If the keyspace has a \
+         continuous backup, the merge also waits until the backup has stored that revision",
         mvcc::shown_key(&key)
     )))
 }

@@ -63,6 +63,9 @@ pub struct Check {
     /// The compacted revision at that time.
     #[prost(int64, tag = "6")]
     pub compacted: i64,
+    /// The [kept](View::kept) revision at that time.
+    #[prost(int64, tag = "7")]
+    pub kept: i64,
 }
 
 impl Check {
@@ -91,8 +94,10 @@ impl Check {
 }
 
 pub(super) fn begin(draft: &mut Draft<'_>, began_s: u64) -> Result<(), Error> {
-    let (last, compacted) = (Check::read(draft)?, draft.compacted().0);
-    Check { number: last.number + 1, hashes: BTreeMap::new(), began_s, compacted, ..last }
+    let last = Check::read(draft)?;
+    let compacted = draft.compacted().0;
+    let kept = draft.kept().0;
+    Check { number: last.number + 1, hashes: BTreeMap::new(), began_s, compacted, kept, ..last }
         .write(draft);
     Ok(())
 }

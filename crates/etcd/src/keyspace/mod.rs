@@ -22,8 +22,8 @@ use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::txn::lease_id;
 use crate::limits::Limits;
-use crate::meta;
 use crate::request::{Request, Response, header};
+use crate::{meta, protection};
 
 /// A response, and how the request changes the deadline of a lease.
 pub(crate) type Executed = Result<(Response, Option<LeaseEvent>), Error>;
@@ -47,6 +47,10 @@ pub(crate) fn evaluate(
         Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
         Request::BeginCheck(now_s) => check::begin(draft, *now_s).map(|()| Response::Stored)?,
         Request::ReportHash(report) => check::report(draft, report).map(|()| Response::Stored)?,
+        Request::Protect(request) => {
+            protection::protect(draft, request).map(|()| Response::Stored)?
+        }
+        Request::TrimJournal => protection::trim_journal(draft).map(|()| Response::Stored)?,
         _ => unreachable!("the request belongs to another part"),
     };
     Ok((response, None))
@@ -64,7 +68,7 @@ fn compact(draft: &mut Draft<'_>, revision: i64) -> Result<pb::CompactionRespons
         Some(Bytes::copy_from_slice(&revision.to_be_bytes())),
     );
     if revision > 0 {
-        draft.compact(Revision(revision));
+        draft.compact(Revision(revision), protection::keep_from(draft)?);
     }
     Ok(pb::CompactionResponse { header: header(draft.base()) })
 }

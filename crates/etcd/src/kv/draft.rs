@@ -57,6 +57,7 @@ pub(crate) struct Draft<'a> {
     write_revision: Option<Revision>,
     /// The compaction that the request causes.
     compact: Option<Revision>,
+    keep_from: Option<Revision>,
     compacted: Revision,
     own: BTreeMap<Bytes, Own>,
     /// The changed keys, in the order of the changes. A key that was changed twice occurs twice.
@@ -108,6 +109,7 @@ impl<'a> Draft<'a> {
             base,
             write_revision: None,
             compact: None,
+            keep_from: None,
             compacted,
             own: BTreeMap::new(),
             order: Vec::new(),
@@ -543,9 +545,16 @@ impl<'a> Draft<'a> {
         self.rows.insert(key, value);
     }
 
-    /// Makes the revisions before this one unreadable.
-    pub(crate) fn compact(&mut self, revision: Revision) {
-        assert!(self.compacted < revision && revision <= self.base, "the revision can be read");
+    /// The oldest revision of the kept history, after the proposals in flight.
+    pub(crate) fn kept(&self) -> Revision {
+        self.view.kept().max(self.overlay.and_then(Overlay::kept).unwrap_or(Revision(0)))
+    }
+
+    /// Makes the revisions before this one unreadable. See [`mvcc::Batch::keep_from`].
+    pub(crate) fn compact(&mut self, revision: Revision, keep_from: Option<Revision>) {
+        assert!(self.compacted <= revision && revision <= self.base, "the revision can be read");
+        assert!(self.kept() < revision, "the compaction is new, or has waited");
+        self.keep_from = keep_from;
         self.compact = Some(revision);
     }
 
@@ -590,7 +599,14 @@ impl<'a> Draft<'a> {
         let commit =
             revision.map(|revision| Arc::new(Commit { revision, changes, span_deletions }));
         let rows = self.rows.into_iter().collect();
-        let write_batch = WriteBatch { term, commit, rows, compact: self.compact, preamble: None };
+        let write_batch = WriteBatch {
+            term,
+            commit,
+            rows,
+            compact: self.compact,
+            keep_from: self.keep_from,
+            preamble: None,
+        };
         assert!(write_batch.bytes_max() <= self.bytes, "the draft has counted every write");
         Ok(write_batch)
     }

@@ -29,6 +29,7 @@ struct Pending {
     /// The newest revision and the newest compacted revision of all proposals up to this one.
     revision: Option<Revision>,
     compacted: Option<Revision>,
+    kept: Option<Revision>,
 }
 
 #[derive(Debug)]
@@ -74,6 +75,11 @@ impl Overlay {
     /// Like [`Overlay::revision`], for the compacted revision.
     pub(crate) fn compacted(&self) -> Option<Revision> {
         self.pending.back()?.compacted
+    }
+
+    /// Like [`Overlay::revision`], for the oldest revision of the kept history.
+    pub(crate) fn kept(&self) -> Option<Revision> {
+        self.pending.back()?.kept
     }
 
     /// The version of `key` at `at` in the proposals; the outer `None` means that no proposal changes it.
@@ -143,6 +149,7 @@ impl Overlay {
         assert!(own.is_none() || self.revision() < own, "revisions increase");
         let (revision, compacted) =
             (own.or(self.revision()), write_batch.compact.or(self.compacted()));
+        let kept = write_batch.kept().max(self.kept());
         let bytes = encoded.len();
         self.bytes += bytes;
         if write_batch.is_resize() {
@@ -155,6 +162,7 @@ impl Overlay {
             is_indexed,
             revision,
             compacted,
+            kept,
         });
     }
 

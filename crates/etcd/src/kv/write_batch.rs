@@ -14,6 +14,7 @@
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
 //! 8 preamble   only in a data range, and always first: what the root must know, and its earlier decisions
 //! 9 bump       alone, without a term: raises the revision by this number, and compacts there
+//! 11 keep_from the compaction keeps the history from this revision on, for a backup
 //! ```
 
 use std::sync::Arc;
@@ -131,6 +132,8 @@ pub(crate) struct WriteBatchMessage {
     spans: Option<SpanDeletionsMessage>,
     #[prost(message, optional, boxed, tag = "8")]
     preamble: Option<Box<Preamble>>,
+    #[prost(int64, optional, tag = "11")]
+    keep_from: Option<i64>,
 }
 
 /// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
@@ -145,6 +148,7 @@ const FORMAT_TAG: u32 = 6;
 const SPANS_TAG: u32 = 7;
 const PREAMBLE_TAG: u32 = 8;
 const BUMP_TAG: u32 = 9;
+const KEEP_FROM_TAG: u32 = 11;
 
 /// How far the revision jumps when a keyspace goes back to an earlier state. Clients cannot have seen so many further revisions.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
@@ -159,8 +163,8 @@ pub fn revision_bump(amount: u64) -> Bytes {
     out.into()
 }
 
-/// The maximum size of a write batch without its changes and rows: three numbers.
-pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
+/// The maximum size of a write batch without its changes and rows: four numbers.
+pub(crate) const NUMBERS_BYTES: usize = 4 * 11;
 
 /// The size of a change. `bytes` is the length of the version or of the deleted key.
 pub(crate) fn change_bytes(bytes: usize) -> usize {
@@ -223,6 +227,7 @@ pub(crate) struct WriteBatch {
     pub(crate) commit: Option<Arc<Commit>>,
     pub(crate) rows: Vec<(Bytes, Option<Bytes>)>,
     pub(crate) compact: Option<Revision>,
+    pub(crate) keep_from: Option<Revision>,
 }
 
 impl WriteBatch {
@@ -278,6 +283,11 @@ impl WriteBatch {
     /// The revision of the commit.
     pub(crate) fn revision(&self) -> Option<Revision> {
         self.commit.as_ref().map(|commit| commit.revision)
+    }
+
+    /// The revision up to which the compaction removes history from the disk.
+    pub(crate) fn kept(&self) -> Option<Revision> {
+        self.compact.map(|to| self.keep_from.map_or(to, |from| from.min(to)))
     }
 
     /// The new [`AuthRow`], if the write batch changes users or roles.
@@ -337,6 +347,9 @@ impl WriteBatch {
                 &mut out,
             );
         }
+        if let Some(revision) = self.keep_from {
+            int64::encode(KEEP_FROM_TAG, &revision.0, &mut out);
+        }
         assert!(out.len() <= bytes_max, "the size of a write batch was calculated correctly");
         out.into()
     }
@@ -367,6 +380,7 @@ impl WriteBatch {
             commit: commit.map(Arc::new),
             rows: message.rows.into_iter().map(|row| (row.key, row.value)).collect(),
             compact: message.compact.map(Revision),
+            keep_from: message.keep_from.map(Revision),
         })
     }
 
@@ -398,7 +412,14 @@ impl WriteBatch {
 
     /// Converts the write batch to the batch of the log entry at `index`.
     pub(crate) fn into_batch(self, index: u64, term: u64) -> Batch {
-        Batch { index, term, commit: self.commit, meta: self.rows, compact: self.compact }
+        Batch {
+            index,
+            term,
+            commit: self.commit,
+            meta: self.rows,
+            compact: self.compact,
+            keep_from: self.keep_from,
+        }
     }
 }
 
@@ -500,6 +521,7 @@ mod tests {
                 (Bytes::from_static(b"y"), Some(Bytes::new())),
             ],
             compact: Some(Revision(0)),
+            keep_from: Some(Revision(3)),
         }
     }
 

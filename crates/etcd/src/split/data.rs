@@ -64,6 +64,14 @@ struct Hold {
     until: Duration,
 }
 
+/// The boundaries of the root's history, and when the range follows them.
+#[derive(Clone, Copy)]
+struct DueCompaction {
+    compacted: Revision,
+    kept: Revision,
+    at: Duration,
+}
+
 /// What begins anew with each leadership.
 #[derive(Default)]
 struct DataLeader {
@@ -77,8 +85,7 @@ struct DataLeader {
     hold: Option<Hold>,
     /// The attempt of the last evaluation.
     evaluated: Option<AttemptId>,
-    /// A compacted revision of the root, and when the range follows it.
-    compaction: Option<(Revision, Duration)>,
+    compaction: Option<DueCompaction>,
     /// Whether a write in flight may change the span.
     is_resizing: bool,
 }
@@ -321,6 +328,8 @@ impl DataRange {
         RangeState {
             revision: view.revision().0.max(self.unapplied.revision),
             compacted: view.compacted().0,
+            kept_revisions: view.compacted().0 - view.kept().0,
+            kept_bytes: view.kept_history_bytes(),
             size_bytes: facts.size_bytes,
             keys: view.live_keys(),
             noted: self.unapplied.noted,
@@ -448,12 +457,11 @@ impl<E: Engine> Machine<E> {
     #[must_use]
     pub fn is_unsettled(&self, facts: LeaderFacts) -> bool {
         let Role::Data(data) = &self.role else { return false };
-        let compacted = || data.root.as_ref().map_or(Revision(0), |root| root.view().compacted());
         self.in_flight() > 0
             || !data.is_noted()
             || data.leader.hold.is_some()
             || data.row.updated(&data.state(&self.view(), facts)) != data.row
-            || data.row.needs_compaction(compacted())
+            || data.root.as_ref().is_some_and(|root| data.row.needs_compaction(&root.view()))
     }
 
     /// The report that an unsettled leader sends several times in each election timeout. If no write was decided since the
@@ -493,25 +501,36 @@ impl<E: Engine> Machine<E> {
     ///
     /// # Errors
     /// If the root cannot be read.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub fn note(&mut self, now: Duration, delay: Duration) -> Result<Option<Bytes>, Error> {
         let (Role::Data(data), Some(leading)) = (&mut self.role, &mut self.leading) else {
             return Ok(None);
         };
         let Some(root) = data.read_root()? else { return Ok(None) };
         let own = leading.overlay.compacted().unwrap_or(self.state.compacted());
-        if own < root.compacted() && data.row.needs_compaction(root.compacted()) {
-            data.leader.compaction.get_or_insert((root.compacted(), now + delay));
+        let own_kept = leading.overlay.kept().unwrap_or_else(|| self.state.view().kept());
+        if (own < root.compacted() || own_kept < root.kept()) && data.row.needs_compaction(&root) {
+            let due = DueCompaction {
+                compacted: own.max(root.compacted()),
+                kept: root.kept(),
+                at: now + delay,
+            };
+            data.leader.compaction.get_or_insert(due);
         }
         // INVARIANT: All writes up to the compacted revision are decided, so they precede this entry in the log.
-        let compact =
-            data.leader.compaction.take_if(|(_, at)| *at <= now).map(|(revision, _)| revision);
+        let due = data.leader.compaction.take_if(|due| due.at <= now);
+        let compact = due.map(|due| due.compacted);
+        let keep_from = due.map(|due| due.kept);
+        // broken DataRangeKeepsNothing: let keep_from = None;
         let preamble = Preamble { note: data.next_note(), ..Preamble::default() };
         if compact.is_none() && preamble.note.last().is_none() {
             return Ok(None);
         }
         data.proposed(&preamble);
-        Ok(Some(
-            leading.propose(WriteBatch { compact, ..WriteBatch::of_note(leading.term, preamble) }),
-        ))
+        Ok(Some(leading.propose(WriteBatch {
+            compact,
+            keep_from,
+            ..WriteBatch::of_note(leading.term, preamble)
+        })))
     }
 }

@@ -88,6 +88,8 @@ pub(super) struct Contents {
     /// The number of the merge.
     #[prost(uint64, tag = "4")]
     pub(super) change: u64,
+    #[prost(int64, tag = "5")]
+    kept: i64,
 }
 
 impl MergeStep {
@@ -158,9 +160,10 @@ impl MergeStep {
         }
         let sent_keys = after.keys.saturating_add(records.len() as u64);
         let compacted = on.view.compacted().0;
+        let kept = on.view.kept().0;
         Ok(Some(Page {
             after: after.clone(),
-            contents: Contents { records, revision, compacted, change: self.merged.version },
+            contents: Contents { records, revision, compacted, kept, change: self.merged.version },
             remaining_keys: on.view.live_keys().saturating_sub(sent_keys),
             is_last,
         }))
@@ -201,11 +204,13 @@ impl MergeStep {
     }
 }
 
-/// A merge moves no events. So no watch and no read may still need one of the right range.
+/// A merge moves no events. So no watch, no read and no backup may still need one of the right range.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn has_events(view: &View) -> Result<bool, Error> {
     // broken MergesRangeWithHistory: return Ok(false);
-    let mut events = view.events(view.compacted()..=view.revision())?;
+    let all = &view.with_kept_history();
+    // broken MergesKeptHistory: let all = view;
+    let mut events = all.events(all.compacted()..=all.revision())?;
     while let Some(part) = events.next_keys().map_err(ReadError::from)? {
         if !part.changes.is_empty() {
             return Ok(true);
@@ -233,16 +238,19 @@ impl Contents {
     pub(super) fn decode(&self, span: &KeySpan) -> Option<mvcc::Arrival> {
         let revision = Revision(self.revision);
         let compacted = Revision(self.compacted);
+        let kept = Revision(self.kept);
         let records = self.records.iter().map(|encoded| Record::decode(encoded.clone()).ok());
         let records: Vec<_> = records.collect::<Option<_>>()?;
         let is_valid = (self.compacted..=mvcc::NUMBER_MAX).contains(&self.revision)
+            && kept <= compacted
             && records.is_sorted_by(|one, next| one.key() < next.key())
-            && records.iter().all(|one| one.mod_revision < compacted && span.contains(&one.key()));
+            && records.iter().all(|one| one.mod_revision < kept && span.contains(&one.key()));
         is_valid.then(|| mvcc::Arrival {
             from: span.start.clone(),
             records,
             revision,
             compacted,
+            kept,
             keeps_staged: false,
             staged_for: None,
         })

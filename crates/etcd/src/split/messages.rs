@@ -146,6 +146,10 @@ pub(super) struct RangeState {
     pub(super) noted: WriteId,
     #[prost(bool, tag = "6")]
     pub(super) is_unclear: bool,
+    #[prost(int64, tag = "7")]
+    pub(super) kept_revisions: i64,
+    #[prost(uint64, tag = "8")]
+    pub(super) kept_bytes: u64,
 }
 
 /// A message from the leader of a data range to the leader of its root. It may be lost, late or repeated (W8).

@@ -298,7 +298,9 @@ impl Hashing {
     fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
         if let Some(records) = &self.records {
             // The other rows change in the background, without a request of a client.
-            self.query.after.sum = records.hash_meta(&|key| !key.starts_with(rows::PREFIX))?;
+            self.query.after.sum = records.hash_meta(&|key| {
+                !key.starts_with(rows::PREFIX) && !key.starts_with(mvcc::kept::PREFIX)
+            })?;
             self.records = None;
         }
         // A range remains the first one until a page reaches its end. Ranges that have never had a key need no query.

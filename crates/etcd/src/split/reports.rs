@@ -103,8 +103,9 @@ impl Reports {
         let Report { term, writes, state, attempts, .. } = report;
         // The range may have been merged, or the root may not know its split yet.
         let Some(known) = self.ranges.get_mut(&range) else { return };
-        let is_possible =
-            state.revision <= mvcc::NUMBER_MAX && (0..=state.revision).contains(&state.compacted);
+        let is_possible = state.revision <= mvcc::NUMBER_MAX
+            && (0..=state.revision).contains(&state.compacted)
+            && (0..=state.compacted).contains(&state.kept_revisions);
         if term < known.term || !is_possible || !writes.iter().all(ReportedWrite::is_possible) {
             return;
         }

@@ -194,8 +194,14 @@ fn write_first_root(view: &View, heir: &DataSpan, write: WriteRow<'_>) -> Result
     // The first revision of a keyspace has no changes.
     let revision = if view.revision() > Revision::FIRST { view.revision().0 } else { 0 };
     let compacted = view.compacted().0;
-    let row =
-        RangeRow { revision, compacted, keys, span_version: heir.version, ..RangeRow::default() };
+    let row = RangeRow {
+        revision,
+        compacted,
+        kept_revisions: compacted - view.kept().0,
+        keys,
+        span_version: heir.version,
+        ..RangeRow::default()
+    };
     let layout = Layout::new(vec![heir.clone()]).map_err(corrupted)?.with_version(1);
     write(rows::layout_row(&layout))?;
     write(rows::range_row(heir.id(), &row))?;

@@ -40,7 +40,7 @@ use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
 use crate::machine::Machine;
-use crate::{meta, restore};
+use crate::{meta, protection, restore};
 
 /// An entry ends when it has this many decisions and checks of leases.
 const WORK_MAX: usize = 4096;
@@ -580,6 +580,7 @@ impl<C> EntryBuilder<'_, C> {
         }
         if let Some(revision) = compact {
             set(&mut draft, restore::compacted_row(revision));
+            protection::begin_gap(&mut draft)?;
         }
         // The root has no keys. So one commit without changes stands for all revisions that the entry gives out.
         let commit = (revision > draft.base()).then(|| Arc::new(Commit::new(revision, Vec::new())));

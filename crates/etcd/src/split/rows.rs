@@ -58,6 +58,12 @@ pub struct RangeRow {
     /// The [version](DataSpan::version) of its span in the layout.
     #[prost(uint64, tag = "9")]
     pub span_version: u64,
+    /// The number of revisions before `compacted` that the range [keeps](mvcc::kept) for a backup.
+    #[prost(int64, tag = "10")]
+    pub kept_revisions: i64,
+    /// Their size, which is not part of `size_bytes`.
+    #[prost(uint64, tag = "11")]
+    pub kept_bytes: u64,
 }
 
 /// What the root knows about all data ranges together.
@@ -103,16 +109,24 @@ impl RangeRow {
         self.epoch.wrapping_add(totals.epoch)
     }
 
-    /// Whether the range has history that a compaction at this revision removes.
+    /// The oldest revision that the range has on disk.
     #[must_use]
-    pub fn needs_compaction(&self, compacted: Revision) -> bool {
-        self.revision > 0 && self.compacted <= self.revision && self.compacted < compacted.0
+    pub fn kept(&self) -> i64 {
+        self.compacted.saturating_sub(self.kept_revisions)
+    }
+
+    /// Whether the range has history that the compaction of its root hides or removes.
+    #[must_use]
+    pub fn needs_compaction(&self, root: &View) -> bool {
+        let lags = |own: i64, goal: Revision| own <= self.revision && own < goal.0;
+        self.revision > 0
+            && (lags(self.compacted, root.compacted()) || lags(self.kept(), root.kept()))
     }
 
     /// This row after a report.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn updated(&self, state: &RangeState) -> Self {
-        let RangeState { revision, compacted, size_bytes, keys, noted, is_unclear } = *state;
+        let RangeState { revision, compacted, size_bytes, keys, noted, is_unclear, .. } = *state;
         // The root may forget only the decisions that the log of the range has (W7).
 
         // broken ForgetsUnnotedDecisions: let noted = self.decided;
@@ -120,7 +134,17 @@ impl RangeRow {
         // The range knows a later change than the root only after a recovery. A compaction increases its revision without a change.
         let is_of_change = revision > compacted.max(Revision::FIRST.0);
         let revision = if is_of_change { self.revision.max(revision) } else { self.revision };
-        Self { revision, compacted, size_bytes, keys, unnoted, is_unclear, ..*self }
+        Self {
+            revision,
+            compacted,
+            size_bytes,
+            keys,
+            unnoted,
+            is_unclear,
+            kept_revisions: state.kept_revisions,
+            kept_bytes: state.kept_bytes,
+            ..*self
+        }
     }
 }
 

@@ -40,6 +40,15 @@ impl Oracle {
         self.log.iter().filter_map(|batch| batch.compact).max().unwrap_or(Revision(0))
     }
 
+    /// The model in which each compaction stops where it keeps the history.
+    pub(super) fn with_kept_history(&self) -> Self {
+        let mut kept = self.prefix(self.log.len());
+        for batch in &mut kept.log {
+            batch.compact = batch.compact.min(batch.keep_from.or(batch.compact));
+        }
+        kept
+    }
+
     /// All live keys at a revision.
     pub(super) fn live(&self, at: Revision) -> BTreeMap<Bytes, Record> {
         let mut live = BTreeMap::new();

@@ -48,6 +48,7 @@ pub(super) struct Coverage {
     opened_with_newer_versions: u64,
     reads_on_old_views: u64,
     reads_below_compacted: u64,
+    reads_of_kept_history: u64,
     imports: u64,
     imports_interrupted: u64,
     imports_damaged: u64,
@@ -57,7 +58,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    fn counts(&self) -> [u64; 15] {
+    fn counts(&self) -> [u64; 16] {
         [
             self.commits,
             self.compactions,
@@ -68,6 +69,7 @@ impl Coverage {
             self.opened_with_newer_versions,
             self.reads_on_old_views,
             self.reads_below_compacted,
+            self.reads_of_kept_history,
             self.imports,
             self.imports_interrupted,
             self.imports_damaged,
@@ -87,6 +89,7 @@ impl Coverage {
         self.opened_with_newer_versions += other.opened_with_newer_versions;
         self.reads_on_old_views += other.reads_on_old_views;
         self.reads_below_compacted += other.reads_below_compacted;
+        self.reads_of_kept_history += other.reads_of_kept_history;
         self.imports += other.imports;
         self.imports_interrupted += other.imports_interrupted;
         self.imports_damaged += other.imports_damaged;
@@ -277,6 +280,9 @@ impl Simulation {
         let (low, high) = (self.state.compacted(), self.state.revision());
         let mut batch = self.next_batch();
         batch.compact = Some(self.random.between(low, high));
+        if self.random.below(2) == 0 {
+            batch.keep_from = Some(self.random.between(self.state.view().kept(), high));
+        }
         self.coverage.compactions += 1;
         self.append(batch.clone(), batch);
     }
@@ -405,9 +411,12 @@ impl Simulation {
         assert_eq!(imported.applied(), imported.durable());
         let oracle = self.oracle.prefix(applied);
         self.check_view(&imported.view(), &oracle);
+        self.check_view(&imported.view().with_kept_history(), &oracle.with_kept_history());
         assert_eq!(imported.view().hash().unwrap(), view.hash().unwrap());
         self.coverage.imports += 1;
-        self.load(&view, &oracle);
+        let chunks: Vec<Bytes> = view.export_copy().map(Result::unwrap).collect();
+        let copy = import(&Arc::new(MemEngine::new()), self.limits, &chunks).unwrap();
+        self.load(&copy.view(), &oracle);
         if self.random.below(2) == 0 {
             // A running job belongs to the old state.
             let job = self.job.take();
@@ -476,6 +485,11 @@ impl Simulation {
         assert_eq!(self.state.revision(), oracle.revision());
         assert_eq!(self.state.compacted(), oracle.compacted());
         self.check_view(&view, &oracle);
+        assert_eq!(view.kept(), oracle.with_kept_history().compacted());
+        if view.kept() < view.compacted() {
+            self.coverage.reads_of_kept_history += 1;
+            self.check_view(&view.with_kept_history(), &oracle.with_kept_history());
+        }
     }
 
     /// Compares random reads with the model.
@@ -567,6 +581,14 @@ impl Simulation {
         }
         assert_eq!(view.hash().unwrap(), reference.hash().unwrap());
         self.check_view(&view, &oracle);
+
+        self.run_job();
+        self.finish_job();
+        while let Some(job) = self.state.freeze().or_else(|| self.state.collect()) {
+            drop(self.state.finish(job.run().unwrap()));
+        }
+        assert_eq!(self.state.view().hash().unwrap(), reference.hash().unwrap());
+        assert!(view.kept() < view.compacted() || self.state.kept_row_bytes().unwrap() == 0);
     }
 }
 

@@ -19,7 +19,7 @@ fn next(state: &State<MemEngine>) -> Batch {
     let commit = Some(Arc::new(Commit::new(revision, changes.collect())));
     let meta = vec![(Bytes::from("revision"), Some(Bytes::copy_from_slice(&value)))];
     let compact = (revision.0 % 50 == 0).then_some(Revision(revision.0 - 20));
-    Batch { index: state.applied().index + 1, term: 1, commit, meta, compact }
+    Batch { index: state.applied().index + 1, term: 1, commit, meta, compact, keep_from: None }
 }
 
 /// Reads until `over` is set. All reads from one view must return the same revision.

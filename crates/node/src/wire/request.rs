@@ -18,6 +18,8 @@ macro_rules! kinds {
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
                 Request::BeginCheck(time) => (BEGIN_CHECK, time.encode_to_vec().into()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
+                Request::Protect(request) => (PROTECT, request.encode_to_vec().into()),
+                Request::TrimJournal => (TRIM_JOURNAL, Bytes::new()),
                 Request::Catalog(change) => (CATALOG, change.clone()),
             }
         }
@@ -29,6 +31,8 @@ macro_rules! kinds {
                 Request::SetTokenKey(key) => key.len(),
                 Request::BeginCheck(time) => time.encoded_len(),
                 Request::ReportHash(report) => report.encoded_len(),
+                Request::Protect(request) => request.encoded_len(),
+                Request::TrimJournal => 0,
                 Request::Catalog(change) => change.len(),
             }
         }
@@ -40,6 +44,8 @@ macro_rules! kinds {
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
                 BEGIN_CHECK => Request::BeginCheck(decode(bytes)?),
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
+                PROTECT => Request::Protect(decode(bytes)?),
+                TRIM_JOURNAL => Request::TrimJournal,
                 CATALOG => Request::Catalog(bytes),
                 _ => return Err(Malformed("an unknown type of request")),
             })
@@ -84,6 +90,8 @@ const SET_TOKEN_KEY: u32 = 36;
 const BEGIN_CHECK: u32 = 37;
 const REPORT_HASH: u32 = 38;
 const CATALOG: u32 = 39;
+const PROTECT: u32 = 41;
+const TRIM_JOURNAL: u32 = 42;
 
 kinds! {
     1 = Range,

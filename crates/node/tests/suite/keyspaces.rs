@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::support::{configs, free_url, run};
 use catalog::{KeyspaceAction, KeyspaceChange};
+use etcd::protection::{ProtectRequest, Protection};
 use etcd::split::{Query, QueryKind};
 use etcd::{Caller, Error, Request};
 use node::{Access, Config, Handle, InitialState, LoadError, Node, RangeId};
@@ -160,11 +161,14 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     let mut nodes = start_with_keyspaces(&configs(dir.path(), 3));
     let copier = nodes.pop().unwrap();
     let (handle, original) = (copier.handle(), run(open(&copier, "a")));
+    let protection = Some(Protection { wait_bytes_max: u64::MAX, ..Protection::default() });
+    run(original.execute(Request::Protect(ProtectRequest { expected_version: 0, protection })))
+        .unwrap();
     let (source, id) = (run(original.read_index()).unwrap(), Some(original.keyspace_id()));
     run(handle.load_keyspace(Caller::Anonymous, settings("copy"), id, Access::Unchanged)).unwrap();
     let restore = |name, skipped| {
         let chunks: Vec<_> =
-            source.export().skip(skipped).map(|chunk| Ok(chunk.unwrap())).collect();
+            source.export_copy().skip(skipped).map(|chunk| Ok(chunk.unwrap())).collect();
         let chunks = Box::new(chunks.into_iter());
         run(handle.restore_keyspace(Caller::Anonymous, settings(name), chunks, Access::Unchanged))
     };
@@ -177,6 +181,8 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     assert_contents(&nodes[0]);
     assert_eq!(run(get(&nodes[0], "restored")).as_deref(), Some("a"));
     let copy = run(open(&nodes[0], "copy")).view();
+    assert!(Protection::of(&source).unwrap().is_some());
+    assert_eq!(Protection::of(&copy), Ok(None));
     assert_eq!(copy.get(b"k", source.revision()).unwrap().unwrap().value(), &b"a"[..]);
     stop(nodes);
 }

@@ -417,6 +417,58 @@ fn a_split_and_the_move_of_a_snapshot_copy_no_rows() {
     assert_eq!(Partition::numbers(&*engine).unwrap(), [2, 4]);
 }
 
+/// Compacts all history, and returns the size that counts for a quota afterwards.
+fn compact_all(state: &mut Range, keep_from: Option<Revision>) -> u64 {
+    let index = state.applied().index + 1;
+    let compact = Some(state.revision());
+    state.apply(Batch { index, term: 1, compact, keep_from, ..Batch::default() });
+    while let Some(job) = state.freeze().or_else(|| state.collect()) {
+        drop(state.finish(job.run().unwrap()));
+    }
+    state.row_bytes().unwrap() - state.kept_row_bytes().unwrap()
+}
+
+#[test]
+fn kept_history_counts_exactly_like_removed_history() {
+    let engine = Arc::new(open(&SimDisk::new(8)).unwrap());
+    let partition = |number| Arc::new(Partition::new(Arc::clone(&engine), number));
+    let limits = Limits { collect_changes: 7, events_row_bytes: 100, ..Limits::default() };
+    let range = |number| State::open_with(partition(number), limits).unwrap();
+    let mut whole = range(1);
+    for _ in 0..3 {
+        put(&mut whole, 0..30, None);
+        put(&mut whole, 10..30, None);
+        let deletions =
+            (5..25).map(|number| Change { key: key(0, number), record: None, position: 0 });
+        let commit = Some(Arc::new(Commit::new(whole.revision().next(), deletions.collect())));
+        whole.apply(Batch {
+            index: whole.applied().index + 1,
+            term: 1,
+            commit,
+            ..Batch::default()
+        });
+    }
+    compact_all(&mut whole, Some(Revision(2)));
+    let mut import = Import::begin(partition(2), limits);
+    for chunk in whole.view().export() {
+        import.push(&chunk.unwrap()).unwrap();
+    }
+    let applied = whole.applied();
+    let heir = mvcc::Heir { partition: 3, applied, meta: Vec::new() };
+    let keys = mvcc::MovedKeys::Out(key(0, 15), Some(heir));
+    let split = mvcc::Resize { applied, span_version: 1, meta: Vec::new(), keys };
+    whole.resizer().unwrap().run(&split).unwrap();
+
+    for mut state in [range(1), import.finish().unwrap(), range(3)] {
+        let before_count = state.row_bytes().unwrap() - state.kept_row_bytes().unwrap();
+        let counted = compact_all(&mut state, Some(Revision(2)));
+        assert!(before_count <= counted && state.view().kept_history_bytes() > 1000);
+        assert_eq!(compact_all(&mut state, Some(Revision(6))), counted);
+        // Only the five numbers in the mark are missing then.
+        assert_eq!(compact_all(&mut state, None), counted - 5 * 8);
+    }
+}
+
 #[test]
 fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
     let disk = SimDisk::new(8);

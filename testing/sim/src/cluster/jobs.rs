@@ -182,7 +182,7 @@ impl Cluster {
         };
         let (range, chunks) = (loader.range(), if self.net.draw(8) == 0 { 0 } else { usize::MAX });
         let result = loader.load(
-            &mut view.export().take(chunks).map(|chunk| Ok(chunk?)),
+            &mut view.export_copy().take(chunks).map(|chunk| Ok(chunk?)),
             Origin::Outside,
             &|| {},
         );

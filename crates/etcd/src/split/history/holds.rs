@@ -117,7 +117,7 @@ impl Holds {
         let view = view();
         for hold in holds.values_mut() {
             let has_span = hold.span_version.is_none_or(|latest| view.span_version() <= latest);
-            if has_span && view.compacted().0 <= hold.cut.compacted {
+            if has_span && view.kept().0 <= hold.cut.compacted {
                 hold.view = Some(view.clone());
             }
         }
@@ -140,7 +140,7 @@ impl Holds {
             .flatten()
             .filter_map(|(_, hold)| hold.view.as_ref());
         let has_cut = |view: &&View| {
-            view.compacted().0 <= cut.compacted
+            view.kept().0 <= cut.compacted
                 && view.span_version() == query.span_version
                 && query.is_answerable_in(view)
         };

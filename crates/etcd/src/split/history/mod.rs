@@ -9,7 +9,7 @@
 //! 2. It asks both for the events from 40 to 42, and merges them by revision and position (T6).
 //!
 //! INVARIANT: A page depends only on its query. So any replica can answer it, also after later writes. A replica that has
-//! compacted beyond the cut answers from a view that it [holds](Holds), or fails.
+//! compacted beyond the cut answers from its [kept history](mvcc::kept) or from a view that it [holds](Holds), or fails.
 //!
 //! Caveat: events are stored by revision. So dividing a range into n ranges reads its events, without their values, n times.
 

@@ -1,6 +1,7 @@
 //! The pages of a history, and how a replica fills them.
 
 use bytes::Bytes;
+use mvcc::engine::EngineError;
 use mvcc::{EventKey, EventPosition, KeySpan, KeyVersion, ReadError, Revision, View};
 use prost::Message;
 
@@ -33,6 +34,12 @@ pub struct HistoryQuery {
     /// The number of pages that together have the size of a full one.
     #[prost(uint32, tag = "5")]
     pub(super) shares: u32,
+    /// Whether puts have their records. The put that fills a page has none, because one record can be larger than many pages.
+    #[prost(bool, tag = "6")]
+    pub(super) wants_records: bool,
+    /// Whether the page begins with that put of the previous page, now with its record.
+    #[prost(bool, tag = "7")]
+    pub(super) repeats_last: bool,
 }
 
 /// Asks a replica to [hold](super::Holds) the history of a cut. Its answer is an empty page.
@@ -89,7 +96,7 @@ pub struct HistoryVersion {
     pub content: Bytes,
 }
 
-/// A change without its value.
+/// A change of one key.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HistoryEvent {
     /// The revision of the change.
@@ -104,6 +111,20 @@ pub struct HistoryEvent {
     /// The events of a revision with equal positions are in key order. So any boundaries preserve the order of the events.
     #[prost(uint32, tag = "4")]
     pub position: u32,
+    /// The encoded record of a put. Only [`Reader::changes`](super::Reader::changes) returns it.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub record: Bytes,
+}
+
+impl HistoryEvent {
+    /// The memory that it takes.
+    pub(super) fn bytes(&self) -> usize {
+        ITEM_BYTES + self.key.len() + self.record.len()
+    }
+
+    pub(super) fn lacks_record(&self) -> bool {
+        !self.deleted && self.record.is_empty()
+    }
 }
 
 impl HistoryQuery {
@@ -121,6 +142,7 @@ impl HistoryQuery {
         if !(0..=revision).contains(&compacted) || !self.after.as_ref().is_none_or(is_inside) {
             return Err(Error::Storage("invalid query for a history".into()));
         }
+        let view = &view.with_kept_history();
         // broken CopiesCompactedHistory: let compacted = compacted.max(view.compacted().0);
         let first = Revision(compacted);
         let last = Revision(revision);
@@ -165,6 +187,31 @@ impl HistoryQuery {
         Ok(page)
     }
 
+    fn event(
+        &self,
+        view: &View,
+        revision: i64,
+        event: EventKey,
+        raised: u32,
+    ) -> Result<HistoryEvent, ReadError> {
+        let EventKey { key, deleted, position } = event;
+        let mut record = Bytes::new();
+        if self.wants_records && !deleted {
+            let found = view.get(&key, Revision(revision))?;
+            let missing =
+                || EngineError::Corrupted(format!("no version for the event at {revision}"));
+            record =
+                found.filter(|one| one.mod_revision.0 == revision).ok_or_else(missing)?.encoded;
+        }
+        Ok(HistoryEvent {
+            revision,
+            deleted,
+            key,
+            position: position.saturating_add(raised),
+            record,
+        })
+    }
+
     /// A transaction within one range stores no positions. So this raises the position wherever a key precedes the previous one.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn events(
@@ -189,21 +236,23 @@ impl HistoryQuery {
                 let before = previous.replace(event.clone());
                 if before.is_none() && self.after.is_some() {
                     // The previous page has this event.
+                    if self.repeats_last {
+                        page.events.push(self.event(view, revision, event, raised)?);
+                    }
                     continue;
                 }
-                let EventKey { key, deleted, position } = event;
-                let descends =
-                    before.is_some_and(|before| before.position == position && key < before.key);
+                let descends = before.is_some_and(|before| {
+                    before.position == event.position && event.key < before.key
+                });
                 // broken DividesWithoutPositions: let descends = false;
                 raised = if offset == 0 { 0 } else { raised.saturating_add(descends.into()) };
-                if span.contains(&key) {
-                    bytes += ITEM_BYTES + key.len();
-                    page.events.push(HistoryEvent {
-                        revision,
-                        deleted,
-                        key,
-                        position: position.saturating_add(raised),
-                    });
+                if span.contains(&event.key) {
+                    let mut event = self.event(view, revision, event, raised)?;
+                    bytes += event.bytes();
+                    if bytes >= bytes_max {
+                        event.record = Bytes::new();
+                    }
+                    page.events.push(event);
                 } else {
                     skipped += 1;
                 }

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use mvcc::View;
 
-use super::page::{Cursor, ITEM_BYTES, PAGE_BYTES_MAX};
+use super::page::{Cursor, PAGE_BYTES_MAX};
 use super::{Cut, HistoryEvent, HistoryPage, HistoryQuery, Source};
 use crate::error::Error;
-use crate::split::DataSpan;
+use crate::split::{Answer, DataSpan};
 
-/// The events that wait for the merge have the size of at most this many full pages, and one more event for each range.
+/// The events that wait for the merge have the size of at most this many full pages, and one more key for each range.
 const BUFFERED_PAGES_MAX: usize = 32;
 
 /// How often the reader asks for one page. Each query tries all replicas, until the request timeout.
@@ -33,16 +34,49 @@ enum PageKind {
     Events,
 }
 
+/// What a reader returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// All versions, and all events without their records.
+    History,
+    /// Only versions.
+    Keys,
+    /// Only events, with their records.
+    Changes,
+}
+
 /// The progress in one source.
 struct Stream {
     source: Source,
     /// Present if the range has more pages of the current kind.
     after: Option<Cursor>,
     events: VecDeque<HistoryEvent>,
+    /// Whether the merge has reached the last event of the previous page, and needs its record.
+    repeats_last: bool,
+}
+
+impl Stream {
+    /// Checks a page of changes. Copies the events that may wait for the merge, so that they do not keep a large buffer alive.
+    fn accept_changes(&self, mut page: HistoryPage) -> Result<HistoryPage, Error> {
+        let repeated = usize::from(self.repeats_last);
+        let count = page.events.len();
+        let may_lack_record = |at| at >= repeated && at + 1 == count && page.last.is_some();
+        if count < repeated
+            || !page.events.iter().position(HistoryEvent::lacks_record).is_none_or(may_lack_record)
+        {
+            return Err(Answer::mismatch());
+        }
+        for event in &mut page.events[repeated..] {
+            event.key = Bytes::copy_from_slice(&event.key);
+            event.record = Bytes::copy_from_slice(&event.record);
+        }
+        Ok(page)
+    }
 }
 
 /// Reads the history of a span from the ranges that have its keys, with one query at a time.
 pub struct Reader {
+    selection: Selection,
     cut: Cut,
     span: DataSpan,
     streams: Vec<Stream>,
@@ -59,22 +93,55 @@ pub struct Reader {
     /// The number of events that the streams repeat after [`Reader::follow`].
     repeated: usize,
     /// The versions before this key were read from earlier sources.
-    unread: bytes::Bytes,
+    unread: Bytes,
 }
 
 impl Reader {
     /// Reads the keys of `span` from `sources`, which are in key order. The default span has all keys.
     #[must_use]
     pub fn new(cut: Cut, sources: Vec<Source>, span: DataSpan) -> Self {
+        Self::begin(Selection::History, cut, sources, span)
+    }
+
+    /// Reads only the versions that are live at `revision`. The sources must be from a view with at least this revision.
+    #[must_use]
+    pub fn keys(revision: i64, sources: Vec<Source>) -> Self {
+        let cut = Cut { revision, compacted: revision };
+        Self::begin(Selection::Keys, cut, sources, DataSpan::default())
+    }
+
+    /// Reads only the events after the revision `after` and up to `last`, with their records. The sources must be from a view
+    /// with at least the revision `last`. It asks no range whose last change is older, so such a range can sleep.
+    #[must_use]
+    pub fn changes(after: i64, last: i64, sources: Vec<Source>) -> Self {
+        let cut = Cut { revision: last, compacted: after.saturating_add(1) };
+        Self::begin(Selection::Changes, cut, sources, DataSpan::default())
+    }
+
+    fn begin(selection: Selection, cut: Cut, mut sources: Vec<Source>, span: DataSpan) -> Self {
+        for source in &mut sources {
+            source.needs = source.needs.min(cut.revision);
+        }
+        if selection == Selection::Changes {
+            sources.retain(|source| source.needs >= cut.compacted);
+        }
         let overlaps = |one: &Source| {
             one.span.keys().contains(&span.start) || span.keys().contains(&one.span.start)
         };
-        let stream = |source| Stream { source, after: None, events: VecDeque::new() };
+        let stream =
+            |source| Stream { source, after: None, events: VecDeque::new(), repeats_last: false };
         let streams: Vec<_> = sources.into_iter().filter(overlaps).map(stream).collect();
         let unread = span.start.clone();
         let of_all = |kind| (0..streams.len()).map(move |at| (kind, at));
-        let wanted = of_all(PageKind::Versions).chain(of_all(PageKind::Events)).collect();
+        let wanted = match selection {
+            Selection::History => {
+                of_all(PageKind::Versions).chain(of_all(PageKind::Events)).collect()
+            }
+            Selection::Keys => of_all(PageKind::Versions).collect(),
+            Selection::Changes => of_all(PageKind::Events).collect(),
+        };
         Self {
+            selection,
             cut,
             span,
             streams,
@@ -93,12 +160,9 @@ impl Reader {
     ///
     /// # Panics
     /// If the last step was no query.
-    pub fn follow(&mut self, mut sources: Vec<Source>) {
+    pub fn follow(&mut self, sources: Vec<Source>) {
         let &(kind, at) = self.wanted.front().expect("the reader has asked");
-        for source in &mut sources {
-            source.needs = source.needs.min(self.cut.revision);
-        }
-        let mut next = Self::new(self.cut, sources, self.span.clone());
+        let mut next = Self::begin(self.selection, self.cut, sources, self.span.clone());
         let Stream { source, after, .. } = &self.streams[at];
         if kind == PageKind::Events {
             // A cursor of events is valid only in its range. So all new sources begin with the current revision, and the merge skips
@@ -136,13 +200,21 @@ impl Reader {
         let wants_events = kind == PageKind::Events;
         let shares = if wants_events { self.streams.len().div_ceil(BUFFERED_PAGES_MAX) } else { 1 };
         let shares = shares.try_into().unwrap_or(u32::MAX);
-        let Stream { source, after, .. } = &self.streams[at];
+        let Stream { source, after, repeats_last, .. } = &self.streams[at];
         let start = if wants_events { &self.span.start } else { &self.unread }.clone();
         let span = DataSpan { start, ..self.span.clone() };
         let after = after.clone();
         ReaderStep::Ask(
             source.clone(),
-            HistoryQuery { cut: self.cut, span, wants_events, after, shares },
+            HistoryQuery {
+                cut: self.cut,
+                span,
+                wants_events,
+                after,
+                shares,
+                wants_records: self.selection == Selection::Changes,
+                repeats_last: *repeats_last,
+            },
         )
     }
 
@@ -153,8 +225,11 @@ impl Reader {
     ///
     /// # Panics
     /// If the last step was no query.
-    pub fn receive(&mut self, result: Result<HistoryPage, Error>) -> Result<(), Error> {
+    pub fn receive(&mut self, mut result: Result<HistoryPage, Error>) -> Result<(), Error> {
         let &(kind, at) = self.wanted.front().expect("the reader has asked");
+        if self.selection == Selection::Changes {
+            result = result.and_then(|page| self.streams[at].accept_changes(page));
+        }
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
         let HistoryPage { versions, events, last } = match result {
             Err(_) if self.failures < ATTEMPTS_MAX => return Ok(()),
@@ -162,6 +237,7 @@ impl Reader {
         };
         self.wanted.pop_front();
         self.streams[at].after = last;
+        self.streams[at].repeats_last = false;
         match kind {
             PageKind::Events => self.streams[at].events = events.into(),
             PageKind::Versions => {
@@ -229,9 +305,11 @@ impl Reader {
             && let Some((.., at)) = self.heads.pop_first()
         {
             let event = self.streams[at].events.pop_front().expect("a head is an event");
-            bytes += ITEM_BYTES + event.key.len();
+            bytes += event.bytes();
             if self.repeated > 0 {
                 self.repeated -= 1;
+            } else if self.selection == Selection::Changes && event.lacks_record() {
+                self.streams[at].repeats_last = true;
             } else {
                 if event.revision != self.merged_revision {
                     self.merged_revision = event.revision;

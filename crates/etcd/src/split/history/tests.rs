@@ -222,6 +222,96 @@ fn a_snapshot_follows_splits_and_merges() {
     (0..100).for_each(resize_during_snapshot);
 }
 
+/// Reads all pages, while the boundaries change.
+fn read_during_resizes(random: &mut Random, whole: &View, mut reader: Reader) -> HistoryPage {
+    let mut all = HistoryPage::default();
+    let mut data = vec![whole.clone()];
+    loop {
+        match reader.step() {
+            ReaderStep::Ask(..) if random.below(8) == 0 => {
+                let layout = random.layout();
+                data = split(whole, &layout);
+                let source = |span: &DataSpan| Source { span: span.clone(), needs: i64::MAX };
+                reader.follow(layout.ranges().iter().map(source).collect());
+            }
+            ReaderStep::Ask(source, query) => {
+                assert!(source.needs <= query.cut.revision);
+                let view = &data[usize::try_from(source.span.id).unwrap()];
+                reader.receive(query.answer(view)).unwrap();
+            }
+            ReaderStep::Page(page) => {
+                all.versions.extend(page.versions);
+                all.events.extend(page.events);
+            }
+            ReaderStep::End => return all,
+        }
+    }
+}
+
+#[test]
+fn keys_and_changes_come_from_the_kept_history_and_follow_resizes() {
+    for seed in 0..20 {
+        let mut random = Random(seed);
+        let mut state = random.keyspace();
+        let original = state.view();
+        let after = original.compacted().next();
+        let last = original.revision();
+        random.write(&mut state);
+        let compact = Some(state.revision());
+        apply(&mut state, Batch { compact, keep_from: Some(after), ..Batch::default() });
+        let whole = state.view();
+        let sources = || Source::all(&whole, RangeId(0)).unwrap();
+
+        let keys = read_during_resizes(&mut random, &whole, Reader::keys(after.0, sources()));
+        let live = original.scan(&KeySpan::all(), after).unwrap().map(|one| one.unwrap().encoded);
+        assert!(live.eq(keys.versions.into_iter().map(|one| one.content)), "seed {seed}");
+
+        let reader = Reader::changes(after.0, last.0, sources());
+        let changes = read_during_resizes(&mut random, &whole, reader);
+        let mut expected = Vec::new();
+        for part in original.events(after.next()..=last).unwrap().map(Result::unwrap) {
+            for Change { key, record, .. } in part.changes.clone() {
+                expected.push((
+                    part.revision.0,
+                    key,
+                    record.map(|one| one.encoded).unwrap_or_default(),
+                ));
+            }
+        }
+        let found = changes.events.into_iter().map(|one| (one.revision, one.key, one.record));
+        assert_eq!(found.collect::<Vec<_>>(), expected, "seed {seed}");
+        assert!(keys.events.is_empty() && changes.versions.is_empty());
+    }
+}
+
+#[test]
+fn changes_ask_no_idle_range_and_buffer_no_large_records() {
+    let keys: Vec<Bytes> = (0..1024).map(|number| format!("{number:04}").into()).collect();
+    let layout = planned_layout(&keys[1..]).unwrap();
+    let source = |(span, needs): (&DataSpan, i64)| Source { span: span.clone(), needs };
+    let sources = layout.ranges().iter().zip(2..).map(source).collect();
+    let sent = std::cell::Cell::new(0);
+    let ask = |source: &Source, query: HistoryQuery| {
+        assert!(source.needs > 25, "an idle range sleeps");
+        let revision = Revision(source.needs);
+        let key = source.span.start.clone();
+        let record = Some(Record::new(&key, revision, revision, 1, &[0; 1000], None));
+        let commit = Commit::new(revision, vec![Change { key, record, position: 0 }]);
+        let limits = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
+        let mut state = State::open_with(engine(), limits).unwrap();
+        apply(&mut state, Batch { commit: Some(commit.into()), ..Batch::default() });
+        let page = query.answer(&state.view())?;
+        sent.set(sent.get() + page.events.iter().filter(|one| !one.lacks_record()).count());
+        Ok(page)
+    };
+    let mut returned = 0;
+    for page in Reader::changes(25, 1025, sources).pages(ask, || None) {
+        returned += page.unwrap().events.len();
+        assert_eq!(sent.get(), returned);
+    }
+    assert_eq!(returned, 1000);
+}
+
 fn compact_during_snapshot(seed: u64) {
     let mut whole = Random(seed).keyspace();
     let root = whole.view();

@@ -3,6 +3,7 @@
 mod keyspace;
 mod limits;
 mod merges;
+mod protection;
 mod reads;
 mod resizes;
 mod traps;
@@ -44,6 +45,7 @@ fn run(seed: u64) -> (usize, usize) {
     }
     let (mut keyspace, mut model, random) =
         (Keyspace::with(&limits), Model::new(), &mut Random(seed));
+    let mut backup = (seed % 3 == 2).then(|| protection::Backup::begin(&mut keyspace));
     for _ in 0..25 {
         let mut sent = Vec::new();
         if seed % 2 == 1 && random.one_in(2) {
@@ -64,6 +66,11 @@ fn run(seed: u64) -> (usize, usize) {
         let last = (list.clone(), keyspace.request(list).map(ApiResponse::from));
         model = linearize(&model, &mut calls, &last)
             .unwrap_or_else(|| panic!("seed {seed}: no order explains {calls:?}, then {last:?}"));
+        if let Some(backup) = &mut backup
+            && random.one_in(4)
+        {
+            backup.catch_up(&mut keyspace);
+        }
     }
     (A..=C).for_each(|range| keyspace.assert_catches_up(range, replica(range, &limits)));
     let totals = etcd::split::Totals::of(&keyspace.ranges[ROOT].machine.view()).unwrap();
@@ -91,7 +98,13 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
-    let traps = [traps::VARIANTS, resizes::VARIANTS, merges::VARIANTS, limits::VARIANTS];
+    let traps = [
+        traps::VARIANTS,
+        resizes::VARIANTS,
+        merges::VARIANTS,
+        limits::VARIANTS,
+        protection::VARIANTS,
+    ];
     for (name, trap) in traps.concat() {
         search.variant(name, None, [0], |_| {
             trap();

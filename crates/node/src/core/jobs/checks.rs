@@ -82,7 +82,7 @@ impl Checks {
         let begins =
             check.number > 0 && check.hashes.is_empty() && self.waiting.len() < WAITING_MAX;
         // After a full disk, a later compaction may already be in effect: see `mvcc::Job::omit_compacted`.
-        if let Some(view) = state.filter(|view| begins && view.compacted().0 <= check.compacted) {
+        if let Some(view) = state.filter(|view| begins && view.kept().0 <= check.kept) {
             self.waiting.push_back((
                 range,
                 HashReport { check: check.number, replica, ..HashReport::default() },

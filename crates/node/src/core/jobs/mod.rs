@@ -6,6 +6,7 @@
 //! | `copies` | reads the data of a copy from the ranges of other nodes |
 //! | `checks` | begins corruption checks, and hashes states for them |
 //! | `compactor` | compacts the histories of keyspaces |
+//! | `protection` | limits what keyspaces keep for their backups |
 //!
 //! Each part is a closed type that takes facts and returns decisions. This module connects the parts with the ranges.
 
@@ -13,6 +14,7 @@ mod checks;
 mod compactor;
 mod copies;
 mod loader;
+mod protection;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -173,9 +175,11 @@ impl<E: Engine> Shard<E> {
         self.shared.output.tasks.push(Task::paced(TaskKind::Load, move |pause| {
             let range = loader.range();
             let result = match source {
-                Some(view) => {
-                    loader.load(&mut view.export().map(|chunk| Ok(chunk?)), Origin::Cluster, pause)
-                }
+                Some(view) => loader.load(
+                    &mut view.export_copy().map(|chunk| Ok(chunk?)),
+                    Origin::Cluster,
+                    pause,
+                ),
                 None => loader.load_nothing(),
             };
             Box::new(move |core, _| {
@@ -303,6 +307,7 @@ impl<E: Engine> Shard<E> {
             reports.extend(self.observe_refusal(now, range).map_err(state_error)?);
             reports.extend(self.revision_report(now, range));
             self.free_compacted_space(range).map_err(state_error)?;
+            self.limit_protection(now, range).map_err(state_error)?;
         }
         self.change_placements(now, reports);
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();

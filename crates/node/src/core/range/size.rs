@@ -3,12 +3,14 @@
 //! To measure the rows of a range, the core reads the index of every file that contains some. That is too slow after each
 //! checkpoint of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
 //! when an operator asks.
+//!
+//! No size here includes what the range [keeps](mvcc::kept) for a backup. That has its own limit.
 
 use etcd::split::Totals;
 use etcd::{Error, Request, Response};
 use multiraft::RangeId;
-use mvcc::State;
 use mvcc::engine::Engine;
+use mvcc::{ReadError, State};
 use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 use crate::core::range::Group;
@@ -27,7 +29,9 @@ impl RowBytes {
     /// The range reads from a new snapshot of the engine, to which it has written the frozen memtable of `state`.
     pub(in crate::core) fn add<E: Engine>(&mut self, state: &State<E>) {
         *self = match *self {
-            Self::AtMost(bytes) | Self::Exactly(bytes) if !state.is_writing_span_deletions() => {
+            Self::AtMost(bytes) | Self::Exactly(bytes)
+                if !state.is_writing_span_deletions() && !state.has_kept_versions() =>
+            {
                 Self::AtMost(bytes + ENGINE_BYTES_A_BYTE * state.frozen_bytes() as u64)
             }
             _ => Self::Unknown,
@@ -41,15 +45,24 @@ impl<E: Engine> Group<E> {
         request.growth_bytes(&self.machine.config().limits)
     }
 
+    /// The part of the size that is in the memtables.
+    pub(in crate::core) fn memtable_bytes(&self) -> u64 {
+        let state = self.machine.state();
+        state.memtable_bytes().saturating_sub(state.kept_memtable_bytes()) as u64
+    }
+
     /// The size of the rows and the memtables, in bytes.
     pub(in crate::core) fn size_bytes(&mut self) -> Result<u64, Error> {
         let state = self.machine.state();
         let rows = match self.row_bytes {
             RowBytes::Exactly(bytes) => bytes,
-            _ => state.row_bytes().map_err(|error| Error::Storage(error.to_string()))?,
+            _ => {
+                let all = state.row_bytes().map_err(ReadError::from)?;
+                all.saturating_sub(state.kept_row_bytes().map_err(ReadError::from)?)
+            }
         };
         self.row_bytes = RowBytes::Exactly(rows);
-        Ok(rows + state.memtable_bytes() as u64)
+        Ok(rows + self.memtable_bytes())
     }
 
     /// The size, or an upper bound if that is cheaper and not `is_large`.
@@ -57,7 +70,7 @@ impl<E: Engine> Group<E> {
         &mut self,
         is_large: impl Fn(u64) -> bool,
     ) -> Result<u64, Error> {
-        let memtable_bytes = self.machine.state().memtable_bytes() as u64;
+        let memtable_bytes = self.memtable_bytes();
         match self.row_bytes {
             RowBytes::AtMost(rows) if !is_large(rows + memtable_bytes) => Ok(rows + memtable_bytes),
             _ => self.size_bytes(),
@@ -96,7 +109,7 @@ impl<E: Engine> Group<E> {
     /// The part of the size that does not count for the quota. The memtable of a root consists mostly of decisions that it has
     /// forgotten again.
     pub(in crate::core) fn uncounted_bytes(&self) -> u64 {
-        self.range_role.root().map_or(0, |_| self.machine.state().memtable_bytes() as u64)
+        self.range_role.root().map_or(0, |_| self.memtable_bytes())
     }
 }
 

@@ -373,8 +373,8 @@ impl<E: Engine> Turn<'_, E> {
             // The right range follows a compaction only after a delay. Until then it has events, and would refuse.
             let state = self.group.machine.view();
             let row = RangeRow::of(&state, change.right())?;
-            let loses_all_events = row.revision < state.compacted().0;
-            if !is_refused && loses_all_events && row.needs_compaction(state.compacted()) {
+            let loses_all_events = row.revision < state.kept().0;
+            if !is_refused && loses_all_events && row.needs_compaction(&state) {
                 return Ok(Progress::Waits);
             }
         }

@@ -47,9 +47,9 @@ impl<E: Engine> Shard<E> {
             return Ok(());
         }
         let state = group.machine.view();
-        let memtable_bytes = group.machine.state().memtable_bytes() as u64;
+        let memtable_bytes = group.memtable_bytes();
         let version = state.span_version();
-        match group.split_policy.size_step(bytes - memtable_bytes) {
+        match group.split_policy.size_step(bytes.saturating_sub(memtable_bytes)) {
             SizeStep::Write if memtable_bytes > bytes_max / 8 => self.write_soon(range),
             SizeStep::Rest | SizeStep::Write => {}
             SizeStep::Split(key) => {
@@ -86,9 +86,9 @@ impl<E: Engine> Shard<E> {
         let state = group.machine.view();
         let mut ranges = Vec::new();
         for id in layout.ranges().iter().map(DataSpan::id) {
-            let RangeRow { revision, compacted, size_bytes, keys, decided, .. } =
+            let row @ RangeRow { revision, size_bytes, keys, decided, .. } =
                 RangeRow::of(&state, id)?;
-            let has_events = revision >= compacted;
+            let has_events = revision >= row.kept();
             ranges.push(RangeFacts { id, size_bytes, keys, has_events, decided: decided.index });
         }
         replica.merge_policy.observe(now, ranges);

@@ -89,7 +89,7 @@ impl<E: Engine> Group<E> {
         let view = self.machine.view();
         let mut found = Vec::new();
         for span in self.machine.layout().into_iter().flat_map(|layout| layout.ranges()) {
-            if RangeRow::of(&view, span.id())?.needs_compaction(view.compacted()) {
+            if RangeRow::of(&view, span.id())?.needs_compaction(&view) {
                 found.push(span.id());
             }
         }
