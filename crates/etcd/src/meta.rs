@@ -14,6 +14,7 @@
 //! | `kept/trimmed` | how far the journal is removed |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
+//! | `time/head`, `time/page/` number | the table of [commit times](crate::times) |
 //!
 //! Numbers in keys are big endian, so that the rows are sorted by number. Lease IDs are signed, so their sign bit is
 //! inverted.
@@ -36,6 +37,7 @@ pub(crate) const JOURNAL: &[u8] = b"kept/journal/";
 pub(crate) const PROTECTION: &[u8] = b"kept/protection";
 pub(crate) const TRIMMED: &[u8] = b"kept/trimmed";
 pub(crate) const LEASES: &[u8] = b"lease/";
+pub(crate) const TIMES: &[u8] = b"time/";
 
 /// A lease, as it is stored.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

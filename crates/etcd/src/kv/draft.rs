@@ -605,7 +605,7 @@ impl<'a> Draft<'a> {
             rows,
             compact: self.compact,
             keep_from: self.keep_from,
-            preamble: None,
+            ..WriteBatch::default()
         };
         assert!(write_batch.bytes_max() <= self.bytes, "the draft has counted every write");
         Ok(write_batch)

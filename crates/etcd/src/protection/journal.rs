@@ -224,7 +224,12 @@ pub(crate) fn extend_batch(
         let mut record = JournalRecord::default();
         for (key, value) in batch.meta.iter().filter(|(key, _)| is_journaled(key)) {
             let value = value.clone().map(|value| without_secret(key, value)).transpose()?;
-            record.changes.push(RowChange { revision, time_ms: 0, key: key.clone(), value });
+            record.changes.push(RowChange {
+                revision,
+                time_ms: applied.time_ms,
+                key: key.clone(),
+                value,
+            });
         }
         trims |= record.encoded_len() as u64 > TRIM_BYTES_MAX as u64 / TRIM_EVERY / 2;
         batch.meta.push((record_key(batch.index), Some(record.encode_to_vec().into())));

@@ -1,13 +1,14 @@
 //! A backup that reads late. It must find all changes, although clients compact, and ranges split and merge.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::protection::{self, ProtectRequest, Protection, RowChange};
 use etcd::split::history::{HistoryPage, Reader, Source};
-use etcd::{Error, Request};
+use etcd::{Error, Request, times};
 use multiraft::RangeId;
-use mvcc::{Record, View};
+use mvcc::{Record, Revision, View};
 use proto::etcdserverpb as pb;
 
 use super::keyspace::{A, B, C, Keyspace, ROOT};
@@ -257,6 +258,25 @@ fn the_journal_is_removed_in_steps() {
 }
 
 #[test]
+fn commit_times_remain_until_the_backup_has_read_them() {
+    let mut keyspace = Keyspace::unsplit();
+    keyspace.ranges[ROOT].machine.set_clock(Some(Duration::from_secs(1)));
+    let mut backup = Backup::begin(&mut keyspace);
+    keyspace.request(grant()).unwrap();
+    for _ in 0..70 {
+        compact(&mut keyspace);
+        keyspace.lease_time += Duration::from_millis(1);
+    }
+    maintain(&mut keyspace, false);
+    assert_eq!(journal(&keyspace, 0)[0].time_ms, 1001);
+    assert_eq!(times::time_of(&root(&keyspace), Revision(2)), Ok(Some(1001)));
+    assert!(times::compacted_bytes(&root(&keyspace)).unwrap() > 0);
+    backup.catch_up(&mut keyspace);
+    keyspace.settle();
+    assert_eq!(times::time_of(&root(&keyspace), Revision(2)), Ok(None));
+}
+
+#[test]
 fn a_bump_begins_a_gap() {
     for mut keyspace in [Keyspace::unsplit(), Keyspace::new()] {
         Backup::begin(&mut keyspace);
@@ -277,16 +297,26 @@ fn a_bump_begins_a_gap() {
 fn a_backup_gets_users_and_roles_but_no_secret() {
     let mut keyspace = Keyspace::unsplit();
     let mut backup = Backup::begin(&mut keyspace);
-    keyspace.send_to(ROOT, Request::SetTokenKey(vec![b'#'; 32].into()));
     keyspace.send(Request::RoleAdd(pb::AuthRoleAddRequest { name: "reader".into() }));
-    keyspace.request(grant()).unwrap();
+    keyspace.send(grant());
+    keyspace.send(Request::UserAdd(pb::AuthUserAddRequest {
+        name: "root".into(),
+        ..Default::default()
+    }));
+    keyspace.send(Request::UserGrantRole(pb::AuthUserGrantRoleRequest {
+        user: "root".into(),
+        role: "root".into(),
+    }));
+    keyspace.request(Request::AuthEnable(pb::AuthEnableRequest {})).unwrap();
+    keyspace.send_to(ROOT, Request::SetTokenKey(vec![b'#'; 32].into()));
+    keyspace.settle();
     backup.catch_up(&mut keyspace);
     let view = root(&keyspace);
     let has_secret = |row: &[u8]| row.windows(4).any(|part| part == b"####");
     assert!(has_secret(&view.meta_get(b"auth/state").unwrap().unwrap()));
     assert!(!backup.rows.values().any(|row| has_secret(row)));
     let rest = backup.rows.keys().map(|key| protection::rows_after(&view, key).unwrap().count());
-    assert_eq!(rest.collect::<Vec<_>>(), [2, 1, 0]);
+    assert_eq!(rest.collect::<Vec<_>>(), [3, 2, 1, 0]);
 
     let check = |origin| etcd::check_state(&view, etcd::Expected { origin, own_row: b"" }, &|| {});
     check(etcd::Origin::Cluster).unwrap();

@@ -58,7 +58,8 @@ impl<E: Engine> Group<E> {
             RowBytes::Exactly(bytes) => bytes,
             _ => {
                 let all = state.row_bytes().map_err(ReadError::from)?;
-                all.saturating_sub(state.kept_row_bytes().map_err(ReadError::from)?)
+                let kept = state.kept_row_bytes().map_err(ReadError::from)?;
+                all.saturating_sub(kept + etcd::times::compacted_bytes(&state.view())?)
             }
         };
         self.row_bytes = RowBytes::Exactly(rows);
