@@ -36,6 +36,7 @@
 //! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`times`]: when each revision was written.
+//! - [`protection`]: what a keyspace keeps for its backup.
 //! - [`split`]: a keyspace in many ranges.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
 //!
@@ -92,6 +93,7 @@ mod long;
 mod machine;
 mod meta;
 mod preview;
+pub mod protection;
 mod read;
 mod replicas;
 mod request;

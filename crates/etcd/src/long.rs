@@ -30,7 +30,7 @@ use crate::admission::Refusal;
 use crate::evaluate::{Evaluated, Evaluation, Outcome};
 use crate::keyspace::{Checks, LeaseFacts};
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
-use crate::machine::{Applied, Machine, batch_of};
+use crate::machine::{Applied, Machine, add_journal, batch_of};
 use crate::request::Command;
 use crate::split::Scope;
 use crate::times::Recorder;
@@ -200,6 +200,7 @@ impl<E: Engine> Machine<E> {
                 let view = inserter.view();
                 Recorder::default()
                     .record(&mut batch, applied.time_ms, view.revision(), || view.clone())?;
+                add_journal(&mut batch, &applied, || view.clone())?;
                 Ok((inserter.insert(batch), term, applied))
             }))
         }

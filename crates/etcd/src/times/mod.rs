@@ -30,8 +30,9 @@ use bytes::Bytes;
 use mvcc::{Batch, Revision, View};
 
 use crate::error::Error;
+use crate::kv::draft::Draft;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
-use crate::meta;
+use crate::{meta, protection};
 pub(crate) use table::check;
 use table::{Table, TimeStep};
 
@@ -96,6 +97,14 @@ pub fn between(
 /// If the state cannot be read.
 pub fn latest(view: &View) -> Result<u64, Error> {
     Ok(Table::of(view)?.latest_ms())
+}
+
+/// The size of the stored times that only a backup can still need. It must not count for the quota.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn compacted_bytes(view: &View) -> Result<u64, Error> {
+    Table::of(view)?.bytes_before(view, view.compacted())
 }
 
 /// The commit time in the payload of a log entry, if it has one.
@@ -184,11 +193,15 @@ fn update(view: &View, batch: &mut Batch, time_ms: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// The oldest revision whose time must remain after a batch.
+/// The oldest revision whose time must remain after a batch, for clients or for a backup.
 ///
 /// All replicas must get the same result. So this does not use [`View::compacted`], which can be ahead of the log after a full disk.
 fn oldest_needed(view: &View, batch: &Batch) -> Result<Revision, Error> {
     let row = view.meta_get(meta::COMPACTED)?.unwrap_or_default();
     let compacted = Revision(row[..].try_into().map_or(0, i64::from_be_bytes));
-    Ok(batch.compact.unwrap_or(compacted))
+    let (compacted, keep_from) = match batch.compact {
+        Some(revision) => (revision, batch.keep_from),
+        None => (compacted, protection::keep_from(&Draft::new(view, None))?),
+    };
+    Ok(keep_from.map_or(compacted, |from| from.min(compacted)))
 }

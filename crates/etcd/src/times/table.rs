@@ -5,7 +5,7 @@
 //! finds a revision or a time.
 
 use bytes::Bytes;
-use mvcc::{Revision, View};
+use mvcc::{KeySpan, ReadError, Revision, View};
 use prost::Message;
 
 use super::TIME_MS_MAX;
@@ -164,6 +164,16 @@ impl Table {
         rows.extend((self.first_page..kept).map(|number| (page_key(number), None)));
         self.first_page = kept;
         Ok(())
+    }
+
+    /// The size of the stored pages that end before the step of a revision.
+    pub(super) fn bytes_before(&self, view: &View, revision: Revision) -> Result<u64, Error> {
+        let needed = self.search(view, self.open_page, |step| step.revision <= revision)?;
+        if needed == 0 {
+            return Ok(0);
+        }
+        let span = KeySpan::new(page_key(0), page_key(needed));
+        Ok(view.stored_meta_bytes(&span).map_err(ReadError::from)?)
     }
 
     /// The steps from the last one that `is_early`, or all if none is.
