@@ -25,6 +25,11 @@ jobs:
         with:
           # .ci/run fetches the commit into its own work tree.
           fetch-depth: 0
+      # .ci/install gets SeaweedFS from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - uses: actions/cache@v4
         with:
           path: ~/.cache/quorate

@@ -13,8 +13,10 @@ use crate::metadata::{Package, workspace};
 use crate::run::{cargo, root};
 
 /// Crates that may use an async runtime.
-const TOKIO: &[&str] =
-    &["net", "driver", "node", "api", "server", "daemon", "page", "client", "bench", "cli", "e2e"];
+const TOKIO: &[&str] = &[
+    "net", "driver", "node", "objects", "api", "server", "daemon", "page", "client", "bench",
+    "cli", "e2e",
+];
 /// Crates that may use gRPC.
 const TONIC: &[&str] = &["server", "client", "bench", "cli", "e2e"];
 /// The families of packages that implement HTTP or gRPC.

@@ -17,6 +17,7 @@
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
+//! - [`seaweed`]: a real S3 server.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
 //!
 //! Every wait has a timeout. Caveat: a port is checked before a server uses it. If another program takes it in the
@@ -35,6 +36,7 @@ pub mod lab_page;
 pub mod network;
 pub mod random;
 pub mod rpc;
+pub mod seaweed;
 pub mod shell;
 pub mod tenants;
 pub mod tools;

@@ -110,6 +110,12 @@ pub fn kube_apiserver() -> Result<PathBuf> {
         .join("bin/kube-apiserver"))
 }
 
+/// Returns the program of SeaweedFS.
+pub fn seaweed() -> Result<PathBuf> {
+    let found = installed("seaweedfs-").into_iter().next();
+    Ok(found.context("SeaweedFS is missing: run .ci/install")?.join("bin/weed"))
+}
+
 /// Returns a real etcd.
 pub fn etcd(version: Version) -> Result<Program> {
     Ok(Program { extra: quiet(version), ..Program::new(etcd_tool(version, "etcd")?, true) })

@@ -199,6 +199,15 @@ pub const TARGETS: &[Target] = &[
         bytes_max: 1_000,
     },
     Target {
+        name: "backup_envelope",
+        reads: "the compression and encryption around an object of a backup",
+        check: objects::fuzzing::envelope,
+        samples: objects::fuzzing::envelope_samples,
+        has_checksums: true,
+        memory: DECODED,
+        bytes_max: 500,
+    },
+    Target {
         name: "connection",
         reads: "the HTTP/2 connection of a client",
         check: http2::fuzzing::connection,

@@ -37,6 +37,7 @@ mod links;
 mod memory;
 mod migration;
 mod nodes;
+mod object_stores;
 mod partial;
 mod patroni;
 mod paused;

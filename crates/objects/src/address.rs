@@ -1,0 +1,206 @@
+//! Validates URLs and names. An error never repeats a part of a URL, because the user may have put a secret there.
+
+use std::path::PathBuf;
+
+use backup::store::{Location, NAMES_MAX, OBJECT_BYTES_MAX, StoreRequest};
+use reqwest::Url;
+
+const TEXT_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 512;
+
+const FORMS: &str = "the URL must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
+const NO_CREDENTIALS: &str = "credentials belong into a credentials file, not into the URL";
+
+/// What a URL names.
+#[derive(Clone, Debug)]
+pub(crate) enum Address {
+    Directory(PathBuf),
+    Bucket(BucketAddress),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct BucketAddress {
+    pub(crate) provider: Provider,
+    pub(crate) bucket: String,
+    /// Empty, or with a final `/`.
+    pub(crate) prefix: String,
+    pub(crate) ca_file: Option<String>,
+    /// The other options.
+    pub(crate) settings: Vec<Setting>,
+}
+
+/// A lowercase name that `object_store` knows, and its value.
+pub(crate) type Setting = (String, String);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Provider {
+    S3,
+    Google,
+    Azure,
+}
+
+impl Provider {
+    /// The options of a URL, each with its name in `object_store`.
+    fn options(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::S3 => &[
+                ("endpoint", "aws_endpoint_url_s3"),
+                ("region", "aws_region"),
+                ("virtual_hosted", "aws_virtual_hosted_style_request"),
+                ("checksum", "aws_checksum_algorithm"),
+                ("sse", "aws_server_side_encryption"),
+                ("sse_kms_key_id", "aws_sse_kms_key_id"),
+            ],
+            Self::Google => &[("endpoint", "google_base_url")],
+            Self::Azure => {
+                &[("endpoint", "azure_storage_endpoint"), ("account", "azure_storage_account_name")]
+            }
+        }
+    }
+
+    /// How the names of the provider's environment variables begin.
+    pub(crate) fn variable_prefix(self) -> &'static str {
+        match self {
+            Self::S3 => "AWS_",
+            Self::Google => "GOOGLE_",
+            Self::Azure => "AZURE_",
+        }
+    }
+}
+
+impl Address {
+    pub(crate) fn of(location: &Location) -> Result<Self, String> {
+        for text in [&location.url, &location.key_file, &location.credentials_file] {
+            if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
+                return Err(format!(
+                    "a URL or a path must be one line of at most {TEXT_BYTES_MAX} bytes"
+                ));
+            }
+        }
+        let url = Url::parse(&location.url).map_err(|_| FORMS)?;
+        if has_credentials(&url) {
+            return Err(NO_CREDENTIALS.to_owned());
+        }
+        let leaves_directory = location.url.split(['/', '?']).any(|part| part == "..");
+        if url.fragment().is_some() || url.port().is_some() || leaves_directory {
+            return Err(FORMS.to_owned());
+        }
+        let provider = match url.scheme() {
+            "s3" => Provider::S3,
+            "gs" => Provider::Google,
+            "az" => Provider::Azure,
+            "file" if location.url.starts_with("file:///") => {
+                if url.query().is_some() || !location.credentials_file.is_empty() {
+                    return Err("a directory takes neither options nor credentials".to_owned());
+                }
+                return Ok(Self::Directory(url.to_file_path().map_err(|()| FORMS)?));
+            }
+            _ => return Err(FORMS.to_owned()),
+        };
+        BucketAddress::of(provider, &url).map(Self::Bucket)
+    }
+}
+
+impl BucketAddress {
+    fn of(provider: Provider, url: &Url) -> Result<Self, String> {
+        let bucket = url.host_str().ok_or(FORMS)?.to_owned();
+        let parts: Vec<&str> = url.path().split_terminator('/').skip(1).collect();
+        if !is_word(&bucket) || !parts.iter().all(|part| is_word(part)) {
+            return Err("a bucket and each part of a prefix must consist of letters, digits, '-', '_' and '.'".to_owned());
+        }
+        let prefix = parts.iter().flat_map(|part| [part, "/"]).collect();
+        let mut address = Self { provider, bucket, prefix, ca_file: None, settings: Vec::new() };
+        for (option, value) in url.query_pairs() {
+            if option == "ca_file" {
+                address.ca_file = Some(value.into_owned());
+            } else if let Some((_, name)) =
+                provider.options().iter().find(|(known, _)| *known == option)
+            {
+                check_setting(name, &value)
+                    .map_err(|rule| format!("the option {option} {rule}"))?;
+                address.settings.push(((*name).to_owned(), value.into_owned()));
+            } else {
+                let known: Vec<&str> = provider.options().iter().map(|(known, _)| *known).collect();
+                return Err(format!(
+                    "the URL may only have the options {} and ca_file; {NO_CREDENTIALS}",
+                    known.join(", ")
+                ));
+            }
+        }
+        Ok(address)
+    }
+}
+
+/// Returns the rule that a value violates. `object_store` panics if a value does not fit into a URL or a header.
+pub(crate) fn check_setting(name: &str, value: &str) -> Result<(), &'static str> {
+    if value.is_empty() || !value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
+        return Err("must consist of printable ASCII characters");
+    }
+    if is_endpoint_setting(name) && !is_endpoint(value) {
+        return Err("must be http://HOST[:PORT] or https://HOST[:PORT], without credentials");
+    }
+    let is_in_host = name.ends_with("_region") || name.ends_with("_account_name");
+    if is_in_host && !(is_word(value) && is_endpoint(&format!("https://{value}.example"))) {
+        return Err("must consist of letters, digits and '-'");
+    }
+    Ok(())
+}
+
+/// Whether a setting replaces the URL of one of the provider's services.
+pub(crate) fn is_endpoint_setting(name: &str) -> bool {
+    name.contains("_endpoint_url")
+        || [
+            "aws_endpoint",
+            "aws_metadata_endpoint",
+            "azure_endpoint",
+            "azure_storage_endpoint",
+            "google_base_url",
+        ]
+        .contains(&name)
+}
+
+fn is_endpoint(text: &str) -> bool {
+    let Some(("http" | "https", rest)) = text.split_once("://") else { return false };
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/[]".contains(&byte);
+    rest.bytes().all(is_allowed) && !rest.starts_with('/') && Url::parse(text).is_ok()
+}
+
+fn has_credentials(url: &Url) -> bool {
+    !url.username().is_empty() || url.password().is_some()
+}
+
+fn is_word(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    text.bytes().all(is_allowed) && !text.trim_matches('.').is_empty() && !text.contains("xn--")
+}
+
+/// Whether an object or a directory of a backup can have this name.
+pub(crate) fn is_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    name.len() <= NAME_BYTES_MAX
+        && name.split('/').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
+}
+
+/// Returns how the names in a directory begin.
+pub(crate) fn prefix_of(directory: &str) -> String {
+    if directory.is_empty() { String::new() } else { format!("{directory}/") }
+}
+
+pub(crate) fn check_request(request: &StoreRequest) -> Result<(), String> {
+    let is_directory = |name: &str| name.is_empty() || is_name(name);
+    let is_valid = match request {
+        StoreRequest::Create(_, content) if content.len() > OBJECT_BYTES_MAX => {
+            return Err(format!("it has more than {OBJECT_BYTES_MAX} bytes"));
+        }
+        StoreRequest::Delete(names) if names.len() > NAMES_MAX => {
+            return Err(format!("the request has more than {NAMES_MAX} names"));
+        }
+        StoreRequest::Create(name, _) | StoreRequest::Get(name) => is_name(name),
+        StoreRequest::List { directory, after } => {
+            is_directory(directory) && after.as_deref().is_none_or(is_name)
+        }
+        StoreRequest::Directories(directory) => is_directory(directory),
+        StoreRequest::Delete(names) => names.iter().all(|name| is_name(name)),
+    };
+    if is_valid { Ok(()) } else { Err("its name is not valid in a backup".to_owned()) }
+}

@@ -1,0 +1,308 @@
+//! Objects in a bucket of S3, Google or Azure. The crate `object_store` finds credentials, and encodes and signs the requests.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use backup::store::{Location, NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore};
+use object_store::path::Path;
+use object_store::{Error, GetOptions, ObjectStore, PutMode, RetryConfig};
+
+use crate::address::{BucketAddress, Provider, Setting, is_endpoint_setting, is_name, prefix_of};
+use crate::http::{Cause, Failure, Transport, causes, code_between};
+use crate::{envelope, secrets};
+
+const DIRECTORIES_MAX: usize = 1_000_000;
+/// The number of directories that one request checks for objects at a time.
+const CHECKS_MAX: usize = 8;
+
+/// What a client needs from files and from the environment. It contains secrets.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Access {
+    /// Later ones override earlier ones.
+    settings: Vec<Setting>,
+    ca_pem: Option<Vec<u8>>,
+}
+
+impl Access {
+    /// Blocks.
+    pub(crate) fn read(address: &BucketAddress, location: &Location) -> Result<Self, String> {
+        let mut settings = secrets::read_credentials(address.provider, &location.credentials_file)?;
+        settings.extend_from_slice(&address.settings);
+        let ca_pem = address.ca_file.as_ref().map(|path| secrets::read_file("ca_file", path));
+        Ok(Self { settings, ca_pem: ca_pem.transpose()? })
+    }
+}
+
+trait Client: ObjectStore + PaginatedListStore {}
+
+impl<T: ObjectStore + PaginatedListStore> Client for T {}
+
+fn client(address: &BucketAddress, access: &Access) -> Result<Box<dyn Client>, String> {
+    // The builders have the same methods, but no common trait.
+    macro_rules! build {
+        ($builder:ty, $with_bucket:ident, $needs:literal) => {{
+            let mut builder = <$builder>::new()
+                .with_http_connector(Transport::new(access.ca_pem.as_deref())?)
+                .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
+            for (name, value) in &access.settings {
+                if let Ok(key) = name.parse() {
+                    builder = builder.with_config(key, value);
+                }
+            }
+            // The text of the error may contain a secret.
+            let built = builder.$with_bucket(&address.bucket).build();
+            Ok(Box::new(
+                built
+                    .map_err(|_| concat!("check the values of the URL's options, and ", $needs))?,
+            ))
+        }};
+    }
+    match address.provider {
+        Provider::S3 => build!(
+            object_store::aws::AmazonS3Builder,
+            with_bucket_name,
+            "give both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        ),
+        #[cfg(feature = "gcs")]
+        Provider::Google => build!(
+            object_store::gcp::GoogleCloudStorageBuilder,
+            with_bucket_name,
+            "give the JSON key of a service account"
+        ),
+        #[cfg(feature = "azure")]
+        Provider::Azure => build!(
+            object_store::azure::MicrosoftAzureBuilder,
+            with_container_name,
+            "give the account and its credentials"
+        ),
+        #[cfg(not(feature = "gcs"))]
+        Provider::Google => {
+            Err("gs:// needs a binary from `cargo build --release --features gcs`".to_owned())
+        }
+        #[cfg(not(feature = "azure"))]
+        Provider::Azure => {
+            Err("az:// needs a binary from `cargo build --release --features azure`".to_owned())
+        }
+    }
+}
+
+/// The client for one prefix of a bucket.
+pub(crate) struct Bucket {
+    client: Box<dyn Client>,
+    access: Access,
+    prefix: String,
+    /// True for stores that may have real directories, such as SeaweedFS.
+    lists_empty_directories: bool,
+    is_known_to_exist: AtomicBool,
+}
+
+impl fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Bucket").field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+impl Bucket {
+    /// Blocks, but sends no request.
+    pub(crate) fn new(address: &BucketAddress, access: Access) -> Result<Self, String> {
+        let has_endpoint = access.settings.iter().any(|(name, _)| is_endpoint_setting(name));
+        Ok(Self {
+            client: client(address, &access)?,
+            access,
+            prefix: address.prefix.clone(),
+            lists_empty_directories: has_endpoint || address.provider != Provider::S3,
+            is_known_to_exist: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) fn uses(&self, access: &Access) -> bool {
+        self.access == *access
+    }
+
+    pub(crate) async fn execute(&self, request: StoreRequest) -> StoreResult {
+        match request {
+            StoreRequest::Create(name, object) => self.create(&name, object).await,
+            StoreRequest::Get(name) => self.get(&name).await.map(StoreReply::Object),
+            StoreRequest::List { directory, after } => {
+                self.list(&directory, after.as_deref(), NAMES_MAX).await.map(StoreReply::Names)
+            }
+            StoreRequest::Directories(directory) => {
+                self.directories(&directory).await.map(StoreReply::Names)
+            }
+            StoreRequest::Delete(names) => self.delete(&names).await,
+        }
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
+    /// Returns the name of a listed path, unless it is foreign.
+    fn name_in<'a>(&self, directory: &str, path: &'a Path) -> Option<&'a str> {
+        let name = path.as_ref().strip_prefix(&self.prefix)?;
+        (is_name(name) && name.starts_with(&prefix_of(directory))).then_some(name)
+    }
+
+    async fn create(&self, name: &str, object: Bytes) -> StoreResult {
+        // SeaweedFS would create a mistyped bucket for a put.
+        if !self.is_known_to_exist.load(Ordering::Relaxed) {
+            self.page("", &PaginatedListOptions { max_keys: Some(1), ..Default::default() })
+                .await?;
+        }
+        let path = self.key(name).into();
+        match self.client.put_opts(&path, object.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(StoreReply::Done),
+            Err(error) if is_existing(&error) => Err(StoreError::Exists),
+            Err(error) => Err(failed(&error)),
+        }
+    }
+
+    async fn get(&self, name: &str) -> Result<Bytes, StoreError> {
+        match self.client.get_opts(&self.key(name).into(), GetOptions::default()).await {
+            Ok(response) if response.meta.size > envelope::STORED_BYTES_MAX as u64 => {
+                Err(envelope::too_large())
+            }
+            Ok(response) => response.bytes().await.map_err(|error| failed(&error)),
+            Err(error) if is_missing(&error) => Err(StoreError::NotFound),
+            Err(error) if matches!(cause(&error), Some(Cause::TooLarge)) => {
+                Err(envelope::too_large())
+            }
+            Err(error) => Err(failed(&error)),
+        }
+    }
+
+    async fn page(
+        &self,
+        directory: &str,
+        options: &PaginatedListOptions,
+    ) -> Result<PaginatedListResult, StoreError> {
+        let prefix = self.key(&prefix_of(directory));
+        let page = self.client.list_paginated(Some(&prefix), options.clone()).await;
+        let mut page = page.map_err(|error| failed(&error))?;
+        page.page_token = page.page_token.filter(|token| !token.is_empty());
+        self.is_known_to_exist.store(true, Ordering::Relaxed);
+        Ok(page)
+    }
+
+    async fn list(
+        &self,
+        directory: &str,
+        after: Option<&str>,
+        count_max: usize,
+    ) -> Result<Vec<String>, StoreError> {
+        let mut options = PaginatedListOptions {
+            offset: after.map(|name| self.key(name)),
+            max_keys: Some(count_max),
+            ..Default::default()
+        };
+        let mut names = Vec::new();
+        loop {
+            let page = self.page(directory, &options).await?;
+            for object in &page.result.objects {
+                let Some(name) = self.name_in(directory, &object.location) else { continue };
+                // Some tools mark a directory with an empty object, whose final `/` is lost here.
+                let is_marker =
+                    object.size == 0 && self.get(name).await == Err(StoreError::NotFound);
+                if !is_marker && after.is_none_or(|after| name > after) {
+                    names.push(name.to_owned());
+                }
+            }
+            if names.len() >= count_max || page.page_token.is_none() {
+                names.sort_unstable();
+                names.dedup();
+                names.truncate(count_max);
+                return Ok(names);
+            }
+            options =
+                PaginatedListOptions { page_token: page.page_token, max_keys: None, ..options };
+        }
+    }
+
+    async fn directories(&self, directory: &str) -> Result<Vec<String>, StoreError> {
+        let mut options =
+            PaginatedListOptions { delimiter: Some("/".into()), ..Default::default() };
+        let mut names = Vec::new();
+        loop {
+            let page = self.page(directory, &options).await?;
+            for path in &page.result.common_prefixes {
+                if let Some(name) = self.name_in(directory, path) {
+                    names.push(name.to_owned());
+                }
+            }
+            if names.len() > DIRECTORIES_MAX {
+                return Err(StoreError::Failed(format!(
+                    "it has more than {DIRECTORIES_MAX} directories"
+                )));
+            }
+            options.page_token = page.page_token;
+            if options.page_token.is_none() {
+                break;
+            }
+        }
+        names.sort_unstable();
+        names.dedup();
+        if self.lists_empty_directories { self.without_empty(names).await } else { Ok(names) }
+    }
+
+    async fn without_empty(&self, directories: Vec<String>) -> Result<Vec<String>, StoreError> {
+        let check = |name: String| async move { (self.list(&name, None, 1).await, name) };
+        let mut checks = stream::iter(directories).map(check).buffered(CHECKS_MAX);
+        let mut names = Vec::new();
+        while let Some((objects, name)) = checks.next().await {
+            if !objects?.is_empty() {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    async fn delete(&self, names: &[String]) -> StoreResult {
+        let paths: Vec<_> = names.iter().map(|name| Ok(self.key(name).into())).collect();
+        let mut results = self.client.delete_stream(stream::iter(paths).boxed());
+        while let Some(result) = results.next().await {
+            match result {
+                // Azure reports this for a part of a batch.
+                Ok(_) | Err(Error::NotFound { .. }) => {}
+                Err(error) if is_missing(&error) => {}
+                Err(error) => return Err(failed(&error)),
+            }
+        }
+        Ok(StoreReply::Done)
+    }
+}
+
+fn cause(error: &Error) -> Option<&Cause> {
+    causes(error).find_map(|cause| cause.downcast_ref::<Failure>()).map(|failure| &failure.cause)
+}
+
+/// The status 404 is not enough: a missing bucket and a proxy without a route also have it.
+fn is_missing(error: &Error) -> bool {
+    let Some(Cause::Refused { status, code }) = cause(error) else { return false };
+    matches!((status.as_u16(), code.as_deref()), (404, Some("NoSuchKey" | "BlobNotFound")))
+}
+
+/// The status 409 is not enough: S3 uses it for a concurrent put, which may still fail.
+fn is_existing(error: &Error) -> bool {
+    let Some(Cause::Refused { status, code }) = cause(error) else { return false };
+    matches!((status.as_u16(), code.as_deref()), (304 | 412, _) | (409, Some("BlobAlreadyExists")))
+}
+
+/// Never uses the text of `object_store`, which may contain a URL with a token, or parts of a response.
+fn failed(error: &Error) -> StoreError {
+    let original = error.to_string();
+    let known = causes(error).find(|cause| cause.is::<Failure>() || cause.is::<std::io::Error>());
+    StoreError::Failed(if let Some(cause) = known {
+        cause.to_string()
+    } else if let Some(code) = code_between(&original, "(code: ", ")") {
+        format!("the store refuses to delete an object ({code})")
+    } else if original.contains("token file") {
+        "cannot read the token file that the credentials name".to_owned()
+    } else if matches!(error, Error::InvalidPath { .. }) {
+        "a foreign object has a name with '//', '..' or a control character: remove it".to_owned()
+    } else {
+        "the response is not that of an object store: check the endpoint".to_owned()
+    })
+}

@@ -1,0 +1,240 @@
+//! Compresses an object, binds it to its name, and encrypts it. `docs/reference/object-stores.md` has the layout.
+//!
+//! Each object has its own AES key, which HKDF derives from a random salt of 256 bits. So the nonce can be constant, and the number of
+//! objects has no limit. Random nonces with one key would only be safe for 2³² objects (NIST SP 800-38D §8.3).
+//!
+//! The header has its own checksum, so that damage is not reported as another name or another key.
+
+use std::io::Read;
+use std::num::NonZeroU64;
+
+use backup::store::{OBJECT_BYTES_MAX, StoreError};
+use bytes::Bytes;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
+use ring::rand::{SecureRandom, SystemRandom};
+use ring::{digest, hkdf, hmac};
+
+/// The maximum size with the envelope. zstd adds at most 1/256 to data that it cannot compress.
+pub(crate) const STORED_BYTES_MAX: usize = OBJECT_BYTES_MAX + OBJECT_BYTES_MAX / 128;
+
+const MAGIC: &[u8; 7] = b"QUORATE";
+const VERSION: u8 = 1;
+const HEADER_BYTES: usize = 72;
+const LEVEL: i32 = 1;
+/// Limits the memory that a forged object makes zstd allocate.
+const WINDOW_LOG_MAX: u32 = 23;
+
+const FOREIGN: &str = "it is not an object of a Quorate backup";
+const NEWER: &str = "it has an unknown format: use a newer version of Quorate";
+const DAMAGED: &str = "it is damaged";
+const RENAMED: &str = "it was written under another name";
+const NEEDS_KEY: &str = "it is encrypted: give the key file";
+const OTHER_KEY: &str = "it is encrypted with another key";
+const NOT_ENCRYPTED: &str = "it is not encrypted, although a key file is given";
+
+/// The content of a key file.
+pub(crate) struct Key([u8; 32]);
+
+impl Key {
+    pub(crate) fn new(secret: [u8; 32]) -> Self {
+        Self(secret)
+    }
+
+    /// A fingerprint, which is not secret.
+    pub(crate) fn id(&self) -> NonZeroU64 {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), b"quorate key id");
+        let first = *tag.as_ref().first_chunk().expect("a tag has 32 bytes");
+        NonZeroU64::new(u64::from_be_bytes(first)).unwrap_or(NonZeroU64::MIN)
+    }
+
+    fn for_object(&self, name: &str, salt: &[u8]) -> (LessSafeKey, Nonce) {
+        let info = [b"quorate object ", name.as_bytes()];
+        let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&self.0);
+        let key = secret.expand(&info, &AES_256_GCM).expect("HKDF can derive 32 bytes");
+        (LessSafeKey::new(key.into()), Nonce::assume_unique_for_key([0; 12]))
+    }
+}
+
+struct Header {
+    key_id: Option<NonZeroU64>,
+    name_hash: [u8; 16],
+    /// The salt if the body is encrypted, and otherwise its hash.
+    salt_or_hash: [u8; 32],
+}
+
+impl Header {
+    fn encode(&self) -> Vec<u8> {
+        let key_id = self.key_id.map_or(0, NonZeroU64::get).to_be_bytes();
+        let mut bytes =
+            [&MAGIC[..], &[VERSION], &key_id, &self.name_hash, &self.salt_or_hash].concat();
+        bytes.extend(hash::<8>(&bytes));
+        assert_eq!(bytes.len(), HEADER_BYTES);
+        bytes
+    }
+
+    fn decode(object: &[u8]) -> Result<Self, &'static str> {
+        let rest = object.strip_prefix(MAGIC).ok_or(FOREIGN)?;
+        let (&version, rest) = rest.split_first().ok_or(DAMAGED)?;
+        let (&key_id, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
+        let (&name_hash, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
+        let (&salt_or_hash, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
+        if !rest.starts_with(&hash::<8>(&object[..object.len() - rest.len()])) {
+            return Err(DAMAGED);
+        }
+        if version != VERSION {
+            return Err(NEWER);
+        }
+        Ok(Self { key_id: NonZeroU64::new(u64::from_be_bytes(key_id)), name_hash, salt_or_hash })
+    }
+}
+
+/// The first bytes of a SHA-256.
+fn hash<const BYTES: usize>(bytes: &[u8]) -> [u8; BYTES] {
+    *digest::digest(&digest::SHA256, bytes).as_ref().first_chunk().expect("a hash has 32 bytes")
+}
+
+pub(crate) fn random<const BYTES: usize>() -> std::io::Result<[u8; BYTES]> {
+    let mut bytes = [0; BYTES];
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| std::io::Error::other("the system provides no random numbers"))?;
+    Ok(bytes)
+}
+
+/// The error for an object with more than [`STORED_BYTES_MAX`].
+pub(crate) fn too_large() -> StoreError {
+    StoreError::Invalid(format!("{FOREIGN}: it is too large"))
+}
+
+pub(crate) fn seal(name: &str, content: &[u8], key: Option<&Key>) -> Result<Bytes, StoreError> {
+    let failed = |error| StoreError::Failed(format!("cannot encode it: {error}"));
+    let mut body = zstd::bulk::compress(content, LEVEL).map_err(failed)?;
+    let salt_or_hash = if key.is_some() { random().map_err(failed)? } else { hash(&body) };
+    let header =
+        Header { key_id: key.map(Key::id), name_hash: hash(name.as_bytes()), salt_or_hash }
+            .encode();
+    if let Some(key) = key {
+        let (cipher, nonce) = key.for_object(name, &salt_or_hash);
+        cipher
+            .seal_in_place_append_tag(nonce, Aad::from(&header), &mut body)
+            .expect("an object is below the limit of AES-GCM");
+    }
+    Ok([header, body].concat().into())
+}
+
+/// Returns the content of an object, or why it is invalid.
+pub(crate) fn open(
+    name: &str,
+    mut object: Vec<u8>,
+    key: Option<&Key>,
+) -> Result<Bytes, &'static str> {
+    let header = Header::decode(&object)?;
+    if header.name_hash != hash(name.as_bytes()) {
+        return Err(RENAMED);
+    }
+    let (encoded_header, body) = object.split_at_mut(HEADER_BYTES);
+    let compressed = match (header.key_id, key) {
+        (None, None) if hash(body) == header.salt_or_hash => body,
+        (None, None) => return Err(DAMAGED),
+        // An attacker with access to the store could have written it.
+        (None, Some(_)) => return Err(NOT_ENCRYPTED),
+        (Some(_), None) => return Err(NEEDS_KEY),
+        (Some(id), Some(key)) if id != key.id() => return Err(OTHER_KEY),
+        (Some(_), Some(key)) => {
+            let (cipher, nonce) = key.for_object(name, &header.salt_or_hash);
+            cipher.open_in_place(nonce, Aad::from(encoded_header), body).map_err(|_| DAMAGED)?
+        }
+    };
+    decompress(compressed, OBJECT_BYTES_MAX).ok_or(DAMAGED)
+}
+
+fn decompress(compressed: &[u8], bytes_max: usize) -> Option<Bytes> {
+    let mut decoder = zstd::Decoder::with_buffer(compressed).ok()?;
+    decoder.window_log_max(WINDOW_LOG_MAX).ok()?;
+    let mut content = Vec::new();
+    decoder.take(bytes_max as u64 + 1).read_to_end(&mut content).ok()?;
+    content.shrink_to_fit();
+    (content.len() <= bytes_max).then(|| content.into())
+}
+
+/// The fuzz target for envelopes.
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing {
+    use super::{HEADER_BYTES, Key, decompress, open, seal};
+
+    const KEYS: [Option<&Key>; 2] = [None, Some(&Key([7; 32]))];
+    const CONTENT: &[u8] =
+        b"/pods/1 /pods/2 /pods/3 /pods/4 /pods/5 /pods/6 /pods/7 /pods/8 /pods/9";
+
+    /// Returns whether the bytes are a valid object. Also decompresses the body, as if its checksum were correct.
+    #[must_use]
+    pub fn envelope(data: &[u8]) -> bool {
+        let _content = decompress(data.get(HEADER_BYTES..).unwrap_or_default(), 32 << 10);
+        let opened = KEYS.iter().find_map(|key| open("name", data.to_vec(), *key).ok());
+        let Some(content) = opened else { return false };
+        assert_eq!(content, CONTENT, "a changed object is rejected");
+        true
+    }
+
+    /// Returns an object without and with encryption.
+    #[must_use]
+    pub fn envelope_samples() -> Vec<Vec<u8>> {
+        KEYS.map(|key| seal("name", CONTENT, key).expect("it can be encoded").to_vec()).to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: Option<&Key> = Some(&Key([1; 32]));
+
+    fn sealed(key: Option<&Key>) -> Vec<u8> {
+        seal("a", b"content", key).unwrap().into()
+    }
+
+    #[test]
+    fn each_changed_or_missing_byte_is_noticed() {
+        for key in [None, KEY] {
+            let object = sealed(key);
+            assert_eq!(open("a", object.clone(), key).unwrap(), "content");
+            assert_eq!(open("a", [&object[..], &[0]].concat(), key), Err(DAMAGED));
+            for index in 0..object.len() {
+                let expected = Err(if index < MAGIC.len() { FOREIGN } else { DAMAGED });
+                let mut changed = object.clone();
+                changed[index] ^= 1;
+                assert_eq!(open("a", changed, key), expected);
+                assert_eq!(open("a", object[..index].to_vec(), key), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn each_mistake_has_its_own_text() {
+        assert_eq!(open("b", sealed(None), None), Err(RENAMED));
+        assert_eq!(open("b", sealed(KEY), KEY), Err(RENAMED));
+        assert_eq!(open("a", sealed(KEY), None), Err(NEEDS_KEY));
+        assert_eq!(open("a", sealed(None), KEY), Err(NOT_ENCRYPTED));
+        assert_eq!(open("a", sealed(KEY), Some(&Key([2; 32]))), Err(OTHER_KEY));
+    }
+
+    #[test]
+    fn a_forged_header_does_not_rename_an_encrypted_object() {
+        let mut object = sealed(KEY);
+        let forged = Header { name_hash: hash(b"b"), ..Header::decode(&object).unwrap() };
+        object[..HEADER_BYTES].copy_from_slice(&forged.encode());
+        assert_eq!(open("b", object, KEY), Err(DAMAGED));
+    }
+
+    #[test]
+    fn two_attempts_with_one_name_use_different_keys() {
+        assert_ne!(sealed(KEY)[HEADER_BYTES..][..12], sealed(KEY)[HEADER_BYTES..][..12]);
+    }
+
+    #[test]
+    fn decompression_is_limited() {
+        let compressed = zstd::bulk::compress(&[0; 1000], LEVEL).unwrap();
+        assert!(decompress(&compressed, 1000).is_some());
+        assert!(decompress(&compressed, 999).is_none());
+    }
+}

@@ -1,0 +1,151 @@
+//! Reads keys and credentials. Each request reads them again, so an operator can replace them. No error shows their content.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use backup::store::Location;
+
+use crate::address::{Provider, Setting, check_setting};
+use crate::envelope::Key;
+
+/// A bundle of all public certificate authorities fits into it.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Reads a small regular file. `what` names its purpose.
+pub(crate) fn read_file(what: &str, path: &str) -> Result<Vec<u8>, String> {
+    if !Path::new(path).is_absolute() {
+        // It may be the secret itself.
+        return Err(format!("the {what} must be an absolute path"));
+    }
+    let read = || {
+        // Opening a pipe would block.
+        let metadata = std::fs::metadata(path)?;
+        if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+            return Err(io::Error::other("it is not a regular file of at most 1 MiB"));
+        }
+        let mut bytes = Vec::new();
+        File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    read().map_err(|error| format!("cannot read the {what} {}: {error}", path.escape_debug()))
+}
+
+pub(crate) fn read_key(location: &Location) -> Result<Option<Key>, String> {
+    let path = &location.key_file;
+    if path.is_empty() && location.key_id == 0 {
+        return Ok(None);
+    }
+    let Some(secret) = parse_key(&read_file("key file", path)?) else {
+        return Err(format!(
+            "the key file {path} must have 64 hexadecimal digits or 32 bytes: create it with `openssl rand -hex 32`"
+        ));
+    };
+    let key = Key::new(secret);
+    if location.key_id != 0 && location.key_id != key.id().get() {
+        return Err(format!(
+            "the key file {path} has another key than the backup: copy the original file to this machine"
+        ));
+    }
+    Ok(Some(key))
+}
+
+fn parse_key(bytes: &[u8]) -> Option<[u8; 32]> {
+    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
+    match bytes.trim_ascii().iter().map(digit).collect::<Option<Vec<u8>>>() {
+        Some(digits) if digits.len() == 64 => {
+            Some(std::array::from_fn(|index| digits[2 * index] * 16 + digits[2 * index + 1]))
+        }
+        // 32 digits are half of a key, not 32 random bytes.
+        Some(_) => None,
+        None => bytes.try_into().ok(),
+    }
+}
+
+/// Returns the provider's variables from the file at `path`, or from the environment if `path` is empty.
+pub(crate) fn read_credentials(provider: Provider, path: &str) -> Result<Vec<Setting>, String> {
+    if path.is_empty() {
+        return from_environment(provider);
+    }
+    let bytes = read_file("credentials file", path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    if provider == Provider::Google && text.trim_start().starts_with('{') {
+        return Ok(vec![(GOOGLE_KEY.to_owned(), text.into_owned())]);
+    }
+    parse_credentials(provider, &text)
+        .map_err(|fault| format!("the credentials file {path}: {fault}"))
+}
+
+/// Its value is JSON, usually with several lines.
+const GOOGLE_KEY: &str = "google_service_account_key";
+
+fn from_environment(provider: Provider) -> Result<Vec<Setting>, String> {
+    let mut settings = Vec::new();
+    for (variable, value) in std::env::vars_os() {
+        let Some((variable, value)) = variable.to_str().zip(value.to_str().map(str::trim)) else {
+            continue;
+        };
+        let is_azure_identity = provider == Provider::Azure && variable == "IDENTITY_ENDPOINT";
+        if value.is_empty()
+            || !(variable.starts_with(provider.variable_prefix()) || is_azure_identity)
+        {
+            continue;
+        }
+        let name = variable.to_ascii_lowercase();
+        if name != GOOGLE_KEY {
+            check_setting(&name, value)
+                .map_err(|rule| format!("the variable {variable} {rule}"))?;
+        }
+        settings.push((name, value.to_owned()));
+    }
+    Ok(settings)
+}
+
+fn parse_credentials(provider: Provider, text: &str) -> Result<Vec<Setting>, String> {
+    let prefix = provider.variable_prefix();
+    let mut settings = Vec::new();
+    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        if line.is_empty() || line.starts_with('#') || line == "[default]" {
+            continue;
+        }
+        let assignment = line.trim_start_matches("export ").split_once('=');
+        let Some((name, value)) =
+            assignment.filter(|(name, _)| name.to_ascii_uppercase().starts_with(prefix))
+        else {
+            return Err(format!("line {number} must have the form {prefix}NAME=VALUE"));
+        };
+        let name = name.trim().to_ascii_lowercase();
+        let value = value.trim().trim_matches(['"', '\'']);
+        check_setting(&name, value).map_err(|rule| format!("the value in line {number} {rule}"))?;
+        settings.push((name, value.to_owned()));
+    }
+    if settings.is_empty() {
+        return Err(format!("it needs lines of the form {prefix}NAME=VALUE"));
+    }
+    Ok(settings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_has_64_digits_or_32_bytes() {
+        assert_eq!(parse_key(format!("{}\n", "1F".repeat(32)).as_bytes()), Some([0x1f; 32]));
+        assert_eq!(parse_key(&[0x1f; 32]), Some([0x1f; 32]));
+        for wrong in [&b""[..], &[b'a'; 32], &[b'a'; 63], &[b'g'; 64], &[0x1f; 33]] {
+            assert_eq!(parse_key(wrong), None);
+        }
+    }
+
+    #[test]
+    fn credentials_are_assignments() {
+        let parse = |text| parse_credentials(Provider::S3, text);
+        for text in ["# Backups\nexport AWS_TOKEN='a='\r\n", "[default]\naws_token = a="] {
+            assert_eq!(parse(text).unwrap(), [("aws_token".to_owned(), "a=".to_owned())]);
+        }
+        for wrong in ["", "hunter2", "hunter2=", "AWS_TOKEN=hunter2\0", "AWS_TOKEN=a\n[hunter2]"] {
+            assert!(!parse(wrong).unwrap_err().contains("hunter2"));
+        }
+    }
+}
