@@ -10,7 +10,7 @@ use catalog::{
 use etcd::{Command, Error};
 use mvcc::View;
 use node::{Handle, RangeId};
-use placement::{Node, ReplicaState, Rules};
+use placement::{Node, ReplicaState};
 use proto::quoratepb as pb;
 use serde_json::json;
 

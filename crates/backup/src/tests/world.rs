@@ -177,10 +177,8 @@ impl World {
         match self.rng.random_range(0..20) {
             0 | 1 => Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 1 << 20 }),
             2 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id }),
-            3 => Request::Auth(etcd::AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name })),
-            4 => Request::Auth(etcd::AuthRequest::RoleDelete(pb::AuthRoleDeleteRequest {
-                role: name,
-            })),
+            3 => Request::RoleAdd(pb::AuthRoleAddRequest { name }),
+            4 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role: name }),
             5 | 6 => Request::Compact(pb::CompactionRequest {
                 revision: self.machine.view().revision().0,
                 physical: false,

@@ -201,7 +201,8 @@ impl Layout {
     }
 
     /// The positions of the [overlapping](Self::overlapping) ranges.
-    pub(crate) fn places_of(&self, span: &KeySpan) -> std::ops::Range<usize> {
+    #[must_use]
+    pub fn places_of(&self, span: &KeySpan) -> std::ops::Range<usize> {
         self.places_up_to(&span.start, span.end.as_deref())
     }
 

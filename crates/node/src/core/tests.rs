@@ -147,6 +147,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
     CoreConfig {
         node: NodeId(node),
         settings: super::CoreSettings {
+            backup: backup::Limits::default(),
             shards: super::ShardCount::ONE,
             request_timeout: Duration::from_secs(7),
             reads: Reads::Quorum,

@@ -193,11 +193,11 @@ impl Session {
         let pb::RangeResponse { header, kvs, .. } = self.call(method::kv::RANGE, &all).await?;
         let mut leases = BTreeMap::new();
         for pb::LeaseStatus { id } in
-            self.call::<pb::LeaseLeasesResponse>(method::lease::LEASE_LEASES, &()).await?.leases
+            self.call::<pb::LeaseLeasesResponse>(method::lease::LEASES, &()).await?.leases
         {
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
             let mut lease: pb::LeaseTimeToLiveResponse =
-                self.call(method::lease::LEASE_TIME_TO_LIVE, &request).await?;
+                self.call(method::lease::TIME_TO_LIVE, &request).await?;
             lease.keys.sort();
             leases.insert(id, (lease.granted_ttl, lease.keys));
         }
@@ -216,13 +216,10 @@ impl Session {
         let value = rng.next_u64().to_string();
         match rng.below(16) {
             0..=2 => {
-                self.ensure(
-                    method::lease::LEASE_GRANT,
-                    &pb::LeaseGrantRequest { id, ttl: 100_000 + id },
-                )
-                .await?
+                self.ensure(method::lease::GRANT, &pb::LeaseGrantRequest { id, ttl: 100_000 + id })
+                    .await?
             }
-            3 => self.ensure(method::lease::LEASE_REVOKE, &pb::LeaseRevokeRequest { id }).await?,
+            3 => self.ensure(method::lease::REVOKE, &pb::LeaseRevokeRequest { id }).await?,
             4 => {
                 self.ensure(
                     method::auth::USER_ADD,

@@ -460,6 +460,7 @@ impl Host {
         CoreConfig {
             node: self.id,
             settings: node::core::CoreSettings {
+                backup: Default::default(),
                 shards: self.shards,
                 request_timeout: Duration::from_micros(profile.request_timeout_us),
                 reads: match profile.support {
