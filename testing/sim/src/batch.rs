@@ -23,6 +23,8 @@ pub struct Batch {
     pub keep_going: bool,
     /// Draws the plan of a seed.
     pub draw: fn(u64) -> Plan,
+    /// One in this many plans has backups.
+    pub backups_one_in: u64,
 }
 
 /// The results of many seeds.
@@ -60,7 +62,9 @@ pub fn run_batch(batch: Batch, mut report: impl FnMut(&Results)) -> Results {
                         return;
                     }
                     let seed = batch.first.wrapping_add(at);
-                    if done.send((seed, run(&(batch.draw)(seed), Detail::Nothing))).is_err() {
+                    let mut plan = (batch.draw)(seed);
+                    plan.add_backups(batch.backups_one_in);
+                    if done.send((seed, run(&plan, Detail::Nothing))).is_err() {
                         return;
                     }
                 }

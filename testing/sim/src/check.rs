@@ -139,6 +139,18 @@ impl Rules {
         self.committed.last_key_value().map_or(0, |(index, _)| index.0)
     }
 
+    /// The write batches of the committed entries after an index.
+    pub(crate) fn committed_after(
+        &self,
+        index: u64,
+    ) -> impl Iterator<Item = (LogPosition, &bytes::Bytes)> {
+        self.committed.range(LogIndex(index + 1)..).filter_map(|(&index, &(term, _))| {
+            let position = LogPosition { index, term };
+            let (Payload::Data(batch), _) = self.written.get(&position)? else { return None };
+            Some((position, batch))
+        })
+    }
+
     /// Log matching: two entries with the same position have the same payload and the same predecessor.
     pub(crate) fn appended(
         &mut self,

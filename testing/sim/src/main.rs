@@ -33,6 +33,7 @@ replay, hash, shrink and trace accept --variant NAME, which activates a known mi
 All commands accept --moves: then every seed has keyspaces whose replicas move, instead of every fourth.
 With --split, these keyspaces also have several ranges. With --resize, these ranges also split and merge.
 With either, a third of the seeds also split the keyspace default.
+With --backups, every seed has backups and restores, instead of every third.
 
 A run fails if a rule is violated. It also fails if a kind of event that it should test has never occurred. Runs with
 1,000 seeds or more check this, and runs with 10,000 seeds or more also check for rare events.
@@ -121,11 +122,23 @@ fn kind_of_plan(args: &[String]) -> (&'static str, fn(u64) -> Plan) {
     }
 }
 
+/// Of how many plans one has backups.
+fn backups_one_in(args: &[String]) -> u64 {
+    if args.iter().any(|arg| arg == "--backups") { 1 } else { 3 }
+}
+
 /// The plan of the seed, or in the file, that the first argument names.
 fn plan(args: &[String]) -> Result<Plan> {
     let given = args.first().context("the seed or the file with a plan is missing")?;
     match given.parse() {
-        Ok(seed) => Ok(kind_of_plan(args).1(seed)),
+        Ok(seed) => {
+            let mut plan = kind_of_plan(args).1(seed);
+            // The search for a variant has backups only if the variant asks for them.
+            if variant(args)?.is_none() {
+                plan.add_backups(backups_one_in(args));
+            }
+            Ok(plan)
+        }
         Err(_) => {
             let text = std::fs::read_to_string(given)
                 .with_context(|| format!("{given} is neither a seed nor a readable file"))?;
@@ -152,6 +165,7 @@ fn run(args: &[String]) -> Result<ExitCode> {
         jobs: usize::try_from(number(args, "--jobs", processors as u64)?)?,
         keep_going: args.iter().any(|arg| arg == "--keep-going"),
         draw: kind_of_plan(args).1,
+        backups_one_in: backups_one_in(args),
     };
     let results = run_batch(batch, |so_far| {
         let Results { seeds, violations, .. } = so_far;
@@ -194,7 +208,8 @@ fn costs(args: &[String]) -> Result<ExitCode> {
 }
 
 /// Prints the results of a run. Returns whether it has succeeded.
-fn report(batch: &Batch, results: &Results, flag: &str) -> bool {
+fn report(batch: &Batch, results: &Results, kind: &str) -> bool {
+    let flag = [kind, if batch.backups_one_in == 1 { " --backups" } else { "" }].concat();
     for (what, times) in results.tally.iter() {
         println!("{times:>12}  {what}");
     }

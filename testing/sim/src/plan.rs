@@ -10,7 +10,7 @@
 use env::SplitMix64;
 use serde::{Deserialize, Serialize};
 
-use crate::profile::{FaultWeights, Profile, RequestWeights, Weight};
+use crate::profile::{BackupProfile, FaultWeights, Profile, RequestWeights, Weight};
 
 /// The index of a member in the order of creation, starting at 0. It is taken modulo the number of members.
 pub type MemberIndex = u64;
@@ -419,6 +419,21 @@ impl Plan {
             _ => Some(1),
         };
         plan
+    }
+
+    /// Enables backups in one of this many plans. Its random numbers are separate, so the events remain the same.
+    pub fn add_backups(&mut self, one_in: u64) {
+        let rng = &mut SplitMix64::new(self.seed ^ 0xbac_c095);
+        if !rng.next_u64().is_multiple_of(one_in) {
+            return;
+        }
+        self.profile.backups = Some(BackupProfile::draw(rng));
+        // The shortest entries could not contain the progress of a backup.
+        self.profile.write_batch_bytes_max = None;
+        // Clocks that are hours apart excuse most mistakes with times.
+        if rng.below(2) == 0 {
+            self.profile.wall_error_s = 0;
+        }
     }
 
     /// Draws a plan with the given parameters.

@@ -129,6 +129,60 @@ pub struct Profile {
     /// The free space below which a disk counts as full. With 0, it is only full when the log refuses entries.
     #[serde(default)]
     pub disk_reserve_bytes: u64,
+    /// Continuous backups, if the operator enables them.
+    #[serde(default)]
+    pub backups: Option<BackupProfile>,
+}
+
+/// Parameters of backups, of their stores and of their operator. A frequency of 0 means never.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupProfile {
+    /// The time between two segments.
+    pub interval_ms: u64,
+    /// For how long a moment can be restored.
+    pub retention_s: u64,
+    /// What a keyspace keeps for its backup at most, if a simulation can reach that limit.
+    pub wait_bytes: Option<u64>,
+    /// Whether keyspaces with constraints may use the target of the cluster.
+    pub allows_constrained: bool,
+    /// Selects the [`backup::Limits`].
+    pub limits_seed: u64,
+    /// The maximum delay of a request to a store, and that of its result.
+    pub delay_us: u64,
+    /// One in this many requests fails.
+    pub failure_one_in: u64,
+    /// An outage of the stores begins at one in this many steps of the operator.
+    pub outage_one_in: u64,
+    /// One in this many of these steps disables or restarts backups, or changes a target.
+    pub change_one_in: u64,
+}
+
+impl BackupProfile {
+    pub(crate) fn draw(rng: &mut SplitMix64) -> Self {
+        Self {
+            interval_ms: one_of(rng, &[100, 100, 300, 1_000, 3_000]),
+            retention_s: one_of(rng, &[2, 6, 1_000_000]),
+            wait_bytes: one_of(rng, &[None, None, None, Some(100), Some(3_000)]),
+            allows_constrained: rng.below(3) > 0,
+            limits_seed: rng.below(1 << 32),
+            delay_us: one_of(rng, &[1_000, 20_000, 200_000]),
+            failure_one_in: one_of(rng, &[0, 4, 30]),
+            outage_one_in: one_of(rng, &[0, 20, 60]),
+            change_one_in: one_of(rng, &[0, 0, 8, 30]),
+        }
+    }
+
+    /// Most are so small that parts, new bases and several passes of a restore are common.
+    pub(crate) fn limits(&self) -> backup::Limits {
+        let rng = &mut SplitMix64::new(self.limits_seed);
+        backup::Limits {
+            part_bytes: one_of(rng, &[200, 2_000, 1 << 20]),
+            summary_bytes: one_of(rng, &[3_000, 1 << 20, 1 << 20]),
+            base_after_bytes: one_of(rng, &[300, 5_000, 1 << 20]),
+            sort_bytes: one_of(rng, &[1_000, 1 << 20]),
+            uploads: one_of(rng, &[1, 16]),
+        }
+    }
 }
 
 /// The version of a member.
@@ -515,6 +569,7 @@ impl Profile {
             merge_step_bytes: None,
             shards_max: 4,
             applying_bytes_max: None,
+            backups: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),
         };
         // Separate random numbers, so that adding this fault did not change the other values of a seed.

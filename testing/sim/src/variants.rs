@@ -63,6 +63,36 @@ fn with_split_default(plan: &mut Plan) {
     plan.profile.splits_default = true;
 }
 
+/// The keyspaces have backups, unless they have constraints.
+fn with_backups(plan: &mut Plan) {
+    with_keyspaces(plan);
+    plan.add_backups(1);
+    if let Some(backups) = &mut plan.profile.backups {
+        backups.allows_constrained = false;
+    }
+}
+
+/// A range can fall asleep between two segments.
+fn with_rare_segments(plan: &mut Plan) {
+    with_backups(plan);
+    plan.profile.checkpoint_us = 50_000;
+    if let Some(backups) = &mut plan.profile.backups {
+        backups.interval_ms = 3_000;
+    }
+}
+
+/// All clocks agree, and the index follows quickly.
+fn with_exact_backups(plan: &mut Plan) {
+    with_backups(plan);
+    with_leases(plan);
+    plan.profile.wall_error_s = 0;
+    plan.profile.drift_ppm = 0;
+    plan.events.retain(|planned| !matches!(planned.event, Event::Fault(Fault::ClockJump { .. })));
+    if let Some(backups) = &mut plan.profile.backups {
+        backups.interval_ms = 100;
+    }
+}
+
 /// A quorum confirms reads.
 fn without_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Timers;
@@ -197,7 +227,10 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_resizes },
     Variant { name: "EndsMergeBeforeLastStep", mistake: None, prepare: with_resizes },
     Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
+    Variant { name: "SleepsBeforeUpload", mistake: None, prepare: with_rare_segments },
+    Variant { name: "ConfirmsDespiteProposals", mistake: None, prepare: with_exact_backups },
     // catalog
+    Variant { name: "BacksUpConstrainedKeyspace", mistake: None, prepare: with_backups },
     Variant { name: "SplitsWhileFollowing", mistake: None, prepare: with_split_default },
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "AlarmsForOneDeadNode", mistake: None, prepare: with_heartbeats },

@@ -84,6 +84,7 @@ const LONG_BUILDS: [LongBuild; 4] = [
             ("seeds with moves", |_| seeds(&["--moves"], 100)),
             ("seeds with split keyspaces", |_| seeds(&["--split"], 100)),
             ("seeds with splits and merges", |_| seeds(&["--resize"], 200)),
+            ("seeds with backups", |_| seeds(&["--resize", "--backups"], 100)),
         ],
     },
     LongBuild {

@@ -43,6 +43,7 @@ impl Cluster {
             self.probe(keyspace, PROBES[0])?;
         }
         self.run_for(self.plan.profile.election())?;
+        self.delay_backups();
         if self.plan.profile.boundaries > 0 {
             self.write_until_disaster(&catalog.keyspaces()?, &remaining)?;
         }
@@ -52,6 +53,7 @@ impl Cluster {
             self.hosts.entry(id).and_modify(|host| host.damaged = true);
         }
         self.is_after_disaster = true;
+        self.update_oracles()?;
         self.rules.clear();
         self.jobs.forget_sources();
         let applied = self.revisions(&remaining)?;
@@ -65,7 +67,7 @@ impl Cluster {
                 "a recovery keeps what a remaining replica has applied",
                 format!("{found:?} of {applied:?}"),
             )),
-            None => Ok(()),
+            None => self.settle_backups(),
         }
     }
 

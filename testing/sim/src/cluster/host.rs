@@ -460,7 +460,6 @@ impl Host {
         CoreConfig {
             node: self.id,
             settings: node::core::CoreSettings {
-                backup: Default::default(),
                 shards: self.shards,
                 request_timeout: Duration::from_micros(profile.request_timeout_us),
                 reads: match profile.support {
@@ -485,6 +484,7 @@ impl Host {
                 snapshot_pinned_bytes_max: 2 * profile.segment_bytes as usize,
                 // With this limit some simulations give up pins and others do not.
                 move_bytes_per_s: profile.segment_bytes.into(),
+                backup: profile.backups.map(|backups| backups.limits()).unwrap_or_default(),
                 control: control::Settings {
                     dead_after: 15 * profile.election(),
                     disk_reserve_bytes: profile.disk_reserve_bytes,

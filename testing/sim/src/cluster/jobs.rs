@@ -309,6 +309,7 @@ impl Cluster {
         self.jobs.counted_at = catalog.records().revision().0;
         for job in catalog.records().ended_jobs().map_err(unreadable)? {
             if self.jobs.ended.insert(job.id) {
+                self.check_ended_restore(&job)?;
                 let attempts =
                     if let Some(Work::Load(load)) = &job.work { load.attempts } else { 0 };
                 self.tally.add(

@@ -1,5 +1,6 @@
 //! A simulated cluster. It executes one action at a time.
 
+mod backups;
 mod catalog;
 mod clients;
 mod disaster;
@@ -110,6 +111,10 @@ pub(crate) enum Action {
     Retry(NodeId),
     /// A client creates or deletes a keyspace, or uses it.
     UseKeyspace,
+    /// The operator of backups takes a step.
+    OperateBackups,
+    /// A request reaches an object store.
+    VisitStore(Box<backups::StoreVisit>),
 }
 
 /// An action within a process.
@@ -128,6 +133,7 @@ pub(crate) enum ProcessAction {
     TargetedFault(&'static str),
     Fetched(ShardId, RangeId, FetchRequest),
     TaskDone(ShardId, Box<node::core::Task<host::Engine>>),
+    StoreAnswered(ShardId, node::core::Token, backup::store::StoreResult),
     LoadEnded(RangeId, Result<(), node::LoadError>),
     /// The client of a restore begins to send the next range for this job.
     LoadBegins(u64, node::core::Token),
@@ -186,6 +192,7 @@ pub(crate) struct Cluster {
     awake: ranges::Awake,
     moves: moves::Observed,
     jobs: jobs::Observed,
+    backups: backups::Backups,
     processors: growth::Processors,
     roots: BTreeMap<RangeId, split::Root>,
     /// The last event of the catalog that the tally has counted.
@@ -224,6 +231,7 @@ impl Cluster {
             awake: ranges::Awake::new(),
             moves: moves::Observed::default(),
             jobs: jobs::Observed::default(),
+            backups: backups::Backups::new(&plan),
             processors: growth::Processors::default(),
             roots: BTreeMap::new(),
             last_event: 0,
@@ -267,7 +275,10 @@ impl Cluster {
             self.converge()?;
         }
         self.suffer_outage()?;
-        let used: BTreeSet<_> = self.clients.keyspaces().chain(self.watchers.keyspaces()).collect();
+        self.settle_backups()?;
+        let mut used: BTreeSet<_> =
+            self.clients.keyspaces().chain(self.watchers.keyspaces()).collect();
+        used.retain(|keyspace| !self.backups.restored.contains(&keyspace.range));
         used.into_iter().try_for_each(|keyspace| {
             self.judge(keyspace).map_err(|(rule, what)| (rule, format!("{keyspace:?}: {what}")))
         })?;
@@ -357,6 +368,9 @@ impl Cluster {
             self.add_host(NodeId(founder.id), Some(&founders))?;
         }
         self.post(self.now, Action::UseKeyspace);
+        if self.has_backups() {
+            self.post(self.now, Action::OperateBackups);
+        }
         Ok(())
     }
 
@@ -418,6 +432,8 @@ impl Cluster {
                 Event::Fault(fault) => self.inject(fault),
             },
             Action::UseKeyspace => self.use_keyspace(),
+            Action::OperateBackups => self.operate_backups(),
+            Action::VisitStore(visit) => self.visit_store(*visit),
             Action::ConnectWatch(number) => self.connect_watch(number),
             Action::ReceiveWatchMessage(number, connection) => {
                 self.receive_watch_message(number, connection)

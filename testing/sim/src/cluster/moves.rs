@@ -134,7 +134,7 @@ impl Seen {
 }
 
 impl Cluster {
-    fn plan_has(&self, is_it: fn(&Fault) -> bool) -> bool {
+    pub(super) fn plan_has(&self, is_it: fn(&Fault) -> bool) -> bool {
         self.plan.events.iter().any(|one| matches!(&one.event, Event::Fault(fault) if is_it(fault)))
     }
 

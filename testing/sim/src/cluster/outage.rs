@@ -88,7 +88,7 @@ impl Cluster {
         self.check_health(&keyspaces)
     }
 
-    fn running(&self) -> Vec<NodeId> {
+    pub(super) fn running(&self) -> Vec<NodeId> {
         self.hosts.keys().copied().filter(|&id| self.core(id).is_some()).collect()
     }
 
@@ -129,7 +129,7 @@ impl Cluster {
         Err(("liveness", self.statuses()))
     }
 
-    fn wait_for_all(&mut self, ops: &[u64]) -> Result<(), Finding> {
+    pub(super) fn wait_for_all(&mut self, ops: &[u64]) -> Result<(), Finding> {
         while !ops.iter().all(|&op| self.clients.is_over(op)) {
             self.next_event()?;
         }

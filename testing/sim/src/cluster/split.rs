@@ -149,16 +149,21 @@ impl Cluster {
     /// Returns the last revision up to which it has seen all, and the time at which the next one appeared.
     pub(super) fn end_of_known(&self, first: RangeId) -> Option<(i64, Duration)> {
         let mut catalogs = self.hosts.keys().filter_map(|&id| self.catalog(id));
-        let root = self
-            .roots
-            .get(&first)
-            .filter(|_| catalogs.any(|catalog| catalog.was_deleted(first)))?;
+        if !catalogs.any(|catalog| catalog.was_deleted(first)) {
+            return None;
+        }
+        let last = self.last_applied_everywhere(first)?;
+        Some((last, self.commits_of(first).range(last + 1..).map(|(_, (_, at))| *at).min()?))
+    }
+
+    /// For a root: the last revision up to which some replica of each data range has applied all changes.
+    pub(super) fn last_applied_everywhere(&self, root: RangeId) -> Option<i64> {
         let is_applied = |&(range, revision): &(RangeId, i64)| {
             self.rules.get(&range).map_or(1, Rules::revision) >= revision
         };
-        let last = root.expected.iter().rfind(|(_, revisions)| revisions.iter().all(is_applied));
-        let last = last.map_or(Revision::FIRST.0, |(&revision, _)| revision);
-        Some((last, self.commits_of(first).range(last + 1..).map(|(_, (_, at))| *at).min()?))
+        let expected = &self.roots.get(&root)?.expected;
+        let last = expected.iter().rfind(|(_, revisions)| revisions.iter().all(is_applied));
+        Some(last.map_or(Revision::FIRST.0, |(&revision, _)| revision))
     }
 
     /// Counts the revisions that have changed several ranges.

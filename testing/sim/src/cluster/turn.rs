@@ -91,6 +91,9 @@ impl Cluster {
             ProcessAction::TaskDone(shard, task) => {
                 self.step_shard(id, shard, Input::TaskDone(*task))
             }
+            ProcessAction::StoreAnswered(shard, token, result) => {
+                self.step_shard(id, shard, Input::StoreAnswered(token, result))
+            }
             ProcessAction::LoadBegins(job, token) => {
                 self.step(id, NodeInput::LoadBegins(job, token))
             }
@@ -356,6 +359,7 @@ impl Cluster {
         mut output: Output<Engine>,
     ) -> Result<(), Finding> {
         self.check_jobs(id, shard)?;
+        self.observe_backups(id, shard)?;
         self.publish(id, &mut output)?;
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
@@ -380,6 +384,9 @@ impl Cluster {
         }
         for (token, answer) in output.answers {
             self.query_answered(id, token, answer)?;
+        }
+        for call in output.store_calls {
+            self.call_store(id, shard, call);
         }
         for task in output.tasks {
             self.begin_task(id, shard, task)?;

@@ -94,6 +94,9 @@ mod every_variant_is_caught {
         trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 1..=400;
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
         ends_merge_before_last_step: "EndsMergeBeforeLastStep", 33..=232;
+        sleeps_before_upload: "SleepsBeforeUpload", 1..=60;
+        confirms_despite_proposals: "ConfirmsDespiteProposals", 1..=100;
+        backs_up_constrained_keyspace: "BacksUpConstrainedKeyspace", 1..=60;
     }
 
     /// A new leader uses its clock, although that is behind the one of its predecessor.
@@ -109,6 +112,30 @@ mod every_variant_is_caught {
                 _ => Ok(()),
             }
         });
+        search.end();
+    }
+
+    /// The tests of their own crates catch these variants, too. Here each shows that one rule about backups works.
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn each_rule_about_backups_works() {
+        let mut search = Search::new("simulated backups");
+        for (name, rule) in [
+            ("DataRangeKeepsNothing", "each gap has a reason"),
+            ("RestoresWholeSegments", "a listed moment can be restored"),
+            ("JournalsEarlierRevision", "a restore returns the state of its moment"),
+            ("TakesSilentKeyspaceForIdle", "a backup is complete up to the time that it claims"),
+            ("ExpiresBaseOfKeptMoment", "a moment remains for its retention"),
+        ] {
+            search.variant(name, None, 1..=200, |seed| {
+                let mut plan = Plan::draw_resized(seed);
+                plan.add_backups(1);
+                let violation = sim::run(&plan, Detail::Nothing).violation;
+                violation
+                    .filter(|found| found.rule == rule)
+                    .map_or(Ok(()), |found| Err(found.to_string()))
+            });
+        }
         search.end();
     }
 

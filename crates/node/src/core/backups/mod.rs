@@ -142,6 +142,7 @@ impl<E: Engine> Shard<E> {
         !self.shared.config.replica.fortify || self.shared.store.lease(range, now).is_some()
     }
 
+    #[cfg_attr(feature = "broken", broken::variants)]
     fn tend_stream(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
         if !self.ranges.led.contains(&range) {
             self.backups.role_changed(now, range);
@@ -156,9 +157,11 @@ impl<E: Engine> Shard<E> {
         {
             return Ok(());
         }
+        let has_applied_all = group.is_none_or(|group| group.machine.is_quiet());
+        // broken ConfirmsDespiteProposals: let has_applied_all = true;
         let leader = Leader {
             time_ms,
-            is_quiet: is_certain && group.is_none_or(|group| group.machine.is_quiet()),
+            is_quiet: is_certain && has_applied_all,
             state: group.map(|group| group.machine.state().reader()),
         };
         for action in self.backups.streams.tend(now, range, &leader).map_err(state_error)? {
@@ -232,6 +235,12 @@ impl<E: Engine> Shard<E> {
             }
             _ => self.backups.indexers.receive(report),
         }
+    }
+
+    /// The time that this shard gives to commits and backups, in milliseconds since 1970, or 0 while it is unknown.
+    #[must_use]
+    pub fn unix_time_ms(&self, now: Duration) -> u64 {
+        self.shared.node.unix_time_ms(now)
     }
 
     /// The status of a keyspace's backup, if this shard leads it. `range` is its first range.

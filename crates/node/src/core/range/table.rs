@@ -232,16 +232,19 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
+    #[cfg_attr(feature = "broken", broken::variants)]
     fn is_idle(&self, now: Duration, group: &Group<E>) -> bool {
         let (range, state) = (group.range, group.machine.state());
         let is_unused =
             !group.is_open && now >= group.used_at + self.shared.config.settings.range_sleep_after;
+        let is_uploaded = self.backups.streams.is_settled(range, state.applied().index);
+        // broken SleepsBeforeUpload: let is_uploaded = true;
         is_unused
             && self.shared.store.priority(range) == multiraft::RangePriority::Normal
             && !self.shared.checks.concerns(range)
             && state.durable() == state.applied()
             && !state.has_garbage()
-            && self.backups.streams.is_settled(range, state.applied().index)
+            && is_uploaded
             && group.under_way() == 0
             && self.shared.writes.is_settled(group)
             && group.applying.is_empty()
