@@ -46,11 +46,7 @@ impl Keyspace {
                 }
             }
         }
-        // After a gap, the journal may have lacked changes.
-        if protection::Protection::of(&self.state.view())?.is_none_or(|row| row.has_gap) {
-            return Err(Error::Compacted.into());
-        }
-        writer.finish(io).await
+        self.finish(io, writer).await
     }
 
     /// Writes the state of a view: its rows, and then its keys in order. Rows have no history, so only they need the view itself.
@@ -77,6 +73,14 @@ impl Keyspace {
                     Change { key: record.key(), value: Some(record.encoded), ..Change::default() };
                 writer.push(io, &change).await?;
             }
+        }
+        self.finish(io, writer).await
+    }
+
+    /// After a gap, the journal may have lacked changes, and a recovered range may have answered with other keys.
+    async fn finish(&self, io: &Io, writer: Writer) -> Result<Head, BackupError> {
+        if protection::Protection::of(&self.state.view())?.is_none_or(|row| row.has_gap) {
+            return Err(Error::Compacted.into());
         }
         writer.finish(io).await
     }

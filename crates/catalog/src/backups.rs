@@ -219,6 +219,19 @@ impl Backups {
         }
     }
 
+    /// Whether the leader of a keyspace must neither continue nor end its backup now. This reads all its descriptors.
+    ///
+    /// A data range that was forced or refilled lacks writes that its root has decided, and its next write hides that. Only the bump
+    /// ends those revisions. And if the keyspace is not ready, an earlier leader may have had a newer catalog.
+    pub fn is_paused(catalog: &impl Catalog, keyspace: &Keyspace) -> Result<bool, Error> {
+        if keyspace.phase() != KeyspacePhase::Ready || keyspace.owes_bump() {
+            return Ok(true);
+        }
+        let mut recoveries =
+            catalog.ranges_of(keyspace)?.into_iter().filter_map(|one| one.recovery);
+        Ok(recoveries.any(|recovery| recovery.chosen != 0))
+    }
+
     /// What the leader of a keyspace must back up. This reads all its descriptors.
     pub fn assignment(
         &self,

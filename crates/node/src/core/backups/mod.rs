@@ -124,6 +124,10 @@ impl<E: Engine> Shard<E> {
             self.backups.streams.remove(now, range);
             return Ok(());
         };
+        if catalog::Backups::is_paused(&self.catalog(), &placed.keyspace).map_err(state_error)? {
+            self.backups.streams.remove(now, range);
+            return Ok(());
+        }
         let assignment = self
             .backups
             .catalog

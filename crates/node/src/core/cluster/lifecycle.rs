@@ -242,7 +242,13 @@ impl<E: Engine> Shard<E> {
         for range in ranges {
             self.backups.range_changed(range);
             match view.placed(range).map_err(state_error)? {
-                Some(placed) => self.range_exists(now, &placed)?,
+                Some(placed) => {
+                    // The recovery of a data range pauses the backup of its root.
+                    if let (Some(root), Some(_)) = (placed.range.root(), &placed.range.recovery) {
+                        self.backups.range_changed(root);
+                    }
+                    self.range_exists(now, &placed)?;
+                }
                 None if view.was_deleted(range).map_err(state_error)? => self.delete(range),
                 None => {}
             }
