@@ -164,6 +164,14 @@ struct Progress {
     gap_ms: Option<u64>,
 }
 
+impl Progress {
+    /// What remains after the end of a backup. The next timeline must get a higher id, even if its leader's clock is behind.
+    /// Otherwise restores would prefer the old one, and the new one would expire.
+    fn ended(&self) -> Self {
+        Self { timeline: self.timeline, ..Self::default() }
+    }
+}
+
 /// Runs one routine at a time, with pauses after failures.
 #[derive(Default)]
 struct Lane {
@@ -326,8 +334,10 @@ impl Stream {
 
         // 3. End the protection, begin a timeline, or continue it.
         let Some((wanted, slots)) = self.assignment.clone().zip(slots) else {
-            if self.stored.is_some() {
-                return Ok(vec![self.propose(now, None)]);
+            let has_ended =
+                |row: &Protection| row.has_gap && self.progress == self.progress.ended();
+            if !self.stored.as_ref().is_none_or(has_ended) {
+                return Ok(vec![self.end_protection(now, &view)]);
             }
             self.settled = Some(view.applied().index);
             return Ok(Vec::new());
@@ -375,6 +385,18 @@ impl Stream {
         let request = ProtectRequest { expected_version, protection };
         self.proposal = Some((request.clone(), now));
         Action::Propose(request)
+    }
+
+    /// With a gap, the keyspace keeps nothing.
+    fn end_protection(&mut self, now: Duration, view: &View) -> Action {
+        self.progress = self.progress.ended();
+        let row = Protection {
+            keep_from: view.revision().0,
+            progress: self.progress.encode_to_vec().into(),
+            has_gap: true,
+            ..Protection::default()
+        };
+        self.propose(now, Some(row))
     }
 
     /// Proposes the progress, unless the row has it. Returns whether it has.
