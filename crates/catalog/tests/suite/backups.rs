@@ -1,0 +1,121 @@
+//! The targets of backups, and what the leaders of keyspaces learn from them.
+
+use backup::Assignment;
+use backup::store::Location;
+use catalog::BackupAction::{Disable, Enable, Restart};
+use catalog::{BackupAction, BackupChange, Backups, Keyspace, PrefixRules};
+use placement::Rules;
+
+use super::*;
+
+const CLUSTER: &str = "s3://cluster";
+const OWN: &str = "s3://own";
+
+fn change(action: BackupAction, keyspace: Option<&str>, url: Option<&str>) -> BackupChange {
+    BackupChange {
+        action: action.into(),
+        keyspace: keyspace.map(str::to_owned),
+        location: url.map(|url| Location { url: url.to_owned(), ..Location::default() }),
+        nonce: 5,
+        ..BackupChange::default()
+    }
+}
+
+/// A cluster with a target, and with the keyspace `shop`.
+fn protected() -> Leader {
+    let mut leader = cluster(&THREE, Limits::default());
+    leader.request(change(Enable, None, Some(CLUSTER))).unwrap();
+    leader.change(KeyspaceAction::Create, "shop").unwrap();
+    leader
+}
+
+fn record(leader: &Leader, name: &str) -> Keyspace {
+    leader.view().keyspace_named(name).unwrap().unwrap()
+}
+
+fn assignment(leader: &Leader, keyspace: &Keyspace) -> Option<Assignment> {
+    Backups::of(&leader.view()).unwrap().assignment(&leader.view(), keyspace).unwrap()
+}
+
+fn url_of(leader: &Leader, name: &str) -> Option<String> {
+    Some(assignment(leader, &record(leader, name))?.target.location.url.clone())
+}
+
+fn targets(leader: &Leader) -> usize {
+    Backups::of(&leader.view()).unwrap().targets.len()
+}
+
+#[test]
+fn a_keyspace_has_its_own_target_or_none_or_that_of_the_cluster() {
+    let mut leader = protected();
+    for (action, url, wanted, count) in [
+        (Enable, Some(OWN), Some(OWN), 2),
+        (Disable, None, None, 1),
+        (Enable, None, Some(CLUSTER), 1),
+    ] {
+        leader.request(change(action, Some("shop"), url)).unwrap();
+        assert_eq!(url_of(&leader, "shop").as_deref(), wanted);
+        assert_eq!(url_of(&leader, "default").as_deref(), Some(CLUSTER));
+        assert_eq!(targets(&leader), count);
+    }
+}
+
+#[test]
+fn a_constrained_prefix_needs_its_own_target_or_a_permission() {
+    let mut permission = change(Enable, None, Some(CLUSTER));
+    permission.policy.allows_constrained = true;
+    let is_assigned = |leader: &Leader| {
+        let rules = Rules { constraints: vec!["region=eu".to_owned()], ..Rules::default() };
+        let prefix_rules = vec![PrefixRules { prefix: "eu/".into(), rules: Some(rules) }];
+        assignment(leader, &Keyspace { prefix_rules, ..record(leader, "shop") }).is_some()
+    };
+    for remedy in [permission, change(Enable, Some("shop"), Some(OWN))] {
+        let mut leader = protected();
+        assert!(!is_assigned(&leader));
+        leader.request(remedy).unwrap();
+        assert!(is_assigned(&leader));
+    }
+}
+
+#[test]
+fn only_a_restart_or_an_interruption_begins_a_new_timeline() {
+    let mut leader = protected();
+    let epoch = |leader: &Leader| assignment(leader, &record(leader, "shop")).unwrap().epoch;
+    for (changes, is_new) in [
+        (vec![change(Enable, None, Some(CLUSTER))], false),
+        (vec![change(Restart, Some("default"), None)], false),
+        (vec![change(Restart, Some("shop"), None)], true),
+        (vec![change(Restart, None, None)], true),
+        (vec![change(Disable, Some("shop"), None), change(Enable, Some("shop"), None)], true),
+        (vec![change(Disable, None, None), change(Enable, None, Some(CLUSTER))], true),
+    ] {
+        let before = epoch(&leader);
+        for change in changes.clone() {
+            leader.request(change).unwrap();
+        }
+        assert_eq!(epoch(&leader) != before, is_new, "{changes:?}");
+    }
+}
+
+#[test]
+fn the_target_of_a_deleted_keyspace_remains_until_it_is_removed() {
+    let mut leader = protected();
+    leader.request(change(Enable, Some("shop"), Some(OWN))).unwrap();
+    assert!(matches!(leader.request(change(Disable, None, Some(OWN))), Err(Error::Unsafe(_))));
+    leader.change(KeyspaceAction::Delete, "shop").unwrap();
+    assert_eq!(targets(&leader), 2);
+    leader.request(change(Disable, None, Some(OWN))).unwrap();
+    assert_eq!(targets(&leader), 1);
+}
+
+#[test]
+fn a_split_keyspace_pauses_from_a_recovery_to_its_bump() {
+    let mut leader = protected();
+    let create = KeyspaceChange::new(KeyspaceAction::Create, "split");
+    leader.request(KeyspaceChange { split_at: vec!["m".into()], ..create }).unwrap();
+    let is_paused = |(recoveries, bumped_recoveries)| {
+        let keyspace = Keyspace { recoveries, bumped_recoveries, ..record(&leader, "split") };
+        Backups::is_paused(&leader.view(), &keyspace).unwrap()
+    };
+    assert_eq!([(0, 0), (1, 0), (1, 1)].map(is_paused), [false, true, false]);
+}
