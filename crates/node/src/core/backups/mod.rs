@@ -161,7 +161,8 @@ impl<E: Engine> Shard<E> {
         {
             return Ok(());
         }
-        let has_applied_all = group.is_none_or(|group| group.machine.is_quiet());
+        // A group that may propose has no long evaluation.
+        let has_applied_all = group.is_none_or(|group| group.machine.in_flight() == 0);
         // broken ConfirmsDespiteProposals: let has_applied_all = true;
         let leader = Leader {
             time_ms,
