@@ -55,6 +55,8 @@ pub(crate) struct Observed {
     compacted: BTreeMap<RangeId, BTreeSet<i64>>,
     /// The last check of each range that has received a wrong hash.
     misled: BTreeMap<RangeId, u64>,
+    /// The replica that this hash has blamed.
+    blamed: BTreeMap<RangeId, u64>,
     /// For each range whose loader has no process: the term of the catalog, and since when its leader could have reacted.
     orphaned: BTreeMap<RangeId, (Term, Duration)>,
     /// The node and the applied index at which the running jobs were last read, and these jobs.
@@ -257,6 +259,15 @@ impl Cluster {
         }
         self.jobs.misled.insert(range, check);
         let replica = voters.iter().nth(self.pick(voters.len())).map_or(0, |id| id.get());
+        // With two damaged voters, no intact replica may have the committed entries, and only a recovery could help.
+        let earlier = self.jobs.blamed.get(&range).copied();
+        let replica =
+            earlier.filter(|&one| voters.iter().any(|id| id.get() == one)).unwrap_or(replica);
+        self.jobs.blamed.insert(range, replica);
+        self.trace.story(
+            self.now,
+            format_args!("FAULT: a wrong hash of replica {replica} of range {}", range.0),
+        );
         let unix_s = self.hosts[&id].clock.unix_s(self.now);
         for request in [
             Request::BeginCheck(unix_s),

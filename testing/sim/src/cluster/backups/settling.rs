@@ -34,6 +34,18 @@ const POLL_EVERY: Duration = Duration::from_millis(230);
 
 const CATCHES_UP: &str = "a backup catches up";
 
+/// Whether a range still has changes that a compaction has hidden. A data range without any need not follow its root.
+fn has_kept_changes(view: &mvcc::View) -> Result<bool, Finding> {
+    let all = view.with_kept_history();
+    for part in all.events(all.compacted()..=all.revision()).map_err(unreadable)? {
+        let commit = part.map_err(unreadable)?.commit;
+        if !commit.changes.is_empty() {
+            return Ok(commit.revision < view.compacted());
+        }
+    }
+    Ok(false)
+}
+
 impl Cluster {
     /// Runs all steps, and then judges the stores.
     pub(in crate::cluster) fn settle_backups(&mut self) -> Result<(), Finding> {
@@ -165,9 +177,7 @@ impl Cluster {
         let mut current = Contents::of(&root)?;
         for range in keyspace.ranges() {
             let view = view_of(self.leading_core(range)?, range)?;
-            let all = view.with_kept_history();
-            let history = all.events(all.compacted()..=view.compacted().previous());
-            if view.kept() < view.compacted() && history.map_err(unreadable)?.next().is_some() {
+            if has_kept_changes(&view)? {
                 return keeps(format!("range {} from {}", range.0, view.kept()));
             }
             current.keys.extend(Contents::of(&view)?.keys);
