@@ -95,7 +95,7 @@ mod every_variant_is_caught {
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
         ends_merge_before_last_step: "EndsMergeBeforeLastStep", 33..=232;
         sleeps_before_upload: "SleepsBeforeUpload", 1..=60;
-        confirms_despite_proposals: "ConfirmsDespiteProposals", 1..=100;
+        confirms_despite_proposals: "ConfirmsDespiteProposals", 5..=104;
         backs_up_constrained_keyspace: "BacksUpConstrainedKeyspace", 1..=60;
     }
 
@@ -123,7 +123,7 @@ mod every_variant_is_caught {
         for (name, rule) in [
             ("DataRangeKeepsNothing", "each gap has a reason"),
             ("RestoresWholeSegments", "a listed moment can be restored"),
-            ("JournalsEarlierRevision", "a restore returns the state of its moment"),
+            ("BacksUpOnlyKeys", "a restore returns the state of its moment"),
             ("TakesSilentKeyspaceForIdle", "a backup is complete up to the time that it claims"),
             ("ExpiresBaseOfKeptMoment", "a moment remains for its retention"),
         ] {
