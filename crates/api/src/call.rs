@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use node::Lane;
 use proto::method::{
-    auth, clients, cluster, election, health, keyspaces, kv, lease, lock, maintenance, monitor,
-    nodes, peer, peer_clients, peer_monitor, watch,
+    auth, backups, clients, cluster, election, health, keyspaces, kv, lease, lock, maintenance,
+    monitor, nodes, peer, peer_clients, peer_monitor, watch,
 };
 
 use crate::failure::Failure;
@@ -162,6 +162,13 @@ calls! {
     RangeMerge = keyspaces::RANGE_MERGE, Unary;
     RangeRefill = keyspaces::RANGE_REFILL, Unary;
     KeyspaceDefaults = keyspaces::DEFAULTS, Unary;
+    BackupConfigure = backups::CONFIGURE, Unary;
+    BackupTargetList = backups::TARGET_LIST, Unary;
+    BackupList = backups::LIST, ServerStream;
+    BackupVerify = backups::VERIFY, ServerStream;
+    BackupForget = backups::FORGET, ServerStream;
+    BackupRestore = backups::RESTORE, ServerStream;
+    BackupWriteBack = backups::WRITE_BACK, ServerStream;
     NodeList = nodes::LIST, Unary;
     NodeDrain = nodes::DRAIN, Unary;
     NodeToken = nodes::TOKEN, Unary;

@@ -30,6 +30,7 @@
 //! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
 //! - `monitor` keeps the history that the console shows, and `attribution` who does what.
+//! - [`archives`] reads continuous backups, also for the command line.
 //! - `pool` shares the threads for long work between keyspaces.
 //! - [`budget`] limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
 //!
@@ -46,6 +47,7 @@
 
 mod admission;
 mod api;
+pub mod archives;
 mod attribution;
 mod audit;
 mod auth;

@@ -107,6 +107,15 @@ impl Archive {
         self.index.others
     }
 
+    /// Whether a keyspace with this name was still backed up when the index was written.
+    #[must_use]
+    pub fn is_written(&self, keyspace: &str) -> bool {
+        self.index
+            .entries()
+            .values()
+            .any(|entry| entry.is_current && entry.tip.keyspace == keyspace)
+    }
+
     /// The names of all keyspaces, also of deleted ones, in order.
     pub async fn keyspaces(&self, io: &Io) -> Result<BTreeSet<String>, BackupError> {
         let listed = io.directories(&format!("{}/keyspaces", self.id)).await?;

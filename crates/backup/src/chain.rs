@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use etcd::split::history::Cut;
 use prost::Message;
+use sha2::{Digest as _, Sha256};
 
 use crate::format::{Change, Head, Position};
 use crate::names::Directory;
@@ -32,6 +33,21 @@ impl RestorePoint {
     pub fn cut(&self) -> Cut {
         let revision = self.revision.saturating_add(1);
         Cut { revision, compacted: revision }
+    }
+
+    /// Identifies the archive, the timeline and the moment. It does not depend on the objects that have the state, which can change.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let moment = Self { base: BaseName::default(), last: 0, ..self.clone() };
+        u64::from_be_bytes(
+            *Sha256::digest(moment.encode_to_vec()).first_chunk().expect("a hash has 32 bytes"),
+        )
+    }
+
+    /// Whether both states are in one timeline.
+    #[must_use]
+    pub fn has_timeline_of(&self, other: &Self) -> bool {
+        self.directory == other.directory
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]

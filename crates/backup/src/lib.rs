@@ -44,6 +44,7 @@ mod summary;
 mod tests;
 mod upload;
 mod verify;
+mod write_back;
 
 pub use archive::{Archive, Moment, Resolved, TimelineInfo, probe};
 pub use chain::RestorePoint;
@@ -57,3 +58,4 @@ pub use routine::{Effect, EffectResult, Io, Routine, RoutineStep, Running};
 pub use stream::{Action, Assignment, Finished, Leader, Status, Target};
 pub use streams::Streams;
 pub use verify::Verified;
+pub use write_back::{WriteBack, WriteBackStep};

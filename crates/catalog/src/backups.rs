@@ -431,6 +431,26 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
     events::record(editor, "backup", event)
 }
 
+/// A keyspace that is restored from the own target of a keyspace gets that target. The target of the cluster may be the wrong place for
+/// its data (B6). The caller stores the keyspace.
+pub(crate) fn keyspace_restored(
+    txn: &mut Transaction<'_>,
+    keyspace: &mut Keyspace,
+    source: &BackupSource,
+) -> Result<(), Error> {
+    let id = target_id(&source.location);
+    if keyspace.backup.target.is_some()
+        || keyspace.backup.is_disabled
+        || BackupSettings::of(&*txn)?.target == Some(id)
+    {
+        return Ok(());
+    }
+    let key = keys::numbered(keys::TARGETS, id);
+    let Some(target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
+    keyspace.backup.target = Some(id);
+    store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_add(1), ..target })
+}
+
 /// A deleted keyspace no longer uses its own target.
 pub(crate) fn keyspace_deleted(
     txn: &mut Transaction<'_>,

@@ -10,7 +10,7 @@ use etcd::{Error, Transaction};
 use placement::{REPLICAS_MAX, Rules};
 
 use crate::change::Editor;
-use crate::{Catalog as _, Keyspace, KeyspaceId, Placed, events, ranges};
+use crate::{Catalog, Keyspace, KeyspaceId, Placed, events, ranges};
 
 /// The range of `default`, as long as it follows the members. No other keyspace has this rule.
 pub(crate) fn range(txn: &Transaction<'_>) -> Result<Option<Placed>, Error> {
@@ -43,9 +43,7 @@ pub(crate) fn end_for_split(
     if !keyspace.rules.follows_members {
         return Ok(());
     }
-    let nodes = editor.txn.node_records()?;
-    let voters = nodes.iter().filter(|node| !node.is_learner && !node.is_leaving).count();
-    let rules = rules_for(voters);
+    let rules = rules_like_members(&*editor.txn)?;
     let text = format!(
         "keyspace {} no longer follows the members, so that it can split. Each of its ranges gets up to {} replicas",
         keyspace.name,
@@ -53,6 +51,15 @@ pub(crate) fn end_for_split(
     );
     ranges::set_rules(editor.txn, keyspace, rules)?;
     events::record(editor, "keyspace", text)
+}
+
+/// The rules for a keyspace that no longer follows the members, and should survive as many failures as they do.
+///
+/// # Errors
+/// See [`Catalog`].
+pub fn rules_like_members(catalog: &impl Catalog) -> Result<Rules, Error> {
+    let nodes = catalog.node_records()?;
+    Ok(rules_for(nodes.iter().filter(|node| !node.is_learner && !node.is_leaving).count()))
 }
 
 /// The rules with the fewest replicas that survive as many failures as this number of voters.

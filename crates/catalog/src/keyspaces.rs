@@ -491,6 +491,9 @@ fn create(
     let bump = change.bump_revision.unwrap_or(if was_used { etcd::REVISION_BUMP } else { 0 });
     if change.load.is_some() || bump > 0 {
         let wanted = change.load.unwrap_or_default();
+        if let Some(source) = &wanted.backup {
+            crate::backups::keyspace_restored(editor.txn, &mut keyspace, source)?;
+        }
         let load = Load {
             bump,
             floor: bumps::floor(editor.txn, &keyspace.name)?.max(wanted.floor),

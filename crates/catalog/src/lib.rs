@@ -66,6 +66,7 @@ pub use backups::{
 pub use bumps::{OWES_BUMP, REVISION_REPORT_STEP};
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
+pub use following::rules_like_members;
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
 pub use jobs::{
     Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair, Replacement, Work,

@@ -124,6 +124,12 @@ fn with_advice(error: &client::Error) -> String {
     format!("{error}{advice}")
 }
 
+impl From<server::Failure> for Exit {
+    fn from(failure: server::Failure) -> Self {
+        Self::failed(failure.message)
+    }
+}
+
 impl From<daemon::DaemonError> for Exit {
     fn from(error: daemon::DaemonError) -> Self {
         match error {

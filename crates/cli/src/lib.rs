@@ -23,6 +23,7 @@ use daemon::{Defaults, Settings, ignore_variables, is_empty_variable};
 
 use commands::Global;
 use commands::auth::{AuthCommand, RoleCommand, UserCommand};
+use commands::backup::BackupCommand;
 #[cfg(feature = "bench")]
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
@@ -117,6 +118,8 @@ Example for a further node, with a token from `quorate node token`:
     Compact(CompactArgs),
     #[command(subcommand)]
     Keyspace(KeyspaceCommand),
+    #[command(subcommand)]
+    Backup(BackupCommand),
     #[command(subcommand)]
     Node(NodeCommand),
     #[command(subcommand)]
@@ -307,6 +310,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Lease(lease) => lease.run(cluster).await,
         Command::Compact(compact) => compact.run(cluster).await,
         Command::Keyspace(keyspace) => keyspace.run(&cluster).await,
+        Command::Backup(backup) => backup.run(&cluster).await,
         Command::Job(job) => job.run(&cluster).await,
         Command::Node(node) => node.run(&cluster).await,
         Command::Range(range) => range.run(&cluster).await,

@@ -32,6 +32,7 @@
 //!   `quotaApplierV3`).
 
 pub mod attribution;
+pub mod backups;
 pub mod cluster;
 pub mod config;
 pub mod election;

@@ -69,6 +69,12 @@ methods! {
         RANGE_MOVE = "RangeMove", RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
         RANGE_REFILL = "RangeRefill", DEFAULTS = "KeyspaceDefaults",
     }
+    /// Continuous backups. Only Quorate has this service.
+    backups = "quoratepb.Backups" {
+        CONFIGURE = "BackupConfigure", TARGET_LIST = "BackupTargetList", LIST = "BackupList",
+        VERIFY = "BackupVerify", FORGET = "BackupForget", RESTORE = "BackupRestore",
+        WRITE_BACK = "BackupWriteBack",
+    }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",

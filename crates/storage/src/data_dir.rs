@@ -78,7 +78,7 @@ pub enum DataDirError {
     /// Another version of this program wrote the directory.
     #[error(
         "the data directory {} has format {found}, but this program reads format {FORMAT}: start the version that wrote \
-         it, save snapshots with `quorate keyspace backup`, and restore them with this version",
+         it, save snapshots with `quorate backup save`, and restore them with this version",
         .path.display()
     )]
     Format {

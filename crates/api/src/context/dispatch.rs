@@ -15,9 +15,9 @@ use crate::failure::Failure;
 use crate::message::{ReadRequest, decode, state_request_of};
 use crate::protocol::{LocalFuture, RequestStream};
 use crate::service::{
-    activity, auth, bundle, clients, election, health, import, jobs, keyspaces, lease, lock,
-    maintenance, members, nodes, overview, peer, prefixes, preview, range_stream, ranges, recovery,
-    requests, status, watch_route,
+    activity, auth, backups, bundle, clients, election, health, import, jobs, keyspaces, lease,
+    lock, maintenance, members, nodes, overview, peer, prefixes, preview, range_stream, ranges,
+    recovery, requests, status, watch_route,
 };
 
 /// Runs a call with one request message and one response message.
@@ -141,6 +141,8 @@ async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failur
         Call::RangeMove => unary(cx, message, ranges::begin_move).await,
         Call::RangeRefill => unary(cx, message, ranges::refill).await,
         Call::KeyspaceDefaults => unary(cx, message, keyspaces::defaults).await,
+        Call::BackupConfigure => Box::pin(unary(cx, message, backups::configure)).await,
+        Call::BackupTargetList => unary(cx, message, backups::targets).await,
         Call::NodeList => unary(cx, message, nodes::list).await,
         Call::NodeDrain => unary(cx, message, nodes::drain).await,
         Call::NodeToken => unary(cx, message, nodes::token).await,
@@ -232,6 +234,13 @@ async fn serve_server_stream(
         Call::KeyspaceSnapshot => {
             let request = decode(message)?;
             cx.stream(open, |cx, responses| keyspaces::snapshot(cx, responses, request)).await
+        }
+        Call::BackupList
+        | Call::BackupVerify
+        | Call::BackupForget
+        | Call::BackupRestore
+        | Call::BackupWriteBack => {
+            cx.stream(open, |cx, responses| backups::stream(cx, responses, message)).await
         }
         Call::Snapshot => {
             let request = decode(message)?;

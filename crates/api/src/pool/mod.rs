@@ -30,6 +30,9 @@ const SHARED_READS: usize = 8;
 /// The same for the snapshots of a node. Backups have as many slots of their own.
 const SHARED_SNAPSHOTS: usize = 4;
 
+/// The number of calls that read continuous backups at a time. Each can need the memory of two restores.
+const ARCHIVE_CALLS: usize = 4;
+
 /// The limits of long work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolLimits {
@@ -56,6 +59,7 @@ pub(crate) struct Pools {
     reads: Arc<Slots>,
     snapshots: Arc<Slots>,
     backups: Arc<Slots>,
+    archives: Arc<Slots>,
     pub(crate) waiting_logins: Gauge,
     pub(crate) stalled_snapshots: Counter,
 }
@@ -93,6 +97,7 @@ impl Pools {
             reads: slots("reads", SHARED_READS * frontends.get(), limits.reads_max),
             snapshots: slots("snapshots", SHARED_SNAPSHOTS, limits.snapshots_max),
             backups: Slots::new(SHARED_SNAPSHOTS, SHARED_SNAPSHOTS, gauge("backups")),
+            archives: Slots::new(ARCHIVE_CALLS, ARCHIVE_CALLS, gauge("archives")),
             waiting_logins: gauge("logins"),
             stalled_snapshots: Counter::default(),
         };
@@ -130,6 +135,11 @@ impl Pools {
             work()
         })
         .await
+    }
+
+    /// Waits until the call of an administrator may use object stores.
+    pub(crate) async fn archives(&self) -> Slot {
+        self.archives.acquire(Party::Default).await
     }
 
     /// Waits until a snapshot may begin. Only administrators get one of `default`, or ask through a node.

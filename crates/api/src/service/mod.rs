@@ -3,6 +3,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod auth;
+pub(crate) mod backups;
 pub(crate) mod bundle;
 pub(crate) mod clients;
 mod cost;

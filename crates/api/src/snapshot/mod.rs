@@ -24,8 +24,8 @@ use mvcc::{ReadError, Record, Revision, View};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 
-pub(crate) use self::pages::page_chunks;
 pub use self::pages::snapshot_from_pages;
+pub(crate) use self::pages::{page_chunks, write_snapshot};
 pub(crate) use self::source::{HistorySource, Ranges};
 use crate::failure::Failure;
 use crate::scratch::{Scratch, ScratchFile};

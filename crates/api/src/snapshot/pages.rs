@@ -149,13 +149,29 @@ pub fn snapshot_from_pages(
     let next = move || {
         read_message(&mut stream).map_err(|error| Error::Storage(error.to_string())).transpose()
     };
+    write_snapshot(
+        &view,
+        Box::new(std::iter::from_fn(next).fuse()),
+        description,
+        snapshot,
+        scratch_dir,
+    )
+}
+
+/// Writes the rows of a view and a history in etcd's format, in a process that is no node. Blocks.
+pub(crate) fn write_snapshot(
+    view: &View,
+    pages: Pages<'_>,
+    description: Description,
+    snapshot: &mut impl Write,
+    scratch_dir: &Path,
+) -> io::Result<()> {
     let scratch = Scratch {
         dir: scratch_dir,
         reserve_bytes: 0,
         is_disconnected: &|| false,
         pacer: &node::Unpaced,
     };
-    let pages = Box::new(std::iter::from_fn(next).fuse());
-    let chunks = super::chunks(&view, pages, description, WRITE_BYTES, scratch);
+    let chunks = super::chunks(view, pages, description, WRITE_BYTES, scratch);
     chunks.map_err(io::Error::other)?.try_for_each(|chunk| snapshot.write_all(&chunk?.blob))
 }

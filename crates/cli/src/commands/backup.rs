@@ -1,150 +1,117 @@
-//! `quorate keyspace backup` saves all keyspaces into a directory, and `restore-all` creates them again.
+//! `quorate backup`: continuous backups in object stores, and single backups in a directory.
 //!
-//! The directory has the file `NAME.db` for each keyspace, and a [`Manifest`]. The manifest is written last, so a directory
-//! without one is an interrupted backup. It names every keyspace that the cluster had, also those that the backup has left out.
+//! | module | commands |
+//! |---|---|
+//! | `configure` | `enable`, `disable`, `restart` and `status` |
+//! | `restore` | `restore`. The nodes read a continuous backup themselves |
+//! | `inspect` | `list`, `verify`, `forget` and `export`, which also work without a cluster |
+//! | `directory` | `save`, and the other commands for its result |
 
-mod manifest;
-pub(super) mod restore_all;
+mod configure;
+mod directory;
+mod inspect;
+mod options;
+mod restore;
 
-use std::io::{Seek as _, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::PathBuf;
 
-use client::{Client, Code};
-use proto::quoratepb as pb;
+use client::backups::BackupEvents;
+use server::archives::Inspection;
 
-use self::manifest::{Content, Entry, Manifest, snapshot_file};
-use super::keyspace::for_each;
-use super::{restore, snapshot};
-use crate::exit::{Exit, Result};
-use crate::print::keyspace::effect;
-use crate::print::print_text;
+use self::configure::EnableArgs;
+pub(super) use self::directory::{AFTER_BUMP, keyspace_of, snapshot_of};
+use self::inspect::{ExportArgs, ForgetArgs, InspectArgs};
+use self::restore::RestoreArgs;
+use super::Cluster;
+use crate::exit::Result;
+use crate::print::backup::Report;
 
-/// The number of snapshots that the command receives at the same time.
-const SNAPSHOTS_AT_ONCE: usize = 4;
+/// Back up all keyspaces continuously, and restore any moment
+#[derive(Debug, Clone, clap::Subcommand)]
+#[command(after_help = "\
+After `enable`, the nodes upload the changes of each keyspace every few seconds. `save` makes a single
+backup instead. If the keyspace default has authentication, these commands need its role root.
 
-/// How often both commands try each keyspace. A snapshot fails if its replica moves meanwhile, and an import if its node fails.
-const ATTEMPTS: u32 = 3;
+Examples:
+  quorate backup enable s3://bucket/prod                  protect all present and future keyspaces
+  quorate backup status                                   how old is each backup?
+  quorate backup restore shop --time 14:02 --as shop-old  look at an earlier state
+  quorate backup restore shop --time 14:02 --prefix /a/   undo a mistake in the running keyspace
+  quorate backup restore --all --from s3://bucket/prod    rebuild a lost cluster on new nodes
+  quorate backup save /var/backups/monday                 save a snapshot of each keyspace")]
+pub(crate) enum BackupCommand {
+    Enable(EnableArgs),
+    /// End the backups to the target of the cluster, or those of one keyspace
+    ///
+    /// The objects remain, and `--from URL` can still restore them. Keyspaces with their own target continue.
+    Disable {
+        /// Only this keyspace. `quorate backup enable --only KEYSPACE` undoes that
+        #[arg(long, value_name = "KEYSPACE")]
+        only: Option<String>,
+        /// Instead, remove a target whose keyspaces were all deleted. Its objects then no longer expire
+        #[arg(long, conflicts_with = "only")]
+        url: Option<String>,
+    },
+    /// Upload the whole state again, after objects were lost or damaged
+    ///
+    /// Each keyspace begins a new timeline. The old one remains for the retention time.
+    Restart {
+        /// Only this keyspace
+        #[arg(long, value_name = "KEYSPACE")]
+        only: Option<String>,
+        /// Return before the upload is complete
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Show the targets, and how old the backup of each keyspace is
+    Status,
+    /// Show the moments that can be restored
+    ///
+    /// A timeline can restore each revision and time between its ends. With --from, the command needs no cluster.
+    List(InspectArgs),
+    /// Read and check all objects, and fail if one is missing or damaged
+    ///
+    /// The command also reads the newest state of each keyspace, as a restore does. With --from, it needs no cluster.
+    Verify(InspectArgs),
+    Restore(Box<RestoreArgs>),
+    Export(ExportArgs),
+    Forget(ForgetArgs),
+    /// Make a single backup: a snapshot and the settings of each keyspace
+    ///
+    /// If the command must leave out a keyspace, it saves the others, names it, and fails. `restore`, `list` and `verify` read the
+    /// backup with --from DIR.
+    Save {
+        /// A new or empty directory on this machine
+        dir: PathBuf,
+    },
+}
 
-pub(super) async fn run(client: &Client, dir: &Path) -> Result<()> {
-    let failed = |error: std::io::Error| Exit::io(format!("{}: {error}", dir.display()));
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-    if std::fs::read_dir(dir).map_err(failed)?.next().is_some() {
-        return Err(Exit::bad_args(format!("{} is not empty", dir.display())));
-    }
-    let listed = client.keyspaces().await?.into_iter();
-    let listed: std::collections::BTreeMap<_, _> = listed.map(|k| (k.name.clone(), k)).collect();
-    let save = |name: String| {
-        let (client, dir, keyspace) = (client.clone(), dir.to_owned(), listed[&name].clone());
-        async move { Ok(save(&client, keyspace, &dir).await) }
-    };
-    let entries = for_each(listed.keys().cloned().collect(), SNAPSHOTS_AT_ONCE, save).await?;
-    let manifest = Manifest::new(entries.into_iter().flatten().collect());
-    manifest.write(dir)?;
-
-    let mut left_out = Vec::new();
-    for Entry { name, content, .. } in &manifest.keyspaces {
-        if let Content::LeftOut { reason } = content {
-            eprintln!("Left out {name}: {reason}");
-            left_out.push(name.as_str());
+impl BackupCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If any part of it fails. Each command can be repeated.
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        match self {
+            Self::Enable(args) => args.run(cluster).await,
+            Self::Disable { only, url } => configure::disable(cluster, only, url).await,
+            Self::Restart { only, no_wait } => configure::restart(cluster, only, no_wait).await,
+            Self::Status => configure::status(cluster).await,
+            Self::List(args) => args.run(cluster, Inspection::List).await,
+            Self::Verify(args) => args.run(cluster, Inspection::Verify).await,
+            Self::Restore(args) => args.run(cluster).await,
+            Self::Export(args) => args.run(cluster).await,
+            Self::Forget(args) => args.run(cluster).await,
+            Self::Save { dir } => directory::run(cluster, &dir).await,
         }
     }
-    let saved = manifest.keyspaces.len() - left_out.len();
-    let restore = format!("`quorate keyspace restore-all {}` restores them", dir.display());
-    match left_out[..] {
-        [] => print_text(&format!("Saved {saved} keyspaces. {restore}\n")),
-        _ => Err(Exit::failed(format!(
-            "the backup has left out {}. It has the other {saved} keyspaces, and {restore}",
-            left_out.join(",")
-        ))),
-    }
 }
 
-/// The snapshot of a keyspace in the backup `dir`.
-///
-/// # Errors
-/// If the backup is incomplete, or has not saved this keyspace.
-pub(super) fn snapshot_of(dir: &Path, name: &str) -> Result<std::path::PathBuf> {
-    let entry = Manifest::read(dir)?.keyspaces.into_iter().find(|entry| entry.name == name);
-    let problem = match entry.map(|entry| entry.content) {
-        Some(Content::Saved { .. }) => return Ok(snapshot_file(dir, name)),
-        Some(Content::LeftOut { reason }) => format!("has left out keyspace {name}: {reason}"),
-        None => format!("has no keyspace {name}"),
-    };
-    Err(Exit::failed(format!("the backup {} {problem}", dir.display())))
-}
-
-/// The advice after a bump. A new cluster knows only the revision of the backup that it restores.
-pub(super) const AFTER_BUMP: &str =
-    "Take a new backup now. In a new cluster, an older one needs a larger --bump-revision";
-
-/// The keyspace of a snapshot, if that is part of a backup.
-pub(super) fn keyspace_of(file: &Path) -> Option<String> {
-    let dir = file.parent()?;
-    let mut names = Manifest::read(dir).ok()?.keyspaces.into_iter().map(|entry| entry.name);
-    names.find(|name| snapshot_file(dir, name) == file)
-}
-
-/// Returns `None` if the keyspace was deleted meanwhile.
-async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Entry> {
-    let name = &keyspace.name;
-    let mut reason = format!("{}: see `quorate status`", effect(&keyspace));
-    let is_readable = keyspace.is_ready && keyspace.state() != pb::KeyspaceState::Lost;
-    if !keyspace.is_ready {
-        "it is incomplete: its copy or restore is running, or was interrupted"
-            .clone_into(&mut reason);
+/// Collects the events of a call.
+async fn receive(mut events: BackupEvents) -> Result<Report> {
+    let mut report = Report::default();
+    while let Some(event) = events.next().await? {
+        report.add(event);
     }
-    for _ in 0..if is_readable { ATTEMPTS } else { 0 } {
-        match attempt(client, name, dir).await {
-            Ok((saved, revision)) => return Some(Entry::new(saved, Content::Saved { revision })),
-            Err(error) => reason = error.to_string(),
-        }
-    }
-    if client.keyspace(name).await.is_err_and(|error| is_not_found(&error)) {
-        eprintln!("Left out {name}: it was deleted during the backup");
-        return None;
-    }
-    Some(Entry::new(keyspace, Content::LeftOut { reason }))
-}
-
-/// Saves a snapshot, reads it again, and returns its keyspace and its revision.
-async fn attempt(client: &Client, name: &str, dir: &Path) -> Result<(pb::Keyspace, i64)> {
-    // The list of keyspaces has no boundaries.
-    let keyspace = client.keyspace(name).await?;
-    let path = snapshot_file(dir, &keyspace.name);
-    if keyspace.data_ranges == 0 {
-        snapshot::write(client.keyspace_snapshot(&keyspace.name).await?, &path).await?;
-    } else {
-        write_from_pages(client.keyspace_pages(&keyspace.name).await?, dir, &path).await?;
-    }
-    // The other snapshots must continue meanwhile.
-    let verified = tokio::task::spawn_blocking(move || restore::verified_revision(&path));
-    Ok((keyspace, verified.await.map_err(Exit::failed)??))
-}
-
-/// A split keyspace may not fit on any node, so this command writes the database. It appears only when it is complete.
-async fn write_from_pages(
-    mut stream: client::maintenance::Snapshot,
-    dir: &Path,
-    path: &Path,
-) -> Result<()> {
-    let failed = |error: std::io::Error| Exit::io(format!("{}: {error}", path.display()));
-    let mut pages = tempfile::tempfile_in(dir).map_err(failed)?;
-    while let Some(chunk) = stream.chunk().await? {
-        pages.write_all(&chunk).map_err(failed)?;
-    }
-    let (dir, path) = (dir.to_owned(), path.to_owned());
-    let convert = move || {
-        let mut file = tempfile::NamedTempFile::new_in(&dir)?;
-        pages.rewind()?;
-        server::snapshot_from_pages(pages, &mut file, &dir)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        std::fs::File::open(dir)?.sync_all()
-    };
-    tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?.map_err(failed)
-}
-
-fn is_not_found(error: &client::Error) -> bool {
-    error.status().is_some_and(|status| status.code == Code::NotFound)
+    Ok(report)
 }

@@ -21,7 +21,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 The cluster runs a job by itself, and the command that began it only waits. So a job continues if that
-command is interrupted, or if a node fails. Only a restore ends, because its data comes from the command.
+command is interrupted, or if a node fails. Only the restore of a file ends, because its data comes from the command.
 
 Examples:
   quorate job list          what is running, and how far has it come?

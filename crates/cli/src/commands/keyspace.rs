@@ -1,4 +1,4 @@
-//! `quorate keyspace`: creates, lists, changes, copies, saves and deletes keyspaces.
+//! `quorate keyspace`: creates, lists, changes, copies, imports and deletes keyspaces.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,8 @@ use client::Client;
 use proto::quoratepb::{self as pb, keyspace_defaults_request::Quota};
 use tokio::task::JoinSet;
 
-use super::backup::restore_all::RestoreAllArgs;
 use super::rules::RuleArgs;
-use super::{Cluster, backup, job, restore, waiting};
+use super::{Cluster, job, restore, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
 use crate::print::{Format, Style, print, print_text, text};
@@ -77,14 +76,6 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long, value_name = "SIZE", value_parser = parse_default_quota)]
         quota: Option<Quota>,
     },
-    /// Save a snapshot and the settings of each keyspace
-    ///
-    /// If the command must leave out a keyspace, it saves the others, names it, and fails. `quorate keyspace restore-all`
-    /// restores the backup.
-    Backup {
-        /// A new or empty directory
-        dir: PathBuf,
-    },
     /// Create a keyspace with the keys, history, leases, users, roles and rules of another one
     Copy {
         /// The existing keyspace. Writes to it during the copy are not copied
@@ -106,7 +97,6 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         args: CreateArgs,
     },
-    RestoreAll(RestoreAllArgs),
     /// Start the replicas again that nodes have isolated, because the keyspace had crashed them twice
     ///
     /// Remove the cause first, for example with more memory or a newer version. Otherwise these nodes crash twice more.
@@ -245,8 +235,6 @@ impl KeyspaceCommand {
                 return print(&client.keyspace_defaults(&request).await?, *style);
             }
             Self::Retry { name } => ("retried", vec![retry(client, &name).await?]),
-            Self::Backup { dir } => return backup::run(client, &dir).await,
-            Self::RestoreAll(args) => return args.run(client).await,
             Self::Create { names, args } => {
                 let request = args.request(client, String::new(), None).await?;
                 let create = |name| {
@@ -418,7 +406,7 @@ async fn wait_for_replicas(client: &Client, name: &str) -> Result<pb::Keyspace> 
     Ok(client.keyspace(name).await?)
 }
 
-fn is_confirmed(question: &str) -> Result<bool> {
+pub(super) fn is_confirmed(question: &str) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Err(Exit::bad_args("a deletion cannot be undone: confirm it with --yes"));
     }
@@ -453,7 +441,7 @@ pub(super) async fn allowed_endpoints(
     };
     if let Some(rules) = all.find(|rules| !is_met(rules)) {
         return Err(Exit::failed(format!(
-            "no running node passes the constraints {}. Add such a node, or do without them: `restore-all` has --drop-constraints, and \
+            "no running node passes the constraints {}. Add such a node, or do without them: `backup restore` has --drop-constraints, and \
              before a refill, `quorate keyspace update NAME --place PREFIX` removes the rules of a prefix",
             rules.constraints.join(",")
         )));
@@ -573,7 +561,7 @@ fn parse_default_quota(text: &str) -> std::result::Result<Quota, String> {
 }
 
 /// Parses a number of bytes with an optional decimal or binary unit.
-fn parse_size(text: &str) -> std::result::Result<u64, String> {
+pub(super) fn parse_size(text: &str) -> std::result::Result<u64, String> {
     let (number, unit) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit = unit.trim().to_ascii_lowercase();

@@ -1,7 +1,7 @@
 //! The commands of `quorate`. Those that send requests to a cluster behave like the commands of etcdctl.
 
 pub(crate) mod auth;
-mod backup;
+pub(crate) mod backup;
 #[cfg(feature = "bench")]
 pub(crate) mod bench;
 pub(crate) mod cert;

@@ -40,7 +40,7 @@ pub(crate) struct RecoverArgs {
     /// Replace the data ranges of this keyspace that have no replica left. Needs --from or --empty
     #[arg(long, value_name = "KEYSPACE", requires = "content", conflicts_with = "lost")]
     refill: Option<String>,
-    /// Fill them from this snapshot, or from this directory of `quorate keyspace backup`. Keys with a lease are left out
+    /// Fill them from this snapshot, or from this directory of `quorate backup save`. Keys with a lease are left out
     #[arg(long, value_name = "PATH")]
     from: Option<std::path::PathBuf>,
     /// Continue without their keys
@@ -121,7 +121,7 @@ async fn lost_ranges(client: &client::Client) -> Result<Exit> {
     let mut steps = Vec::new();
     if !whole.is_empty() {
         steps.push(format!(
-            "keyspaces without any replica: {}. Delete them, except for default, and restore them with `quorate keyspace restore-all --reuse-names`",
+            "keyspaces without any replica: {}. Delete them, except for default, and restore them with `quorate backup restore NAME --reuse-name`",
             whole.len()
         ));
     }

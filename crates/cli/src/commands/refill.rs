@@ -25,7 +25,7 @@ pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Res
     let root = lost.first().cloned().unwrap_or_default();
     if root.state() == KeyspaceState::Lost {
         return Err(Exit::failed(format!(
-            "keyspace {name} has no replica left, so there is nothing to keep. Restore it: see `quorate keyspace restore-all --help`"
+            "keyspace {name} has no replica left, so there is nothing to keep. Restore it: see `quorate backup restore --help`"
         )));
     }
     lost.retain(|range| range.state() == KeyspaceState::Lost);

@@ -135,7 +135,7 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("problems", texts(&keyspace.problems))
 }
 
-fn backup_object(backup: &BackupStatus) -> Object {
+pub(super) fn backup_object(backup: &BackupStatus) -> Object {
     let object = Object::default()
         .with("url", backup.url.as_str())
         .with("revision", backup.revision)

@@ -4,6 +4,7 @@
 //! module returns text, and a command prints it in one write.
 
 pub(crate) mod auth;
+pub(crate) mod backup;
 pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod inspect;

@@ -156,7 +156,11 @@ impl Handle {
         thread.spawn(write).map(drop).map_err(|error| Error::Storage(error.to_string()))
     }
 
-    async fn begin_load(
+    /// Creates a keyspace whose data the nodes find by themselves, for example in a backup. Returns the id of the job.
+    ///
+    /// # Errors
+    /// Those of [`Handle::change_keyspace`].
+    pub async fn begin_load(
         &self,
         caller: Caller,
         change: KeyspaceChange,

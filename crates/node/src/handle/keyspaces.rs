@@ -123,6 +123,24 @@ impl Handle {
         self.catalog().submit(Command { caller, request: change.into() }).await.map(drop)
     }
 
+    /// Changes where keyspaces are backed up.
+    ///
+    /// # Errors
+    /// Those of the change, and of [`Handle::execute`].
+    pub async fn change_backups(
+        &self,
+        caller: Caller,
+        change: catalog::BackupChange,
+    ) -> Result<(), Error> {
+        self.catalog().submit(Command { caller, request: change.into() }).await.map(drop)
+    }
+
+    /// The clients with which this node reaches object stores.
+    #[must_use]
+    pub fn stores(&self) -> std::sync::Arc<dyn backup::store::Stores> {
+        self.shared.stores.clone()
+    }
+
     /// Stores the node that should lead this keyspace, and returns true. Returns false if the placement names no leaders.
     /// All nodes must write this change, and no quota limits it. So the next one has to wait.
     pub(super) async fn name_leader(&self, node: u64) -> Result<bool, Error> {

@@ -31,6 +31,326 @@ pub struct BackupPolicy {
     #[prost(bool, tag = "4")]
     pub allows_constrained: bool,
 }
+/// Changes where keyspaces are backed up. It deletes no object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupConfigureRequest {
+    /// What to do.
+    #[prost(enumeration = "backup_configure_request::Action", tag = "1")]
+    pub action: i32,
+    /// Absent: the change concerns the cluster.
+    #[prost(string, optional, tag = "2")]
+    pub keyspace: ::core::option::Option<::prost::alloc::string::String>,
+    /// The target.
+    #[prost(message, optional, tag = "3")]
+    pub location: ::core::option::Option<BackupLocation>,
+    /// Its policy.
+    #[prost(message, optional, tag = "4")]
+    pub policy: ::core::option::Option<BackupPolicy>,
+}
+/// Nested message and enum types in `BackupConfigureRequest`.
+pub mod backup_configure_request {
+    /// The kinds of changes.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        /// Tests and sets a target. Without a URL, it changes the present one. With only a keyspace, that gets the target of the cluster.
+        Enable = 0,
+        /// Ends the backup. With a URL, it removes a target whose keyspaces were all deleted.
+        Disable = 1,
+        /// Begins new timelines.
+        Restart = 2,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Enable => "ENABLE",
+                Self::Disable => "DISABLE",
+                Self::Restart => "RESTART",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ENABLE" => Some(Self::Enable),
+                "DISABLE" => Some(Self::Disable),
+                "RESTART" => Some(Self::Restart),
+                _ => None,
+            }
+        }
+    }
+}
+/// Selects backups in the targets of the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRequest {
+    /// The name of a keyspace, which may be deleted. If it is backed up, only its target counts. Absent: all keyspaces.
+    #[prost(string, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Some targets of the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupTargets {
+    /// At most 256.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: ::prost::alloc::vec::Vec<BackupTarget>,
+}
+/// A location to which the cluster writes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupTarget {
+    /// The store.
+    #[prost(message, optional, tag = "1")]
+    pub location: ::core::option::Option<BackupLocation>,
+    /// Its policy, without zeros.
+    #[prost(message, optional, tag = "2")]
+    pub policy: ::core::option::Option<BackupPolicy>,
+    /// The archive of this cluster at this location.
+    #[prost(fixed64, tag = "3")]
+    pub archive: u64,
+    /// Whether it receives the keyspaces that have no target of their own.
+    #[prost(bool, tag = "4")]
+    pub is_of_cluster: bool,
+    /// The number of keyspaces whose own target it is.
+    #[prost(uint64, tag = "5")]
+    pub keyspaces: u64,
+}
+/// Selects a state in a backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupSelection {
+    /// The name that the keyspace has had. Absent: all keyspaces that have existed at the moment.
+    #[prost(string, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent: the targets of the cluster.
+    #[prost(message, optional, tag = "2")]
+    pub location: ::core::option::Option<BackupLocation>,
+    /// Absent: the only archive that can have the keyspace.
+    #[prost(fixed64, optional, tag = "3")]
+    pub archive: ::core::option::Option<u64>,
+    /// Absent: the latest timeline that has the moment.
+    #[prost(string, optional, tag = "4")]
+    pub timeline: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent: the newest state.
+    #[prost(oneof = "backup_selection::Moment", tags = "5, 6")]
+    pub moment: ::core::option::Option<backup_selection::Moment>,
+}
+/// Nested message and enum types in `BackupSelection`.
+pub mod backup_selection {
+    /// Absent: the newest state.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Moment {
+        /// The last state with this revision.
+        #[prost(int64, tag = "5")]
+        Revision(i64),
+        /// The state at this time, in milliseconds since 1970.
+        #[prost(uint64, tag = "6")]
+        TimeMs(u64),
+    }
+}
+/// Creates keyspaces from a backup. Each has a job, which continues without the call. A repeated call finds these jobs and their results.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRestoreRequest {
+    /// The state.
+    #[prost(message, optional, tag = "1")]
+    pub selection: ::core::option::Option<BackupSelection>,
+    /// For one keyspace: another name. The keyspace then gets no port.
+    #[prost(string, optional, tag = "2")]
+    pub new_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// For all keyspaces: those to leave out.
+    #[prost(string, repeated, tag = "3")]
+    pub except: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// See KeyspaceCreateRequest. Absent: 1,000,000,000.
+    #[prost(uint64, optional, tag = "4")]
+    pub bump_revision: ::core::option::Option<u64>,
+    /// Removes the constraints and the leader preferences from all rules.
+    #[prost(bool, tag = "5")]
+    pub drop_constraints: bool,
+    /// See KeyspaceCreateRequest.
+    #[prost(bool, tag = "6")]
+    pub reuse_name: bool,
+    /// See KeyspaceCreateRequest. A restore of all keyspaces needs it only for "default".
+    #[prost(bool, tag = "7")]
+    pub anonymous: bool,
+    /// Allows the loss of the keys and users that "default" has now.
+    #[prost(bool, tag = "8")]
+    pub replace_default: bool,
+}
+/// Writes old keys into their running keyspace, as new revisions and not atomically. The work ends with the call, and can be repeated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupWriteBackRequest {
+    /// The state of one keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub selection: ::core::option::Option<BackupSelection>,
+    /// Only the keys with this prefix.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Deletes the keys with the prefix that the state lacks.
+    #[prost(bool, tag = "3")]
+    pub delete_newer: bool,
+}
+/// One response of a call that reads backups. Those of different keyspaces come in any order.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupEvent {
+    /// What has happened.
+    #[prost(oneof = "backup_event::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    pub kind: ::core::option::Option<backup_event::Kind>,
+}
+/// Nested message and enum types in `BackupEvent`.
+pub mod backup_event {
+    /// What has happened.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// How far long work has come, as a text.
+        #[prost(string, tag = "1")]
+        Progress(::prost::alloc::string::String),
+        /// Something that an operator should know, as a text.
+        #[prost(string, tag = "2")]
+        Warning(::prost::alloc::string::String),
+        /// A part of the work has failed. The call continues, and can still end with the status OK.
+        #[prost(message, tag = "3")]
+        Failure(super::BackupFailure),
+        /// An archive was opened.
+        #[prost(message, tag = "4")]
+        Archive(super::BackupArchive),
+        /// A timeline was found.
+        #[prost(message, tag = "5")]
+        Timeline(super::BackupTimeline),
+        /// The backups of a keyspace are intact.
+        #[prost(message, tag = "6")]
+        Verified(super::BackupVerified),
+        /// This number of timelines was erased.
+        #[prost(uint64, tag = "7")]
+        Forgotten(u64),
+        /// Clients can use a restored state.
+        #[prost(message, tag = "8")]
+        Restored(super::BackupRestored),
+    }
+}
+/// A part of the work that has failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupFailure {
+    /// The name of a keyspace, or the description of an archive.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// The reason. It names the object, if one is missing or damaged.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+}
+/// All that one cluster has written to one location.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupArchive {
+    /// Its id.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The URL of the location.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// The time up to which all its keyspaces are complete, in milliseconds since 1970. 0: none yet.
+    #[prost(uint64, tag = "3")]
+    pub complete_ms: u64,
+}
+/// An unbroken history of a keyspace. Times are in milliseconds since 1970.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupTimeline {
+    /// The id of its archive.
+    #[prost(fixed64, tag = "1")]
+    pub archive: u64,
+    /// The name of its keyspace.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Its id.
+    #[prost(string, tag = "3")]
+    pub id: ::prost::alloc::string::String,
+    /// The first revision that it can restore.
+    #[prost(int64, tag = "4")]
+    pub first_revision: i64,
+    /// The last one.
+    #[prost(int64, tag = "5")]
+    pub last_revision: i64,
+    /// The first time that it can restore.
+    #[prost(uint64, tag = "6")]
+    pub first_ms: u64,
+    /// The last one.
+    #[prost(uint64, tag = "7")]
+    pub last_ms: u64,
+    /// About when its keyspace was deleted, if it was.
+    #[prost(uint64, optional, tag = "8")]
+    pub deleted_ms: ::core::option::Option<u64>,
+    /// The end of the previous timeline, if the keyspace has existed between the two. Those moments cannot be restored.
+    #[prost(uint64, optional, tag = "9")]
+    pub gap_since_ms: ::core::option::Option<u64>,
+}
+/// What was read of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupVerified {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The number of bases, segments and summaries.
+    #[prost(uint64, tag = "2")]
+    pub objects: u64,
+    /// Their size without compression.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The revision of the newest state.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    /// The number of its keys.
+    #[prost(uint64, tag = "5")]
+    pub keys: u64,
+}
+/// A restored state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRestored {
+    /// The keyspace that has it now.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The timeline from which it was read.
+    #[prost(string, tag = "2")]
+    pub timeline: ::prost::alloc::string::String,
+    /// The revision that it has had.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// A time at which it was current, in milliseconds since 1970. Absent if an earlier call has chosen the state.
+    #[prost(uint64, optional, tag = "4")]
+    pub time_ms: ::core::option::Option<u64>,
+    /// Whether an earlier call had completed this restore. Clients may have written since.
+    #[prost(bool, tag = "5")]
+    pub was_present: bool,
+    /// Only for BackupWriteBack.
+    #[prost(message, optional, tag = "6")]
+    pub written_back: ::core::option::Option<BackupWrittenBack>,
+}
+/// What has happened to the keys of a prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupWrittenBack {
+    /// The number of keys that have received their old value and lease.
+    #[prost(uint64, tag = "1")]
+    pub written: u64,
+    /// The number of keys that still had them.
+    #[prost(uint64, tag = "2")]
+    pub unchanged: u64,
+    /// The number of deleted newer keys.
+    #[prost(uint64, tag = "3")]
+    pub deleted: u64,
+    /// The number of keys that were skipped, because their lease has ended.
+    #[prost(uint64, tag = "4")]
+    pub skipped: u64,
+    /// Up to 20 of these keys, shortened and escaped.
+    #[prost(string, repeated, tag = "5")]
+    pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// A keyspace, and one of its ranges as its leader sees it. Calls for keyspaces describe the root of a split keyspace, with
 /// the size, the keys and the problems of all its ranges.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -340,7 +660,7 @@ pub struct KeyspaceSnapshotRequest {
     /// The name of the keyspace.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Sends an internal format, for which the node needs no disk space. `quorate keyspace backup` converts it to that of etcd.
+    /// Sends an internal format, for which the node needs no disk space. `quorate backup save` converts it to that of etcd.
     #[prost(bool, tag = "2")]
     pub as_pages: bool,
 }

@@ -128,7 +128,7 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
             "keyspace create a --root-password tenant --quota 5MB --rate-limit 900 --replicas 1",
         )?;
         old.run("keyspace create b c --anonymous; put k a --keyspace a --user=root:tenant")?;
-        old.run("put k b --keyspace b; put k c --keyspace c; keyspace backup @backup")?;
+        old.run("put k b --keyspace b; put k c --keyspace c; backup save @backup")?;
         drop(old);
 
         let default = files.path("backup/default.db");
@@ -137,13 +137,13 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
         // The first snapshot is lost, and the second keyspace exists without its data.
         std::fs::rename(files.path("backup/a.db"), files.path("a.db"))?;
         new.run("keyspace create b --anonymous")?;
-        refused(new.run("keyspace restore-all @backup"), "lacks the data of a,b.")?;
+        refused(new.run("backup restore --all --from @backup"), "lacks the data of a,b.")?;
         assert_eq!(new.run("get k --keyspace c")?, "k\nc");
         std::fs::rename(files.path("a.db"), files.path("backup/a.db"))?;
         new.run("put k later --keyspace c")?;
         new.run("put other 1 --keyspace b")?;
-        refused(new.run("keyspace restore-all @backup"), "another keyspace has this name")?;
-        let again = new.run("keyspace restore-all @backup --except b")?;
+        refused(new.run("backup restore --all --from @backup"), "another keyspace has this name")?;
+        let again = new.run("backup restore --all --from @backup --except b")?;
         assert_eq!(again, "Keyspaces restored: 0, already present: 3");
         assert_eq!(new.run("get k --keyspace c")?, "k\nlater");
         assert_eq!(new.run("get k --keyspace a --user=root:tenant")?, "k\na");
@@ -173,10 +173,10 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         for key in 0..20 {
             secure.run(&format!("put {key} {} --keyspace a", "v".repeat(100_000)))?;
         }
-        secure.run("keyspace backup @backup; keyspace delete a --yes")?;
+        secure.run("backup save @backup; keyspace delete a --yes")?;
 
         let first = secure.cluster.servers[0].settings.client_url();
-        let line = format!("keyspace restore-all @backup --reuse-names --endpoints {first}");
+        let line = format!("backup restore --all --from @backup --reuse-name --endpoints {first}");
         let mut restore = secure.command(&line)?.stdout(Stdio::null()).spawn()?;
         let is_incomplete = |list: &String| list.contains("incomplete");
         let began = wait_for("the load", TIMEOUT, || {
@@ -188,9 +188,9 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         began?;
 
         secure.eventually("put k v")?;
-        refused(secure.run("keyspace backup @partial"), "Left out a: it is incomplete")?;
-        refused(secure.run("keyspace restore-all @partial"), "the backup has left it out")?;
-        let restored = secure.run("keyspace restore-all @backup --reuse-names")?;
+        refused(secure.run("backup save @partial"), "Left out a: it is incomplete")?;
+        refused(secure.run("backup restore --all --from @partial"), "the backup has left it out")?;
+        let restored = secure.run("backup restore --all --from @backup --reuse-name")?;
         ensure!(restored.starts_with("Keyspaces restored: 1,"), "{restored}");
         assert_eq!(
             json(secure.run("get 19 --keyspace a -w json"))?["header"]["revision"],
@@ -294,7 +294,7 @@ fn an_etcd_moves_into_many_ranges_and_back() {
             "keyspace restore whole @etcd.db; keyspace restore split @etcd.db --split-at g,n,t",
         )?;
         ours.run("keyspace copy whole divided --split-at c,p; keyspace copy split other --split-at b,h,i,x")?;
-        ours.run("keyspace copy other joined; keyspace backup @backup")?;
+        ours.run("keyspace copy other joined; backup save @backup")?;
         let url = ours.cluster.servers[0].settings.client_url();
         ours.run(&format!("snapshot save @saved.db --keyspace other --endpoints {url}"))?;
         ensure!(versions(&files.path("saved.db"))? == original);
@@ -331,9 +331,9 @@ fn a_split_keyspace_is_restored_with_its_boundaries_and_survives_on_one_node() {
         )?;
         let lease = secure.add_history("--keyspace a")?;
         let hash = secure.hash_kv("--keyspace a")?;
-        secure.run("keyspace backup @backup; keyspace delete a --yes; keyspace restore-all @backup --reuse-names")?;
+        secure.run("backup save @backup; keyspace delete a --yes; backup restore --all --from @backup --reuse-name")?;
         assert_eq!(secure.hash_kv("--keyspace a")?, hash);
-        secure.run("keyspace backup @again")?;
+        secure.run("backup save @again")?;
         let manifest = json(Ok(std::fs::read_to_string(files.path("again/backup.json"))?))?;
         assert_eq!(manifest["keyspaces"][0]["split_at"].to_string(), r#"["g","n","t"]"#);
 

@@ -100,7 +100,7 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
         run(&us, "--user ann:pw node list")?;
         run(&us, &root("user revoke-role ann root"))?;
         refused(run(&us, "--user ann:pw node token"), "permission denied")?;
-        run(&us, &root(&format!("keyspace backup {}", backup.display())))?;
+        run(&us, &root(&format!("backup save {}", backup.display())))?;
         cluster.servers[..3].iter_mut().try_for_each(|server| server.kill())?;
 
         let recover =
@@ -109,7 +109,7 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
         refused(run(&us, "--user root:wrong job list"), "authentication failed")?;
         ensure!(run(&us, &root("job list --all"))?.contains("recovery"));
         refused(run(&us, &root("keyspace create default")), "password")?;
-        let restore = root(&format!("keyspace restore-all {}", backup.display()));
+        let restore = root(&format!("backup restore --all --from {}", backup.display()));
         refused(run(&us, &restore), "no running node passes the constraints region=eu")?;
         run(&us, &format!("{restore} --drop-constraints"))?;
         ensure!(eventually(&us, &root("get a --print-value-only"))? == "1");

@@ -218,7 +218,7 @@ fn a_restored_keyspace_never_uses_a_revision_again() {
         let (first, backup) = (cluster.endpoints(), cluster.file("backup").display().to_string());
         run(&first, "keyspace create whole; keyspace create split --split-at l")?;
         run(&first, "--keyspace whole put k old; --keyspace split put k old")?;
-        run(&first, &format!("keyspace backup {backup}"))?;
+        run(&first, &format!("backup save {backup}"))?;
         // The floor of a name includes the put of an earlier round, if the leader has just reported its revision.
         let check_bumps = |name, bumps: i64| {
             let revision = show(&first, name)?["revision"].as_i64().unwrap_or_default();
@@ -230,7 +230,7 @@ fn a_restored_keyspace_never_uses_a_revision_again() {
         };
         for round in 1..=2 {
             run(&first, "keyspace delete whole split --yes")?;
-            run(&first, &format!("keyspace restore-all {backup} --reuse-names"))?;
+            run(&first, &format!("backup restore --all --from {backup} --reuse-name"))?;
             for name in ["whole", "split"] {
                 check_bumps(name, round)?;
                 ensure!(run(&first, &format!("--keyspace {name} get k"))? == "k\nold");

@@ -37,7 +37,7 @@ fn eventually(endpoints: &str, line: &str) -> Result<String> {
 }
 
 fn restore(backup: &Path, endpoints: &str) -> Result<String> {
-    run(endpoints, &format!("keyspace restore-all {} --reuse-names", backup.display()))
+    run(endpoints, &format!("backup restore --all --from {} --reuse-name", backup.display()))
 }
 
 /// Whether the leaders of the serving nodes differ from their mean by at most 20 %, or by the rounding.
@@ -201,7 +201,7 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         run(
             &main,
             &format!(
-                "keyspace update a --constraint region=us; keyspace backup {}",
+                "keyspace update a --constraint region=us; backup save {}",
                 backup.display()
             ),
         )?;
@@ -292,7 +292,7 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
             run(&main, &format!("put k {name} --keyspace {name}"))?;
         }
         let backup = cluster.file("backup");
-        run(&main, &format!("keyspace backup {}", backup.display()))?;
+        run(&main, &format!("backup save {}", backup.display()))?;
         settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
         let all_vote = |top: &Value| {
             top["nodes"].as_array().into_iter().flatten().all(|node| node["is_voter"] == true)

@@ -101,7 +101,7 @@ fn unread_snapshots_delay_neither_backups_nor_other_tenants() {
         }
         let waiting = || metric(server, &["quorate_pool_waiting_calls", "snapshots"]);
         wait_for("four running snapshots", TIMEOUT, || (waiting() == 6.0).then_some(()))?;
-        run(&endpoint, &format!("keyspace backup {}", cluster.file("backup").display()))?;
+        run(&endpoint, &format!("backup save {}", cluster.file("backup").display()))?;
         run(&endpoint, &format!("snapshot save {} --keyspace b", cluster.file("b").display()))?;
         ensure!(waiting() == 6.0, "the snapshots of the tenant have ended");
         Ok(())

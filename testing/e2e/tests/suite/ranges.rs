@@ -194,7 +194,7 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         let lease = json(world.run(0, OWNER, "lease grant 600 -w json"))?["ID"].as_i64();
         let lease = format!("{:x}", lease.context("no lease")?);
         world.run(0, OWNER, &format!("put eu/leased 9 --lease {lease}"))?;
-        world.administer(&format!("keyspace update big --port {port}; keyspace backup @backup"))?;
+        world.administer(&format!("keyspace update big --port {port}; backup save @backup"))?;
         world.run(0, OWNER, &format!("lease revoke {lease}"))?;
         world.cluster.servers[5].kill()?;
         world.shows(0, ADMIN, "node can-stop m5", &format!("big (range {eu})"))?;
@@ -225,7 +225,7 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         ensure!(json(world.administer("keyspace show big -w json"))?["state"] == "lost");
         ensure!(world.run(0, OWNER, "put p 6; get n --from-key --print-value-only")? == "6\n4");
         refused(world.administer("keyspace copy big other"), "has lost all its replicas")?;
-        let restore = "keyspace restore-all @backup --except default --reuse-names";
+        let restore = "backup restore --all --from @backup --except default --reuse-name";
         refused(world.administer(restore), "recover --refill big")?;
         let refill = "recover --refill big --from @backup";
         refused(world.administer(refill), "passes the constraints region=eu")?;
@@ -235,7 +235,7 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         refused(world.run(0, OWNER, "get eu/leased --rev 5"), "compacted")?;
         refused(world.administer(refill), "has no lost range")?;
         world.run(2, OWNER, "put eu/k 7")?;
-        world.administer("keyspace backup @second")?;
+        world.administer("backup save @second")?;
 
         world.administer("keyspace delete big --yes")?;
         refused(world.administer(restore), "passes the constraints region=eu")?;

@@ -280,11 +280,11 @@ fn a_keyspace_grows_over_six_nodes_by_itself() {
         println!("{bytes} bytes in {} ranges; the nodes have {percent:?} %", ranges.len());
         ensure!(percent.len() == 6);
         let expected = hash(&cluster)?;
-        run(&cluster.endpoints(), &format!("keyspace backup {}", backup.path().display()))
+        run(&cluster.endpoints(), &format!("backup save {}", backup.path().display()))
             .with_context(|| cluster.servers.iter().map(|one| one.log_end()).collect::<String>())?;
         drop(cluster);
         let other = Cluster::start(&quorate()?, 1)?;
-        run(&other.endpoints(), &format!("keyspace restore-all {}", backup.path().display()))?;
+        run(&other.endpoints(), &format!("backup restore --all --from {}", backup.path().display()))?;
         ensure!(hash(&other)? == expected && data_ranges(&other)?.len() >= ranges.len());
         Ok(())
     })());

@@ -92,7 +92,7 @@ fn restore_snapshot(cluster: &Cluster, endpoint: &str) -> Result<()> {
     let backup = cluster.file("backup");
     let backup = backup.display();
     run(endpoint, &format!("{ROOT} keyspace update default --quota=1GiB"))?;
-    run(endpoint, &format!("{ROOT} keyspace backup {backup}"))?;
+    run(endpoint, &format!("{ROOT} backup save {backup}"))?;
     let file = cluster.file("default.db");
     let file = file.display();
     etcdctl(endpoint, &format!("{ROOT} snapshot save {file}"))?;
@@ -111,7 +111,7 @@ fn restore_snapshot(cluster: &Cluster, endpoint: &str) -> Result<()> {
     ensure!(ranges(&own)?.len() == 1);
 
     let warns = |flags: &str| -> Result<bool> {
-        let line = format!("{ROOT} keyspace restore-all {backup}{flags}");
+        let line = format!("{ROOT} backup restore --all --from {backup}{flags}");
         let output = e2e::shell::command(&own, &line)?.output()?;
         let log = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{log}");

@@ -1,4 +1,4 @@
-//! `quorate keyspace restore-all`: creates the keyspaces of a backup that a cluster lacks.
+//! `quorate backup restore --from DIR`: creates the keyspaces of a backup that a cluster lacks.
 //!
 //! The command keeps no record of its progress. It compares each keyspace with the backup, so it can be repeated after any
 //! failure:
@@ -15,62 +15,25 @@ use std::time::{Duration, Instant};
 
 use catalog::DEFAULT_KEYSPACE;
 use client::Client;
-use proto::quoratepb::{self as pb, KeyspaceState};
+use proto::quoratepb::{self as pb, KeyspaceState, backup_event::Kind};
 
-use super::manifest::{Content, Entry, Manifest, snapshot_file};
-use super::{ATTEMPTS, is_not_found};
+use super::manifest::{Content, Entry, snapshot_file};
+use super::{ATTEMPTS, check_revision, entries, failure, is_not_found};
+use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::keyspace::{allowed_endpoints, send};
 use crate::commands::range::add_boundaries;
-use crate::commands::restore;
+use crate::commands::{Cluster, restore};
 use crate::exit::{Exit, Result};
-use crate::print::print_text;
+use crate::print::backup::Report;
+use crate::print::print;
 
 /// How often the command asks for a keyspace that has no leader.
 const POLL: Duration = Duration::from_millis(250);
 
-/// Restore all keyspaces of a backup that the cluster does not have
-///
-/// Each keyspace gets its data, users, quota, rate limit, port, boundaries and rules. The command continues after an error, and succeeds only
-/// if the cluster has every keyspace of the backup in the end. You can repeat it: it replaces incomplete keyspaces, and never
-/// changes the data of one that clients can use.
-#[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "\
-The keyspace default begins with its cluster, so this command only restores it after all its replicas were lost.
-Its snapshot has no settings, rules or boundaries: --configure-default adds them.
-
-Examples:
-  A new cluster from a backup:
-  quorate snapshot restore backup/default.db --data-dir new.data \\
-    --bump-revision 1000000000 --mark-compacted
-  quorate start --data-dir new.data
-  quorate keyspace restore-all backup --configure-default
-
-  Into another cluster, and without a tenant that has left:
-  quorate keyspace restore-all backup --except default,team-a")]
-pub(crate) struct RestoreAllArgs {
-    /// The directory of `quorate keyspace backup`. The command needs about twice the size of its largest file in the
-    /// temporary directory (TMPDIR)
-    dir: PathBuf,
-    /// Keyspaces that the cluster need not have
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    except: Vec<String>,
-    /// Allow the names of keyspaces that were deleted in this cluster. Their certificates and ports give access to the
-    /// restored ones
-    #[arg(long)]
-    reuse_names: bool,
-    /// Restore the keyspaces without their constraints and leader preferences, for example after the loss of their region.
-    /// Their data may then be stored on any node
-    #[arg(long)]
-    drop_constraints: bool,
-    /// Give the existing keyspace default the settings, rules and boundaries that it has in the backup. With rules or boundaries, it no
-    /// longer gets a replica on each member
-    #[arg(long)]
-    configure_default: bool,
-    /// Raise the revision of each restored keyspace by this number and compact its history. Running watches then end, and their
-    /// clients list again. With 0, the history remains, but revisions are used again, and such watches can miss writes.
-    /// A new cluster cannot know of restores and recoveries since the backup: add 3000000000 for each
-    #[arg(long, value_name = "N", default_value_t = etcd::REVISION_BUMP)]
-    bump_revision: u64,
+/// One run of the command.
+pub(crate) struct DirectoryRestore<'a> {
+    pub(crate) dir: &'a Path,
+    pub(crate) args: &'a RestoreArgs,
 }
 
 /// Why the cluster has a keyspace now.
@@ -79,69 +42,91 @@ enum Outcome {
     Existed,
 }
 
-impl RestoreAllArgs {
-    pub(crate) async fn run(self, client: &Client) -> Result<()> {
-        let mut entries = Manifest::read(&self.dir)?.keyspaces;
-        if let Some(name) = self.except.iter().find(|&n| entries.iter().all(|e| e.name != *n)) {
+impl DirectoryRestore<'_> {
+    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        let args = self.args;
+        let mut entries = entries(self.dir, args.name.as_deref())?;
+        if let Some(name) = args.except.iter().find(|&n| entries.iter().all(|e| e.name != *n)) {
             return Err(Exit::bad_args(format!("--except: the backup has no keyspace {name}")));
         }
-        entries.retain(|entry| !self.except.contains(&entry.name));
-        if self.drop_constraints {
-            entries.iter_mut().for_each(Entry::drop_constraints);
-        }
+        entries.retain(|entry| !args.except.contains(&entry.name));
         // A wrong endpoint or user should fail once, not for each keyspace.
         client.keyspace(DEFAULT_KEYSPACE).await?;
-        let (mut restored, mut existing, mut missing) = (0, 0, Vec::new());
-        for entry in &entries {
-            match self.ensure(client, entry).await {
+        let mut report = Report::default();
+        let mut has_restored = false;
+        for mut entry in entries {
+            let file = snapshot_file(self.dir, &entry.name);
+            self.adapt(&mut entry);
+            let mut state = pb::BackupRestored {
+                keyspace: entry.name.clone(),
+                revision: entry.revision().unwrap_or(0),
+                ..Default::default()
+            };
+            match self.ensure(client, &entry, file).await {
                 Ok(Outcome::Restored) => {
                     eprintln!("Restored {}", entry.name);
-                    restore_port(client, entry).await;
-                    restored += 1;
+                    restore_port(client, &entry).await;
+                    has_restored = true;
                 }
-                Ok(Outcome::Existed) => existing += 1,
+                Ok(Outcome::Existed) => state.was_present = true,
+                Err(error) if args.name.is_some() => {
+                    return Err(Exit::failed(format!("{}: {error}", entry.name)));
+                }
                 Err(error) => {
                     // A cluster that does not respond may have all the others.
                     client.keyspace(DEFAULT_KEYSPACE).await.inspect_err(|_| {
                         eprintln!("Stopped at {}. Repeat this command later", entry.name);
                     })?;
-                    eprintln!("Missing {}: {error}", entry.name);
-                    missing.push(entry.name.as_str());
+                    report.add(failure(&entry, &error));
+                    continue;
                 }
             }
+            report.add(Kind::Restored(state));
         }
-        if restored > 0 && self.bump_revision > 0 {
+        if has_restored && args.bump_revision > 0 {
             eprintln!("{}.", super::AFTER_BUMP);
         }
-        let summary = format!("Keyspaces restored: {restored}, already present: {existing}");
-        if missing.is_empty() {
-            return print_text(&format!("{summary}\n"));
-        }
-        eprintln!("{summary}, missing: {}", missing.len());
-        Err(Exit::failed(format!(
-            "the cluster lacks the data of {}. Remove the causes and repeat this command, or name these keyspaces in --except",
-            missing.join(",")
-        )))
+        print(
+            &if args.name.is_some() { report.restored() } else { report.restored_all() },
+            *style,
+        )?;
+        report.check(
+            "the cluster lacks the data of",
+            "Remove the causes and repeat this command, or name these keyspaces in --except",
+        )
     }
 
-    async fn ensure(&self, client: &Client, entry: &Entry) -> Result<Outcome> {
+    /// Applies the options to a saved keyspace.
+    fn adapt(&self, entry: &mut Entry) {
+        if self.args.drop_constraints {
+            entry.drop_constraints();
+        }
+        if let Some(name) = &self.args.new_name {
+            entry.name.clone_from(name);
+            entry.settings.port = None;
+        }
+    }
+
+    async fn ensure(&self, client: &Client, entry: &Entry, file: PathBuf) -> Result<Outcome> {
+        let is_of_all = self.args.name.is_none();
         if is_present(client, entry).await? {
-            if entry.name == DEFAULT_KEYSPACE {
+            // An operator who names the running original wants its old state.
+            if !is_of_all && client.keyspace(&entry.name).await?.origin != entry.restored_origin() {
+                return Err(Exit::failed(
+                    "it exists. Restore beside it with --as NEW, or delete it and add --reuse-name",
+                ));
+            }
+            if is_of_all && entry.name == DEFAULT_KEYSPACE {
                 self.configure(client, entry).await?;
             }
             return Ok(Outcome::Existed);
         }
-        let revision = match &entry.content {
-            Content::Saved { revision } => *revision,
-            Content::LeftOut { reason } => {
-                return Err(Exit::failed(format!("the backup has left it out: {reason}")));
-            }
-        };
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
-        let view = convert(snapshot_file(&self.dir, &entry.name), revision, scratch.path()).await?;
+        let view = convert(file, entry.revision()?, scratch.path()).await?;
         let create = pb::KeyspaceCreateRequest {
-            reuse_name: self.reuse_names,
-            bump_revision: Some(self.bump_revision),
+            reuse_name: self.args.reuse_name,
+            anonymous: is_of_all || self.args.anonymous,
+            bump_revision: Some(self.args.bump_revision),
             ..entry.request()
         };
         let mut attempts_left = ATTEMPTS;
@@ -161,7 +146,7 @@ impl RestoreAllArgs {
                 Err(error) if error.to_string().contains("--reuse-name") => {
                     return Err(Exit::failed(
                         "a deleted keyspace had this name, and its certificates and ports would give access. If they \
-                         may, add --reuse-names",
+                         may, add --reuse-name",
                     ));
                 }
                 Err(error) if attempts_left == 0 => return Err(error),
@@ -177,7 +162,7 @@ impl RestoreAllArgs {
         if kinds.is_empty() {
             return Ok(());
         }
-        if !self.configure_default {
+        if !self.args.configure_default {
             eprintln!(
                 "Warning: default differs from the backup in its {kinds}. To take over those of the backup, repeat this command with \
                  --configure-default"
@@ -213,10 +198,7 @@ async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::V
     let scratch = scratch.to_owned();
     let convert = move || {
         let view = restore::temporarily(&file, false, &scratch)?;
-        if view.revision().0 == revision {
-            return Ok(view);
-        }
-        Err(Exit::failed(format!("{} is not the file that this backup has saved", file.display())))
+        check_revision(&file, view.revision().0, revision).map(|()| view)
     };
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?
 }
@@ -248,7 +230,7 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
             return Err(Exit::failed(match name == DEFAULT_KEYSPACE {
                 true => "it has another history than the backup. To keep it, add --except default",
                 false => {
-                    "another keyspace has this name. To replace it by the backup, delete it and add --reuse-names"
+                    "another keyspace has this name. To replace it by the backup, delete it and add --reuse-name"
                 }
             }));
         }
@@ -263,7 +245,7 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
                 Some(range) => format!(
                     "range {range} has lost all its replicas. To keep the other ranges, run `quorate recover --refill {name} --from BACKUP`"
                 ),
-                None => "all its replicas are lost. To replace it by the backup, delete it and add --reuse-names".to_owned(),
+                None => "all its replicas are lost. To replace it by the backup, delete it and add --reuse-name".to_owned(),
             }));
         }
         if !keyspace.is_ready || keyspace.revision >= saved {
@@ -284,6 +266,6 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
         true => {
             format!("{problem}. Create the cluster with `quorate snapshot restore` from {name}.db")
         }
-        false => format!("{problem}. To replace it by the backup, delete it and add --reuse-names"),
+        false => format!("{problem}. To replace it by the backup, delete it and add --reuse-name"),
     }))
 }

@@ -155,13 +155,23 @@ impl Entry {
         }
     }
 
+    /// The revision of its snapshot. Fails if it has none.
+    pub(super) fn revision(&self) -> Result<i64> {
+        match &self.content {
+            Content::Saved { revision } => Ok(*revision),
+            Content::LeftOut { reason } => {
+                Err(Exit::failed(format!("the backup has left it out: {reason}")))
+            }
+        }
+    }
+
     /// Whether a keyspace is the one that was saved, or was restored from this backup.
     pub(super) fn is_origin_of(&self, keyspace: &pb::Keyspace) -> bool {
         [self.origin, self.restored_origin()].contains(&keyspace.origin)
     }
 
     /// A restore begins another history, so each backup has its own origin.
-    fn restored_origin(&self) -> u64 {
+    pub(super) fn restored_origin(&self) -> u64 {
         match self.content {
             Content::Saved { revision } => self.origin.rotate_left(1) ^ revision.cast_unsigned(),
             Content::LeftOut { .. } => self.origin,
@@ -207,7 +217,7 @@ impl Entry {
         Missing { update, boundaries }
     }
 
-    /// The request that creates the keyspace again. It keeps its users, or their absence.
+    /// The request that creates the keyspace again.
     pub(super) fn request(&self) -> pb::KeyspaceCreateRequest {
         let of_prefix = |PrefixRules { prefix, rules }| pb::PrefixRules {
             prefix: prefix.into(),
@@ -226,7 +236,6 @@ impl Entry {
                 .cloned()
                 .map(Bytes::from)
                 .collect(),
-            anonymous: true,
             origin: self.restored_origin(),
             ..Default::default()
         }
@@ -256,8 +265,8 @@ impl Manifest {
         let failed = |why: String| Exit::failed(format!("{}: {why}", path.display()));
         let text = std::fs::read(&path).map_err(|error| {
             failed(format!(
-                "{error}. `quorate keyspace backup` writes this file last. If it was interrupted, `quorate keyspace \
-                 restore` can restore each snapshot that it has saved"
+                "{error}. `quorate backup save` writes this file last. If it was interrupted, `quorate keyspace \
+                 restore` can restore each snapshot that it has saved. A continuous backup needs a URL, such as file:///DIR"
             ))
         })?;
         let manifest: Self = serde_json::from_slice(&text).map_err(|e| failed(e.to_string()))?;

@@ -1,0 +1,181 @@
+//! Lists, verifies or erases the timelines of keyspaces. Damage in one keyspace or archive does not stop the work on the others.
+
+use backup::{BackupError, Io, Moment, TimelineInfo};
+use proto::quoratepb as pb;
+use proto::quoratepb::backup_event::Kind;
+use tokio::task::JoinSet;
+
+use super::{Candidate, Events, OpenArchive, no_backup, read_state};
+use crate::failure::Failure;
+
+/// What to do with the backups of a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Inspection {
+    /// Reports its timelines.
+    List,
+    /// Reads all objects, and the newest state.
+    Verify,
+    /// Erases its timelines. The caller has checked that no cluster writes them.
+    Forget,
+}
+
+impl Inspection {
+    /// A verification needs as much memory as a restore.
+    fn keyspaces_at_once(self) -> usize {
+        if self == Self::List { 8 } else { 2 }
+    }
+}
+
+/// Inspects one keyspace or all, in each of these archives. It only fails if none has the keyspace: other failures are events.
+pub async fn inspect(
+    inspection: Inspection,
+    candidates: Vec<Candidate>,
+    keyspace: Option<&str>,
+    events: Events,
+) -> Result<(), Failure> {
+    let mut is_absent = true;
+    for candidate in candidates {
+        let result = match candidate.open().await {
+            Ok(open) if keyspace.is_some_and(|name| !open.keyspaces.contains(name)) => continue,
+            Ok(open) => inspect_archive(inspection, &open, open.names(keyspace), &events).await,
+            Err(failure) => Err(failure),
+        };
+        is_absent = false;
+        if let Err(failure) = result {
+            events.fail(&candidate.to_string(), failure).await;
+        }
+    }
+    if is_absent { Err(no_backup(keyspace)) } else { Ok(()) }
+}
+
+/// Ends at the first failure of the store, which would repeat for each keyspace.
+async fn inspect_archive(
+    inspection: Inspection,
+    open: &OpenArchive,
+    names: Vec<String>,
+    events: &Events,
+) -> Result<(), Failure> {
+    events.send(Kind::Archive(open.describe())).await;
+    let count = names.len();
+    let mut names = names.into_iter();
+    let mut running = JoinSet::new();
+    loop {
+        for name in names.by_ref().take(inspection.keyspaces_at_once() - running.len()) {
+            let store = open.store.clone();
+            let visit =
+                Visit { open: open.clone(), name, events: events.clone(), found: Vec::new() };
+            running.spawn(async move { store.run(|io| visit.run(io, inspection)).await });
+        }
+        let Some(found) = running.join_next().await else { return Ok(()) };
+        for event in found.map_err(|error| Failure::internal(error.to_string()))?? {
+            events.send(event).await;
+        }
+        events.progress(|| format!("{} of {count} keyspaces", count - names.len() - running.len()));
+    }
+}
+
+/// The work on one keyspace.
+struct Visit {
+    open: OpenArchive,
+    name: String,
+    events: Events,
+    found: Vec<Kind>,
+}
+
+impl Visit {
+    async fn run(mut self, io: Io, inspection: Inspection) -> Result<Vec<Kind>, BackupError> {
+        let result = match inspection {
+            Inspection::List => self.list(&io).await,
+            Inspection::Verify => self.verify(&io).await,
+            Inspection::Forget => self.forget(&io).await,
+        };
+        match result {
+            Err(error) if error.is_temporary() => return Err(error),
+            Err(error) => self.fail(&error),
+            Ok(()) => {}
+        }
+        Ok(self.found)
+    }
+
+    fn fail(&mut self, error: &BackupError) {
+        self.found.push(Kind::Failure(pb::BackupFailure {
+            subject: self.name.clone(),
+            error: error.to_string(),
+        }));
+    }
+
+    /// The timelines whose ends are intact.
+    async fn timelines(&mut self, io: &Io) -> Result<Vec<TimelineInfo>, BackupError> {
+        let all = self.open.archive.timelines(io, &self.name).await?;
+        if all.is_empty() {
+            self.found.push(Kind::Warning(format!(
+                "keyspace {} has no base, so it cannot be restored",
+                self.name
+            )));
+        }
+        let mut intact = Vec::new();
+        for timeline in all {
+            match timeline {
+                Ok(timeline) => intact.push(timeline),
+                Err(error) => self.fail(&error),
+            }
+        }
+        Ok(intact)
+    }
+
+    async fn list(&mut self, io: &Io) -> Result<(), BackupError> {
+        let mut previous: Option<TimelineInfo> = None;
+        for timeline in self.timelines(io).await? {
+            let first = timeline.bases[0];
+            let is_before_gap = |one: &TimelineInfo| {
+                one.id.range == timeline.id.range && one.complete_ms < first.time_ms
+            };
+            self.found.push(Kind::Timeline(pb::BackupTimeline {
+                archive: self.open.id.0,
+                keyspace: self.name.clone(),
+                id: timeline.id.to_string(),
+                first_revision: first.revision,
+                last_revision: timeline.revision,
+                first_ms: first.time_ms,
+                last_ms: timeline.complete_ms.max(first.time_ms),
+                deleted_ms: timeline.deleted_ms,
+                gap_since_ms: previous.filter(is_before_gap).map(|one| one.complete_ms),
+            }));
+            previous = Some(timeline);
+        }
+        Ok(())
+    }
+
+    async fn verify(&mut self, io: &Io) -> Result<(), BackupError> {
+        let mut total = pb::BackupVerified { keyspace: self.name.clone(), ..Default::default() };
+        for timeline in self.timelines(io).await? {
+            let progress = |done, all| {
+                self.events.progress(|| format!("{}: {done} of {all} segments", self.name))
+            };
+            let verified = timeline.verify(io, progress).await?;
+            total.objects += verified.objects;
+            total.bytes = total.bytes.saturating_add(verified.bytes);
+            for error in &verified.errors {
+                self.fail(error);
+            }
+        }
+        // After damage, reading the state would only name an object again.
+        if self.found.is_empty() {
+            let point =
+                self.open.archive.resolve(io, &self.name, Moment::Newest, None).await?.point;
+            let keys = read_state(io, &self.name, &point, &self.events).await?.keys;
+            self.found.push(Kind::Verified(pb::BackupVerified {
+                revision: point.revision,
+                keys,
+                ..total
+            }));
+        }
+        Ok(())
+    }
+
+    async fn forget(&mut self, io: &Io) -> Result<(), BackupError> {
+        let timelines = self.open.archive.forget(io, &self.name).await?;
+        self.found.push(Kind::Forgotten(timelines as u64));
+        Ok(())
+    }
+}

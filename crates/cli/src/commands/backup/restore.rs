@@ -1,0 +1,186 @@
+//! `backup restore`: its options, and the calls that restore a continuous backup.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use proto::quoratepb::{self as pb, backup_event::Kind};
+
+use super::directory::restore::DirectoryRestore;
+use super::options::{MomentArgs, Source, SourceArgs};
+use super::receive;
+use crate::commands::Cluster;
+use crate::commands::keyspace::parse_boundary;
+use crate::exit::{Exit, Result};
+use crate::print::backup::{Report, archive_text, restored_text};
+use crate::print::print;
+
+/// Restore a keyspace, some of its keys, or a whole cluster
+///
+/// A keyspace returns with its keys, leases, users, settings, boundaries and rules. You can repeat the command after any failure: it waits
+/// for the jobs that it has begun, and keeps the keyspaces that it has restored.
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+Examples:
+  An earlier state, beside the running keyspace:
+  quorate backup restore shop --time 14:02 --as shop-old
+
+  Some old keys, into the running keyspace:
+  quorate backup restore shop --time 14:02 --prefix /orders/
+
+  A deleted keyspace:
+  quorate backup restore shop --reuse-name
+
+  A lost cluster, after you have started new nodes:
+  quorate backup restore --all --from s3://bucket/prod --encryption-key /etc/quorate/backup.key
+
+  A lost cluster, from a directory of `quorate backup save`:
+  quorate snapshot restore backup/default.db --data-dir new.data \\
+    --bump-revision 1000000000 --mark-compacted
+  quorate start --data-dir new.data
+  quorate backup restore --all --from backup --configure-default
+
+For a directory, the command needs about twice the size of the largest file in TMPDIR.")]
+pub(crate) struct RestoreArgs {
+    /// The name that the keyspace has in the backup
+    #[arg(required_unless_present = "all")]
+    pub(super) name: Option<String>,
+    /// Restore all keyspaces. The command continues after an error, and succeeds only if the cluster has each of them in the end
+    #[arg(long, requires = "from", conflicts_with_all = ["name", "new_name", "revision", "timeline"])]
+    all: bool,
+    /// With --all: keyspaces that the cluster need not have
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "name")]
+    pub(super) except: Vec<String>,
+    /// Give the restored keyspace this name, and no port
+    #[arg(long = "as", value_name = "NEW")]
+    pub(super) new_name: Option<String>,
+    #[command(flatten)]
+    moment: MomentArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Only write the old keys with this prefix into the running keyspace, as new revisions and not atomically. Keys whose lease has ended
+    /// are skipped. Write any byte as \xNN
+    #[arg(
+        long, value_parser = parse_boundary,
+        conflicts_with_all = ["all", "new_name", "bump_revision", "drop_constraints", "reuse_name", "anonymous", "replace"]
+    )]
+    prefix: Option<Bytes>,
+    /// With --prefix: also delete the keys that did not exist then
+    #[arg(long, requires = "prefix", conflicts_with_all = ["all", "new_name"])]
+    delete_newer: bool,
+    /// Raise the revision by this number and compact the history. Running watches then end, and their clients list again. With 0, revisions
+    /// are used again, and such watches can miss writes. A new cluster cannot know of restores and recoveries since the backup has ended:
+    /// add 3000000000 for each
+    #[arg(long, value_name = "N", default_value_t = etcd::REVISION_BUMP)]
+    pub(super) bump_revision: u64,
+    /// Leave out the constraints and leader preferences, for example after the loss of their region. The data may then be stored on any
+    /// node, and in the backups of the cluster
+    #[arg(long)]
+    pub(super) drop_constraints: bool,
+    /// Allow the name of a keyspace that was deleted in this cluster. Its certificates and ports give access to the restored one
+    #[arg(long)]
+    pub(super) reuse_name: bool,
+    /// Allow a state without authentication, although the cluster has it. Anyone who can connect can use it. --all needs this only for default
+    #[arg(long)]
+    pub(super) anonymous: bool,
+    /// Discard all keys and users that the keyspace default has now. Other keyspaces must be deleted instead
+    #[arg(long)]
+    replace: bool,
+    /// For a directory: give the existing keyspace default the settings, rules and boundaries that it has in the backup. With rules or
+    /// boundaries, it no longer gets a replica on each member
+    #[arg(long, conflicts_with = "name")]
+    pub(super) configure_default: bool,
+}
+
+impl RestoreArgs {
+    pub(super) async fn run(&self, cluster: &Cluster) -> Result<()> {
+        let mut selection = self.moment.selection(self.name.clone());
+        selection.archive = self.source.archive.map(|id| id.0);
+        match self.source.source()? {
+            Source::Directory(dir) => return self.restore_directory(cluster, dir).await,
+            Source::Store(location) => selection.location = Some(location),
+            Source::Targets => {}
+        }
+        if self.configure_default {
+            return Err(Exit::bad_args("only a directory needs --configure-default"));
+        }
+        let Some(prefix) = self.prefix.clone() else {
+            return self.create(cluster, selection).await;
+        };
+        // The newest state would only undo the writes of the last seconds.
+        if self.moment == MomentArgs::default() && selection.location.is_none() {
+            return Err(Exit::bad_args(
+                "--prefix needs a moment before the mistake: add --time or --revision",
+            ));
+        }
+        let request = pb::BackupWriteBackRequest {
+            selection: Some(selection),
+            prefix,
+            delete_newer: self.delete_newer,
+        };
+        print(
+            &receive(cluster.client.backup_write_back(&request).await?).await?.restored(),
+            cluster.style,
+        )
+    }
+
+    async fn restore_directory(&self, cluster: &Cluster, dir: &Path) -> Result<()> {
+        if self.moment != MomentArgs::default() || self.prefix.is_some() || self.replace {
+            return Err(Exit::bad_args(
+                "--revision, --time, --timeline, --prefix and --replace need the URL of a continuous backup",
+            ));
+        }
+        DirectoryRestore { dir, args: self }.run(cluster).await
+    }
+
+    async fn create(
+        &self,
+        Cluster { client, style }: &Cluster,
+        selection: pb::BackupSelection,
+    ) -> Result<()> {
+        // Afterwards, this client may no longer be an administrator.
+        let is_backed_up =
+            client.backup_targets(None).await?.iter().any(|target| target.is_of_cluster);
+        let request = pb::BackupRestoreRequest {
+            selection: Some(selection),
+            new_name: self.new_name.clone(),
+            except: self.except.clone(),
+            bump_revision: Some(self.bump_revision),
+            drop_constraints: self.drop_constraints,
+            reuse_name: self.reuse_name,
+            anonymous: self.anonymous,
+            replace_default: self.replace,
+        };
+        let mut events = client.backup_restore(&request).await?;
+        let mut report = Report::default();
+        while let Some(event) = events.next().await.map_err(interrupted)? {
+            match &event {
+                Kind::Archive(archive) => eprintln!("{}", archive_text(archive)),
+                Kind::Restored(restored) if self.all => eprint!("{}", restored_text(restored)),
+                _ => {}
+            }
+            report.add(event);
+        }
+        if !self.all {
+            return print(&report.restored(), *style);
+        }
+        print(&report.restored_all(), *style)?;
+        if !is_backed_up {
+            eprintln!(
+                "This cluster has no backup yet: run `quorate backup enable URL`. It can use the same URL"
+            );
+        }
+        report.check(
+            "the cluster lacks the data of",
+            "Remove the causes and repeat this command, or name these keyspaces in --except. If default has brought users, add --user",
+        )
+    }
+}
+
+fn interrupted(error: client::Error) -> Exit {
+    match error {
+        client::Error::Unknown(failure) => Exit::failed(format!(
+            "{failure}. Jobs that have begun continue: repeat this command to complete the restore"
+        )),
+        other => other.into(),
+    }
+}
