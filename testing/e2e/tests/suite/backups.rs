@@ -16,14 +16,14 @@ const MEMBER: &str = "--cert-file=@server.crt --key-file=@server.key --trusted-c
 const ADMINISTRATOR: &str = "--user=root:admin";
 
 /// A cluster with TLS, and the commands of its operator.
-struct Secure<'a> {
+pub(crate) struct Secure<'a> {
     files: &'a Files,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
 }
 
 impl<'a> Secure<'a> {
     /// Starts a cluster. `snapshot` is a tool with the command `snapshot restore`, and the file for it.
-    fn start(
+    pub(crate) fn start(
         files: &'a Files,
         mut program: Program,
         members: usize,
@@ -45,7 +45,7 @@ impl<'a> Secure<'a> {
     }
 
     /// A command of the administrator. `@` is the directory of the certificates, and options in `line` have priority.
-    fn command(&self, line: &str) -> Result<Command> {
+    pub(crate) fn command(&self, line: &str) -> Result<Command> {
         let running = self.cluster.servers.iter().filter(|server| server.is_running());
         let urls: Vec<String> = running.map(|server| server.settings.client_url()).collect();
         let mut command = Command::new(quorate()?.path);
@@ -61,25 +61,25 @@ impl<'a> Secure<'a> {
     }
 
     /// Runs the commands that are separated by semicolons. Returns what the last one prints.
-    fn run(&self, lines: &str) -> Result<String> {
+    pub(crate) fn run(&self, lines: &str) -> Result<String> {
         lines.split("; ").try_fold(String::new(), |_, line| output(&mut self.command(line)?))
     }
 
-    fn eventually(&self, line: &str) -> Result<String> {
+    pub(crate) fn eventually(&self, line: &str) -> Result<String> {
         let log = || self.cluster.servers[0].log_end();
         wait_for(line, TIMEOUT, || self.run(line).ok())
             .or_else(|_| self.run(line))
             .with_context(log)
     }
 
-    fn add_users(&self) -> Result<()> {
+    pub(crate) fn add_users(&self) -> Result<()> {
         self.run(
             "user add root:admin; user add app:secret; role add app; user grant-role app app",
         )?;
         self.run("role grant-permission app read k; auth enable; put k v").map(drop)
     }
 
-    fn check_users(&self) -> Result<()> {
+    pub(crate) fn check_users(&self) -> Result<()> {
         ensure!(self.eventually("get k --user=app:secret")? == "k\nv");
         refused(self.run("put k w --user=app:secret"), "permission denied")?;
         refused(self.run("get k --user=app:guess"), "authentication failed")

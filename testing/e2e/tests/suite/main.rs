@@ -5,6 +5,7 @@
 mod alerts;
 mod attribution;
 mod backup_limits;
+mod backup_commands;
 mod backups;
 mod bad_input;
 mod blackbox;
