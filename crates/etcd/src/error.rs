@@ -296,6 +296,8 @@ errors! {
     UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: the previous version cannot do this: upgrade all members, and run `quorate upgrade finalize`";
     /// The request names an earlier generation of its range. The catalog has the current descriptor.
     RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
+    /// A request of a backup names another version of its keyspace's protection. Clients never see this error.
+    ProtectionChanged: FailedPrecondition, Never, NotApplied, "quorate: the state of the backup has changed: read it again";
     /// Other ranges must check permissions for this write. The node sends it to the root, so clients never see this error.
     NeedsCoordinator: Unavailable, Later, NotApplied, "quorate: the request concerns several ranges";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts
@@ -325,6 +327,8 @@ errors! {
     ResponseTooLong: ResourceExhausted, Never, NotApplied, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
     WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this call would return too much: read fewer keys with it, or raise --client-memory-bytes";
+    /// The time precedes the first [commit time](crate::times) of a keyspace that has earlier revisions.
+    TimeUnknown: OutOfRange, Never, NotApplied, "quorate: the keyspace has no commit time that early (revisions from a snapshot have none): name a later time, or a revision";
     /// The call has waited too long for the rate limit of its keyspace.
     RateLimited: ResourceExhausted, Later, NotApplied, "quorate: the keyspace exceeds its rate limit: make fewer or smaller calls, or raise it with `quorate keyspace update --rate-limit`";
 }

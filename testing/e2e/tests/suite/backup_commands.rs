@@ -35,7 +35,9 @@ fn start<'a>(files: &'a Files, members: usize, flags: &str) -> Result<Secure<'a>
     let secure = Secure::start(files, program, members, None)?;
     secure.add_users()?;
     wait_for("the administrators", TIMEOUT, || secure.run("backup status --user=").err())?;
-    secure.run("keyspace create shop --split-at=p/m --root-password=tenant --replicas=1 --rate-limit=900")?;
+    secure.run(
+        "keyspace create shop --split-at=p/m --root-password=tenant --replicas=1 --rate-limit=900",
+    )?;
     Ok(secure)
 }
 
@@ -46,7 +48,9 @@ impl Secure<'_> {
 
     /// The progress follows the result.
     fn json(&self, line: &str) -> Result<Value> {
-        Ok(serde_json::from_str(self.run(&format!("{line} -w json"))?.lines().next().unwrap_or_default())?)
+        Ok(serde_json::from_str(
+            self.run(&format!("{line} -w json"))?.lines().next().unwrap_or_default(),
+        )?)
     }
 
     fn prints(&self, line: &str, expected: &str) -> Result<()> {
@@ -59,18 +63,25 @@ impl Secure<'_> {
     fn uploaded(&self, name: &str) -> Result<i64> {
         wait_for("the upload", TIMEOUT, || {
             let shown = self.json(&format!("keyspace show {name}")).ok()?;
-            shown["revision"].as_i64().filter(|&revision| revision > 0 && shown["backup"]["revision"] == revision)
+            shown["revision"]
+                .as_i64()
+                .filter(|&revision| revision > 0 && shown["backup"]["revision"] == revision)
         })
     }
 
     /// Deletes a keyspace, and waits until the index has noted that.
     fn delete(&self, name: &str) -> Result<()> {
         self.run(&format!("keyspace delete {name} --yes"))?;
-        wait_for("the index", TIMEOUT, || self.prints(&format!("backup list {name}"), "(deleted)").ok())
+        wait_for("the index", TIMEOUT, || {
+            self.prints(&format!("backup list {name}"), "(deleted)").ok()
+        })
     }
 
     fn archive(&self) -> Result<String> {
-        Ok(self.json("backup status")?["targets"][0]["archive"].as_str().context("no archive")?.to_owned())
+        Ok(self.json("backup status")?["targets"][0]["archive"]
+            .as_str()
+            .context("no archive")?
+            .to_owned())
     }
 
     /// The keys of `shop` or of a copy, each followed by its value.
@@ -80,7 +91,8 @@ impl Secure<'_> {
 }
 
 fn children(dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let mut paths =
+        fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)
 }
@@ -91,8 +103,13 @@ fn a_mistake_is_undone_through_every_node() {
     check((|| {
         let files = files()?;
         let secure = start(&files, 3, "--move-bytes-per-second=1048576")?;
-        secure.prints(&format!("backup enable {STORE} --interval=100ms"), "Keyspaces backed up: 2")?;
-        let grant = || anyhow::Ok(secure.shop("lease grant 3600")?.split(' ').nth(1).context("no lease")?.to_owned());
+        secure
+            .prints(&format!("backup enable {STORE} --interval=100ms"), "Keyspaces backed up: 2")?;
+        let grant = || {
+            anyhow::Ok(
+                secure.shop("lease grant 3600")?.split(' ').nth(1).context("no lease")?.to_owned(),
+            )
+        };
         let ended = grant()?;
         let live = grant()?;
         secure.shop(&format!("put p/a 1; put p/ended 1 --lease={ended}; put p/live 1 --lease={live}; put p/z 1; put q 1"))?;
@@ -106,10 +123,14 @@ fn a_mistake_is_undone_through_every_node() {
         for server in &secure.cluster.servers {
             secure.shop("del p/b p0; put p/new 2")?;
             let line = format!("{write_back} --endpoints={}", server.settings.client_url());
-            secure.prints(&line, "2 written, 1 unchanged, 0 deleted\nSkipped 1 whose lease has ended")?;
+            secure.prints(
+                &line,
+                "2 written, 1 unchanged, 0 deleted\nSkipped 1 whose lease has ended",
+            )?;
             assert_eq!(secure.keys("shop")?, "p/a 1 p/live 1 p/new 2 p/z 1 q 2");
         }
-        secure.prints(&format!("{write_back} --delete-newer"), "0 written, 3 unchanged, 1 deleted")?;
+        secure
+            .prints(&format!("{write_back} --delete-newer"), "0 written, 3 unchanged, 1 deleted")?;
         secure.shop(&format!("lease revoke {live}"))?;
         assert_eq!(secure.keys("shop")?, "p/a 1 p/z 1 q 2");
         secure.prints(&copy, "was already restored")?;
@@ -131,8 +152,15 @@ fn a_mistake_is_undone_through_every_node() {
         command.wait()?;
         began?;
         secure.prints(line, &format!("restored from revision {revision}"))?;
-        assert_eq!(secure.run("job list --all")?.matches("again").count(), 2, "the failed job, and one more");
-        ensure!(secure.json("get k --keyspace=again")?["header"]["revision"].as_i64() > Some(1_000_000_000));
+        assert_eq!(
+            secure.run("job list --all")?.matches("again").count(),
+            2,
+            "the failed job, and one more"
+        );
+        ensure!(
+            secure.json("get k --keyspace=again")?["header"]["revision"].as_i64()
+                > Some(1_000_000_000)
+        );
         Ok(())
     })());
 }
@@ -143,12 +171,19 @@ fn a_lost_cluster_returns_from_s3_as_quorate_or_as_etcd() {
     check((|| {
         let mut store = Seaweed::start()?;
         let files = files()?;
-        let access = format!("{} --credentials={} --encryption-key=@backup.key", store.https_url("prod"), store.credentials_file());
+        let access = format!(
+            "{} --credentials={} --encryption-key=@backup.key",
+            store.https_url("prod"),
+            store.credentials_file()
+        );
         let old = start(&files, 1, "--locality=region=eu")?;
         let port = e2e::ports::free()?;
         old.run(&format!("keyspace update shop --port={port} --constraint=region=eu; keyspace create gone open secret --anonymous"))?;
         store.wait_writable()?;
-        old.prints(&format!("backup disable --only=secret; backup enable {access} --interval=100ms"), "shop is not backed up")?;
+        old.prints(
+            &format!("backup disable --only=secret; backup enable {access} --interval=100ms"),
+            "shop is not backed up",
+        )?;
         old.prints("backup enable --allow-constrained", "Keyspaces backed up: 4")?;
         old.shop("put a 1; put q 1")?;
         old.uploaded("shop")?;
@@ -176,7 +211,12 @@ fn a_lost_cluster_returns_from_s3_as_quorate_or_as_etcd() {
         new.run(&format!("backup export default @default.db --from={access} {OFFLINE}"))?;
         drop(new);
         let etcdutl = etcd_tool(Version::V37, "etcdutl")?;
-        let theirs = Secure::start(&files, etcd(Version::V37)?, 1, Some((&etcdutl, &files.path("default.db"))))?;
+        let theirs = Secure::start(
+            &files,
+            etcd(Version::V37)?,
+            1,
+            Some((&etcdutl, &files.path("default.db"))),
+        )?;
         assert_eq!(theirs.json("get k")?["kvs"][0]["mod_revision"], 2);
         theirs.check_users()
     })());
@@ -195,7 +235,9 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
         }
         let timelines = files.path(&format!("store/{}/keyspaces/default", secure.archive()?));
         let segments = children(&children(&timelines)?[0].join("data"))?;
-        let [.., victim, last] = &segments[..] else { anyhow::bail!("too few segments: {segments:?}") };
+        let [.., victim, last] = &segments[..] else {
+            anyhow::bail!("too few segments: {segments:?}")
+        };
         let name = victim.strip_prefix(files.path("store"))?.display();
         let intact = fs::read(victim)?;
         for (content, problem) in [
@@ -204,7 +246,8 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
             (Some(fs::read(last)?), "was written under another name"),
             (Some(b"a holiday photo".to_vec()), "is not an object of a Quorate backup"),
         ] {
-            content.map_or_else(|| fs::remove_file(victim), |content| fs::write(victim, content))?;
+            content
+                .map_or_else(|| fs::remove_file(victim), |content| fs::write(victim, content))?;
             for command in [
                 "verify",
                 &format!("verify default --from={STORE} {OFFLINE}"),
@@ -212,16 +255,25 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
                 "restore default --revision=4 --prefix= --delete-newer",
                 "export default @default.db",
             ] {
-                refused(secure.run(&format!("backup {command}")), &format!("{name}: it {problem}"))?;
+                refused(
+                    secure.run(&format!("backup {command}")),
+                    &format!("{name}: it {problem}"),
+                )?;
             }
         }
         assert_eq!(secure.run("get a z")?, "k\nv\nx\n2");
         ensure!(!files.path("default.db").exists());
         refused(secure.run("backup list --from=file://@store"), "it is encrypted")?;
-        refused(secure.run("backup restore shop --as=x --from=file://@store --encryption-key=@other.key"), "another key")?;
+        refused(
+            secure
+                .run("backup restore shop --as=x --from=file://@store --encryption-key=@other.key"),
+            "another key",
+        )?;
 
         secure.run("backup restart --only=default")?;
-        wait_for("the new timeline", TIMEOUT, || secure.run("backup export default @default.db").ok())?;
+        wait_for("the new timeline", TIMEOUT, || {
+            secure.run("backup export default @default.db").ok()
+        })?;
         fs::write(victim, intact)?;
         secure.prints("backup verify", "default is intact")?;
         refused(secure.run("backup restore default --revision=3"), "--replace")?;
@@ -250,7 +302,8 @@ fn two_clusters_share_a_url() {
         second.run(&format!("backup restore unique --from={STORE}; backup restore shop --as=theirs --from={STORE} --archive={archive}"))?;
         assert_eq!([second.keys("unique")?, second.keys("theirs")?], ["a first"; 2]);
 
-        let forget = format!("backup forget shop --yes --from={STORE} --archive={archive} {OFFLINE}");
+        let forget =
+            format!("backup forget shop --yes --from={STORE} --archive={archive} {OFFLINE}");
         wait_for("the index", TIMEOUT, || first.prints("backup list", "complete up to").ok())?;
         refused(first.run(&forget), "still backed up")?;
         first.delete("shop")?;
@@ -272,11 +325,18 @@ fn only_administrators_decide_where_data_goes() {
         let secure = start(&files, 1, "--audit-log=@audit")?;
         refused(secure.run("backup enable file://@absent"), "absent")?;
         refused(secure.run(&format!("backup enable s3://bucket?secret={SECRET}")), "Error")?;
-        secure.run(&format!("backup enable {STORE} --interval=100ms; backup enable --retention=2d"))?;
+        secure.run(&format!(
+            "backup enable {STORE} --interval=100ms; backup enable --retention=2d"
+        ))?;
         refused(secure.run("backup enable file://@store/"), "add --encryption-key")?;
         secure.prints("backup status", "interval 100ms, retention 2d")?;
-        for method in ["Configure", "TargetList", "List", "Verify", "Forget", "Restore", "WriteBack"] {
-            ensure!(call_anonymously(&secure, &files, method)?.contains("user name is empty"), "{method}");
+        for method in
+            ["Configure", "TargetList", "List", "Verify", "Forget", "Restore", "WriteBack"]
+        {
+            ensure!(
+                call_anonymously(&secure, &files, method)?.contains("user name is empty"),
+                "{method}"
+            );
         }
         refused(secure.run("backup status --user=app:secret"), "permission denied")?;
 
@@ -284,16 +344,32 @@ fn only_administrators_decide_where_data_goes() {
         secure.shop("put a 1")?;
         secure.run("backup enable --only=shop")?;
         wait_for("the gap", TIMEOUT, || secure.prints("backup list shop", " gap ").ok())?;
-        secure.run("backup enable file://@own --only=shop --interval=100ms; backup restore shop --as=copy")?;
+        secure.run(
+            "backup enable file://@own --only=shop --interval=100ms; backup restore shop --as=copy",
+        )?;
         secure.uploaded("copy")?;
-        refused(secure.run(&format!("backup list copy --from={STORE}")), "no backup of keyspace copy")?;
+        refused(
+            secure.run(&format!("backup list copy --from={STORE}")),
+            "no backup of keyspace copy",
+        )?;
         refused(secure.run("backup forget shop --yes"), "still backed up")?;
         refused(secure.run("backup disable --url=file://@own"), "no unused target")?;
-        secure.prints("keyspace delete shop copy --yes; backup forget shop --yes", "Timelines erased: 3")?;
-        secure.prints("backup disable --url=file://@own; backup disable; backup status", "No keyspace is backed up")?;
+        secure.prints(
+            "keyspace delete shop copy --yes; backup forget shop --yes",
+            "Timelines erased: 3",
+        )?;
+        secure.prints(
+            "backup disable --url=file://@own; backup disable; backup status",
+            "No keyspace is backed up",
+        )?;
 
-        let audit = wait_for("the audit log", TIMEOUT, || fs::read_to_string(files.path("audit")).ok().filter(|text| text.contains("copy")))?;
-        ensure!(audit.lines().any(|line| line.contains("BackupRestore") && line.contains("\"root\"")), "{audit}");
+        let audit = wait_for("the audit log", TIMEOUT, || {
+            fs::read_to_string(files.path("audit")).ok().filter(|text| text.contains("copy"))
+        })?;
+        ensure!(
+            audit.lines().any(|line| line.contains("BackupRestore") && line.contains("\"root\"")),
+            "{audit}"
+        );
         ensure!(audit.contains("s3://bucket") && !audit.contains(SECRET), "{audit}");
         Ok(())
     })());
@@ -304,8 +380,13 @@ fn call_anonymously(secure: &Secure<'_>, files: &Files, method: &str) -> Result<
     fs::write(files.path("request"), [0; 5])?;
     let mut curl = std::process::Command::new("curl");
     curl.args(files.flags("--silent --http2 --noproxy * --dump-header - --cacert @ca.crt --cert @alice.crt --key @alice.key"));
-    curl.args(files.flags("--header content-type:application/grpc --request POST --upload-file @request"));
-    e2e::shell::output(curl.arg(format!("{}/quoratepb.Backups/Backup{method}", secure.cluster.servers[0].settings.client_url())))
+    curl.args(
+        files.flags("--header content-type:application/grpc --request POST --upload-file @request"),
+    );
+    e2e::shell::output(curl.arg(format!(
+        "{}/quoratepb.Backups/Backup{method}",
+        secure.cluster.servers[0].settings.client_url()
+    )))
 }
 
 #[test]
@@ -316,10 +397,19 @@ fn the_same_commands_read_a_single_backup() {
         let secure = start(&files, 1, "")?;
         secure.shop("put a 1; put q 1")?;
         assert_eq!(secure.json("backup save @saved")?["keyspaces"][1]["revision"], 3);
-        assert_eq!(secure.json(&format!("backup list shop --from=@saved {OFFLINE}"))?["keyspaces"][0]["revision"], 3);
+        assert_eq!(
+            secure.json(&format!("backup list shop --from=@saved {OFFLINE}"))?["keyspaces"][0]["revision"],
+            3
+        );
         refused(secure.run("backup restore shop --from=@saved"), "--as NEW")?;
-        refused(secure.run("backup restore shop --from=@saved --as=copy --revision=2"), "continuous backup")?;
-        secure.prints("backup restore shop --from=@saved --as=copy", "copy restored from revision 3")?;
+        refused(
+            secure.run("backup restore shop --from=@saved --as=copy --revision=2"),
+            "continuous backup",
+        )?;
+        secure.prints(
+            "backup restore shop --from=@saved --as=copy",
+            "copy restored from revision 3",
+        )?;
         secure.prints("backup restore shop --from=@saved --as=copy", "already restored")?;
         assert_eq!(secure.keys("copy")?, "a 1 q 1");
         secure.prints("backup verify --from=@saved", "intact")?;

@@ -4,8 +4,8 @@
 
 mod alerts;
 mod attribution;
-mod backup_limits;
 mod backup_commands;
+mod backup_limits;
 mod backups;
 mod bad_input;
 mod blackbox;
@@ -39,6 +39,7 @@ mod links;
 mod memory;
 mod migration;
 mod nodes;
+mod object_stores;
 mod partial;
 mod patroni;
 mod paused;

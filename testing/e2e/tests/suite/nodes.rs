@@ -200,10 +200,7 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         let backup = cluster.file("backup");
         run(
             &main,
-            &format!(
-                "keyspace update a --constraint region=us; backup save {}",
-                backup.display()
-            ),
+            &format!("keyspace update a --constraint region=us; backup save {}", backup.display()),
         )?;
         run(&main, "keyspace delete a --yes")?;
         restore(&backup, &cluster.servers[0].settings.endpoint())?;

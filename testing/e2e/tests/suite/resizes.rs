@@ -284,7 +284,10 @@ fn a_keyspace_grows_over_six_nodes_by_itself() {
             .with_context(|| cluster.servers.iter().map(|one| one.log_end()).collect::<String>())?;
         drop(cluster);
         let other = Cluster::start(&quorate()?, 1)?;
-        run(&other.endpoints(), &format!("backup restore --all --from {}", backup.path().display()))?;
+        run(
+            &other.endpoints(),
+            &format!("backup restore --all --from {}", backup.path().display()),
+        )?;
         ensure!(hash(&other)? == expected && data_ranges(&other)?.len() >= ranges.len());
         Ok(())
     })());

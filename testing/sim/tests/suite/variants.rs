@@ -56,7 +56,7 @@ mod every_variant_is_caught {
         resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
         repeats_after_lost_connection: "RepeatsAfterLostConnection", 1..=100;
         repeats_in_next_term: "RepeatsInNextTerm", 22..=121;
-        never_relays: "NeverRelays", 12..=211;
+        never_relays: "NeverRelays", 201..=400;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
         alarms_for_one_dead_node: "AlarmsForOneDeadNode", 10..=209;
         hides_full_disks: "HidesFullDisks", 127..=526;
@@ -94,6 +94,22 @@ mod every_variant_is_caught {
         trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 1..=400;
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
         ends_merge_before_last_step: "EndsMergeBeforeLastStep", 33..=232;
+    }
+
+    /// A new leader uses its clock, although that is behind the one of its predecessor.
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn forgets_latest_commit_time() {
+        let mut search = Search::new("commit times");
+        search.variant("ForgetsLatestCommitTime", None, 1..=100, |seed| {
+            match sim::run(&Plan::draw(seed), Detail::Nothing).violation {
+                Some(found) if found.rule == "commit times never decrease" => {
+                    Err(found.to_string())
+                }
+                _ => Ok(()),
+            }
+        });
+        search.end();
     }
 
     /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
