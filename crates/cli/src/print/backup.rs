@@ -150,7 +150,11 @@ impl Report {
                 self.warnings.push(text);
             }
             Kind::Failure(failure) => {
-                eprintln!("{}: {}", failure.subject, failure.error.trim_start_matches("quorate: "));
+                eprintln!(
+                    "{}: {}",
+                    failure.subject,
+                    failure.error.trim_start_matches("quorate: refused: ")
+                );
                 self.failures.push(failure);
             }
             Kind::Archive(archive) => self.archives.push(archive),

@@ -324,7 +324,10 @@ fn only_administrators_decide_where_data_goes() {
         let files = files()?;
         let secure = start(&files, 1, "--audit-log=@audit")?;
         refused(secure.run("backup enable file://@absent"), "absent")?;
-        refused(secure.run(&format!("backup enable s3://bucket?secret={SECRET}")), "Error")?;
+        refused(
+            secure.run(&format!("backup enable s3://bucket?secret={SECRET} --credentials=@absent")),
+            "Error",
+        )?;
         secure.run(&format!(
             "backup enable {STORE} --interval=100ms; backup enable --retention=2d"
         ))?;

@@ -65,7 +65,7 @@ pub(crate) struct RestoreArgs {
     )]
     prefix: Option<Bytes>,
     /// With --prefix: also delete the keys that did not exist then
-    #[arg(long, requires = "prefix", conflicts_with_all = ["all", "new_name"])]
+    #[arg(long)]
     delete_newer: bool,
     /// Raise the revision by this number and compact the history. Running watches then end, and their clients list again. With 0, revisions
     /// are used again, and such watches can miss writes. A new cluster cannot know of restores and recoveries since the backup has ended:
@@ -93,6 +93,10 @@ pub(crate) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) async fn run(&self, cluster: &Cluster) -> Result<()> {
+        // Clap does not require an option that conflicts with a given one.
+        if self.delete_newer && self.prefix.is_none() {
+            return Err(Exit::bad_args("--delete-newer needs --prefix"));
+        }
         let mut selection = self.moment.selection(self.name.clone());
         selection.archive = self.source.archive.map(|id| id.0);
         match self.source.source()? {
