@@ -294,7 +294,7 @@ mod tests {
         for seed in 0..100 {
             let random = &mut Pcg64::seed_from_u64(seed);
             let span = KeySpan::prefix(if random.random() { b"1/" } else { b"" });
-            let deletes_newer = random.random();
+            let deletes_newer: bool = random.random();
             let mut old = random_keys(random, ENDED_LEASE);
             old.retain(|key, _| span.contains(key));
             let mut current = random_keys(random, ENDED_LEASE - 1);
