@@ -32,7 +32,7 @@ use crate::kv::budget::{Budget, SEARCH_BYTES, spend_bytes};
 use crate::kv::delete::Deleted;
 use crate::kv::overlay::Overlay;
 use crate::kv::write_batch::{
-    NUMBERS_BYTES, WriteBatch, change_bytes, position_bytes, row_bytes, span_bytes,
+    KEEP_FROM_BYTES, NUMBERS_BYTES, WriteBatch, change_bytes, position_bytes, row_bytes, span_bytes,
 };
 use crate::limits::Limits;
 use crate::meta;
@@ -555,6 +555,7 @@ impl<'a> Draft<'a> {
         assert!(self.compacted <= revision && revision <= self.base, "the revision can be read");
         assert!(self.kept() < revision, "the compaction is new, or has waited");
         self.keep_from = keep_from;
+        self.bytes += KEEP_FROM_BYTES;
         self.compact = Some(revision);
     }
 

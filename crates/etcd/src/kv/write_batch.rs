@@ -167,8 +167,11 @@ pub fn revision_bump(amount: u64) -> Bytes {
     out.into()
 }
 
-/// The maximum size of a write batch without its changes and rows: five numbers.
-pub(crate) const NUMBERS_BYTES: usize = 5 * 11;
+/// The maximum size of a write batch without its changes and rows: four numbers.
+pub(crate) const NUMBERS_BYTES: usize = 4 * 11;
+
+/// What a compaction adds if it keeps history.
+pub(crate) const KEEP_FROM_BYTES: usize = 11;
 
 /// The size of a change. `bytes` is the length of the version or of the deleted key.
 pub(crate) fn change_bytes(bytes: usize) -> usize {
@@ -312,6 +315,7 @@ impl WriteBatch {
         let spans = self.span_deletions().into_iter().flat_map(|deletions| &deletions.spans);
         let spans = spans.map(|one| span_bytes(&one.span) + position_bytes(one.position));
         NUMBERS_BYTES
+            + self.keep_from.map_or(0, |_| KEEP_FROM_BYTES)
             + self.preamble.as_ref().map_or(0, |preamble| field_bytes(preamble.encoded_len()))
             + changes.chain(rows).chain(spans).sum::<usize>()
     }
