@@ -267,7 +267,8 @@ impl Client {
         // A tenant makes these calls in its own keyspace.
         let is_of_tenant = path.starts_with("/quoratepb.Clients/")
             && self.keyspace.as_ref().is_some_and(|name| name != "default");
-        if config.user.is_some() && path.starts_with("/quoratepb.") && !is_of_tenant {
+        let is_in_keyspace = is_of_tenant || path.starts_with("/quoratepb.Times/");
+        if config.user.is_some() && path.starts_with("/quoratepb.") && !is_in_keyspace {
             let catalog = self.in_keyspace(CATALOG);
             match catalog.token.get(config, catalog.keyspace.as_ref(), connection).await {
                 // The catalog knows no other users. With their own tokens, they learn what they lack.
