@@ -38,7 +38,7 @@ fn parse_at<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, String> {
 }
 
 /// A duration, which may begin with days: `2d12h`.
-fn parse_age(text: &str) -> Option<Duration> {
+pub(super) fn parse_age(text: &str) -> Option<Duration> {
     let Some((days, rest)) = text.split_once('d') else { return etcd::parse_duration(text).ok() };
     let hours = days.parse::<u64>().ok()?.checked_mul(24)?;
     etcd::parse_duration(&format!("{hours}h{rest}")).ok()

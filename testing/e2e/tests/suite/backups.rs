@@ -16,14 +16,14 @@ const MEMBER: &str = "--cert-file=@server.crt --key-file=@server.key --trusted-c
 const ADMINISTRATOR: &str = "--user=root:admin";
 
 /// A cluster with TLS, and the commands of its operator.
-struct Secure<'a> {
+pub(crate) struct Secure<'a> {
     files: &'a Files,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
 }
 
 impl<'a> Secure<'a> {
     /// Starts a cluster. `snapshot` is a tool with the command `snapshot restore`, and the file for it.
-    fn start(
+    pub(crate) fn start(
         files: &'a Files,
         mut program: Program,
         members: usize,
@@ -45,7 +45,7 @@ impl<'a> Secure<'a> {
     }
 
     /// A command of the administrator. `@` is the directory of the certificates, and options in `line` have priority.
-    fn command(&self, line: &str) -> Result<Command> {
+    pub(crate) fn command(&self, line: &str) -> Result<Command> {
         let running = self.cluster.servers.iter().filter(|server| server.is_running());
         let urls: Vec<String> = running.map(|server| server.settings.client_url()).collect();
         let mut command = Command::new(quorate()?.path);
@@ -61,25 +61,25 @@ impl<'a> Secure<'a> {
     }
 
     /// Runs the commands that are separated by semicolons. Returns what the last one prints.
-    fn run(&self, lines: &str) -> Result<String> {
+    pub(crate) fn run(&self, lines: &str) -> Result<String> {
         lines.split("; ").try_fold(String::new(), |_, line| output(&mut self.command(line)?))
     }
 
-    fn eventually(&self, line: &str) -> Result<String> {
+    pub(crate) fn eventually(&self, line: &str) -> Result<String> {
         let log = || self.cluster.servers[0].log_end();
         wait_for(line, TIMEOUT, || self.run(line).ok())
             .or_else(|_| self.run(line))
             .with_context(log)
     }
 
-    fn add_users(&self) -> Result<()> {
+    pub(crate) fn add_users(&self) -> Result<()> {
         self.run(
             "user add root:admin; user add app:secret; role add app; user grant-role app app",
         )?;
         self.run("role grant-permission app read k; auth enable; put k v").map(drop)
     }
 
-    fn check_users(&self) -> Result<()> {
+    pub(crate) fn check_users(&self) -> Result<()> {
         ensure!(self.eventually("get k --user=app:secret")? == "k\nv");
         refused(self.run("put k w --user=app:secret"), "permission denied")?;
         refused(self.run("get k --user=app:guess"), "authentication failed")
@@ -128,7 +128,7 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
             "keyspace create a --root-password tenant --quota 5MB --rate-limit 900 --replicas 1",
         )?;
         old.run("keyspace create b c --anonymous; put k a --keyspace a --user=root:tenant")?;
-        old.run("put k b --keyspace b; put k c --keyspace c; keyspace backup @backup")?;
+        old.run("put k b --keyspace b; put k c --keyspace c; backup save @backup")?;
         drop(old);
 
         let default = files.path("backup/default.db");
@@ -137,13 +137,13 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
         // The first snapshot is lost, and the second keyspace exists without its data.
         std::fs::rename(files.path("backup/a.db"), files.path("a.db"))?;
         new.run("keyspace create b --anonymous")?;
-        refused(new.run("keyspace restore-all @backup"), "lacks the data of a,b.")?;
+        refused(new.run("backup restore --all --from @backup"), "lacks the data of a,b.")?;
         assert_eq!(new.run("get k --keyspace c")?, "k\nc");
         std::fs::rename(files.path("a.db"), files.path("backup/a.db"))?;
         new.run("put k later --keyspace c")?;
         new.run("put other 1 --keyspace b")?;
-        refused(new.run("keyspace restore-all @backup"), "another keyspace has this name")?;
-        let again = new.run("keyspace restore-all @backup --except b")?;
+        refused(new.run("backup restore --all --from @backup"), "another keyspace has this name")?;
+        let again = new.run("backup restore --all --from @backup --except b")?;
         assert_eq!(again, "Keyspaces restored: 0, already present: 3");
         assert_eq!(new.run("get k --keyspace c")?, "k\nlater");
         assert_eq!(new.run("get k --keyspace a --user=root:tenant")?, "k\na");
@@ -173,10 +173,10 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         for key in 0..20 {
             secure.run(&format!("put {key} {} --keyspace a", "v".repeat(100_000)))?;
         }
-        secure.run("keyspace backup @backup; keyspace delete a --yes")?;
+        secure.run("backup save @backup; keyspace delete a --yes")?;
 
         let first = secure.cluster.servers[0].settings.client_url();
-        let line = format!("keyspace restore-all @backup --reuse-names --endpoints {first}");
+        let line = format!("backup restore --all --from @backup --reuse-name --endpoints {first}");
         let mut restore = secure.command(&line)?.stdout(Stdio::null()).spawn()?;
         let is_incomplete = |list: &String| list.contains("incomplete");
         let began = wait_for("the load", TIMEOUT, || {
@@ -188,9 +188,9 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         began?;
 
         secure.eventually("put k v")?;
-        refused(secure.run("keyspace backup @partial"), "Left out a: it is incomplete")?;
-        refused(secure.run("keyspace restore-all @partial"), "the backup has left it out")?;
-        let restored = secure.run("keyspace restore-all @backup --reuse-names")?;
+        refused(secure.run("backup save @partial"), "Left out a: it is incomplete")?;
+        refused(secure.run("backup restore --all --from @partial"), "the backup has left it out")?;
+        let restored = secure.run("backup restore --all --from @backup --reuse-name")?;
         ensure!(restored.starts_with("Keyspaces restored: 1,"), "{restored}");
         assert_eq!(
             json(secure.run("get 19 --keyspace a -w json"))?["header"]["revision"],
@@ -294,7 +294,7 @@ fn an_etcd_moves_into_many_ranges_and_back() {
             "keyspace restore whole @etcd.db; keyspace restore split @etcd.db --split-at g,n,t",
         )?;
         ours.run("keyspace copy whole divided --split-at c,p; keyspace copy split other --split-at b,h,i,x")?;
-        ours.run("keyspace copy other joined; keyspace backup @backup")?;
+        ours.run("keyspace copy other joined; backup save @backup")?;
         let url = ours.cluster.servers[0].settings.client_url();
         ours.run(&format!("snapshot save @saved.db --keyspace other --endpoints {url}"))?;
         ensure!(versions(&files.path("saved.db"))? == original);
@@ -331,9 +331,9 @@ fn a_split_keyspace_is_restored_with_its_boundaries_and_survives_on_one_node() {
         )?;
         let lease = secure.add_history("--keyspace a")?;
         let hash = secure.hash_kv("--keyspace a")?;
-        secure.run("keyspace backup @backup; keyspace delete a --yes; keyspace restore-all @backup --reuse-names")?;
+        secure.run("backup save @backup; keyspace delete a --yes; backup restore --all --from @backup --reuse-name")?;
         assert_eq!(secure.hash_kv("--keyspace a")?, hash);
-        secure.run("keyspace backup @again")?;
+        secure.run("backup save @again")?;
         let manifest = json(Ok(std::fs::read_to_string(files.path("again/backup.json"))?))?;
         assert_eq!(manifest["keyspaces"][0]["split_at"].to_string(), r#"["g","n","t"]"#);
 
