@@ -24,7 +24,9 @@ async function read(keyspace, key, options, signal) {
 async function readWithTimes(keyspace, key, options, signal) {
   const kv = await read(keyspace, key, options, signal);
   if (!kv) return kv;
-  const found = await call(keyspace, 'times/commits', { revisions: [kv.create_revision, kv.mod_revision], serializable: true }, signal);
+  const request = { revisions: [kv.create_revision, kv.mod_revision], serializable: true };
+  // A learner refuses this call, but can still show the value.
+  const found = await call(keyspace, 'times/commits', request, signal).catch(() => ({ times_ms: [0, 0] }));
   const [createdMs, changedMs] = found.times_ms.map(Number);
   return { ...kv, createdMs, changedMs };
 }

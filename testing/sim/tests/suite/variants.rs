@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use broken::Search;
+use sim::plan::{Event, Fault, Planned};
 use sim::{Detail, Plan, variants};
 
 /// Searches for a seed with which the simulator reveals a variant.
@@ -101,8 +102,16 @@ mod every_variant_is_caught {
     #[ignore = "night: searches for seeds"]
     fn forgets_latest_commit_time() {
         let mut search = Search::new("commit times");
-        search.variant("ForgetsLatestCommitTime", None, 1..=100, |seed| {
-            match sim::run(&Plan::draw(seed), Detail::Nothing).violation {
+        search.variant("ForgetsLatestCommitTime", None, 1..=20, |seed| {
+            // The others would outvote a single clock, so all go back.
+            let mut plan = Plan::draw(seed);
+            let at_us = plan.events[plan.events.len() / 3].at_us;
+            for at in 0..plan.profile.members {
+                let jump = Fault::ClockJump { at, wall_s: -200_000, monotonic_us: 0 };
+                plan.events.push(Planned { at_us, event: Event::Fault(jump) });
+            }
+            plan.events.sort_by_key(|planned| planned.at_us);
+            match sim::run(&plan, Detail::Nothing).violation {
                 Some(found) if found.rule == "commit times never decrease" => {
                     Err(found.to_string())
                 }
