@@ -234,7 +234,13 @@ impl Archive {
                 Err(error) if is_wanted || !error.is_damage() => return Err(error),
                 _ => continue,
             };
-            highest_revision = highest_revision.max(extent.revision);
+            // Clients may also have seen the revisions after the last base.
+            let last_revision = match extent.clone().with_end(io).await {
+                Ok(whole) => whole.revision,
+                Err(error) if error.is_damage() => extent.revision,
+                Err(error) => return Err(error),
+            };
+            highest_revision = highest_revision.max(last_revision);
             if is_wanted && let Some(found) = extent.resolve(io, moment).await? {
                 return Ok(Resolved {
                     highest_revision: highest_revision.max(found.point.revision),

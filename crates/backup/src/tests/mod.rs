@@ -34,6 +34,16 @@ fn every_revision_and_time_is_restored_despite_failures() {
 }
 
 #[test]
+fn an_earlier_moment_knows_the_last_revision() {
+    let mut world = World::new(1);
+    world.put("early");
+    let early = world.machine.view().revision().0;
+    world.put("late");
+    world.idle(5);
+    assert_eq!(world.resolve(Moment::Revision(early)).unwrap().highest_revision, early + 1);
+}
+
+#[test]
 fn data_ranges_together_have_all_keys() {
     let mut world = World::new(1);
     world.busy(40);

@@ -216,6 +216,7 @@ mod tests {
         // Only administrators multiply these.
         "data ranges in a cluster",
         "running [jobs]",
+        "calls that list, verify, erase or restore backups",
         "problems of one kind",
         "record of the names of deleted",
         // These need certificates. The tests of TLS have them.
