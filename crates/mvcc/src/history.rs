@@ -49,17 +49,6 @@ impl View {
             found.map(|Found { key, revision, record }| KeyVersion { key, revision, record })
         }))
     }
-
-    /// All versions that can be read, without tombstones: in key order, and the newest version of a key first. This reads
-    /// each block of the engine once, so it is much faster than reading all [events](View::events).
-    ///
-    /// # Errors
-    /// Those of the engine. The iterator returns them, too; do not continue then.
-    pub fn versions(&self) -> Result<impl Iterator<Item = Result<Record, ReadError>>, ReadError> {
-        let mut history = History::new(self.levels(), self.compacted(), self.revision())?;
-        let all = std::iter::from_fn(move || history.next().map_err(ReadError::from).transpose());
-        Ok(all.filter_map(|found| found.map(|found| found.record).transpose()))
-    }
 }
 
 enum Source<'a> {

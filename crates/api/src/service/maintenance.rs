@@ -272,7 +272,7 @@ pub(crate) async fn snapshot(
             pacer.resume();
             Ok(())
         };
-        let pages = source.pages(&*pacer)?;
+        let pages = source.pages(&*pacer);
         if as_pages {
             return snapshot::page_chunks(&source.view, pages, description, chunk_bytes, &mut send);
         }

@@ -4,11 +4,9 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use catalog::Catalog as _;
 use etcd::Error;
-use etcd::split::history::{
-    Cut, HOLD_TIME, HistoryEvent, HistoryPage, HistoryVersion, HoldQuery, Reader, Source,
-};
+use etcd::split::history::{Cut, HOLD_TIME, HistoryPage, HoldQuery, Reader, Source};
 use etcd::split::{DataSpan, Layout, Query};
-use mvcc::{EventCommit, EventKey, ReadError, Record, View};
+use mvcc::View;
 use node::{Handle, Pacer};
 use tokio::sync::{oneshot, watch};
 
@@ -123,10 +121,12 @@ async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Resul
 
 impl HistorySource {
     /// The iterator blocks.
-    pub(crate) fn pages<'a>(&'a self, pacer: &'a dyn Pacer) -> Result<Pages<'a>, Error> {
-        let Some(ranges) = &self.ranges else { return local_pages(&self.view) };
+    pub(crate) fn pages<'a>(&'a self, pacer: &'a dyn Pacer) -> Pages<'a> {
+        let Some(ranges) = &self.ranges else {
+            return Box::new(Reader::pages_of(&self.view, DataSpan::default()));
+        };
         let reader = Reader::new(Cut::of(&self.view), ranges.sources.clone(), DataSpan::default());
-        Ok(Box::new(reader.pages(
+        Box::new(reader.pages(
             move |source, query| {
                 pacer.pause();
                 let page = ranges.ask(source, source.query(query))?;
@@ -134,36 +134,6 @@ impl HistorySource {
                 Ok(page)
             },
             || ranges.current(),
-        )))
+        ))
     }
-}
-
-/// The history of a keyspace with one range. It does not use the queries for data ranges, because each of their pages must search for
-/// its start, and needs a hold in the core. It leaves out the tombstones, which a database takes from the events.
-fn local_pages(view: &View) -> Result<Pages<'_>, Error> {
-    let versions = view.versions()?.map(|record| {
-        let Record { mod_revision, encoded, .. } = record?;
-        let mut page = HistoryPage::default();
-        page.versions.push(HistoryVersion {
-            revision: mod_revision.0,
-            deleted: false,
-            content: encoded,
-        });
-        Ok(page)
-    });
-    let mut parts = view.events(view.compacted()..=view.revision())?;
-    let events = std::iter::from_fn(move || parts.next_keys().transpose()).map(|part| {
-        let EventCommit { revision, changes, .. } = part.map_err(ReadError::from)?;
-        let event = |EventKey { key, deleted, position }| HistoryEvent {
-            revision: revision.0,
-            deleted,
-            key,
-            position,
-            ..HistoryEvent::default()
-        };
-        let mut page = HistoryPage::default();
-        page.events.extend(changes.into_iter().map(event));
-        Ok(page)
-    });
-    Ok(Box::new(versions.chain(events)))
 }

@@ -8,6 +8,7 @@ use prost::Message;
 use super::Cut;
 use crate::error::Error;
 use crate::split::DataSpan;
+use crate::split::events::HINT_BYTES_MAX;
 
 /// A page ends with the item at which it reaches this size. Tests fill many pages.
 pub(super) const PAGE_BYTES_MAX: usize = if cfg!(test) { 3 * ITEM_BYTES } else { 512 << 10 };
@@ -58,7 +59,7 @@ pub struct HoldQuery {
 pub(super) struct Cursor {
     #[prost(int64, tag = "1")]
     revision: i64,
-    /// Of a version.
+    /// Of a version. That of an event may be absent; with it, the next page continues faster within a large deletion.
     #[prost(bytes = "bytes", tag = "2")]
     pub(super) key: Bytes,
     /// Of an event: the number of earlier ones in its commit, and the amount by which its position was raised.
@@ -224,6 +225,9 @@ impl HistoryQuery {
         let start = self.after.clone().unwrap_or(Cursor { revision: first.0, ..Cursor::default() });
         let mut parts =
             view.events_from(EventPosition::new(Revision(start.revision), start.offset), last)?;
+        if !start.key.is_empty() {
+            parts = parts.at_key(&start.key);
+        }
         let span = self.span.keys();
         let mut raised = start.raised;
         let mut previous = None::<EventKey>;
@@ -257,7 +261,11 @@ impl HistoryQuery {
                     skipped += 1;
                 }
                 if bytes >= bytes_max || skipped >= SKIPPED_MAX {
-                    page.last = Some(Cursor { revision, offset, raised, key: Bytes::new() });
+                    let hint = previous
+                        .map(|last| last.key)
+                        .filter(|key| offset > 0 && key.len() <= HINT_BYTES_MAX);
+                    page.last =
+                        Some(Cursor { revision, offset, raised, key: hint.unwrap_or_default() });
                     return Ok(page);
                 }
             }
