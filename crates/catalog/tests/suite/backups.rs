@@ -67,7 +67,9 @@ fn a_constrained_prefix_needs_its_own_target_or_a_permission() {
     let is_assigned = |leader: &Leader| {
         let rules = Rules { constraints: vec!["region=eu".to_owned()], ..Rules::default() };
         let prefix_rules = vec![PrefixRules { prefix: "eu/".into(), rules: Some(rules) }];
-        assignment(leader, &Keyspace { prefix_rules, ..record(leader, "shop") }).is_some()
+        let mut keyspace = record(leader, "shop");
+        keyspace.prefix_rules = prefix_rules;
+        assignment(leader, &keyspace).is_some()
     };
     for remedy in [permission, change(Enable, Some("shop"), Some(OWN))] {
         let mut leader = protected();
@@ -114,7 +116,9 @@ fn a_split_keyspace_pauses_from_a_recovery_to_its_bump() {
     let create = KeyspaceChange::new(KeyspaceAction::Create, "split");
     leader.request(KeyspaceChange { split_at: vec!["m".into()], ..create }).unwrap();
     let is_paused = |(recoveries, bumped_recoveries)| {
-        let keyspace = Keyspace { recoveries, bumped_recoveries, ..record(&leader, "split") };
+        let mut keyspace = record(&leader, "split");
+        keyspace.recoveries = recoveries;
+        keyspace.bumped_recoveries = bumped_recoveries;
         Backups::is_paused(&leader.view(), &keyspace).unwrap()
     };
     assert_eq!([(0, 0), (1, 0), (1, 1)].map(is_paused), [false, true, false]);
