@@ -101,6 +101,12 @@ impl Archive {
         self.index.complete_ms
     }
 
+    /// Before this time, [`Archive::has_existed`] can miss keyspaces, because their timelines have expired.
+    #[must_use]
+    pub fn expired_ms(&self) -> u64 {
+        self.index.expired_ms
+    }
+
     /// The number of keyspaces that the cluster has backed up elsewhere, or not at all.
     #[must_use]
     pub fn other_keyspaces(&self) -> u64 {
@@ -141,9 +147,8 @@ impl Archive {
     ) -> Result<bool, BackupError> {
         let time_ms = time_ms.unwrap_or(u64::MAX);
         let ids = self.timeline_ids(io, keyspace).await?;
-        let mut ids = ids.difference(&self.forgotten).copied();
-        // Earlier timelines may have expired, but no moment within the retention time is in them.
-        let latest = ids.by_ref().filter(|id| id.began_ms <= time_ms).last();
+        let latest =
+            ids.difference(&self.forgotten).copied().filter(|id| id.began_ms <= time_ms).last();
         Ok(latest
             .is_some_and(|id| self.deleted_ms(id).is_none_or(|deleted_ms| time_ms < deleted_ms)))
     }

@@ -79,6 +79,8 @@ struct Object {
     /// Packed.
     #[prost(bytes = "bytes", tag = "4")]
     entries: Bytes,
+    #[prost(uint64, tag = "5")]
+    expired_ms: u64,
 }
 
 /// See the [module](self).
@@ -95,6 +97,8 @@ pub(crate) struct Index {
     pub(crate) complete_ms: u64,
     /// The number of keyspaces that the cluster does not back up here.
     pub(crate) others: u64,
+    /// The end of the last timeline that has expired. The index does not know which keyspaces existed before then.
+    pub(crate) expired_ms: u64,
 }
 
 fn directory(archive: ArchiveId) -> String {
@@ -116,7 +120,12 @@ impl Index {
         if newest.full != index.number {
             index.add(io, &name(archive, newest.full)).await?;
         }
-        Ok(Self { complete_ms: newest.complete_ms, others: newest.others, ..index })
+        Ok(Self {
+            complete_ms: newest.complete_ms,
+            others: newest.others,
+            expired_ms: newest.expired_ms,
+            ..index
+        })
     }
 
     /// An empty index, whose first object will follow all existing ones.
@@ -174,7 +183,8 @@ impl Index {
     }
 
     pub(crate) fn remove(&mut self, id: TimelineId) {
-        self.entries.remove(&id);
+        let ended_ms = self.entries.remove(&id).and_then(|entry| entry.ended_ms);
+        self.expired_ms = self.expired_ms.max(ended_ms.unwrap_or(0));
         self.full = None;
         self.is_unsaved = true;
     }
@@ -197,6 +207,7 @@ impl Index {
             full,
             complete_ms: self.complete_ms,
             others: self.others,
+            expired_ms: self.expired_ms,
             entries: entries.freeze(),
         };
         if !io.create(&name(archive, number), object.encode_to_vec().into()).await? {

@@ -101,6 +101,8 @@ enum Work {
 /// What operators see of a stream. Times are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
+    /// The [`Assignment::epoch`] that the stream follows.
+    pub epoch: Option<u64>,
     /// For how long the backup has lacked a change. It is 0 for an idle keyspace, and about one interval for a busy one.
     pub age_ms: u64,
     /// The last revision that the current timeline can restore. `None` before its first base.
@@ -716,6 +718,7 @@ impl Stream {
     pub(crate) fn status(&self, time_ms: u64) -> Status {
         let Progress { base, uploaded, plan, behind_since_ms, gap_ms, .. } = self.progress;
         Status {
+            epoch: self.assignment.as_ref().map(|wanted| wanted.epoch),
             age_ms: behind_since_ms.map_or(0, |since_ms| time_ms.saturating_sub(since_ms)),
             revision: (base.is_some() && self.has_wanted_timeline()).then_some(uploaded.revision),
             error: self.segment.error().or_else(|| self.background.error()),

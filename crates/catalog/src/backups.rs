@@ -31,7 +31,7 @@ const DEFAULT_POLICY: BackupPolicy = BackupPolicy {
     interval_ms: 3000,
     retention_s: 7 * 24 * 3600,
     wait_bytes: 1 << 30,
-    allows_constrained: false,
+    allows_constrained: None,
 };
 
 /// What concerns all backups of a cluster.
@@ -147,6 +147,17 @@ pub struct Backups {
     pub targets: BTreeMap<u64, BackupTarget>,
 }
 
+impl BackupTarget {
+    /// The [`Assignment::epoch`] of a keyspace in this target. It differs from that in other targets.
+    #[must_use]
+    pub fn epoch_of(&self, keyspace: &Keyspace) -> u64 {
+        // Each of these numbers only grows. A recovery may lose changes, and its bump compacts the others.
+        let counts =
+            [self.epoch, keyspace.backup.epoch, keyspace.recoveries, keyspace.bumped_recoveries];
+        counts.into_iter().fold(self.id, u64::wrapping_add)
+    }
+}
+
 impl BackupSettings {
     /// Reads the record.
     ///
@@ -207,7 +218,7 @@ impl Backups {
             return Coverage::Off;
         };
         let is_allowed = own.is_some()
-            || target.policy.allows_constrained
+            || target.policy.allows_constrained()
             || keyspace.all_rules().all(|rules| rules.constraints.is_empty());
         // broken BacksUpConstrainedKeyspace: let is_allowed = true;
         if keyspace.backup.is_disabled || keyspace.phase() != KeyspacePhase::Ready {
@@ -257,13 +268,10 @@ impl Backups {
             }
             description.split_at.push(range.start);
         }
-        // Each of these numbers only grows. A recovery may lose changes, and its bump compacts the others.
-        let epochs =
-            [target.epoch, keyspace.backup.epoch, keyspace.recoveries, keyspace.bumped_recoveries];
         Ok(Some(Assignment {
             target: self.target(target),
             keyspace: keyspace.name.clone(),
-            epoch: epochs.into_iter().fold(0, u64::wrapping_add),
+            epoch: target.epoch_of(keyspace),
             description: description.encode_to_vec().into(),
         }))
     }
@@ -304,7 +312,7 @@ impl Backups {
             interval_ms: or(wanted.interval_ms, target.policy.interval_ms),
             retention_s: or(wanted.retention_s, target.policy.retention_s),
             wait_bytes: or(wanted.wait_bytes, target.policy.wait_bytes),
-            allows_constrained: wanted.allows_constrained || target.policy.allows_constrained,
+            allows_constrained: wanted.allows_constrained.or(target.policy.allows_constrained),
         };
         let problem = if [&location.url, &location.key_file, &location.credentials_file]
             .iter()

@@ -270,14 +270,6 @@ impl<E: Engine> Machine<E> {
         self.leading.as_ref().map_or(0, |leading| leading.overlay.len())
     }
 
-    /// Whether this member leads, and has applied all writes that it has begun to evaluate.
-    #[must_use]
-    pub fn is_quiet(&self) -> bool {
-        self.leading
-            .as_ref()
-            .is_some_and(|leading| leading.overlay.len() == 0 && leading.long.is_none())
-    }
-
     /// The size of their write batches, without the keys that a merge copies. The quota counts it in addition to the
     /// [size of the state](Machine::observe_size).
     #[must_use]

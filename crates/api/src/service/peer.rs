@@ -132,6 +132,7 @@ pub(crate) async fn replicas(
             keys,
             calls_per_s,
             backup: report.backup.map(|status| pb::BackupStatus {
+                epoch: status.epoch,
                 age_ms: Some(status.age_ms),
                 revision: status.revision.unwrap_or(0),
                 error: status.error.unwrap_or_default(),

@@ -246,11 +246,18 @@ fn backup_status(
             coverage: pb::BackupCoverage::BackupConstrained.into(),
             ..Default::default()
         },
-        catalog::Coverage::Target(target) => pb::BackupStatus {
-            coverage: pb::BackupCoverage::BackupOn.into(),
-            url: target.location.url.clone(),
-            ..reported.unwrap_or_default()
-        },
+        catalog::Coverage::Target(target) => {
+            // A leader reports its previous timeline until it has applied the last change of the catalog.
+            let wanted = target.epoch_of(&placed.keyspace);
+            let reported =
+                reported.filter(|status| status.epoch.is_none_or(|epoch| epoch == wanted));
+            pb::BackupStatus {
+                coverage: pb::BackupCoverage::BackupOn.into(),
+                url: target.location.url.clone(),
+                epoch: None,
+                ..reported.unwrap_or_default()
+            }
+        }
     })
 }
 

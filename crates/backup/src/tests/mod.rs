@@ -217,6 +217,8 @@ fn a_deleted_keyspace_can_be_restored_until_it_expires_or_is_forgotten() {
         world.idle(if is_forgotten { 0 } else { 5 });
         assert_eq!(world.names_with(NAME), [""; 0]);
         assert_eq!(world.verify(), Ok(0));
+        let archive = world.store.run(async |io| Archive::open(&io, ARCHIVE).await.unwrap());
+        assert_eq!(archive.expired_ms() > before_ms, !is_forgotten);
     }
 }
 

@@ -63,7 +63,7 @@ fn a_keyspace_has_its_own_target_or_none_or_that_of_the_cluster() {
 #[test]
 fn a_constrained_prefix_needs_its_own_target_or_a_permission() {
     let mut permission = change(Enable, None, Some(CLUSTER));
-    permission.policy.allows_constrained = true;
+    permission.policy.allows_constrained = Some(true);
     let is_assigned = |leader: &Leader| {
         let rules = Rules { constraints: vec!["region=eu".to_owned()], ..Rules::default() };
         let prefix_rules = vec![PrefixRules { prefix: "eu/".into(), rules: Some(rules) }];

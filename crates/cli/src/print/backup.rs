@@ -86,7 +86,7 @@ fn target_text(target: &pb::BackupTarget) -> String {
     let pb::BackupPolicy { interval_ms, retention_s, wait_bytes, allows_constrained } =
         target.policy.unwrap_or_default();
     let whose = match target.keyspaces {
-        _ if target.is_of_cluster && allows_constrained => {
+        _ if target.is_of_cluster && allows_constrained == Some(true) => {
             "the cluster, also for keyspaces with constraints".to_owned()
         }
         _ if target.is_of_cluster => "the cluster".to_owned(),
@@ -125,7 +125,7 @@ fn target_object(target: &pb::BackupTarget) -> Object {
         .with("interval_ms", policy.interval_ms)
         .with("retention_s", policy.retention_s)
         .with("wait_bytes", policy.wait_bytes)
-        .with("allows_constrained", policy.allows_constrained)
+        .with("allows_constrained", policy.allows_constrained())
 }
 
 /// The events of work on backups.

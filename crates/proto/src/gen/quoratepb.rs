@@ -27,9 +27,9 @@ pub struct BackupPolicy {
     /// The size of the compacted history that a keyspace keeps on disk while it waits for the store. The default is 1 GiB.
     #[prost(uint64, tag = "3")]
     pub wait_bytes: u64,
-    /// Whether the target of the cluster may receive keyspaces whose rules have constraints.
-    #[prost(bool, tag = "4")]
-    pub allows_constrained: bool,
+    /// Whether the target of the cluster may receive keyspaces whose rules have constraints. Absent in a request: unchanged.
+    #[prost(bool, optional, tag = "4")]
+    pub allows_constrained: ::core::option::Option<bool>,
 }
 /// Changes where keyspaces are backed up. It deletes no object.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -471,6 +471,9 @@ pub struct BackupStatus {
     /// Why the last upload has failed, if it has. The service Monitor leaves this field out.
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
+    /// Only between nodes: identifies the target and the restarts that the leader has followed.
+    #[prost(fixed64, optional, tag = "6")]
+    pub epoch: ::core::option::Option<u64>,
 }
 /// The settings of a keyspace, as requests, responses, the catalog and backups have them. An absent setting keeps its value in an
 /// update, and otherwise has its default.

@@ -119,6 +119,9 @@ impl Restore {
             Some(Moment::TimeMs(time_ms)) if time_ms > open.archive.complete_ms() => Err(refusal(
                 "the backup is not complete up to this time: choose an earlier one, or leave out --time for the newest state of each keyspace",
             )),
+            Some(Moment::TimeMs(time_ms)) if time_ms < open.archive.expired_ms() => Err(refusal(
+                "some keyspaces of this time have expired: choose a later one, or restore those in `quorate backup list` by their names",
+            )),
             Some(Moment::TimeMs(time_ms)) if !is_for_one => Ok(Some(time_ms)),
             None if !is_for_one => Ok(None),
             _ => Err(refusal("a revision, a timeline or a new name needs one keyspace")),
@@ -175,7 +178,13 @@ impl Restore {
             .run(async move |io| archive.has_existed(&io, &keyspace, time_ms).await)
             .await
         {
-            Ok(false) => return false,
+            Ok(false) => {
+                self.warn(format!(
+                    "{name} is left out: at this moment it was deleted, or its backup had not begun"
+                ))
+                .await;
+                return false;
+            }
             Ok(true) => async { self.finish(self.begin(&open, &name).await?).await }.await,
             Err(failure) => Err(failure),
         };

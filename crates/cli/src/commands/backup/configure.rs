@@ -51,9 +51,9 @@ pub(crate) struct EnableArgs {
     wait_bytes: Option<u64>,
     #[command(flatten)]
     secrets: SecretArgs,
-    /// Also back up the keyspaces whose rules keep them in certain places, although the store may be elsewhere
-    #[arg(long, conflicts_with = "only")]
-    allow_constrained: bool,
+    /// Also back up the keyspaces whose rules keep them in certain places, although the store may be elsewhere. =false ends that
+    #[arg(long, value_name = "BOOL", conflicts_with = "only", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    allow_constrained: Option<bool>,
     /// Return before the first upload is complete
     #[arg(long)]
     no_wait: bool,
@@ -197,8 +197,7 @@ async fn wait_for_bases(
         let count = missing.len();
         missing.retain(|(_, backup)| backup.revision == 0);
         let is_unchanged = last_missing.replace(missing.len()) == Some(missing.len());
-        // A leader may report its previous timeline, until it has applied the change. So one check is not enough.
-        if missing.is_empty() && is_unchanged {
+        if missing.is_empty() {
             return Ok(found);
         }
         let trouble = missing.iter().find_map(|(name, backup)| match backup.age_ms {

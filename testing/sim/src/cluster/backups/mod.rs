@@ -147,7 +147,7 @@ fn target_of<'a>(
     let of_prefixes = keyspace.prefix_rules.iter().filter_map(|prefix| prefix.rules.as_ref());
     let is_free = of_prefixes.chain([&keyspace.rules]).all(|rules| rules.constraints.is_empty());
     let target = backups.targets.get(&backups.settings.target?)?;
-    (is_free || target.policy.allows_constrained).then_some(target)
+    (is_free || target.policy.allows_constrained()).then_some(target)
 }
 
 impl Cluster {

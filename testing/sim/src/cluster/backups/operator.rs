@@ -93,7 +93,7 @@ impl Cluster {
                 interval_ms: profile.interval_ms,
                 retention_s: profile.retention_s,
                 wait_bytes: profile.wait_bytes.unwrap_or(0),
-                allows_constrained: profile.allows_constrained,
+                allows_constrained: Some(profile.allows_constrained),
             },
             nonce: self.backups.rng.next_u64(),
         };
