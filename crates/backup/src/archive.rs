@@ -101,10 +101,25 @@ impl Archive {
         self.index.complete_ms
     }
 
+    /// Before this time, [`Archive::has_existed`] can miss keyspaces, because their timelines have expired.
+    #[must_use]
+    pub fn expired_ms(&self) -> u64 {
+        self.index.expired_ms
+    }
+
     /// The number of keyspaces that the cluster has backed up elsewhere, or not at all.
     #[must_use]
     pub fn other_keyspaces(&self) -> u64 {
         self.index.others
+    }
+
+    /// Whether a keyspace with this name was still backed up when the index was written.
+    #[must_use]
+    pub fn is_written(&self, keyspace: &str) -> bool {
+        self.index
+            .entries()
+            .values()
+            .any(|entry| entry.is_current && entry.tip.keyspace == keyspace)
     }
 
     /// The names of all keyspaces, also of deleted ones, in order.
@@ -132,9 +147,8 @@ impl Archive {
     ) -> Result<bool, BackupError> {
         let time_ms = time_ms.unwrap_or(u64::MAX);
         let ids = self.timeline_ids(io, keyspace).await?;
-        let mut ids = ids.difference(&self.forgotten).copied();
-        // Earlier timelines may have expired, but no moment within the retention time is in them.
-        let latest = ids.by_ref().filter(|id| id.began_ms <= time_ms).last();
+        let latest =
+            ids.difference(&self.forgotten).copied().filter(|id| id.began_ms <= time_ms).last();
         Ok(latest
             .is_some_and(|id| self.deleted_ms(id).is_none_or(|deleted_ms| time_ms < deleted_ms)))
     }
@@ -225,7 +239,13 @@ impl Archive {
                 Err(error) if is_wanted || !error.is_damage() => return Err(error),
                 _ => continue,
             };
-            highest_revision = highest_revision.max(extent.revision);
+            // Clients may also have seen the revisions after the last base.
+            let last_revision = match extent.clone().with_end(io).await {
+                Ok(whole) => whole.revision,
+                Err(error) if error.is_damage() => extent.revision,
+                Err(error) => return Err(error),
+            };
+            highest_revision = highest_revision.max(last_revision);
             if is_wanted && let Some(found) = extent.resolve(io, moment).await? {
                 return Ok(Resolved {
                     highest_revision: highest_revision.max(found.point.revision),

@@ -34,6 +34,16 @@ fn every_revision_and_time_is_restored_despite_failures() {
 }
 
 #[test]
+fn an_earlier_moment_knows_the_last_revision() {
+    let mut world = World::new(1);
+    world.put("early");
+    let early = world.machine.view().revision().0;
+    world.put("late");
+    world.idle(5);
+    assert_eq!(world.resolve(Moment::Revision(early)).unwrap().highest_revision, early + 1);
+}
+
+#[test]
 fn data_ranges_together_have_all_keys() {
     let mut world = World::new(1);
     world.busy(40);
@@ -207,6 +217,8 @@ fn a_deleted_keyspace_can_be_restored_until_it_expires_or_is_forgotten() {
         world.idle(if is_forgotten { 0 } else { 5 });
         assert_eq!(world.names_with(NAME), [""; 0]);
         assert_eq!(world.verify(), Ok(0));
+        let archive = world.store.run(async |io| Archive::open(&io, ARCHIVE).await.unwrap());
+        assert_eq!(archive.expired_ms() > before_ms, !is_forgotten);
     }
 }
 

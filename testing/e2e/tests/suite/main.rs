@@ -4,6 +4,7 @@
 
 mod alerts;
 mod attribution;
+mod backup_commands;
 mod backup_limits;
 mod backups;
 mod bad_input;
