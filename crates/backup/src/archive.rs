@@ -87,7 +87,9 @@ impl Archive {
         io.list_all(&format!("{id}/forgotten"), None, add).await?;
         let mut required = BTreeMap::<String, Vec<_>>::new();
         for (timeline, entry) in index.entries() {
-            if entry.tip.base.is_some() && entry.ended_ms.is_none() && !forgotten.contains(timeline)
+            if entry.tip.base.is_some()
+                && !index.has_expired(entry)
+                && !forgotten.contains(timeline)
             {
                 required.entry(entry.tip.keyspace.clone()).or_default().push(*timeline);
             }
@@ -138,7 +140,7 @@ impl Archive {
         Ok(listed.iter().filter_map(|name| name.parse().ok()).chain(required).collect())
     }
 
-    /// Whether a keyspace with this name existed at a time, or else at the end of the archive. It may have no base yet.
+    /// Whether a keyspace with this name was backed up here at a time, or else at the end of the archive. It may have no base yet.
     pub async fn has_existed(
         &self,
         io: &Io,
@@ -149,8 +151,14 @@ impl Archive {
         let ids = self.timeline_ids(io, keyspace).await?;
         let latest =
             ids.difference(&self.forgotten).copied().filter(|id| id.began_ms <= time_ms).last();
-        Ok(latest
-            .is_some_and(|id| self.deleted_ms(id).is_none_or(|deleted_ms| time_ms < deleted_ms)))
+        let Some(latest) = latest else { return Ok(false) };
+        // The keyspace has had later changes, which another archive may have.
+        let is_outdated = self
+            .index
+            .entries()
+            .get(&latest)
+            .is_some_and(|entry| entry.is_abandoned && entry.tip.complete_ms < time_ms);
+        Ok(!is_outdated && self.deleted_ms(latest).is_none_or(|deleted_ms| time_ms < deleted_ms))
     }
 
     fn deleted_ms(&self, id: TimelineId) -> Option<u64> {
@@ -200,7 +208,7 @@ impl Archive {
         let bases = directory.list_bases(io).await?;
         let Some(&newest) = bases.last() else {
             return match entry
-                .filter(|entry| entry.ended_ms.is_none())
+                .filter(|entry| !self.index.has_expired(entry))
                 .and_then(|entry| entry.tip.base)
             {
                 Some(base) => Err(BackupError::missing(&directory.base(base))),
@@ -259,8 +267,13 @@ impl Archive {
             Moment::Revision(revision) => format!("no revision {revision}"),
             Moment::Time(_) => "no certain state at this time".to_owned(),
         };
+        let advice = if moment == Moment::Newest {
+            ""
+        } else {
+            ". For a moment of the last seconds, repeat the command"
+        };
         Err(BackupError::Absent(format!(
-            "the backup has {what} of keyspace {keyspace}: `quorate backup list` shows its moments"
+            "the backup has {what} of keyspace {keyspace}: `quorate backup list` shows its moments{advice}"
         )))
     }
 

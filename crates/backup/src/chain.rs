@@ -28,6 +28,12 @@ pub struct RestorePoint {
 }
 
 impl RestorePoint {
+    /// The name of the keyspace in the archive.
+    #[must_use]
+    pub fn keyspace(&self) -> &str {
+        self.directory.keyspace()
+    }
+
     /// The revisions of the restored state. It has no events, so it begins and is compacted one revision later.
     #[must_use]
     pub fn cut(&self) -> Cut {

@@ -14,6 +14,9 @@ pub enum BackupError {
     /// The objects are intact, but no keyspace can have their content.
     #[error("the backup is invalid: {0}")]
     Impossible(String),
+    /// Another cluster writes this archive, so this one must leave it (B1).
+    #[error("another cluster writes this archive, probably from a copy of these disks")]
+    SharedArchive,
     /// The keyspace cannot be read or written.
     #[error(transparent)]
     State(#[from] etcd::Error),

@@ -3,6 +3,8 @@
 //! A moment needs the last base before it, and the segments between them. So a timeline keeps the last base *before* the retention time,
 //! however old it is. Bases are deleted first, so an interrupted step leaves none whose segments are missing.
 
+use std::collections::BTreeSet;
+
 use crate::index::{Entry, Index};
 use crate::names::{Directory, number_of};
 use crate::store::NAMES_MAX;
@@ -11,20 +13,26 @@ use crate::{ArchiveId, BackupError, Io};
 /// The number of timelines in one step. The next object of the index waits for the step.
 const TIMELINES_AT_ONCE: usize = 4;
 
-/// Deletes some of the objects that only the moments before `oldest_ms` need.
+/// Deletes some of the objects that only the moments before `oldest_ms` need, except in the `spared` keyspaces.
 pub(crate) async fn step(
     io: &Io,
     archive: ArchiveId,
     index: &mut Index,
     oldest_ms: u64,
+    spared: &BTreeSet<String>,
 ) -> Result<(), BackupError> {
-    // A cluster that was cloned with its disks may still confirm a timeline that the other one has replaced.
-    let is_over =
-        |entry: &Entry| entry.ended_ms.is_some_and(|ms| ms.max(entry.tip.complete_ms) < oldest_ms);
-    let is_due =
-        |entry: &&Entry| is_over(entry) || entry.second_base_ms.is_some_and(|ms| ms <= oldest_ms);
+    let is_over = |entry: &Entry| entry.ended_ms.is_some_and(|ms| ms < oldest_ms);
+    let is_due = |entry: &&Entry| {
+        !spared.contains(&entry.tip.keyspace)
+            && (is_over(entry) || entry.second_base_ms.is_some_and(|ms| ms <= oldest_ms))
+    };
     let due: Vec<Entry> =
         index.entries().values().filter(is_due).take(TIMELINES_AT_ONCE).cloned().collect();
+    // Readers report a missing timeline, so the store must have the announcement first.
+    if due.iter().any(|entry| is_over(entry) && !index.has_expired(entry)) {
+        index.expire_up_to(oldest_ms);
+        return Ok(());
+    }
     for entry in due {
         let directory = Directory::new(archive, &entry.tip.keyspace, entry.tip.timeline);
         if !is_over(&entry) {

@@ -15,8 +15,22 @@ use crate::{ArchiveId, BackupError, BaseName, Io, TimelineId};
 /// The number of objects from one full object to the next.
 const FULL_EVERY: u64 = 64;
 
+/// Up to this number of entries, each object is full, and so replaces a lost one.
+const ALWAYS_FULL_MAX: usize = if cfg!(test) { 0 } else { 64 };
+
 /// An index with more entries is refused.
 const ENTRIES_MAX: usize = 1 << 20;
+
+/// The leader of the catalog that writes an index. One cluster has one leader in each term.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Author {
+    /// Its term.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// A random number of its process.
+    #[prost(fixed64, tag = "2")]
+    pub process: u64,
+}
 
 /// How far a timeline reaches.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -65,6 +79,9 @@ pub(crate) struct Entry {
     /// The time of its second base, or an earlier one. All that precedes this base expires a retention time later.
     #[prost(uint64, optional, tag = "5")]
     pub(crate) second_base_ms: Option<u64>,
+    /// Whether its keyspace exists, but is now backed up elsewhere or not at all.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_abandoned: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -81,6 +98,8 @@ struct Object {
     entries: Bytes,
     #[prost(uint64, tag = "5")]
     expired_ms: u64,
+    #[prost(message, required, tag = "6")]
+    author: Author,
 }
 
 /// See the [module](self).
@@ -97,8 +116,10 @@ pub(crate) struct Index {
     pub(crate) complete_ms: u64,
     /// The number of keyspaces that the cluster does not back up here.
     pub(crate) others: u64,
-    /// The end of the last timeline that has expired. The index does not know which keyspaces existed before then.
+    /// The timelines that have ended up to this time may be erased. The index does not know which keyspaces existed before then.
     pub(crate) expired_ms: u64,
+    /// Who has written the newest object, or writes the next one.
+    pub(crate) author: Author,
 }
 
 fn directory(archive: ArchiveId) -> String {
@@ -123,6 +144,7 @@ impl Index {
         Ok(Self {
             complete_ms: newest.complete_ms,
             others: newest.others,
+            author: newest.author,
             expired_ms: newest.expired_ms,
             ..index
         })
@@ -169,7 +191,10 @@ impl Index {
     pub(crate) fn put(&mut self, entry: Entry) {
         let id = entry.tip.timeline;
         if self.entries.get(&id) != Some(&entry) {
-            self.entries.insert(id, entry);
+            // An operator begins a new timeline after objects were lost. The last full one may be among them.
+            if self.entries.insert(id, entry).is_none() {
+                self.full = None;
+            }
             self.changed.insert(id);
             self.is_unsaved = true;
         }
@@ -182,9 +207,19 @@ impl Index {
         }
     }
 
+    /// Announces that the timelines which have ended up to this time will be erased.
+    pub(crate) fn expire_up_to(&mut self, time_ms: u64) {
+        self.expired_ms = time_ms;
+        self.is_unsaved = true;
+    }
+
+    /// Whether the objects of a timeline may be missing.
+    pub(crate) fn has_expired(&self, entry: &Entry) -> bool {
+        entry.ended_ms.is_some_and(|ended_ms| ended_ms <= self.expired_ms)
+    }
+
     pub(crate) fn remove(&mut self, id: TimelineId) {
-        let ended_ms = self.entries.remove(&id).and_then(|entry| entry.ended_ms);
-        self.expired_ms = self.expired_ms.max(ended_ms.unwrap_or(0));
+        self.entries.remove(&id);
         self.full = None;
         self.is_unsaved = true;
     }
@@ -196,7 +231,10 @@ impl Index {
     /// Creates the next object. Returns false if another leader has done so, and the caller must load the index again.
     pub(crate) async fn save(&mut self, io: &Io, archive: ArchiveId) -> Result<bool, BackupError> {
         let number = self.number + 1;
-        let full = self.full.filter(|full| number - full < FULL_EVERY).unwrap_or(number);
+        let full = self
+            .full
+            .filter(|full| number - full < FULL_EVERY && self.entries.len() > ALWAYS_FULL_MAX)
+            .unwrap_or(number);
         let mut entries = BytesMut::new();
         for (id, entry) in &self.entries {
             if full == number || self.changed.contains(id) {
@@ -207,6 +245,7 @@ impl Index {
             full,
             complete_ms: self.complete_ms,
             others: self.others,
+            author: self.author,
             expired_ms: self.expired_ms,
             entries: entries.freeze(),
         };
@@ -218,10 +257,12 @@ impl Index {
         self.is_unsaved = false;
         if full == number {
             self.changed.clear();
-            // A reader may be between its two objects, so the recent ones remain.
-            if let Some(kept) = number.checked_sub(2 * FULL_EVERY) {
-                io.delete(io.list(&directory(archive), Some(name(archive, kept))).await?).await?;
-            }
+        }
+        // A reader may be between its two objects, so the recent ones remain.
+        if number.is_multiple_of(FULL_EVERY)
+            && let Some(kept) = number.checked_sub(2 * FULL_EVERY)
+        {
+            io.delete(io.list(&directory(archive), Some(name(archive, kept))).await?).await?;
         }
         Ok(true)
     }

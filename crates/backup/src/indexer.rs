@@ -9,7 +9,11 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::index::{Entry, Index, Tip};
-use crate::{ArchiveId, BackupError, Io, TimelineId, expiry};
+use crate::{ArchiveId, Author, BackupError, Io, TimelineId, expiry};
+
+/// Even an idle cluster reads its index again after a quarter of the retention time, but not before this time. So it notices a clone
+/// before that can expire its timelines.
+const RELOAD_AFTER_MS_MIN: u64 = 3_600_000;
 
 /// How far the keyspaces that one shard leads have come in one archive.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -36,6 +40,10 @@ pub struct Roster {
     pub loading: BTreeSet<u64>,
     /// The highest id of a range. The roster says nothing about later ones.
     pub last_range: u64,
+    /// The name of the keyspace that cannot be deleted. While a restore replaces it, its last timeline may be its only copy.
+    pub permanent: &'static str,
+    /// The names of the keyspaces whose backups running restores read. Nothing of them expires.
+    pub restored: BTreeSet<String>,
 }
 
 impl Roster {
@@ -63,6 +71,8 @@ pub struct Indexer {
     archive: ArchiveId,
     /// `None` before it was loaded, and after another leader has changed it.
     index: Option<Index>,
+    loaded_ms: u64,
+    author: Author,
     /// When the index has last changed, unless the store says that all keyspaces are complete up to then.
     unconfirmed_ms: Option<u64>,
 }
@@ -70,32 +80,45 @@ pub struct Indexer {
 impl Indexer {
     /// An indexer that has not read the index yet.
     #[must_use]
-    pub fn new(archive: ArchiveId) -> Self {
-        Self { archive, index: None, unconfirmed_ms: None }
+    pub fn new(archive: ArchiveId, author: Author) -> Self {
+        Self { archive, index: None, loaded_ms: 0, author, unconfirmed_ms: None }
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn load(&mut self, io: &Io, time_ms: u64) -> Result<(), BackupError> {
+        self.loaded_ms = time_ms;
+        let loaded = Index::load(io, self.archive).await;
+        // The reports rebuild a damaged index. Only the timelines that have ended then no longer expire.
+        if loaded.as_ref().is_err_and(BackupError::is_damage) {
+            self.index = Some(Index::empty_after_newest(io, self.archive).await?);
+        }
+        let index = loaded?;
+        let is_foreign = index.author.term >= self.author.term && index.author != self.author;
+        // broken SharesIndexWithClone: let is_foreign = false;
+        if is_foreign {
+            return Err(BackupError::SharedArchive);
+        }
+        self.unconfirmed_ms = Some(time_ms);
+        self.index = Some(index);
+        Ok(())
     }
 
     /// Runs a round. It sends no request while all keyspaces are idle, and nothing expires.
     ///
     /// # Errors
-    /// Those of the store. The next round continues.
+    /// Those of the store. The next round continues. [`BackupError::SharedArchive`] proves a clone only if the author still leads afterwards.
     pub async fn run(&mut self, io: &Io, round: Round) -> Result<(), BackupError> {
         let archive = self.archive;
-        let index = match &mut self.index {
-            Some(index) => index,
-            None => match Index::load(io, archive).await {
-                Ok(index) => {
-                    self.unconfirmed_ms = Some(round.time_ms);
-                    self.index.insert(index)
-                }
-                Err(error) => {
-                    // The reports rebuild a damaged index. Only the timelines that have ended then no longer expire.
-                    if error.is_damage() {
-                        self.index = Some(Index::empty_after_newest(io, archive).await?);
-                    }
-                    return Err(error);
-                }
-            },
-        };
+        if round.time_ms
+            >= self.loaded_ms.saturating_add(RELOAD_AFTER_MS_MIN.max(round.retention_ms / 4))
+        {
+            self.index.take_if(|index| !index.is_unsaved());
+        }
+        if self.index.is_none() {
+            self.load(io, round.time_ms).await?;
+        }
+        let index = self.index.as_mut().expect("it was loaded");
+        index.author = self.author;
 
         // 1. Update the entries. A timeline that is no longer current must not share the new time of the index.
         for tip in round.reports.iter().flat_map(|report| &report.tips) {
@@ -123,7 +146,14 @@ impl Indexer {
         }
 
         // 3. The store now knows which timelines have ended, so no reader misses their objects.
-        expiry::step(io, archive, index, round.time_ms.saturating_sub(round.retention_ms)).await
+        expiry::step(
+            io,
+            archive,
+            index,
+            round.time_ms.saturating_sub(round.retention_ms),
+            &round.roster.restored,
+        )
+        .await
     }
 }
 
@@ -159,26 +189,29 @@ fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
     let mut changed = Vec::new();
     // The timelines of a keyspace are neighbours, and this loop begins with the latest.
     let mut range_of_previous = None;
-    let mut range_with_base = None;
+    let mut names_with_base = BTreeSet::new();
     for (&TimelineId { range, .. }, entry) in index.entries().iter().rev() {
         let is_latest = range_of_previous.replace(range) != Some(range);
         let is_protected = round.roster.archives.get(&range) == Some(&Some(archive));
         let is_current =
             is_latest && is_protected && index.complete_ms_of(entry) >= index.complete_ms;
-        let is_deleted = round.roster.is_deleted(range);
+        let name = entry.tip.keyspace.as_str();
+        let is_deleted = round.roster.is_deleted(range) && name != round.roster.permanent;
+        let is_abandoned = !is_protected && round.roster.archives.contains_key(&range);
         // B5: The last timeline with a base remains for as long as its keyspace exists.
-        let has_ended = is_deleted || range_with_base == Some(range);
+        let has_ended = is_deleted || names_with_base.contains(name);
         // broken ExpiresBeforeNextBase: let has_ended = has_ended || !is_latest;
         if entry.tip.base.is_some() {
-            range_with_base = Some(range);
+            names_with_base.insert(name);
         }
         let ended_ms = has_ended.then(|| entry.ended_ms.unwrap_or(round.time_ms));
         if is_current != entry.is_current
             || is_deleted != entry.is_deleted
+            || is_abandoned != entry.is_abandoned
             || ended_ms != entry.ended_ms
         {
             let tip = Tip { complete_ms: index.complete_ms_of(entry), ..entry.tip.clone() };
-            changed.push(Entry { tip, is_current, ended_ms, is_deleted, ..*entry });
+            changed.push(Entry { tip, is_current, ended_ms, is_deleted, is_abandoned, ..*entry });
         }
     }
     for entry in changed {

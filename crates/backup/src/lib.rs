@@ -50,6 +50,7 @@ pub use archive::{Archive, Moment, Resolved, TimelineInfo, probe};
 pub use chain::RestorePoint;
 pub use error::BackupError;
 pub use format::Limits;
+pub use index::Author;
 pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;
 pub use names::{ArchiveId, BaseName, TimelineId};

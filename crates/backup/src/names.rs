@@ -105,6 +105,10 @@ impl Directory {
         Self { path: format!("{archive}/keyspaces/{keyspace}/{timeline}") }
     }
 
+    pub(crate) fn keyspace(&self) -> &str {
+        self.path.rsplit('/').nth(1).unwrap_or_default()
+    }
+
     pub(crate) fn bases(&self) -> String {
         format!("{}/bases", self.path)
     }

@@ -56,6 +56,8 @@ struct Mailbox {
     /// Why the last request has failed, if it has.
     failure: Option<String>,
     is_cancelled: bool,
+    /// Whether the next failure ends a request.
+    is_impatient: bool,
 }
 
 /// The access of a routine to its driver.
@@ -105,6 +107,11 @@ impl<T: 'static> Routine<T> {
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.io.mailbox().is_cancelled
+    }
+
+    /// Lets the routine repeat no further request, for a driver whose user has waited long enough.
+    pub fn stop_repeating(&self) {
+        self.io.mailbox().is_impatient = true;
     }
 
     /// Runs until the next effect. That may process a few MiB, so a core thread must not call it.
@@ -176,7 +183,11 @@ impl Io {
             };
             failures += 1;
             match result.map_err(|error| BackupError::Object(name.to_owned(), error)) {
-                Err(error) if error.is_temporary() && failures < self.attempts => {
+                Err(error)
+                    if error.is_temporary()
+                        && failures < self.attempts
+                        && !self.mailbox().is_impatient =>
+                {
                     self.mailbox().failure = Some(error.to_string());
                     self.execute(Effect::Sleep(backoff(failures))).await;
                 }

@@ -4,7 +4,7 @@
 //!
 //! 1. The stream commits a [`Plan`]: where the segment ends, and a random number.
 //! 2. It creates the object. If that exists with this number, an earlier attempt or leader has uploaded the same changes. With another
-//!    number, a clone of this cluster has written it, and the stream leaves the timeline to that clone (B1).
+//!    number, a clone of this cluster has written it, and the cluster leaves the archive to that clone (B1).
 //! 3. Its next entry notes the upload, usually together with the next plan. Only then may the keyspace forget the changes (B2).
 //!
 //! A base is the state at the end of a plan. It is written in the background, while later segments continue.
@@ -85,6 +85,8 @@ pub enum Action {
     Propose(ProtectRequest),
     /// Runs a routine, and passes its result to [`Streams::finish`](crate::Streams::finish) unless it was cancelled.
     Run(Arc<Target>, Routine<Finished>),
+    /// Asks the catalog for new archives, because another cluster writes this one. The request may be lost.
+    Leave(ArchiveId),
     /// Logs that a new timeline begins, for this reason.
     Log(&'static str),
 }
@@ -245,6 +247,8 @@ pub(crate) struct Stream {
     proposal: Option<(ProtectRequest, Duration)>,
     /// Why the timeline cannot continue.
     broken: Option<&'static str>,
+    /// Whether the last upload has found the segment of another cluster, and the shard was not told yet.
+    is_shared: bool,
     segment: Lane,
     background: Lane,
     next_base: Option<NextBase>,
@@ -267,6 +271,7 @@ impl Stream {
             progress: Progress::default(),
             proposal: None,
             broken: None,
+            is_shared: false,
             segment: Lane::default(),
             background: Lane::default(),
             next_base: None,
@@ -295,6 +300,7 @@ impl Stream {
     }
 
     fn cancel(&mut self) {
+        self.is_shared = false;
         self.segment.running = None;
         self.background.running = None;
         self.next_base = None;
@@ -533,6 +539,9 @@ impl Stream {
 
     fn upload_segment(&mut self, visit: &mut Visit<'_>, Plan { nonce, end }: Plan) {
         assert!(self.proposal.is_none(), "B1: a plan is committed before its upload");
+        if std::mem::take(&mut self.is_shared) {
+            visit.actions.push(Action::Leave(visit.wanted.target.archive));
+        }
         // While the store is down, an operator may raise the limit for the wait.
         if self
             .stored
@@ -616,6 +625,8 @@ impl Stream {
     pub(crate) fn finish(&mut self, now: Duration, Finished(work): Finished) {
         let result = match work {
             Work::Segment(result) => {
+                let result = result.and_then(|head| self.check_own(head));
+                self.is_shared = matches!(result, Err(BackupError::SharedArchive));
                 self.segment.end(now, result.as_ref().err());
                 if result.is_err() {
                     // Its view would pin a memtable for as long as the store is down.
@@ -644,14 +655,15 @@ impl Stream {
         }
     }
 
+    fn check_own(&self, head: Head) -> Result<Head, BackupError> {
+        let is_own = self.progress.plan == Some(Plan { nonce: head.nonce, end: head.end })
+            && head.previous == self.progress.hash;
+        if is_own { Ok(head) } else { Err(BackupError::SharedArchive) }
+    }
+
     fn segment_uploaded(&mut self, head: &Head) {
         let progress = &mut self.progress;
         let plan = progress.plan.expect("a segment has a plan");
-        if head.nonce != plan.nonce || head.end != plan.end || head.previous != progress.hash {
-            self.broken =
-                Some("another cluster writes the timeline, probably from a copy of these disks");
-            return;
-        }
         progress.plan = None;
         progress.segments += 1;
         progress.hash = Bytes::copy_from_slice(&head.hash);

@@ -87,7 +87,11 @@ impl WriteBack {
         if self.old.is_empty() && !self.has_all_old {
             return WriteBackStep::ReadOld;
         }
-        let Some(KeySpan { start, end }) = self.round() else { return WriteBackStep::Done };
+        let Some(KeySpan { start, mut end }) = self.round() else { return WriteBackStep::Done };
+        // Two long keys do not fit into a request. The comparison ignores the keys after the round.
+        if start.len() + end.as_ref().map_or(0, Bytes::len) > self.bytes_max {
+            end = self.rest.as_ref().and_then(|rest| rest.end.clone());
+        }
         // In etcd's API, this is both the lowest key and the absence of an end.
         let zero = || Bytes::from_static(&[0]);
         WriteBackStep::ReadCurrent(RangeRequest {
@@ -121,13 +125,15 @@ impl WriteBack {
     ///
     /// # Panics
     /// Unless the step is [`WriteBackStep::ReadCurrent`].
-    pub fn compare(&mut self, response: RangeResponse) {
+    pub fn compare(&mut self, mut response: RangeResponse) {
         let mut round = self.round().expect("a round has begun");
         if response.more
             && let Some(last) = response.kvs.last()
+            && round.contains(&last.key)
         {
             round.end = KeySpan::one(&last.key).end;
         }
+        response.kvs.retain(|one| round.contains(&one.key));
         let mut current: BTreeMap<_, _> =
             response.kvs.into_iter().map(|one| (one.key.clone(), one)).collect();
         let mut by_lease = BTreeMap::<i64, Vec<Request>>::new();

@@ -114,6 +114,9 @@ pub struct BackupChange {
     /// A random number.
     #[prost(fixed64, tag = "5")]
     pub nonce: u64,
+    /// The archive for [`BackupAction::Leave`].
+    #[prost(fixed64, optional, tag = "6")]
+    pub archive: Option<u64>,
 }
 
 /// The kinds of changes. None deletes an object.
@@ -125,6 +128,8 @@ pub enum BackupAction {
     Disable = 1,
     /// Begins new timelines, for example after objects were lost.
     Restart = 2,
+    /// Begins new archives, because a clone of the cluster writes the given one. Only nodes ask for this.
+    Leave = 3,
 }
 
 /// Whether a keyspace is backed up.
@@ -145,6 +150,19 @@ pub struct Backups {
     pub settings: BackupSettings,
     /// By id.
     pub targets: BTreeMap<u64, BackupTarget>,
+}
+
+impl KeyspaceBackup {
+    /// `version` is that of the settings after the action.
+    fn follow(&mut self, action: BackupAction, version: u64) {
+        if action != BackupAction::Restart {
+            self.is_disabled = action == BackupAction::Disable;
+        }
+        // While the backup is disabled, an operator may erase the timeline. A leader that has missed that time must not continue it.
+        if action != BackupAction::Enable {
+            self.epoch = version;
+        }
+    }
 }
 
 impl BackupTarget {
@@ -282,6 +300,8 @@ impl Backups {
         let mut roster = Roster {
             archives: BTreeMap::new(),
             loading: BTreeSet::new(),
+            permanent: crate::DEFAULT_KEYSPACE,
+            restored: BTreeSet::new(),
             last_range: catalog.counts()?.last_range,
         };
         for keyspace in all::<Keyspace>(catalog, keys::KEYSPACES)? {
@@ -294,18 +314,32 @@ impl Backups {
                 roster.archives.insert(range.0, None);
             }
         }
+        for job in catalog.running_jobs()? {
+            if let Some(crate::Work::Load(crate::Load { backup: Some(source), .. })) = job.work {
+                roster.restored.insert(source.point.keyspace().to_owned());
+            }
+        }
         Ok(roster)
     }
 
-    /// Adds or updates a target, and returns its id.
-    fn add(&mut self, location: Location, wanted: BackupPolicy) -> Result<u64, Error> {
+    /// Adds or updates a target, and returns its id. A new one begins with the policy of the target that it `replaces`.
+    fn add(
+        &mut self,
+        location: Location,
+        wanted: BackupPolicy,
+        replaces: Option<u64>,
+    ) -> Result<u64, Error> {
         let id = target_id(&location);
-        let new = BackupTarget {
-            id,
-            policy: DEFAULT_POLICY,
-            epoch: self.settings.version,
-            ..BackupTarget::default()
-        };
+        let mut policy = DEFAULT_POLICY;
+        if let Some(old) = replaces.and_then(|id| self.targets.get(&id)) {
+            policy = old.policy;
+            // B6: The permission was given for the old store.
+            if old.location.url != location.url {
+                policy.allows_constrained = None;
+            }
+        }
+        let new =
+            BackupTarget { id, policy, epoch: self.settings.version, ..BackupTarget::default() };
         let target = self.targets.entry(id).or_insert(new);
         let or = |wanted, present| if wanted == 0 { present } else { wanted };
         target.policy = BackupPolicy {
@@ -401,7 +435,9 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
     let event = match (action, change.location) {
         (BackupAction::Enable, Some(location)) => {
             let event = format!("{whose} is backed up to {}", location.url);
-            let id = backups.add(location, change.policy)?;
+            let present =
+                keyspace.as_ref().and_then(|one| one.backup.target).or(backups.settings.target);
+            let id = backups.add(location, change.policy, present)?;
             backups.choose(keyspace.as_mut(), Some(id));
             event
         }
@@ -424,6 +460,20 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
             backups.choose(keyspace.as_mut(), None);
             format!("{whose} is no longer backed up")
         }
+        (BackupAction::Leave, _) => {
+            let salt = backups.settings.salt;
+            // Several nodes may ask.
+            let Some(archive) =
+                change.archive.filter(|archive| backups.targets.contains_key(&(archive ^ salt)))
+            else {
+                return Ok(());
+            };
+            backups.settings.salt = hash(salt, &change.nonce.to_string());
+            format!(
+                "the backups continue in new archives, because a copy of this cluster writes archive {}",
+                ArchiveId(archive)
+            )
+        }
         (BackupAction::Restart, _) => {
             if keyspace.is_none() {
                 for target in backups.targets.values_mut() {
@@ -439,13 +489,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
         )));
     }
     if let Some(mut keyspace) = keyspace {
-        if action != BackupAction::Restart {
-            keyspace.backup.is_disabled = action == BackupAction::Disable;
-        }
-        // While the backup is disabled, an operator may erase the timeline. A leader that has missed that time must not continue it.
-        if action != BackupAction::Enable {
-            keyspace.backup.epoch = version;
-        }
+        keyspace.backup.follow(action, version);
         keyspaces::put(editor.txn, &keyspace)?;
     }
     backups.store_changes(editor.txn, &before)?;

@@ -328,7 +328,7 @@ errors! {
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
     WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this call would return too much: read fewer keys with it, or raise --client-memory-bytes";
     /// The time precedes the first [commit time](crate::times) of a keyspace that has earlier revisions.
-    TimeUnknown: OutOfRange, Never, NotApplied, "quorate: the keyspace has no commit time that early (revisions from a snapshot have none): name a later time, or a revision";
+    TimeUnknown: OutOfRange, Never, NotApplied, "quorate: the keyspace has no commit time that early (restored revisions have none): name a time after its first write, or a revision";
     /// The call has waited too long for the rate limit of its keyspace.
     RateLimited: ResourceExhausted, Later, NotApplied, "quorate: the keyspace exceeds its rate limit: make fewer or smaller calls, or raise it with `quorate keyspace update --rate-limit`";
 }

@@ -1,5 +1,8 @@
 //! Lists, verifies or erases the timelines of keyspaces. Damage in one keyspace or archive does not stop the work on the others.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
 use backup::{BackupError, Io, Moment, TimelineInfo};
 use proto::quoratepb as pb;
 use proto::quoratepb::backup_event::Kind;
@@ -26,18 +29,29 @@ impl Inspection {
     }
 }
 
+/// The keyspaces that a cluster backs up to each archive. A store that was erased does not show that it lacks them.
+pub type Expected = BTreeMap<backup::ArchiveId, BTreeSet<String>>;
+
 /// Inspects one keyspace or all, in each of these archives. It only fails if none has the keyspace: other failures are events.
 pub async fn inspect(
     inspection: Inspection,
     candidates: Vec<Candidate>,
     keyspace: Option<&str>,
+    mut expected: Expected,
     events: Events,
 ) -> Result<(), Failure> {
     let mut is_absent = true;
     for candidate in candidates {
-        let result = match candidate.open().await {
+        let expected = expected.remove(&candidate.id).unwrap_or_default();
+        let mut opened = candidate.open().await;
+        if let Ok(open) = &mut opened {
+            Arc::make_mut(&mut open.keyspaces).extend(expected.iter().cloned());
+        }
+        let result = match opened {
             Ok(open) if keyspace.is_some_and(|name| !open.keyspaces.contains(name)) => continue,
-            Ok(open) => inspect_archive(inspection, &open, open.names(keyspace), &events).await,
+            Ok(open) => {
+                inspect_archive(inspection, &open, open.names(keyspace), &expected, &events).await
+            }
             Err(failure) => Err(failure),
         };
         is_absent = false;
@@ -53,6 +67,7 @@ async fn inspect_archive(
     inspection: Inspection,
     open: &OpenArchive,
     names: Vec<String>,
+    expected: &BTreeSet<String>,
     events: &Events,
 ) -> Result<(), Failure> {
     events.send(Kind::Archive(open.describe())).await;
@@ -62,8 +77,13 @@ async fn inspect_archive(
     loop {
         for name in names.by_ref().take(inspection.keyspaces_at_once() - running.len()) {
             let store = open.store.clone();
-            let visit =
-                Visit { open: open.clone(), name, events: events.clone(), found: Vec::new() };
+            let visit = Visit {
+                open: open.clone(),
+                is_expected: expected.contains(&name),
+                name,
+                events: events.clone(),
+                found: Vec::new(),
+            };
             running.spawn(async move { store.run(|io| visit.run(io, inspection)).await });
         }
         let Some(found) = running.join_next().await else { return Ok(()) };
@@ -78,6 +98,8 @@ async fn inspect_archive(
 struct Visit {
     open: OpenArchive,
     name: String,
+    /// Whether it is a failure if the keyspace has no base.
+    is_expected: bool,
     events: Events,
     found: Vec<Kind>,
 }
@@ -108,10 +130,11 @@ impl Visit {
     async fn timelines(&mut self, io: &Io) -> Result<Vec<TimelineInfo>, BackupError> {
         let all = self.open.archive.timelines(io, &self.name).await?;
         if all.is_empty() {
-            self.found.push(Kind::Warning(format!(
-                "keyspace {} has no base, so it cannot be restored",
-                self.name
-            )));
+            let text = format!("keyspace {} has no base, so it cannot be restored", self.name);
+            if self.is_expected {
+                return Err(BackupError::Absent(text));
+            }
+            self.found.push(Kind::Warning(text));
         }
         let mut intact = Vec::new();
         for timeline in all {

@@ -19,7 +19,7 @@ use etcd::Code;
 use proto::quoratepb::{self as pb, backup_selection};
 
 pub use self::events::Events;
-pub use self::inspect::{Inspection, inspect};
+pub use self::inspect::{Expected, Inspection, inspect};
 pub use self::state::export;
 pub(crate) use self::state::read_state;
 pub use self::store::Store;

@@ -16,6 +16,9 @@ use crate::pool::Slot;
 /// How often a request is sent. An operator waits, so the pauses are only three seconds together.
 const ATTEMPTS: u32 = 5;
 
+/// A request that has failed after this time is not repeated, because the store hangs.
+const HANGING_AFTER: Duration = Duration::from_secs(15);
+
 /// How often a thread that waits for the store checks whether its call has ended.
 const CANCEL_POLL: Duration = Duration::from_millis(100);
 
@@ -92,15 +95,22 @@ impl Store {
     ) -> Result<T, BackupError> {
         let (sender, replies) = mpsc::channel();
         let mut ready = Some(EffectResult::Continue);
+        let mut sent_at = std::time::Instant::now();
         while !routine.is_cancelled() {
             let Some(result) = ready.take().or_else(|| replies.recv_timeout(CANCEL_POLL).ok())
             else {
                 continue;
             };
+            if matches!(result, EffectResult::Store(Err(backup::store::StoreError::Failed(_))))
+                && sent_at.elapsed() >= HANGING_AFTER
+            {
+                routine.stop_repeating();
+            }
             match routine.resume(result) {
                 RoutineStep::Done(output) => return output,
                 RoutineStep::Needs(_) if routine.is_cancelled() => break,
                 RoutineStep::Needs(Effect::Store(request)) => {
+                    sent_at = std::time::Instant::now();
                     let sender = sender.clone();
                     let done = move |reply| drop(sender.send(EffectResult::Store(reply)));
                     self.stores.begin(&self.location, request, Box::new(done));

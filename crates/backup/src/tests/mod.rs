@@ -18,6 +18,7 @@ fn failures_lose_no_moment(seed: u64) {
     world.failures = 0.0;
     world.idle(30);
     assert_eq!(world.verify(), Ok(1), "there is no gap");
+    assert!(!world.asks_to_leave, "a late request is no clone");
     for (revision, expected) in world.by_revision.clone() {
         assert_eq!(world.restore(Moment::Revision(revision)), Ok(expected), "revision {revision}");
     }
@@ -134,11 +135,61 @@ fn a_clone_of_the_cluster_leaves_the_timeline() {
     original.idle(3);
     clone.store = original.store.clone();
     clone.idle(10);
-    assert_eq!(clone.verify(), Ok(2));
-    assert_newest(&mut clone);
-    assert!(
-        original.store.objects.iter().all(|(name, content)| clone.store.objects[name] == content)
-    );
+    assert!(clone.asks_to_leave && !original.asks_to_leave);
+    assert_eq!(clone.names_with(NAME), original.names_with(NAME));
+    assert_eq!(clone.restore(Moment::Newest), original.restore(Moment::Newest));
+}
+
+#[test]
+fn a_cluster_leaves_the_index_that_a_clone_has_taken_over() {
+    let mut original = World::new(3);
+    let mut clone = World::new(3);
+    clone.elect();
+    clone.idle(5);
+    original.store = clone.store.clone();
+    original.put("key");
+    original.idle(5);
+    assert!(original.asks_to_leave && !clone.asks_to_leave);
+}
+
+#[test]
+fn a_new_timeline_repairs_an_erased_store() {
+    let mut world = World::new(1);
+    world.busy(3);
+    world.idle(5);
+    world.store.objects.clear();
+    world.epoch += 1;
+    world.assign();
+    world.idle(8);
+    assert_newest(&mut world);
+    assert!(world.verify().is_err(), "the old moments are lost");
+}
+
+#[test]
+fn nothing_expires_that_a_restore_reads_or_replaces() {
+    let mut world = with_short_retention();
+    world.roster.restored.insert(NAME.to_owned());
+    world.busy(30);
+    world.idle(3);
+    assert!(world.restore(Moment::Revision(3)).is_ok());
+    world.streams.remove(Duration::ZERO, RANGE);
+    world.roster = crate::Roster { permanent: NAME, last_range: RANGE.0, ..Default::default() };
+    world.idle(30);
+    assert_newest(&mut world);
+}
+
+#[test]
+fn a_keyspace_that_has_left_an_archive_is_no_part_of_its_newest_state() {
+    let mut world = World::new(1);
+    let before_ms = world.time_ms() - 3000;
+    world.streams.remove(Duration::ZERO, RANGE);
+    world.roster.archives.insert(RANGE.0, None);
+    world.idle(3);
+    world.store.run(async move |io| {
+        let archive = Archive::open(&io, ARCHIVE).await.unwrap();
+        assert_eq!(archive.has_existed(&io, NAME, Some(before_ms)).await, Ok(true));
+        assert_eq!(archive.has_existed(&io, NAME, None).await, Ok(false));
+    });
 }
 
 #[test]
@@ -214,7 +265,7 @@ fn a_deleted_keyspace_can_be_restored_until_it_expires_or_is_forgotten() {
                 assert_eq!(archive.forget(&io, NAME).await, Ok(1));
             }
         });
-        world.idle(if is_forgotten { 0 } else { 5 });
+        world.idle(if is_forgotten { 0 } else { 7 });
         assert_eq!(world.names_with(NAME), [""; 0]);
         assert_eq!(world.verify(), Ok(0));
         let archive = world.store.run(async |io| Archive::open(&io, ARCHIVE).await.unwrap());
@@ -255,7 +306,8 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 
 #[test]
 fn every_variant_is_caught() {
-    let variants: [(_, fn(u64)); 9] = [
+    let variants: [(_, fn(u64)); 10] = [
+        ("SharesIndexWithClone", |_| a_cluster_leaves_the_index_that_a_clone_has_taken_over()),
         ("BacksUpOnlyKeys", failures_lose_no_moment),
         ("RestoresWholeSegments", failures_lose_no_moment),
         ("ReleasesHistoryBeforeUpload", failures_lose_no_moment),

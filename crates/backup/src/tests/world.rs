@@ -57,6 +57,7 @@ pub(super) struct World {
     routines: Vec<(Routine<Finished>, EffectResult)>,
     indexer: Indexer,
     pub(super) roster: Roster,
+    pub(super) asks_to_leave: bool,
     pub(super) store: MemoryStore,
     /// The share of the requests and reports that fail.
     pub(super) failures: f64,
@@ -99,7 +100,8 @@ impl World {
             epoch: 1,
             streams: Streams::new(seed, limits),
             routines: Vec::new(),
-            indexer: Indexer::new(ARCHIVE),
+            indexer: Indexer::new(ARCHIVE, Author::default()),
+            asks_to_leave: false,
             roster: Roster {
                 archives: [(RANGE.0, Some(ARCHIVE))].into(),
                 last_range: RANGE.0,
@@ -128,7 +130,11 @@ impl World {
         self.machine.follow();
         self.machine.skip(self.machine.applied().index + 1, self.term);
         self.machine.lead(self.now, self.term).unwrap();
-        self.indexer = Indexer::new(ARCHIVE);
+        self.indexer = Indexer::new(ARCHIVE, Author { term: self.term, process: 1 });
+        self.assign();
+    }
+
+    pub(super) fn assign(&mut self) {
         let target = Target {
             archive: ARCHIVE,
             location: Location::default(),
@@ -268,6 +274,7 @@ impl World {
                     Action::Run(_, routine) => {
                         self.routines.push((routine, EffectResult::Continue))
                     }
+                    Action::Leave(_) => self.asks_to_leave = true,
                     Action::Wake | Action::Log(_) => {}
                 }
             }
@@ -283,12 +290,15 @@ impl World {
             time_ms: self.time_ms(),
             retention_ms: self.retention.as_secs() * 1000,
         };
-        let mut indexer = std::mem::replace(&mut self.indexer, Indexer::new(ARCHIVE));
+        let mut indexer =
+            std::mem::replace(&mut self.indexer, Indexer::new(ARCHIVE, Author::default()));
         let routine = Routine::new(1, async move |io| {
-            let _next_round_repeats = indexer.run(&io, round).await;
-            indexer
+            let result = indexer.run(&io, round).await;
+            (indexer, result)
         });
-        self.indexer = routine.run(|effect| self.effect(effect));
+        let (indexer, result) = routine.run(|effect| self.effect(effect));
+        self.indexer = indexer;
+        self.asks_to_leave |= result == Err(BackupError::SharedArchive);
     }
 
     pub(super) fn resolve(&mut self, moment: Moment) -> Result<Resolved, BackupError> {

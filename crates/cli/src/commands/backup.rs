@@ -19,6 +19,7 @@ use client::backups::BackupEvents;
 use server::archives::Inspection;
 
 use self::configure::EnableArgs;
+pub(super) use self::configure::wait_for_upload;
 pub(super) use self::directory::{AFTER_BUMP, keyspace_of, snapshot_of};
 use self::inspect::{ExportArgs, ForgetArgs, InspectArgs};
 use self::restore::RestoreArgs;

@@ -371,7 +371,10 @@ async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
     }
     let delete = |name: String| {
         let client = client.clone();
-        async move { client.keyspace_delete(&name).await }
+        async move {
+            super::backup::wait_for_upload(&client, &name).await;
+            client.keyspace_delete(&name).await
+        }
     };
     for_each(names, CALLS_AT_ONCE, delete).await?;
     print_text(&format!("Deleted {what}\n"))

@@ -215,7 +215,21 @@ pub(super) fn find(
             findings.stuck.add(&placed);
         }
     }
-    Ok(findings.into_problems(&nodes))
+    let mut problems = findings.into_problems(&nodes);
+    // No descriptor shows this.
+    if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?
+        && default.ranges().len() == 0
+        && default.job == 0
+    {
+        let text = "keyspace default has no data, because its restore has failed or was cancelled"
+            .to_owned();
+        let remedy = "find the reason with `quorate job list --all`, and repeat the restore";
+        problems.push(
+            Problem::new(ProblemKind::LostRange, "restore of default", text, remedy)
+                .of([default.name]),
+        );
+    }
+    Ok(problems)
 }
 
 /// Whether a range has a quorum of running nodes, but not of working shards.

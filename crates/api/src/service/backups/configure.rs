@@ -47,6 +47,7 @@ pub(crate) async fn configure(
         location,
         policy,
         nonce: random(),
+        archive: None,
     };
     handle
         .change_backups(caller, change)
@@ -68,6 +69,9 @@ async fn location_to_enable(
 ) -> Result<Option<Location>, Failure> {
     let backups = Backups::of(&context.keyspace.node.view())?;
     let mut location = request.location.clone().unwrap_or_default();
+    let replaced =
+        keyspace.as_ref().map_or(backups.settings.target, |keyspace| keyspace.backup.target);
+    let replaced = replaced.and_then(|id| backups.targets.get(&id)).map(|target| &target.location);
     if location.url.is_empty() {
         let has_files = location != Location::default();
         if keyspace.is_some()
@@ -76,11 +80,8 @@ async fn location_to_enable(
         {
             return Ok(None);
         }
-        let id = keyspace.map_or(backups.settings.target, |keyspace| keyspace.backup.target);
-        let present = id.and_then(|id| backups.targets.get(&id));
-        let present = present
+        let present = replaced
             .ok_or_else(|| refusal("there is no such target to change: name a URL"))?
-            .location
             .clone();
         if !has_files {
             return Ok(Some(present));
@@ -89,19 +90,21 @@ async fn location_to_enable(
         location = Location {
             key_file: or(location.key_file, present.key_file),
             credentials_file: or(location.credentials_file, present.credentials_file),
-            ..present
+            url: present.url,
+            key_id: 0,
         };
     }
     let known: Vec<_> = backups.targets.values().map(|target| &target.location).collect();
     let is_encrypted = |one: &&&Location| {
-        plain_url(&one.url) == plain_url(&location.url) && !one.key_file.is_empty()
+        let is_related = plain_url(&one.url) == plain_url(&location.url) || Some(**one) == replaced;
+        is_related && !one.key_file.is_empty()
     };
     if location.key_file.is_empty()
         && !known.contains(&&location)
         && let Some(encrypted) = known.iter().find(is_encrypted)
     {
         return Err(refusal(format!(
-            "the backups at this URL are encrypted: add --encryption-key {}. To end the encryption, disable them first",
+            "the present backups are encrypted: add --encryption-key {}. To end the encryption, disable them first",
             encrypted.key_file
         )));
     }

@@ -19,12 +19,13 @@ use serde_json::{Value, json};
 
 pub(crate) use self::configure::configure;
 use super::keyspaces::administer;
-use crate::archives::{self, Candidate, Events, Inspection, OpenArchive, Store, refusal};
+use crate::archives::{self, Candidate, Events, Expected, Inspection, OpenArchive, Store, refusal};
 use crate::audit::short;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::message::decode;
+use crate::pool::run_blocking;
 use crate::protocol::ResponseStream;
 
 /// Runs one of the calls that respond with events.
@@ -140,6 +141,11 @@ async fn inspect(
     let keyspace = request.keyspace.as_deref();
     let (handle, _) = administer(context, Some(json!({ "keyspace": keyspace.map(short) }))).await?;
     let candidates = own_archives(context, keyspace).await?;
+    let mut expected = Expected::new();
+    if inspection == Inspection::Verify {
+        let catalog = handle.view();
+        expected = run_blocking(move || expected_keyspaces(&catalog)).await??;
+    }
     if inspection == Inspection::Forget {
         let name = keyspace.ok_or_else(|| refusal("name the keyspace whose backups to erase"))?;
         if current_target(&handle, name)?.is_some() {
@@ -147,8 +153,24 @@ async fn inspect(
                 "keyspace {name} is still backed up: delete it, or run `quorate backup disable --only {name}`"
             )));
         }
+        let limit = format!(
+            "this erases {name} only in the present targets. For each earlier URL or key, repeat it with --from URL"
+        );
+        events.send(pb::backup_event::Kind::Warning(limit)).await;
     }
-    archives::inspect(inspection, candidates, keyspace, events).await
+    archives::inspect(inspection, candidates, keyspace, expected, events).await
+}
+
+/// Reads all keyspaces.
+fn expected_keyspaces(catalog: &mvcc::View) -> Result<Expected, etcd::Error> {
+    let backups = Backups::of(catalog)?;
+    let mut expected = Expected::new();
+    for keyspace in catalog.keyspaces_after("", usize::MAX)? {
+        if let Coverage::Target(target) = backups.coverage(&keyspace) {
+            expected.entry(backups.archive_at(&target.location)).or_default().insert(keyspace.name);
+        }
+    }
+    Ok(expected)
 }
 
 /// A URL without its options.

@@ -180,7 +180,7 @@ impl Restore {
         {
             Ok(false) => {
                 self.warn(format!(
-                    "{name} is left out: at this moment it was deleted, or its backup had not begun"
+                    "{name} is left out: at this moment it did not exist, or was backed up elsewhere or not at all"
                 ))
                 .await;
                 return false;

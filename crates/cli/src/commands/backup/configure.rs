@@ -20,6 +20,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A command gives up if a keyspace has an error or no leader for this time, and no other base is completed.
 const TROUBLE_MAX: Duration = Duration::from_secs(20);
 
+/// How long the deletion of a keyspace waits for its backup.
+const LAST_UPLOAD_MAX: Duration = Duration::from_secs(10);
+
 /// Back up all present and future keyspaces continuously, or change how
 ///
 /// A node first tests the store. The command then waits until each keyspace can be restored. The nodes continue without it.
@@ -40,13 +43,13 @@ pub(crate) struct EnableArgs {
     /// Only this keyspace. Keyspaces with the same URL and key share the other options
     #[arg(long, value_name = "KEYSPACE")]
     only: Option<String>,
-    /// The time between two uploads of a busy keyspace, and so about the most that can be lost [default for a new target: 3s]
+    /// The time between two uploads of a busy keyspace, and so about the most that can be lost [default: the present one, or 3s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     interval: Option<Duration>,
-    /// For how long a moment can be restored, such as 12h or 30d [default for a new target: 7d]
+    /// For how long a moment can be restored, such as 12h or 30d [default: the present one, or 7d]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     retention: Option<Duration>,
-    /// How much compacted history a keyspace keeps while the store is down. Beyond it, the backup has a gap [default for a new target: 1GiB]
+    /// How much compacted history a keyspace keeps while the store is down. Beyond it, the backup has a gap [default: the present one, or 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     wait_bytes: Option<u64>,
     #[command(flatten)]
@@ -219,6 +222,28 @@ async fn wait_for_bases(
         if reported.elapsed() >= PROGRESS_INTERVAL {
             eprintln!("{progress}");
             reported = Instant::now();
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Waits until the backup of a keyspace has its present revision, because a deletion ends the uploads. Only warns if that takes long.
+pub(in crate::commands) async fn wait_for_upload(client: &Client, name: &str) {
+    let began = Instant::now();
+    let mut wanted = None;
+    // The deletion reports errors.
+    while let Ok(pb::Keyspace { revision, backup: Some(backup), .. }) = client.keyspace(name).await
+    {
+        if backup.coverage() != BackupCoverage::BackupOn
+            || backup.revision >= *wanted.get_or_insert(revision)
+        {
+            return;
+        }
+        if began.elapsed() >= LAST_UPLOAD_MAX {
+            eprintln!(
+                "Warning: the backup of {name} lacks its last writes. `quorate backup list {name}` shows what remains"
+            );
+            return;
         }
         tokio::time::sleep(POLL).await;
     }

@@ -170,7 +170,9 @@ async fn inspect_here(
     keyspace: Option<&str>,
 ) -> Result<Report> {
     let mut report = Report::default();
-    let work = async |events| archives::inspect(inspection, candidates, keyspace, events).await;
+    let work = async |events| {
+        archives::inspect(inspection, candidates, keyspace, archives::Expected::new(), events).await
+    };
     Events::during(work, async |event| report.add(event)).await?;
     Ok(report)
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use backup::store::Location;
-use backup::{ArchiveId, BackupError, Indexer, Report, Roster, Round, Routine, Running};
+use backup::{ArchiveId, Author, BackupError, Indexer, Report, Roster, Round, Routine, Running};
 use mvcc::{AppliedMark, View};
 use prost::Message as _;
 
@@ -45,9 +45,21 @@ pub(super) struct Indexers {
     /// The first round in a state of the catalog reads the roster for all others.
     roster: Arc<OnceLock<Result<Arc<Roster>, etcd::Error>>>,
     roster_of: AppliedMark,
+    pub(super) author: Author,
+}
+
+impl Ended {
+    /// The archive, if a later or another leader of a catalog has written its index.
+    pub(super) fn shared_archive(&self) -> Option<ArchiveId> {
+        (self.result == Err(BackupError::SharedArchive)).then_some(self.archive)
+    }
 }
 
 impl Indexers {
+    pub(super) fn new(author: Author) -> Self {
+        Self { author, ..Self::default() }
+    }
+
     pub(super) fn receive(&mut self, report: Report) {
         let Some(slot) = self.slots.get_mut(&ArchiveId(report.archive)) else { return };
         slot.reports_bytes += report.encoded_len();
@@ -83,7 +95,8 @@ impl Indexers {
             slot.began = now;
             slot.reports_bytes = 0;
             let reports = std::mem::take(&mut slot.reports).into();
-            let mut indexer = slot.indexer.take().unwrap_or_else(|| Indexer::new(archive));
+            let mut indexer =
+                slot.indexer.take().unwrap_or_else(|| Indexer::new(archive, self.author));
             let retention_ms = target.retention.as_secs() * 1000;
             let cache = Arc::clone(&self.roster);
             let catalog = catalog.clone();

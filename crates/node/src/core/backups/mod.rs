@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use backup::{Action, Leader, Report, Status, Streams};
-use catalog::{BackupSettings, Coverage, SYSTEM_RANGE};
+use backup::{Action, ArchiveId, Author, Leader, Report, Status, Streams};
+use catalog::{BackupAction, BackupChange, BackupSettings, Coverage, SYSTEM_RANGE};
 use control::Problem;
 use etcd::{Error, Request};
 use multiraft::RangeId;
@@ -186,6 +186,7 @@ impl<E: Engine> Shard<E> {
                         routine,
                     );
                 }
+                Action::Leave(archive) => self.leave_archive(now, archive),
                 Action::Log(reason) => {
                     tracing::warn!(
                         keyspace = self.groups[range].keyspace,
@@ -207,6 +208,10 @@ impl<E: Engine> Shard<E> {
             self.backups.indexers = Indexers::default();
             return;
         };
+        let author = Author { term: catalog.term.0, process: self.shared.config.machine.seed };
+        if self.backups.indexers.author != author {
+            self.backups.indexers = Indexers::new(author);
+        }
         let catalog = catalog.machine.view();
         let time_ms = self.shared.node.unix_time_ms(now);
         if self.backups.catalog.settings.version == 0
@@ -219,13 +224,35 @@ impl<E: Engine> Shard<E> {
             self.backups.indexers.begin_rounds(now, time_ms, &self.backups.catalog, &catalog)
         {
             let routine = routine.map(|ended| -> Then<E> {
-                Box::new(move |core, _| {
-                    core.backups.indexers.finish(ended);
+                Box::new(move |core, now| {
+                    core.round_ended(now, ended);
                     Ok(())
                 })
             });
             self.start_routine(TaskKind::Backup, location, routine);
         }
+    }
+
+    fn round_ended(&mut self, now: Duration, ended: indexers::Ended) {
+        // While the author has the lease, this cluster has had no later leader.
+        if let Some(archive) = ended.shared_archive()
+            && self.raft_of(SYSTEM_RANGE).term().0 == self.backups.indexers.author.term
+            && self.shared.store.lease(SYSTEM_RANGE, now).is_some()
+        {
+            self.leave_archive(now, archive);
+        }
+        self.backups.indexers.finish(ended);
+    }
+
+    fn leave_archive(&mut self, now: Duration, archive: ArchiveId) {
+        tracing::warn!(%archive, "another cluster writes this archive, so the backups continue in a new one");
+        let change = BackupChange {
+            action: BackupAction::Leave.into(),
+            archive: Some(archive.0),
+            nonce: self.shared.config.machine.seed,
+            ..BackupChange::default()
+        };
+        self.notify(now, Notice::Ask(Box::new(change.into())));
     }
 
     /// In the first shard: passes a report to the leader of the catalog.

@@ -86,6 +86,7 @@ impl Cluster {
         self.trace.story(self.now, format_args!("backups: {action:?} {keyspace:?} {url:?}"));
         let profile = self.backups.profile;
         let change = BackupChange {
+            archive: None,
             action: action.into(),
             keyspace,
             location: url.map(location),
