@@ -173,6 +173,7 @@ impl Cluster {
             job.status.contains("it is missing") && self.tally.of("backup: object expired") > 0;
         let blames_backup = job.status.contains("invalid") || job.status.contains("it is missing");
         if job.keyspace == RESTORED_NAME
+            && job.kind() == "restore"
             && job.state() == JobState::Failed
             && blames_backup
             && !may_have_expired
