@@ -157,12 +157,13 @@ impl<E: Engine> Shard<E> {
         let group = self.groups.get(range);
         if time_ms == 0
             || self.backups.changed.contains(&range)
-            || group.is_some_and(|group| !group.may_propose() || group.is_damaged)
+            || group.is_some_and(|group| !group.serving || group.is_damaged)
         {
             return Ok(());
         }
-        // A group that may propose has no long evaluation.
-        let has_applied_all = group.is_none_or(|group| group.machine.in_flight() == 0);
+        // A group that may propose has no long evaluation. A stream does not wait for that, because a tenant may always have one.
+        let has_applied_all =
+            group.is_none_or(|group| group.may_propose() && group.machine.in_flight() == 0);
         // broken ConfirmsDespiteProposals: let has_applied_all = true;
         let leader = Leader {
             time_ms,
