@@ -33,6 +33,7 @@ mod index;
 mod indexer;
 mod memory;
 mod names;
+mod pace;
 mod restore;
 mod routine;
 mod slots;

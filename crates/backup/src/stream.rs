@@ -22,6 +22,7 @@ use prost::Message;
 use crate::format::{Head, Position, Writer, hash};
 use crate::index::Tip;
 use crate::names::Directory;
+use crate::pace::Pace;
 use crate::routine::backoff;
 use crate::slots::TargetSlots;
 use crate::store::Location;
@@ -254,6 +255,7 @@ pub(crate) struct Stream {
     next_base: Option<NextBase>,
     /// When the next interval begins.
     plan_at: Duration,
+    pace: Pace,
     complete_ms: u64,
     /// The applied index at which the stream has had nothing to do.
     settled: Option<u64>,
@@ -276,6 +278,7 @@ impl Stream {
             background: Lane::default(),
             next_base: None,
             plan_at: Duration::ZERO,
+            pace: Pace::default(),
             complete_ms: 0,
             settled: None,
         }
@@ -468,7 +471,7 @@ impl Stream {
     /// Intervals begin at multiples of their length. So the streams of a shard share their wake-ups and the syncs of their entries.
     fn begin_interval(&mut self, now: Duration) {
         if let Some(wanted) = &self.assignment {
-            self.plan_at = next_multiple(now, wanted.target.interval);
+            self.plan_at = next_multiple(now, self.pace.of(wanted.target.interval));
         }
     }
 
@@ -523,6 +526,7 @@ impl Stream {
             }
         } else if self.progress.base.is_some() {
             self.progress.behind_since_ms = None;
+            self.pace = Pace::default();
             self.confirm(visit.leader);
         }
         let has_work =
@@ -662,6 +666,9 @@ impl Stream {
     }
 
     fn segment_uploaded(&mut self, head: &Head) {
+        if let Some(wanted) = &self.assignment {
+            self.pace.observe(head.bytes, wanted.target.interval, &self.limits);
+        }
         let progress = &mut self.progress;
         let plan = progress.plan.expect("a segment has a plan");
         progress.plan = None;
@@ -676,6 +683,13 @@ impl Stream {
             progress.behind_since_ms = Some(plan.end.seen_ms);
         }
         self.complete_ms = self.complete_ms.max(plan.end.complete_ms);
+        // Otherwise a routine would download the block, only to find it too large.
+        if self.pace.is_fast()
+            && self.background.running.is_none()
+            && self.next_summary() == Some(head.number)
+        {
+            self.progress.summarized = head.number;
+        }
     }
 
     fn base_uploaded(&mut self, head: &Head) {
@@ -694,8 +708,8 @@ impl Stream {
             return Some(now + LOOK_AFTER);
         }
         // The interval also lets a stream notice a gap while it waits for the store.
-        let interval = next_multiple(now, self.assignment.as_ref()?.target.interval);
-        [self.segment.paused_until, self.background.paused_until, interval]
+        let interval = next_multiple(now, self.pace.of(self.assignment.as_ref()?.target.interval));
+        [self.plan_at, self.segment.paused_until, self.background.paused_until, interval]
             .into_iter()
             .filter(|&at| at > now)
             .min()
