@@ -221,7 +221,8 @@ fn idle_clients_lock_out_neither_other_tenants_nor_the_administrator() {
         for _ in 0..400 {
             strangers.push(TcpStream::connect(("127.0.0.1", server.settings.client_port))?);
         }
-        run(&endpoint, "put k v; put k v --keyspace b; defrag")?;
+        // The node refuses connections until the displaced ones are closed. The client repeats only a read by itself.
+        run(&endpoint, "get k; put k v; put k v --keyspace b; defrag")?;
         while unread.message().await?.is_some() {}
         ensure!(metric(server, &["quorate_displaced_connections_total"]) > 0.0);
         cluster.check_alive()

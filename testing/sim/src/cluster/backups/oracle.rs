@@ -184,7 +184,9 @@ impl Oracle {
         let mut start = self.stages.partition_point(|stage| stage.revision < revision);
         match sample.moment {
             Moment::Revision(wanted) if wanted != revision => start = end,
-            Moment::Revision(_) if !sample.is_at_end => start = end.saturating_sub(1),
+            Moment::Revision(_) if !sample.is_at_end || start == end => {
+                start = end.saturating_sub(1)
+            }
             Moment::Time(time_ms) => {
                 end = end.min(self.stages.partition_point(|stage| stage.time_ms <= time_ms));
             }
