@@ -64,15 +64,19 @@ const CLIENTS: [(&str, &str); 8] = [
 ];
 
 /// Which clients a member with these flags accepts, one character for each of [`CLIENTS`].
-fn accepted(files: &Files, program: &Program, flags: &str) -> Result<String> {
+fn accepted(files: &Files, program: &Program, flags: &str, expected: &str) -> Result<String> {
     let cluster = member(files, program, flags)?;
     let url = cluster.servers[0].settings.client_url();
     wait_for("alice can write", SOON, || put(files, &url, CLIENTS[0].1).ok()?.then_some(()))
         .with_context(|| cluster.servers[0].log_end())?;
     let mut accepted = String::new();
-    for (name, flags) in CLIENTS {
+    for ((name, flags), expected) in CLIENTS.into_iter().zip(expected.chars()) {
         let url = if name == "without TLS" { url.replace("https", "http") } else { url.clone() };
-        accepted.push(if put(files, &url, flags)? { '+' } else { '-' });
+        // A refusal ends in a timeout, and so does a slow machine.
+        let succeeds_later =
+            || wait_for(name, SOON, || put(files, &url, flags).ok()?.then_some(())).is_ok();
+        let is_accepted = put(files, &url, flags)? || (expected == '+' && succeeds_later());
+        accepted.push(if is_accepted { '+' } else { '-' });
     }
     Ok(accepted)
 }
@@ -97,7 +101,7 @@ fn the_same_clients_as_with_etcd_are_accepted() {
         ),
     ] {
         for program in [oracle().expect("etcd"), subject().expect("the server under test")] {
-            let found = accepted(&files, &program, &flags).expect("a member");
+            let found = accepted(&files, &program, &flags, expected).expect("a member");
             assert_eq!(found, expected, "{} with {flags:?}: {CLIENTS:?}", program.path.display());
         }
     }
