@@ -139,6 +139,14 @@ impl Rules {
         self.committed.last_key_value().map_or(0, |(index, _)| index.0)
     }
 
+    /// Whether the content of a committed entry after an index is unknown. A power failure has then interrupted its write on the only
+    /// replica, and the disk has kept it.
+    pub(crate) fn has_unseen_entry_after(&self, index: u64) -> bool {
+        let mut committed = self.committed.range(LogIndex(index + 1)..);
+        committed
+            .any(|(&index, &(term, _))| !self.written.contains_key(&LogPosition { index, term }))
+    }
+
     /// The write batches of the committed entries after an index.
     pub(crate) fn committed_after(
         &self,

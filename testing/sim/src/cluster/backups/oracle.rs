@@ -115,6 +115,8 @@ pub(super) struct Oracle {
     /// The last entry that the stages include.
     index: u64,
     stages: Vec<Stage>,
+    /// Whether the stages may lack an entry. The oracle can then only judge keys.
+    lacks_stages: bool,
     /// The latest time on any clock when a log has first reached this term and index.
     proposed_ms: BTreeMap<(u64, u64), u64>,
     /// The number of entries with which the keyspace has stopped waiting for its backup.
@@ -134,6 +136,7 @@ impl Oracle {
     }
 
     fn read_log(&mut self, rules: &Rules) -> Result<(), Finding> {
+        self.lacks_stages |= rules.has_unseen_entry_after(self.index);
         for (LogPosition { index, term }, payload) in rules.committed_after(self.index) {
             self.index = index.0;
             let batch = LoggedBatch::decode(payload.clone()).map_err(unreadable)?;
@@ -179,14 +182,15 @@ impl Oracle {
         if let Some(difference) = difference(keys, &self.keys_at(revision)) {
             return Err(wrong(difference));
         }
+        if self.lacks_stages {
+            return Ok(());
+        }
         // One entry of a root can assign several revisions. It changes rows only with the last one.
         let mut end = self.stages.partition_point(|stage| stage.revision <= revision);
         let mut start = self.stages.partition_point(|stage| stage.revision < revision);
         match sample.moment {
             Moment::Revision(wanted) if wanted != revision => start = end,
-            Moment::Revision(_) if !sample.is_at_end || start == end => {
-                start = end.saturating_sub(1)
-            }
+            Moment::Revision(_) if !sample.is_at_end => start = end.saturating_sub(1),
             Moment::Time(time_ms) => {
                 end = end.min(self.stages.partition_point(|stage| stage.time_ms <= time_ms));
             }
