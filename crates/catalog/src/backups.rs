@@ -496,8 +496,8 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
     events::record(editor, "backup", event)
 }
 
-/// A keyspace that is restored from the own target of a keyspace gets that target. The target of the cluster may be the wrong place for
-/// its data (B6). The caller stores the keyspace.
+/// If a restore reads from a target that belongs to one keyspace, the catalog gives that target to the restored keyspace. The target
+/// of the cluster may be the wrong place for its data (B6). The caller stores the keyspace.
 pub(crate) fn keyspace_restored(
     txn: &mut Transaction<'_>,
     keyspace: &mut Keyspace,

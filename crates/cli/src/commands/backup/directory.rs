@@ -38,7 +38,9 @@ pub(super) async fn run(Cluster { client, style }: &Cluster, dir: &Path) -> Resu
     let listed = client.keyspaces().await?.into_iter();
     let listed: std::collections::BTreeMap<_, _> = listed.map(|k| (k.name.clone(), k)).collect();
     let save = |name: String| {
-        let (client, dir, keyspace) = (client.clone(), dir.to_owned(), listed[&name].clone());
+        let client = client.clone();
+        let dir = dir.to_owned();
+        let keyspace = listed[&name].clone();
         async move { Ok(save(&client, keyspace, &dir).await) }
     };
     let entries = for_each(listed.keys().cloned().collect(), SNAPSHOTS_AT_ONCE, save).await?;
@@ -209,7 +211,8 @@ async fn write_from_pages(
     while let Some(chunk) = stream.chunk().await? {
         pages.write_all(&chunk).map_err(failed)?;
     }
-    let (dir, path) = (dir.to_owned(), path.to_owned());
+    let dir = dir.to_owned();
+    let path = path.to_owned();
     let convert = move || {
         let mut file = tempfile::NamedTempFile::new_in(&dir)?;
         pages.rewind()?;
