@@ -36,6 +36,12 @@ const DETERMINISTIC: &[&str] = &[
 const PLAIN: &[&str] = &[
     "crates/api/",
     "crates/control/",
+    "crates/daemon/src/unattended.rs",
+    "crates/node/src/node_set.rs",
+    "crates/node/src/runtime/admission.rs",
+    "crates/node/src/runtime/start/bootstrap.rs",
+    "crates/node/src/transport/bootstrap.rs",
+    "crates/server/src/waiting.rs",
     "crates/multiraft/src/siblings.rs",
     "crates/node/src/core/peers/",
     "crates/node/src/core/shards/",

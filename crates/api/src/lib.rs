@@ -74,6 +74,7 @@ mod reuse;
 mod scratch;
 mod select;
 mod service;
+pub mod setup;
 mod snapshot;
 mod status;
 mod version;

@@ -1,6 +1,6 @@
 //! `default` *follows the members* in a cluster that is operated like etcd: each member has a replica with its role.
 //!
-//! This ends for ever when a node joins with a token, when an administrator sets rules, or when one asks for a split. From then on
+//! This ends for ever when a node joins with a token or as part of a node set, when an administrator sets rules, or when one asks for a split. From then on
 //! the placement controller chooses the nodes of `default`, and a member is a node like any other.
 //!
 //! INVARIANT: While `default` follows the members, it has one range, and no split is queued. So a change of the members changes one

@@ -184,6 +184,9 @@ pub enum NodeAction {
     Decommission = 7,
     /// Completes a removal that has begun, if no range needs the node any more.
     Remove = 8,
+    /// Takes the next step to add a node of a node set, which has drawn its own id. It replaces the node that has its peer URLs. The
+    /// member that asks for this has checked the secret of the set.
+    Admit = 9,
 }
 
 impl NodeChange {
@@ -194,12 +197,15 @@ impl NodeChange {
     }
 
     pub(crate) fn needs_survey(&self) -> bool {
-        self.action() == NodeAction::Decommission
+        matches!(self.action(), NodeAction::Decommission | NodeAction::Admit)
             || (self.action() == NodeAction::Drain && !self.force)
     }
 
     pub(crate) fn changes_votes(&self) -> bool {
-        matches!(self.action(), NodeAction::Join | NodeAction::AddVote | NodeAction::RemoveVote)
+        matches!(
+            self.action(),
+            NodeAction::Join | NodeAction::Admit | NodeAction::AddVote | NodeAction::RemoveVote
+        )
     }
 }
 
@@ -255,6 +261,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
             store(editor.txn, &token_key(&change.token), &expires_s)
         }
         NodeAction::Join => join(editor, change),
+        NodeAction::Admit => admit(editor, change),
         NodeAction::AddVote | NodeAction::RemoveVote => {
             let (node, votes) = (existing(editor.txn, id)?, action == NodeAction::AddVote);
             if node.votes == votes || node.is_learner || id == editor.facts.leader {
@@ -349,9 +356,50 @@ fn join(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     }
     let id = member_id(&peer_urls, "", Some(time));
     members.check_urls_unused(id, &peer_urls)?;
+    add_without_vote(editor, id, peer_urls)?;
+    end_following(editor, Rules::default())
+}
+
+/// The previous node has lost its votes with its data, so the new one cannot take over its id. Removing it first costs nothing, because
+/// it is down anyway.
+fn admit(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
+    match editor.txn.node_record(change.id)? {
+        Some(own) if !own.is_removed => return Ok(()),
+        None if change.id != 0 => {}
+        _ => return Err(Error::MemberNotFound),
+    }
+    if editor.txn.counts()?.recovery != 0 {
+        return Err(Error::Unsafe("a recovery is running: see `quorate job list`".to_owned()));
+    }
+    let peer_urls = parse_urls(&change.peer_urls)?;
+    // The previous node still counts here, so a lost volume does not reduce the replicas of `default`.
+    end_following(editor, following::rules_like_members(&*editor.txn)?)?;
+    let has_url = |row: &NodeRecord| row.peer_urls.iter().any(|url| peer_urls.contains(url));
+    let Some(previous) = editor.txn.node_records()?.into_iter().find(has_url) else {
+        return add_without_vote(editor, change.id, peer_urls);
+    };
+    let obstacle = if previous.is_leaving {
+        "is being removed. If this lasts, see `quorate status`"
+    } else if editor.nodes()?.iter().any(|node| node.id == previous.id && node.is_up()) {
+        "still responds. If this lasts, stop one of the two"
+    } else {
+        return members::remove(editor, previous.id).map(drop);
+    };
+    Err(Error::Unsafe(format!("the previous node {} {obstacle}", previous.node().label())))
+}
+
+fn add_without_vote(
+    editor: &mut Editor<'_, '_>,
+    id: u64,
+    peer_urls: Vec<String>,
+) -> Result<(), Error> {
     editor.votes = Some(VoteChange::AddLearner(id));
-    put(editor.txn, &NodeRecord { id, peer_urls, has_joined: true, ..NodeRecord::default() })?;
+    put(editor.txn, &NodeRecord { id, peer_urls, has_joined: true, ..NodeRecord::default() })
+}
+
+/// Gives `default` these rules, if it still follows the members.
+fn end_following(editor: &mut Editor<'_, '_>, rules: Rules) -> Result<(), Error> {
     let Some(default) = following::range(editor.txn)? else { return Ok(()) };
-    let ordinary = KeyspaceChange { rules: Some(Rules::default()), ..KeyspaceChange::default() };
+    let ordinary = KeyspaceChange { rules: Some(rules), ..KeyspaceChange::default() };
     keyspaces::update(editor, default.keyspace, ordinary)
 }

@@ -19,7 +19,10 @@
 //! | `disk` | whether a disk is full, when checkpoints begin, and how fast background work runs |
 //!
 //! Each part is a closed type, and `Control` passes facts to it. The first shard of a node calls `Control`, and executes its commands.
+//!
+//! [`bootstrap`] is apart from them: it decides before a node has any data.
 
+pub mod bootstrap;
 mod busy;
 mod clocks;
 mod controller;
@@ -568,7 +571,7 @@ impl Control {
 
     /// Replaces the problems of a kind that only the driver can find.
     pub fn set_problems(&mut self, kind: ProblemKind, found: Vec<Problem>) {
-        self.problems.list.set(self.known.view.unix_time_s, kind, found);
+        self.problems.set_of_driver(self.known.view.unix_time_s, kind, found);
     }
 
     /// Replaces the problems that a shard has found in its ranges.

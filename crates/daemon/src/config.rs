@@ -25,6 +25,7 @@ use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
 use super::tls::Security;
+use super::unattended::{self, BackupOptions};
 use super::{advertise, console, feature_gates, ignored, log};
 use crate::error::{DaemonError, Result};
 
@@ -99,6 +100,8 @@ pub struct StartConfig {
     pub(crate) peer_tls: Security,
     /// The keys for JSON Web Tokens.
     pub(crate) jwt: Option<JwtFiles>,
+    pub(crate) root_password_file: Option<PathBuf>,
+    pub(crate) backups: Option<BackupOptions>,
     pub(crate) audit_log: Option<PathBuf>,
     /// Whether the node compares its data with that of the others before it serves clients.
     pub(crate) checks_data_at_start: bool,
@@ -175,11 +178,15 @@ impl StartConfig {
         });
         let mut warnings = ignored::warnings(flags)?;
         let listen_peer_urls = urls("listen-peer-urls", &flags.listen_peer_urls, DEFAULT_PEER_URL)?;
-        let advertise_peer_urls =
-            advertised_peer_urls(flags, &listen_peer_urls, defaults, &mut warnings)?;
+        let node_set = unattended::node_set(flags)?;
+        let advertise_peer_urls = match &node_set {
+            Some(node_set) => urls("peers", &None, &node_set.own_url())?,
+            None => advertised_peer_urls(flags, &listen_peer_urls, defaults, &mut warnings)?,
+        };
 
         let mut node =
             node_options::read(flags, data_dir.into(), &advertise_peer_urls, &mut warnings)?;
+        node.set = node_set;
         let mut server = server_options::read(flags, &node.data_dir, &mut warnings)?;
         let advertise_client_urls =
             advertised_client_urls(flags, &server.listen_client_urls, defaults, &mut warnings)?;
@@ -212,6 +219,8 @@ impl StartConfig {
             client_tls,
             peer_tls,
             jwt,
+            root_password_file: super::tls::file(&flags.root_password_file),
+            backups: BackupOptions::read(flags)?,
             audit_log: super::tls::file(&flags.audit_log),
             checks_data_at_start: checks.at_start,
             logging: logging(flags)?,

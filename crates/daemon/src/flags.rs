@@ -104,6 +104,23 @@ flags! {
             join: "join" "QUORATE_JOIN" "ADDRESS,...";
             /// Secret that permits joining, from `quorate node token`. Prefer QUORATE_TOKEN, which other users cannot see
             token: "token" "QUORATE_TOKEN" "TEXT";
+            /// Peer URL of all nodes, with {} for the number at the end of their names, such as https://quorate-{}.example:2380.
+            /// These nodes found a cluster, join it and replace lost volumes by themselves
+            peers: "peers" "QUORATE_PEER_PATTERN" "URL";
+            /// File with a secret of at least 16 random characters that all --peers share
+            cluster_secret_file: "cluster-secret-file" "QUORATE_CLUSTER_SECRET_FILE" "FILE";
+            /// File with the first password of the user root. The node enables authentication before it serves clients
+            root_password_file: "root-password-file" "QUORATE_ROOT_PASSWORD_FILE" "FILE";
+            /// Target of continuous backups, which each start sets like `quorate backup enable` [default: the present one]
+            backup_url: "backup-url" "QUORATE_BACKUP_URL" "URL";
+            /// File with the key that encrypts the objects at --backup-url: 64 hexadecimal digits
+            backup_encryption_key: "backup-encryption-key" "QUORATE_BACKUP_ENCRYPTION_KEY" "FILE";
+            /// File with the credentials for --backup-url [default: the environment, or the identity of the machine]
+            backup_credentials: "backup-credentials" "QUORATE_BACKUP_CREDENTIALS" "FILE";
+            /// Time between two uploads of a busy keyspace to --backup-url [default: the present one, or 3s]
+            backup_interval: "backup-interval" "QUORATE_BACKUP_INTERVAL" "TIME";
+            /// For how long a moment can be restored from --backup-url [default: the present one, or 7d]
+            backup_retention: "backup-retention" "QUORATE_BACKUP_RETENTION" "TIME";
             /// Where this node is, the widest tier first, such as region=eu,zone=b
             locality: "locality" "QUORATE_LOCALITY" "KEY=VALUE,...";
             /// For how long this node keeps the data of the console's charts in memory, at most 24h [default: 1h]
@@ -295,6 +312,8 @@ flags! {
             /// Number of snapshots that tenants receive at the same time; one keyspace gets at most half. Others wait, but
             /// backups do not [default: 8]
             client_snapshots_max: "client-snapshots-max" "QUORATE_CLIENT_SNAPSHOTS_MAX" u16;
+            /// Number of --peers. They found a cluster only if all of them answer, and none has data
+            expected_nodes: "expected-nodes" "QUORATE_EXPECTED_NODES" u16;
             /// Number of connections to the peer URLs that are not identified yet, at most 1/16 of `ulimit -n` [default: 256]
             peer_handshakes_max: "peer-handshakes-max" "QUORATE_PEER_HANDSHAKES_MAX" u16;
             /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]

@@ -25,6 +25,7 @@ mod settings;
 mod signals;
 mod systemd;
 mod tls;
+mod unattended;
 
 pub use config::{Defaults, StartConfig};
 pub use error::{DaemonError, Result};

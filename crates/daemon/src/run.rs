@@ -1,5 +1,6 @@
 //! Runs a node: its core, and the server for clients.
 
+use std::cell::Cell;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::pin::pin;
 use std::time::Duration;
@@ -7,12 +8,13 @@ use std::time::Duration;
 use catalog::Publish;
 use net::Url;
 use node::{Handle, Node, Outcome};
-use server::{Server, Sockets};
+use server::{Server, ServerConfig, Sockets};
 
 use super::console::{self, is_local};
 use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::signals::Signals;
+use super::unattended::{self, Waiting};
 use super::{StartConfig, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
 
@@ -69,26 +71,87 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
             DaemonError::failed(format!("--snapshot-dir {}: {error}", snapshot_dir.display()))
         })?;
     }
-    let sockets = Sockets::bind(&server_config).map_err(|error| with_advice(&error))?;
-    let before = node_config.has_data().then(|| node_config.clone());
-    let node = Node::start(&node_config).map_err(|error| with_advice(&error))?;
-    let (mut end, mut server) = (pin!(wait_for_end(&node, signals)), None);
-    let outcome =
-        runtime.block_on(wait_until_ready(config, &node, &mut end)).unwrap_or_else(|| {
-            let started = Server::serve(sockets, server_config, node.handle().clone());
-            server = Some(started.map_err(|error| with_advice(&error))?);
-            runtime.block_on(serve(config, &node, before, end, &repeats))
-        });
-    if matches!(outcome, Ok(Outcome::Stopped)) {
-        runtime.block_on(step_down(config, node.handle()));
-    }
-    if let Some(server) = server {
-        server.shutdown();
-    }
-    node.stop();
+    let mut process = Process { config, runtime, signals, repeats };
+    let result = process.run_node(&node_config, &server_config);
     audit.inspect(|audit| audit.finish());
-    repeats.report();
-    result_of(outcome?)
+    process.repeats.report();
+    // A lookup in DNS may still run.
+    process.runtime.shutdown_background();
+    result
+}
+
+/// What exists before a node starts, and after it has ended.
+struct Process<'a> {
+    config: &'a StartConfig,
+    runtime: tokio::runtime::Runtime,
+    signals: Signals,
+    repeats: Repeats,
+}
+
+impl Process<'_> {
+    fn run_node(&mut self, node_config: &node::Config, server_config: &ServerConfig) -> Result<()> {
+        let config = self.config;
+        let root_hash = unattended::root_hash(config)?;
+        let sockets = Sockets::bind(server_config).map_err(|error| with_advice(&error))?;
+        let waiting = Waiting::start(config, &sockets)?;
+        let before = node_config.has_data().then(|| node_config.clone());
+        self.runtime.spawn(self.repeats.clone().report_regularly());
+        if node_config.set.is_some() {
+            let bootstrap = Node::bootstrap(node_config, |reason| waiting.because(reason));
+            let Some(result) = self.unless_stopped(bootstrap)? else { return Ok(()) };
+            result.map_err(|error| with_advice(&error))?;
+            waiting.because(unattended::STARTING);
+        }
+        let node = Node::start(node_config).map_err(|error| with_advice(&error))?;
+        let was_member = Cell::new(false);
+        let mut server = None;
+        let outcome = {
+            let mut end = pin!(wait_for_end(&node, &mut self.signals));
+            let ready = wait_until_ready(config, &node, root_hash, waiting, &mut end);
+            self.runtime.block_on(ready).unwrap_or_else(|| {
+                let started = Server::serve(sockets, server_config.clone(), node.handle().clone());
+                server = Some(started.map_err(|error| with_advice(&error))?);
+                self.runtime.block_on(serve(config, &node, before, end, &was_member))
+            })
+        };
+        if matches!(outcome, Ok(Outcome::Stopped)) {
+            self.runtime.block_on(step_down(config, node.handle()));
+        }
+        if let Some(server) = server {
+            server.shutdown();
+        }
+        node.stop();
+        if node_config.set.is_some() && matches!(outcome, Ok(Outcome::Removed)) {
+            node.mark_as_removed().map_err(DaemonError::failed)?;
+            return self.leave_set(server_config, was_member.get());
+        }
+        result_of(outcome?)
+    }
+
+    /// The next start of a removed node joins again, and Kubernetes restarts each process that ends. So a node that the operator has
+    /// just removed waits for a signal. One that was removed before its start is wanted again, and ends at once.
+    fn leave_set(&mut self, server_config: &ServerConfig, was_member: bool) -> Result<()> {
+        if !was_member {
+            return Err(DaemonError::failed(
+                "this node was removed while it was down. Start it again, and it joins as a new member",
+            ));
+        }
+        let sockets = Sockets::bind(server_config).map_err(|error| with_advice(&error))?;
+        let waiting = Waiting::start(self.config, &sockets)?;
+        waiting.because("this node was removed from the cluster, and can be stopped. After a restart it joins as a new member");
+        self.runtime.block_on(self.signals.stop()).map_err(DaemonError::io)
+    }
+
+    /// Returns `None` if a signal ends the work.
+    fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>> {
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                stopped = self.signals.stop() => stopped.map(|()| None).map_err(DaemonError::io),
+                result = work => Ok(Some(result)),
+            }
+        })
+    }
 }
 
 fn result_of(outcome: Outcome) -> Result<()> {
@@ -108,7 +171,7 @@ fn result_of(outcome: Outcome) -> Result<()> {
 }
 
 /// Waits until the node ends, or a signal stops it.
-async fn wait_for_end(node: &Node, mut signals: Signals) -> Result<Outcome> {
+async fn wait_for_end(node: &Node, signals: &mut Signals) -> Result<Outcome> {
     let outcome = tokio::select! {
         outcome = node.ended() => outcome,
         stopped = signals.stop() => stopped.map(|()| Outcome::Stopped).map_err(DaemonError::io)?,
@@ -121,12 +184,17 @@ async fn wait_for_end(node: &Node, mut signals: Signals) -> Result<Outcome> {
 async fn wait_until_ready(
     config: &StartConfig,
     node: &Node,
+    root_hash: Option<String>,
+    waiting: Waiting,
     end: impl Future<Output = Result<Outcome>>,
 ) -> Option<Result<Outcome>> {
     let prepared = async {
         node.caught_up().await;
         if config.checks_data_at_start {
             corrupt_check::before_serving(node.handle()).await?;
+        }
+        if let Some(hash) = &root_hash {
+            unattended::enable_authentication(node.handle(), hash, &waiting).await;
         }
         Ok(())
     };
@@ -182,17 +250,22 @@ async fn serve(
     node: &Node,
     before: Option<node::Config>,
     end: impl Future<Output = Result<Outcome>>,
-    repeats: &Repeats,
+    was_member: &Cell<bool>,
 ) -> Result<Outcome> {
     console::announce(config);
-    tokio::spawn(repeats.clone().report_regularly());
-    let publish = tokio::spawn(publish(config.clone(), before, node.handle().clone()));
-    let outcome = tokio::select! {
-        outcome = end => outcome,
-        () = warn_about_open_peer_urls(config, node.handle()) => unreachable!("it never returns"),
+    let handle = node.handle();
+    let backups = async {
+        if let Some(backups) = config.backups.clone() {
+            backups.enable(handle.clone()).await;
+        }
     };
-    publish.abort();
-    outcome
+    let publish = publish(config.clone(), before, handle.clone(), was_member);
+    let duties =
+        async { tokio::join!(publish, backups, warn_about_open_peer_urls(config, handle)) };
+    tokio::select! {
+        outcome = end => outcome,
+        _ = duties => unreachable!("the last one never returns"),
+    }
 }
 
 /// Warns once if authentication is enabled, but anyone who reaches a peer URL can act as a node. Never returns.
@@ -214,8 +287,13 @@ async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
 }
 
 /// Publishes the node's name and client URLs to the cluster, as soon as there is a leader. `before` are the settings of a
-/// node that has data, which ignores some of them.
-async fn publish(config: StartConfig, before: Option<node::Config>, handle: Handle) {
+/// node that has data, which ignores some of them. Sets `was_member` when a current catalog lists the node.
+async fn publish(
+    config: StartConfig,
+    before: Option<node::Config>,
+    handle: Handle,
+    was_member: &Cell<bool>,
+) {
     let mut member = Publish {
         node: handle.member_id(),
         name: config.node.name,
@@ -227,6 +305,7 @@ async fn publish(config: StartConfig, before: Option<node::Config>, handle: Hand
         tracing::debug!(%error, "cannot publish the member's name");
         return;
     }
+    was_member.set(true);
     tracing::info!(
         member = format_args!("{:x}", handle.member_id()),
         cluster = format_args!("{:x}", handle.cluster_id()),
@@ -282,7 +361,7 @@ pub fn node_config(config: &StartConfig) -> node::Config {
 }
 
 /// The configuration of the server, with its certificates and keys.
-fn server_config(config: &StartConfig) -> Result<server::ServerConfig> {
+fn server_config(config: &StartConfig) -> Result<ServerConfig> {
     let mut server = config.server.clone();
     let urls = [&server.listen_client_urls, &server.listen_http_urls, &server.listen_metrics_urls];
     let of_keyspaces = server.listen_keyspace_urls.iter().map(|(_, url)| url);

@@ -13,6 +13,8 @@ pub(crate) struct Signals {
     hangup: Signal,
     user1: Signal,
     user2: Signal,
+    /// SIGTERM and SIGINT, from the first wait for them on. A signal between two waits is not lost.
+    stopping: Option<[Signal; 2]>,
     /// Whether the node was started in a terminal.
     had_terminal: bool,
 }
@@ -24,14 +26,19 @@ impl Signals {
             hangup: signal(SignalKind::hangup())?,
             user1: signal(SignalKind::user_defined1())?,
             user2: signal(SignalKind::user_defined2())?,
+            stopping: None,
             had_terminal: has_terminal(),
         })
     }
 
     /// Waits for a signal that stops the node.
     pub(crate) async fn stop(&mut self) -> io::Result<()> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
+        let [terminate, interrupt] = match &mut self.stopping {
+            Some(signals) => signals,
+            none => {
+                none.insert([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
+            }
+        };
         loop {
             let ignored = tokio::select! {
                 _ = terminate.recv() => return Ok(()),

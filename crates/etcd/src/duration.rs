@@ -36,3 +36,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         Duration::try_from_secs_f64(seconds).map_err(|_| bad())
     }
 }
+
+/// Parses a duration, which may begin with days: `2d12h`.
+#[must_use]
+pub fn parse_age(text: &str) -> Option<Duration> {
+    let Some((days, rest)) = text.split_once('d') else { return parse_duration(text).ok() };
+    let hours = days.parse::<u64>().ok()?.checked_mul(24)?;
+    parse_duration(&format!("{hours}h{rest}")).ok()
+}

@@ -116,6 +116,17 @@ impl Reserved {
         self.socket.local_addr().ok()?.as_socket()
     }
 
+    /// A second handle for the same socket. `None` for a unix socket, because its listener deletes the file.
+    ///
+    /// # Errors
+    /// Those of the operating system.
+    pub fn duplicate_tcp(&self) -> io::Result<Option<Self>> {
+        if self.path.is_some() {
+            return Ok(None);
+        }
+        Ok(Some(Self { socket: self.socket.try_clone()?, path: None }))
+    }
+
     /// Starts to listen. Connections wait until [`Listener::accept`] is called.
     ///
     /// # Errors

@@ -51,6 +51,8 @@ pub struct Config {
     pub join_urls: Vec<String>,
     /// The token that permits this.
     pub join_token: String,
+    /// The set to which this node belongs. [`Node::bootstrap`](crate::Node::bootstrap) then replaces the five settings above.
+    pub set: Option<crate::NodeSet>,
     /// The number of connections to the peer ports whose peers are not identified yet. A low limit for open files
     /// reduces it.
     pub peer_handshakes_max: usize,
@@ -109,6 +111,7 @@ impl Config {
             initial_state: InitialState::New,
             join_urls: Vec::new(),
             join_token: String::new(),
+            set: None,
             peer_handshakes_max: 256,
             force_new_cluster: false,
             heartbeat_interval: Duration::from_millis(100),
@@ -153,7 +156,7 @@ impl Config {
 
     /// Whether the first start creates a new cluster.
     pub(crate) fn founds_cluster(&self) -> bool {
-        self.initial_state == InitialState::New && self.join_urls.is_empty()
+        self.initial_state == InitialState::New && self.join_urls.is_empty() && self.set.is_none()
     }
 
     /// Whether this member has started before. It then ignores the settings for a new cluster.

@@ -79,6 +79,8 @@ pub(crate) struct NodeResources {
     pub(crate) data_dir: Mutex<std::path::PathBuf>,
     /// Whether the data directory has the newest format.
     pub(crate) is_upgraded: std::sync::atomic::AtomicBool,
+    /// See [`Handle::awaits_replicas`].
+    pub(crate) awaits_replicas: std::sync::atomic::AtomicBool,
 }
 
 /// Access to a running member, and to one of its keyspaces. It is cheap to clone and works on any thread and any runtime.

@@ -18,6 +18,7 @@ mod handle;
 mod imported;
 mod memory;
 mod metrics;
+mod node_set;
 pub mod routing;
 mod runtime;
 mod state_engine;
@@ -39,6 +40,7 @@ pub use handle::{Cost, Lane, ReadTurn};
 pub use imported::check_imported;
 pub use memory::Memory;
 pub use multiraft::{NodeId, RangeId};
+pub use node_set::NodeSet;
 pub use runtime::{
     Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, ShardLoad, StartError,
     Stopped, divide_temporarily, record_crash, refill_temporarily, restore, restore_temporarily,

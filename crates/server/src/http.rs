@@ -27,7 +27,7 @@ use crate::grpc::frame::Source;
 use crate::grpc::metadata::KNOWN_HEADERS;
 use crate::{console, gateway};
 
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -105,6 +105,9 @@ impl Check {
             },
             Check::CaughtUp => match keyspace.node.status() {
                 status if status.is_catching_up => Err("replicas are catching up".to_owned()),
+                _ if keyspace.node.awaits_replicas() => {
+                    Err("this new node awaits its replicas".to_owned())
+                }
                 status if status.turns_clients_away => Err("replicas fall behind".to_owned()),
                 _ => Ok(()),
             },

@@ -14,7 +14,7 @@
 //! - `request` passes a gRPC call to the API, and `grpc` implements the protocol.
 //! - `gateway` passes a call with JSON to the API.
 //! - `console` serves the web console, whose files are in the folder `console` of this crate.
-//! - `http` serves health checks, version and metrics over plain HTTP.
+//! - `http` serves health checks, version and metrics over plain HTTP. [`WaitingServer`] answers them before the node serves.
 //!
 //! # Architecture invariants
 //!
@@ -37,13 +37,15 @@ mod listen;
 mod ports;
 mod request;
 mod server;
+mod waiting;
 
 pub use access::{ANY, Access};
 pub use api::{
     API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, Failure, FeatureGate, Jwt,
-    PoolLimits, VERSION, archives, snapshot_from_pages, version,
+    PoolLimits, VERSION, archives, setup, snapshot_from_pages, version,
 };
 pub use config::ServerConfig;
 pub use console::CONSOLE_PATH;
 pub use listen::{ListenError, Sockets};
 pub use server::{Server, StartError};
+pub use waiting::WaitingServer;

@@ -26,7 +26,7 @@ const ASSIGNED_LEN: usize = 128;
 const ACCEPTED_LAST_MAX: usize = 1024;
 
 /// How long the acceptor waits after an error, for example when there are no free file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The threads of a frontend for the work of administrators, in addition to those that large reads may use.
 const ADMINISTRATION_THREADS: usize = 8;

@@ -29,6 +29,8 @@ pub const LOCK: &str = "lock";
 pub(crate) const LOG: &str = "log";
 pub(crate) const ENGINE: &str = "tables";
 pub(crate) const IDENTITY: &str = "identity";
+/// The entries of the directory in which this crate stores the data of a member.
+pub const CONTENT: [&str; 3] = [LOG, ENGINE, IDENTITY];
 const IDENTITY_NEW: &str = "identity.new";
 const TITLE: &str = "quorate data directory";
 

@@ -60,7 +60,12 @@ impl Passwords {
     /// Returns the hash of a new password, encoded in base64.
     pub(crate) async fn hash(&self, from: Sender, password: String) -> Result<String, Failure> {
         let cost = self.cost;
-        let hash = self.run(from, move || bcrypt::hash_with_result(password, cost)).await?;
+        self.run(from, move || Self::hash_here(&password, cost)).await?
+    }
+
+    /// Computes that hash on this thread.
+    pub(crate) fn hash_here(password: &str, cost: u32) -> Result<String, Failure> {
+        let hash = bcrypt::hash_with_result(password, cost);
         let hash = hash.map_err(|error| Failure::internal(format!("bcrypt: {error}")))?;
         Ok(base64::prelude::BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
     }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed test panics")]
 
+mod admission;
 mod backups;
 mod following;
 mod jobs;

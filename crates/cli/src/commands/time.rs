@@ -1,7 +1,5 @@
 //! Times in options and in output. The API has them as milliseconds since 1970.
 
-use std::time::Duration;
-
 use chrono::{DateTime, Local, NaiveDate, NaiveTime, TimeDelta, TimeZone};
 
 /// Parses a time in the past, for clap: a date, a time of today, or a duration before now. The default zone is the local one.
@@ -21,7 +19,7 @@ pub(crate) fn format_time(time_ms: u64) -> String {
 }
 
 fn parse_at<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, String> {
-    let time_ms = match parse_age(text) {
+    let time_ms = match etcd::parse_age(text) {
         Some(age) => now.timestamp_millis() - i64::try_from(age.as_millis()).unwrap_or(i64::MAX),
         None => parse_date(text, now)?,
     };
@@ -35,13 +33,6 @@ fn parse_at<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<u64, String> {
         ));
     }
     Ok(time_ms)
-}
-
-/// A duration, which may begin with days: `2d12h`.
-pub(super) fn parse_age(text: &str) -> Option<Duration> {
-    let Some((days, rest)) = text.split_once('d') else { return etcd::parse_duration(text).ok() };
-    let hours = days.parse::<u64>().ok()?.checked_mul(24)?;
-    etcd::parse_duration(&format!("{hours}h{rest}")).ok()
 }
 
 fn parse_date<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<i64, String> {

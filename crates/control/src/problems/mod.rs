@@ -18,7 +18,7 @@ use self::list::{Problem, ProblemKind, ProblemList};
 use crate::clocks::Skew;
 use crate::{Command, Context, Finished, Found, NodeView};
 
-/// The kinds that only shards find.
+/// The kinds that shards find.
 const RANGE_KINDS: [ProblemKind; 6] = [
     ProblemKind::Backup,
     ProblemKind::StalledRange,
@@ -51,6 +51,8 @@ pub(crate) struct Problems {
     is_searching: bool,
     /// The last report of each shard.
     of_shards: BTreeMap<usize, Vec<Problem>>,
+    /// What the driver has found of the kinds that shards find, too.
+    of_driver: BTreeMap<ProblemKind, Vec<Problem>>,
     /// The keyspaces with the alarm `CORRUPT`, according to the last search.
     corrupt: Vec<Problem>,
     /// The id of the last event of the catalog that this node has seen.
@@ -66,6 +68,14 @@ impl Problems {
 
     pub(crate) fn set_of_shard(&mut self, shard: usize, found: Vec<Problem>) {
         self.of_shards.insert(shard, found);
+    }
+
+    pub(crate) fn set_of_driver(&mut self, now_s: u64, kind: ProblemKind, found: Vec<Problem>) {
+        if RANGE_KINDS.contains(&kind) {
+            self.of_driver.insert(kind, found);
+        } else {
+            self.list.set(now_s, kind, found);
+        }
     }
 
     fn of_shards(&self, kind: ProblemKind) -> Vec<Problem> {
@@ -105,7 +115,8 @@ impl Problems {
             self.list.set(view.unix_time_s, kind, found);
         }
         for kind in RANGE_KINDS {
-            self.list.set(view.unix_time_s, kind, self.of_shards(kind));
+            let of_driver = self.of_driver.get(&kind).cloned().unwrap_or_default();
+            self.list.set(view.unix_time_s, kind, [of_driver, self.of_shards(kind)].concat());
         }
         commands.extend(self.search_descriptors(context));
         let Some(leader) = context.leadership.leader else { return };

@@ -33,6 +33,13 @@ impl Handle {
         own.unwrap_or_else(|| format!("{:x}", self.member_id()))
     }
 
+    /// Whether this node of a set has just joined, and the cluster still [lacks replicas](control::bootstrap::awaits_replicas). The node is
+    /// not ready then, so that Kubernetes stops no other one.
+    #[must_use]
+    pub fn awaits_replicas(&self) -> bool {
+        self.shared.awaits_replicas.load(Ordering::Relaxed)
+    }
+
     /// The problems that this node knows, the most urgent first.
     #[must_use]
     pub fn problems(&self) -> Arc<Vec<Problem>> {

@@ -35,7 +35,7 @@ use multiraft::RangeId;
 use super::guard;
 use crate::core::{Blame, Crashes, DEATHS_MAX};
 
-const FILE: &str = "crashes";
+pub(super) const FILE: &str = "crashes";
 
 /// The length of the first line, with its end.
 const FIRST_LINE_BYTES: usize = 32;

@@ -16,6 +16,7 @@
 //! All threads send events to a shard through its [`Inbox`]. The core sends responses directly to the waiting clients.
 //! A panic or an unrecoverable error of a thread reaches the core as [`Event::Fatal`], which stops the node.
 
+mod admission;
 mod clock;
 mod core_thread;
 mod crash_file;

@@ -1,10 +1,12 @@
 //! Receives the messages of peers.
 
+use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{Catalog as _, NodeChange, SYSTEM_RANGE};
+use control::bootstrap::MemberState;
 use etcd::{Caller, Command, Error, Response};
 use multiraft::NodeId;
 use prometheus_client::metrics::counter::Counter;
@@ -15,8 +17,9 @@ use super::snapshots::Receiving;
 use super::{Inbox, Reply};
 use crate::core::NodeInput;
 use crate::core::{Input, Lane};
-use crate::handle::NodeResources;
+use crate::handle::{Handle, NodeResources};
 use crate::transport::Inbound;
+use crate::transport::bootstrap::Question;
 use crate::transport::hello::DescribedMember;
 
 /// Handles incoming data for the transport.
@@ -26,6 +29,8 @@ pub(super) struct FromPeers {
     pub(super) receiving: Arc<Receiving>,
     /// The commit index when this member started. Until it has applied this entry, its member list may be obsolete.
     pub(super) committed_at_start: LogIndex,
+    /// See [`control::bootstrap::Cluster::founders`].
+    pub(super) founders: Vec<u64>,
 }
 
 impl Inbound for FromPeers {
@@ -100,6 +105,11 @@ impl Inbound for FromPeers {
     fn join(&self, change: NodeChange) -> oneshot::Receiver<Result<Response, Error>> {
         let command = Command { caller: Caller::Node, request: change.into() };
         self.inbox.ask(Reply::Response, |token| Input::Client(SYSTEM_RANGE.into(), token, command))
+    }
+
+    fn admit(&self, question: Question) -> Pin<Box<dyn Future<Output = MemberState> + Send>> {
+        let catalog = Handle::new(Arc::clone(&self.shared), &self.inbox);
+        Box::pin(super::admission::answer(catalog, self.founders.clone(), question))
     }
 
     fn frontend(&self) -> Option<mpsc::OwnedPermit<net::Stream>> {

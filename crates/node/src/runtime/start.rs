@@ -1,5 +1,6 @@
 //! Starts a node with its settings and the data on disk.
 
+mod bootstrap;
 mod catch_up;
 mod join;
 
@@ -93,7 +94,7 @@ pub struct Node {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Stops the peer runtime when it is dropped.
     peers: Mutex<Option<oneshot::Sender<()>>>,
-    _data: DataDir<RealDisk>,
+    data: DataDir<RealDisk>,
 }
 
 /// The reason why a node has ended.
@@ -141,6 +142,7 @@ impl Node {
             Some(identity) => identity,
             None => found_or_join(config, &links, &mut data)?,
         };
+        bootstrap::forget_applicant(data.path())?;
         let Memory { engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, .. } = config.memory;
         tracing::info!(engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, "memory");
         tracing::info!(core_threads = config.core.shards.get(), "shards");
@@ -220,35 +222,55 @@ fn replica(id: u64) -> Result<ReplicaId, StartError> {
 const FOUNDING: &str = "founding";
 
 /// Executes the first start of a member, which creates a cluster together with the others or joins one.
-///
-/// A marker file is created first, and the identity is written last, when log and state are complete. After an
-/// interruption the next start begins again. A directory with data, but without marker file and identity, is damaged
-/// and remains unchanged.
 fn found_or_join(
     config: &Config,
     links: &Links,
     data: &mut DataDir<RealDisk>,
 ) -> Result<Identity, StartError> {
     config.validate().map_err(StartError::Config)?;
-    if config.founds_cluster() {
-        let (_, identity) = founding_identity(config)?;
+    refuse_ownerless(config, data)?;
+    let (founders, identity) = if config.founds_cluster() {
+        let (members, identity) = founding_identity(config)?;
         refuse_second_life(config, links, identity)?;
-    }
-    let mark = data.path().join(FOUNDING);
-    let log = log_dir(config, data);
-    let io = |path: &Path| {
-        let path = path.to_owned();
-        move |source| DataDirError::Io { path, source }
+        (Some(members), identity)
+    } else {
+        (None, join(config, links)?)
     };
+    create(config, data, identity, founders.as_deref()).map(|()| identity)
+}
+
+/// A directory with data, but without marker file and identity, is damaged and remains unchanged.
+fn refuse_ownerless(config: &Config, data: &DataDir<RealDisk>) -> Result<(), StartError> {
     let holds_data =
         |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !mark.exists() && (holds_data(&log) || holds_data(&data.engine_dir())) {
+    if !data.path().join(FOUNDING).exists()
+        && (holds_data(&log_dir(config, data)) || holds_data(&data.engine_dir()))
+    {
         return Err(StartError::Damaged(format!(
             "{} contains data, but its file `identity` is missing. Restore the file, or \
              move the directory away and let the member join again",
             data.path().display()
         )));
     }
+    Ok(())
+}
+
+/// Writes the data of a new member: the first catalog if it is one of the `founders`, or else an empty state.
+///
+/// A marker file is created first, and the identity is written last, when log and state are complete. After an
+/// interruption the next start begins again.
+fn create(
+    config: &Config,
+    data: &mut DataDir<RealDisk>,
+    identity: Identity,
+    founders: Option<&[FoundingMember]>,
+) -> Result<(), StartError> {
+    let mark = data.path().join(FOUNDING);
+    let log = log_dir(config, data);
+    let io = |path: &Path| {
+        let path = path.to_owned();
+        move |source| DataDirError::Io { path, source }
+    };
     fs::File::create(&mark).and_then(|file| file.sync_all()).map_err(io(&mark))?;
     RealDisk.sync_dir(data.path()).map_err(io(data.path()))?;
     match fs::remove_dir_all(&log) {
@@ -258,23 +280,15 @@ fn found_or_join(
         _ => {}
     }
     state_engine::remove(data)?;
-    let identity = match config.founds_cluster() {
-        true => {
-            let (members, identity) = founding_identity(config)?;
-            let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
-            boot::write_founding_state(&engine, &members, None)?;
-            identity
-        }
-        false => {
-            let identity = join(config, links)?;
-            state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
-            identity
-        }
-    };
+    let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
+    if let Some(members) = founders {
+        boot::write_founding_state(&engine, members, None)?;
+    }
+    drop(engine);
     make_log(config, data, identity)?;
     data.claim(identity)?;
     fs::remove_file(&mark).map_err(io(&mark))?;
-    Ok(identity)
+    Ok(())
 }
 
 /// Creates an empty log.
@@ -509,6 +523,7 @@ fn shared(
         catalog_limits: config.core.catalog_limits,
         data_dir: Mutex::new(config.data_dir.clone()),
         is_upgraded: is_upgraded.into(),
+        awaits_replicas: false.into(),
     }
 }
 
@@ -547,9 +562,11 @@ fn run(
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
         receiving,
+        founders: bootstrap::founders(data.path())?,
         committed_at_start,
     });
-    let known_peers = known_peers(config, &links, first.machine())?;
+    bootstrap::await_replicas(config, data.path(), &shared, &runtime);
+    let known_peers = known_peers(config, &links, node, first.machine())?;
     let transport =
         Transport::start(own, links, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
     transport.set_peers(&known_peers);
@@ -577,7 +594,7 @@ fn run(
         core: Mutex::new(Some(core)),
         threads: Mutex::new(threads),
         peers: Mutex::new(Some(peers_stop)),
-        _data: data,
+        data,
     })
 }
 
@@ -622,13 +639,17 @@ fn peer_runtime()
 fn known_peers(
     config: &Config,
     links: &Links,
+    own: NodeId,
     machine: &Machine<Partition<Engine>>,
 ) -> Result<BTreeMap<NodeId, Vec<Url>>, StartError> {
     let members = machine.view().members().map_err(unreadable)?;
     if !members.is_empty() {
         return Ok(crate::core::peer_urls(members));
     }
-    let (_, members) = ask_members(config, links)?;
+    let members = match &config.set {
+        Some(set) => bootstrap::ask_members(set, links, own.0)?,
+        None => ask_members(config, links)?.1,
+    };
     let urls = |member: &DescribedMember| crate::core::parse_urls(&member.peer_urls);
     Ok(members.iter().map(|member| (NodeId(member.id), urls(member))).collect())
 }

@@ -5,6 +5,7 @@ use std::io;
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
+use super::bootstrap::Signed;
 use super::frame;
 use crate::NodeId;
 
@@ -25,6 +26,8 @@ pub(crate) enum Purpose {
     Join = 3,
     /// The calls that one frontend thread forwards for its clients.
     Calls = 4,
+    /// A node of a set has no data, and asks whether a cluster exists.
+    Bootstrap = 5,
 }
 
 /// The first message, sent by the member that has opened the connection.
@@ -61,6 +64,9 @@ pub(crate) struct Hello {
     /// The random number of the caller's data directory.
     #[prost(fixed64, tag = "13")]
     pub(crate) incarnation: u64,
+    /// For [`Purpose::Bootstrap`].
+    #[prost(message, optional, tag = "14")]
+    pub(crate) question: Option<Signed>,
 }
 
 /// The response to [`Hello`]. The connection is accepted if `refusal` is empty.
@@ -85,6 +91,9 @@ pub(crate) struct Welcome {
     /// The refusal is for another incarnation of the caller.
     #[prost(bool, tag = "7")]
     pub(crate) has_lost_data: bool,
+    /// For [`Purpose::Bootstrap`].
+    #[prost(message, optional, tag = "8")]
+    pub(crate) answer: Option<Signed>,
 }
 
 /// An entry of the member list for a new member.
@@ -179,7 +188,7 @@ pub(crate) fn refusal(hello: &Hello, cluster_id: u64, node: NodeId) -> Option<St
     if hello.version != PROTOCOL_VERSION {
         return Some(format!("peer protocol version {} is not {PROTOCOL_VERSION}", hello.version));
     }
-    if matches!(hello.purpose(), Purpose::Describe | Purpose::Join) {
+    if matches!(hello.purpose(), Purpose::Describe | Purpose::Join | Purpose::Bootstrap) {
         return None;
     }
     if hello.cluster_id != cluster_id {

@@ -9,19 +9,21 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use catalog::{NodeAction, NodeChange};
+use control::bootstrap::{Answer, Role};
 use etcd::{Code, Error};
 use net::{Accepted, Listener, Remote, Stream, Url, certificate_of};
 use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::bootstrap::{self, Question};
 use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
 use super::lobby::{Lobby, Place};
 use super::silence::SilenceLimit;
 use super::{Identity, Inbound, Links, SILENCE_MAX, frame, leaves_descriptors, outbound};
 use crate::NodeId;
 
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member that has just started may take to apply its log before it responds with the member list. The
 /// requesting member waits longer than this.
 const DESCRIBE_PATIENCE: Duration = Duration::from_millis(1_500);
@@ -138,6 +140,8 @@ impl Door {
             welcome.members = self.describe().await;
         } else if hello.purpose() == Purpose::Join {
             self.join(hello, &mut welcome).await;
+        } else if hello.purpose() == Purpose::Bootstrap {
+            welcome = bootstrap::respond(&self.links, hello, |question| self.admit(question)).await;
         } else if self.inbound.was_removed(from) {
             welcome.removed = true;
         } else if let Some(refusal) = self.links.wrong_incarnation(from, hello.incarnation).await {
@@ -209,6 +213,11 @@ impl Door {
             return Ok(());
         }
         self.receive(from, stream, closed, hello.wants_answers).await
+    }
+
+    async fn admit(&self, question: Question) -> Answer {
+        let url = self.links.own_urls.first().cloned().unwrap_or_default();
+        Answer { url, role: Some(Role::Member(self.inbound.admit(question).await)) }
     }
 
     /// Adds the calling node to the cluster. After a temporary error, it asks again.

@@ -16,7 +16,7 @@ use std::{fs, str};
 use crate::NodeId;
 
 /// The file in the data directory. Each line has the id of a member and its incarnation, in hexadecimal.
-const FILE: &str = "incarnations";
+pub(crate) const FILE: &str = "incarnations";
 
 /// The incarnations of this node, and of each member that it has met.
 #[derive(Debug)]

@@ -17,6 +17,7 @@
 //! network.
 
 mod addresses;
+pub(crate) mod bootstrap;
 pub(crate) mod frame;
 pub(crate) mod hello;
 mod inbound;
@@ -28,10 +29,12 @@ mod silence;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use control::bootstrap::MemberState;
 use net::tls::{Acceptor, Connector, TlsError};
 use net::{Reserved, Stream, Url};
 use prometheus_client::metrics::counter::Counter;
@@ -39,6 +42,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use self::addresses::Addresses;
+pub(crate) use self::incarnations::FILE as INCARNATIONS_FILE;
 use self::incarnations::Incarnations;
 use crate::core::{FrameOut, Lane};
 use crate::metrics::Sent;
@@ -105,6 +109,12 @@ pub(crate) trait Inbound: Send + Sync + 'static {
         change: catalog::NodeChange,
     ) -> oneshot::Receiver<Result<etcd::Response, etcd::Error>>;
 
+    /// Answers an applicant that knows the secret of the node set.
+    fn admit(
+        &self,
+        question: bootstrap::Question,
+    ) -> Pin<Box<dyn Future<Output = MemberState> + Send>>;
+
     /// Reserves a place for a connection in the queue of the frontend. `None` if the frontend cannot take one.
     fn frontend(&self) -> Option<mpsc::OwnedPermit<Stream>>;
 }
@@ -128,6 +138,8 @@ pub(crate) struct Links {
     checks_hosts: bool,
     /// The URLs at which this member accepts peers.
     own_urls: Vec<String>,
+    /// The secret of its node set.
+    set_key: Option<ring::hmac::Key>,
     addresses: Addresses,
     /// See [`Config::peer_handshakes_max`](crate::Config).
     handshakes_max: usize,
@@ -149,6 +161,7 @@ impl Links {
             acceptor,
             checks_hosts: !config.peer_hosts_unchecked,
             own_urls: config.advertise_peer_urls.clone(),
+            set_key: config.set.as_ref().map(|set| set.key.clone()),
             addresses: Addresses::default(),
             handshakes_max: config.peer_handshakes_max,
             relays: Mutex::default(),

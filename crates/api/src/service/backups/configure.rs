@@ -9,7 +9,7 @@ use proto::quoratepb::{self as pb, backup_configure_request::Action};
 use serde_json::json;
 
 use super::{audited_location, plain_url, store_at, targets_for};
-use crate::archives::refusal;
+use crate::archives::{Store, refusal};
 use crate::audit::short;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -57,6 +57,37 @@ pub(crate) async fn configure(
     targets_for(&handle, name)
 }
 
+/// Makes a location the target of the cluster in the name of this node, like `quorate backup enable`. Writes nothing if the cluster has
+/// this target, and the interval and the retention that are not 0 in `policy`.
+///
+/// # Errors
+/// Those of that command.
+pub async fn enable_backups(
+    catalog: &node::Handle,
+    location: Location,
+    policy: pb::BackupPolicy,
+) -> Result<(), Failure> {
+    let backups = Backups::of(&catalog.read_index().await?)?;
+    let present = backups.settings.target.and_then(|id| backups.targets.get(&id));
+    let open = |location| Store::open(catalog.stores(), location);
+    let location = tested(&backups, present.map(|target| &target.location), location, open).await?;
+    if let Some(target) = present
+        && target.location == location
+        && [0, target.policy.interval_ms].contains(&policy.interval_ms)
+        && [0, target.policy.retention_s].contains(&policy.retention_s)
+    {
+        return Ok(());
+    }
+    let change = BackupChange {
+        action: BackupAction::Enable.into(),
+        location: Some(location),
+        policy,
+        nonce: random(),
+        ..BackupChange::default()
+    };
+    Ok(catalog.change_backups(etcd::Caller::Node, change).await?)
+}
+
 fn random() -> u64 {
     RandomState::new().hash_one(())
 }
@@ -94,6 +125,18 @@ async fn location_to_enable(
             key_id: 0,
         };
     }
+    tested(&backups, replaced, location, async |location| store_at(context, location).await)
+        .await
+        .map(Some)
+}
+
+/// Checks a location, and tests its store unless the cluster uses it already.
+async fn tested(
+    backups: &Backups,
+    replaced: Option<&Location>,
+    location: Location,
+    open: impl AsyncFnOnce(Location) -> Result<Store, Failure>,
+) -> Result<Location, Failure> {
     let known: Vec<_> = backups.targets.values().map(|target| &target.location).collect();
     let is_encrypted = |one: &&&Location| {
         let is_related = plain_url(&one.url) == plain_url(&location.url) || Some(**one) == replaced;
@@ -108,10 +151,10 @@ async fn location_to_enable(
             encrypted.key_file
         )));
     }
-    let store = store_at(context, location).await?;
+    let store = open(location).await?;
     // An operator must be able to raise the limit of a target while its store is down.
     if !known.contains(&store.location()) {
         store.run(async |io| backup::probe(&io, random()).await).await?;
     }
-    Ok(Some(store.location().clone()))
+    Ok(store.location().clone())
 }

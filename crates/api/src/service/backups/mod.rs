@@ -18,6 +18,7 @@ use proto::quoratepb::{self as pb, backup_selection::Moment};
 use serde_json::{Value, json};
 
 pub(crate) use self::configure::configure;
+pub use self::configure::enable_backups;
 use super::keyspaces::administer;
 use crate::archives::{self, Candidate, Events, Expected, Inspection, OpenArchive, Store, refusal};
 use crate::audit::short;

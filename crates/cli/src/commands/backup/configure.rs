@@ -7,7 +7,6 @@ use proto::quoratepb::{self as pb, BackupCoverage, backup_configure_request::Act
 
 use super::options::SecretArgs;
 use crate::commands::keyspace::parse_size;
-use crate::commands::time::parse_age;
 use crate::commands::{Cluster, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::backup::{self, Summary};
@@ -63,7 +62,7 @@ pub(crate) struct EnableArgs {
 }
 
 fn parse_duration(text: &str) -> std::result::Result<Duration, &'static str> {
-    parse_age(text)
+    etcd::parse_age(text)
         .filter(|duration| !duration.is_zero())
         .ok_or("expected a duration above 0, such as 500ms, 12h or 30d")
 }

@@ -1,0 +1,185 @@
+//! The questions of an [applicant](control::bootstrap), and their answers. Both are part of a handshake.
+//!
+//! The secret of the node set never leaves a node. Each message has an HMAC instead. That of an answer also covers the question, which
+//! has a random number, so an old answer is not valid for a new question.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::bootstrap::Answer;
+use net::{Accepted, Listener, Stream};
+use prost::Message;
+use ring::hmac;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::hello::{self, Hello, Purpose, Welcome};
+use super::inbound::HELLO_TIMEOUT;
+use super::lobby::Lobby;
+use super::{Links, Port, outbound};
+
+/// The context of a question's signature. That of an answer is the signature of its question.
+const QUESTION: &[u8; 32] = b"quorate question of an applicant";
+
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// What an applicant sends to each other node.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Question {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) id: u64,
+    /// The peer URL of the applicant.
+    #[prost(string, tag = "2")]
+    pub(crate) url: String,
+    /// See [`control::bootstrap::Applicant::joins`].
+    #[prost(fixed64, optional, tag = "3")]
+    pub(crate) joins: Option<u64>,
+    #[prost(fixed64, tag = "4")]
+    pub(crate) nonce: u64,
+}
+
+/// An encoded message with its HMAC.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Signed {
+    #[prost(bytes = "vec", tag = "1")]
+    message: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    signature: Vec<u8>,
+}
+
+impl Signed {
+    fn new(key: &hmac::Key, context: &[u8], message: &impl Message) -> Self {
+        let message = message.encode_to_vec();
+        let signature = hmac::sign(key, &[context, &message].concat()).as_ref().to_vec();
+        Self { message, signature }
+    }
+
+    fn open<M: Message + Default>(&self, key: &hmac::Key, context: &[u8]) -> Result<M, String> {
+        hmac::verify(key, &[context, &self.message].concat(), &self.signature)
+            .map_err(|_| "the two nodes have different secrets: check --cluster-secret-file")?;
+        M::decode(&self.message[..]).map_err(|error| error.to_string())
+    }
+}
+
+fn key(links: &Links) -> Result<&hmac::Key, String> {
+    links.set_key.as_ref().ok_or_else(|| "it was started without --peers".to_owned())
+}
+
+/// Asks one node. The error says why it has not answered.
+pub(crate) async fn ask(links: &Links, url: &str, question: &Question) -> Result<Answer, String> {
+    let question = Signed::new(key(links)?, QUESTION, question);
+    let hello = Hello {
+        purpose: Purpose::Bootstrap.into(),
+        version: hello::PROTOCOL_VERSION,
+        peer_urls: links.own_urls.clone(),
+        question: Some(question.clone()),
+        ..Hello::default()
+    };
+    let urls = crate::core::parse_urls(&[url.to_owned()]);
+    let (_, welcome) = outbound::dial_for_welcome(links, &urls, &hello)
+        .await
+        .map_err(|error| error.to_string())?;
+    welcome.answer.unwrap_or_default().open(key(links)?, &question.signature)
+}
+
+/// Checks the question in a hello, and signs its answer.
+pub(super) async fn respond<F: Future<Output = Answer>>(
+    links: &Links,
+    hello: Hello,
+    answer: impl FnOnce(Question) -> F,
+) -> Welcome {
+    let signed = hello.question.unwrap_or_default();
+    match key(links).and_then(|key| Ok((key, signed.open(key, QUESTION)?))) {
+        Ok((key, question)) => {
+            let answer = Signed::new(key, &signed.signature, &answer(question).await);
+            Welcome { answer: Some(answer), ..Welcome::default() }
+        }
+        Err(refusal) => Welcome { refusal, ..Welcome::default() },
+    }
+}
+
+/// Gives other applicants the latest `answer`, and refuses members, until the tasks end.
+pub(crate) fn listen(
+    links: &Arc<Links>,
+    ports: Vec<Port>,
+    answer: &watch::Receiver<Answer>,
+) -> io::Result<JoinSet<()>> {
+    let mut tasks = JoinSet::new();
+    for Port { reserved, tls } in ports {
+        reserved.listen()?;
+        let port = ApplicantPort { links: Arc::clone(links), tls, answer: answer.clone() };
+        tasks.spawn(port.accept(reserved.open()?));
+    }
+    Ok(tasks)
+}
+
+#[derive(Clone)]
+struct ApplicantPort {
+    links: Arc<Links>,
+    tls: bool,
+    answer: watch::Receiver<Answer>,
+}
+
+impl ApplicantPort {
+    async fn accept(self, listener: Listener) {
+        let lobby = Arc::new(Lobby::default());
+        let mut connections = JoinSet::new();
+        loop {
+            let Ok((socket, address)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            while connections.try_join_next().is_some() {}
+            let size = crate::descriptors::handshakes_max(self.links.handshakes_max);
+            let Some(mut place) = lobby.enter(address, size, Instant::now()).await else {
+                continue;
+            };
+            let served = tokio::time::timeout(HELLO_TIMEOUT, self.clone().serve(socket));
+            // The node that has connected reports errors.
+            connections.spawn(async move {
+                tokio::select! {
+                    _ = served => {}
+                    () = place.lost() => {}
+                }
+            });
+        }
+    }
+
+    async fn serve(self, socket: Accepted) -> io::Result<()> {
+        let socket = socket.open()?;
+        let mut stream = match &self.links.acceptor {
+            Some(acceptor) if self.tls => acceptor.accept(socket).await?,
+            _ => Stream::Left(socket),
+        };
+        let hello = hello::accept(&mut stream).await?;
+        let welcome =
+            if hello.purpose() == Purpose::Bootstrap && hello.version == hello::PROTOCOL_VERSION {
+                let answer = self.answer.borrow().clone();
+                respond(&self.links, hello, |_| std::future::ready(answer)).await
+            } else {
+                Welcome {
+                    refusal: "the node at this address has no data, and waits to join".to_owned(),
+                    ..Welcome::default()
+                }
+            };
+        hello::answer(&mut stream, &welcome).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_valid_only_with_its_secret_and_its_question() {
+        let [own, other] = [b"one", b"two"].map(|secret| hmac::Key::new(hmac::HMAC_SHA256, secret));
+        let [first, second] = [1, 2]
+            .map(|nonce| Signed::new(&own, QUESTION, &Question { nonce, ..Question::default() }));
+        let answer = Signed::new(&own, &first.signature, &Answer::default());
+        assert_eq!(answer.open(&own, &first.signature), Ok(Answer::default()));
+        assert!(answer.open::<Answer>(&other, &first.signature).is_err());
+        assert!(answer.open::<Answer>(&own, &second.signature).is_err());
+        assert!(answer.open::<Question>(&own, QUESTION).is_err());
+    }
+}
