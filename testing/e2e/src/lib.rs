@@ -17,6 +17,7 @@
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
+//! - [`pods`]: runs the pods of the Helm chart without Kubernetes.
 //! - [`seaweed`]: a real S3 server.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
 //!
@@ -34,6 +35,7 @@ pub mod failover;
 pub mod hostile;
 pub mod lab_page;
 pub mod network;
+pub mod pods;
 pub mod random;
 pub mod rpc;
 pub mod seaweed;

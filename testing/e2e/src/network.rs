@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::server::Settings;
 
 /// This variable is set in the process that runs inside of the namespace.
-const INSIDE: &str = "QUORATE_NETWORK_INSIDE";
+pub(crate) const INSIDE: &str = "QUORATE_NETWORK_INSIDE";
 
 /// Runs a scenario in a new network namespace. For this, it starts the test program again with only the calling test.
 ///

@@ -110,6 +110,12 @@ pub fn kube_apiserver() -> Result<PathBuf> {
         .join("bin/kube-apiserver"))
 }
 
+/// Returns Helm.
+pub fn helm() -> Result<PathBuf> {
+    let found = installed("helm-").into_iter().next();
+    Ok(found.context("Helm is missing: run .ci/install")?.join("bin/helm"))
+}
+
 /// Returns the program of SeaweedFS.
 pub fn seaweed() -> Result<PathBuf> {
     let found = installed("seaweedfs-").into_iter().next();

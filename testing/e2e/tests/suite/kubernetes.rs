@@ -45,14 +45,14 @@ fn name(pod: &Value) -> String {
     format!("{}/{}", pod["metadata"]["namespace"], pod["metadata"]["name"])
 }
 
-struct ApiServer {
+pub(crate) struct ApiServer {
     _process: Running,
-    port: u16,
+    pub(crate) port: u16,
     log: PathBuf,
 }
 
 impl ApiServer {
-    fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
+    pub(crate) fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
         let port = ports::free()?;
         let flags = files.flags(&format!(
             "--etcd-servers={endpoints} --etcd-cafile=@ca.crt --etcd-certfile=@apiserver.crt --etcd-keyfile=@apiserver.key \
@@ -86,7 +86,7 @@ impl ApiServer {
         Ok(metrics.lines().filter(is_wanted).map(str::to_owned).collect())
     }
 
-    fn curl(&self, path: &str) -> Command {
+    pub(crate) fn curl(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
         command.args([
             "--silent",
@@ -101,7 +101,7 @@ impl ApiServer {
         command
     }
 
-    fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let header = format!("Content-Type: application/{kind}");
         let arguments = ["--request", method, "--header", &header, "--data", &body.to_string()];

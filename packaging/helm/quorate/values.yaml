@@ -1,0 +1,103 @@
+# docs/guides/helm.md explains how to operate the cluster.
+
+# The number of nodes. Before you lower it, run `quorate node decommission` for the pods that will end.
+replicas: 3
+
+image:
+  # No image is published. Build one with `packaging/build image`, and push it to your registry.
+  repository: quorate
+  # The default is the version of the chart's application.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The volume of each pod. Kubernetes does not allow changes after the installation.
+storage:
+  size: 20Gi
+  className: ""
+
+# A node sizes its caches by the limit for memory.
+resources:
+  requests: {cpu: 500m, memory: 2Gi}
+  limits: {memory: 2Gi}
+
+# The chart generates each Secret that you do not name, and keeps it. That needs `helm install`: with `helm template` or Argo CD,
+# each run would generate another one, so name all of them.
+cluster:
+  # A Secret whose key `secret` has at least 16 random characters. Pods need it to join.
+  existingSecret: ""
+  # The DNS domain of Kubernetes.
+  domain: cluster.local
+
+auth:
+  enabled: true
+  # A Secret whose key `password` has the first password of the administrator `root`.
+  existingSecret: ""
+
+tls:
+  # For clients and between nodes. It cannot change after the installation, because the peer URLs would change.
+  enabled: true
+  # Secrets with the keys tls.crt, tls.key and ca.crt. The guide lists the names that the certificates need.
+  serverSecret: ""
+  peerSecret: ""
+  # Lets cert-manager issue those that are not named, for example {kind: ClusterIssuer, name: internal}. The issuer must provide ca.crt.
+  issuerRef: {}
+  # Further DNS names at which clients reach the cluster.
+  extraNames: []
+  # Whether clients need a certificate of the authority in the server's ca.crt.
+  requireClientCertificates: false
+
+backup:
+  # Such as s3://bucket/prod. If it is empty, the pods leave the backups of the cluster as they are.
+  url: ""
+  # A Secret whose key `credentials` has lines such as AWS_ACCESS_KEY_ID=... Without it, the pods use the identity of their account.
+  credentialsSecret: ""
+  # A Secret whose key `key` has 64 hexadecimal digits. Keep a copy outside of the cluster.
+  encryptionKeySecret: ""
+  interval: 3s
+  retention: 7d
+
+spread:
+  # DoNotSchedule requires an even spread, and ScheduleAnyway prefers it. The first needs the label of the zone on all machines.
+  zones: ScheduleAnyway
+  # Whether each pod needs a machine of its own.
+  onePodPerMachine: true
+  # Tells each node its zone, so that it spreads the replicas of a keyspace, too. That matters with more pods than zones. It needs a
+  # Kubernetes that copies the label topology.kubernetes.io/zone to pods (PodTopologyLabelsAdmission).
+  localityFromPodLabel: false
+
+# Both need the Prometheus operator.
+monitoring:
+  serviceMonitor: false
+  alerts: false
+  # The labels by which Prometheus selects them.
+  labels: {}
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+serviceAccount:
+  annotations: {}
+
+# For how long a pod serves after its deletion, while the Service stops sending new connections to it.
+stopDelaySeconds: 5
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+# Further options of `quorate start`, such as --auto-compaction-retention=1h.
+extraArgs: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
