@@ -25,6 +25,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/multiraft",
     "crates/etcd",
     "crates/control",
+    "crates/migration",
     "crates/storage",
     "crates/testkit",
     "lab/engine",
@@ -36,6 +37,7 @@ const DETERMINISTIC: &[&str] = &[
 const PLAIN: &[&str] = &[
     "crates/api/",
     "crates/control/",
+    "crates/migration/",
     "crates/multiraft/src/siblings.rs",
     "crates/node/src/core/peers/",
     "crates/node/src/core/shards/",

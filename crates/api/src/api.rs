@@ -20,6 +20,7 @@ use crate::client::Client;
 use crate::config::ApiConfig;
 use crate::dispatcher::Dispatcher;
 use crate::failure::Failure;
+use crate::follow::gates::Gates;
 use crate::forward::{ForwardedClient, Forwarder};
 use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
@@ -78,6 +79,11 @@ impl ApiResources {
         }
     }
 
+    /// Runs this node's jobs that follow a source. One thread must run this future, and dropping it stops them.
+    pub fn follow_sources(&self, node: Handle) -> crate::LocalFuture<'static, ()> {
+        Box::pin(crate::follow::runner::supervise(node, Arc::clone(&self.config)))
+    }
+
     /// Records the history of the node for the console. One thread must run this future, which never ends.
     pub fn record_history(&self, node: Handle) -> impl Future<Output = ()> + use<> {
         let monitor = Arc::clone(&self.monitor);
@@ -96,6 +102,7 @@ pub struct Api {
     pub metrics: Arc<Metrics>,
     pub(crate) config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
+    pub(crate) gates: Gates,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) attribution: Arc<Attribution>,
     pub(crate) drain: Drain,
@@ -117,6 +124,7 @@ impl Api {
             metrics,
             config,
             forwarder,
+            gates: Gates::default(),
             monitor,
             attribution,
             drain,

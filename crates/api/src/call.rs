@@ -5,7 +5,7 @@ use std::time::Duration;
 use node::Lane;
 use proto::method::{
     auth, backups, clients, cluster, election, health, keyspaces, kv, lease, lock, maintenance,
-    monitor, nodes, peer, peer_clients, peer_monitor, times, watch,
+    monitor, nodes, peer, peer_clients, peer_monitor, peer_sources, sources, times, watch,
 };
 
 use crate::failure::Failure;
@@ -171,6 +171,10 @@ calls! {
     BackupForget = backups::FORGET, ServerStream;
     BackupRestore = backups::RESTORE, ServerStream;
     BackupWriteBack = backups::WRITE_BACK, ServerStream;
+    Follow = sources::FOLLOW, Unary;
+    Promote = sources::PROMOTE, Unary;
+    Unfollow = sources::UNFOLLOW, Unary;
+    PeerProbe = peer_sources::PROBE, Unary;
     NodeList = nodes::LIST, Unary;
     NodeDrain = nodes::DRAIN, Unary;
     NodeToken = nodes::TOKEN, Unary;

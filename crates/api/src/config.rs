@@ -19,6 +19,8 @@ pub struct ApiConfig {
     pub auth: AuthConfig,
     /// Receives a record of each administrative call.
     pub audit: Option<Arc<dyn AuditLog>>,
+    /// Connects to the sources of keyspaces. Without it, no keyspace can follow one.
+    pub dialer: Option<Arc<dyn migration::source::Dialer>>,
     /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
     pub client_memory_bytes: usize,
     /// The maximum number of watches of one keyspace.
@@ -69,6 +71,7 @@ impl Default for ApiConfig {
             keyspace_domain: None,
             auth: AuthConfig::default(),
             audit: None,
+            dialer: None,
             client_memory_bytes: 1 << 30,
             keyspace_watches_max: 1_000_000,
             keyspace_streams_max: 250_000,

@@ -28,6 +28,7 @@
 //! - `service::reading` drives the reads of all keyspaces, with one range or with many.
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
 //! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
+//! - `follow` passes calls on to the source of a keyspace, and runs the jobs that copy it.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
 //! - `monitor` keeps the history that the console shows, and `attribution` who does what.
 //! - [`archives`] reads continuous backups, also for the command line.
@@ -58,6 +59,7 @@ mod config;
 mod context;
 mod dispatcher;
 mod failure;
+mod follow;
 mod forward;
 mod keyspace;
 pub mod message;
@@ -97,6 +99,6 @@ pub use read_index::confirmed_view;
 pub use scratch::clear as clear_snapshot_dir;
 pub use service::maintenance::alarms;
 pub use service::status::why_not_stop;
-pub use snapshot::snapshot_from_pages;
+pub use snapshot::{ConvertError, ConvertProgress, SnapshotFile, snapshot_from_pages};
 pub use status::{RaftStatus, ReplicaStatus};
 pub use version::{API_VERSION, CLUSTER_VERSION, COMMIT, VERSION, version};

@@ -28,6 +28,8 @@ pub fn clear(dir: &Path) -> io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_file() {
             fs::remove_file(entry.path())?;
+        } else if entry.file_name().to_string_lossy().starts_with(crate::follow::DIRECTORY_PREFIX) {
+            fs::remove_dir_all(entry.path())?;
         }
     }
     Ok(())
@@ -83,15 +85,18 @@ impl<'a> Scratch<'a> {
         if (self.is_disconnected)() {
             return Err(io::Error::other(ScratchError::Disconnected));
         }
-        let free_bytes = node::free_bytes(self.dir)?;
-        let wanted_bytes = self.reserve_bytes.saturating_add(bytes);
-        if free_bytes >= wanted_bytes {
-            return Ok(());
-        }
-        let dir = self.dir.to_owned();
-        let error = ScratchError::Space { dir, free_bytes, wanted_bytes };
-        Err(io::Error::new(io::ErrorKind::StorageFull, error))
+        require_space(self.dir, self.reserve_bytes.saturating_add(bytes))
     }
+}
+
+/// Fails unless this much space is free in a directory.
+pub(crate) fn require_space(dir: &Path, wanted_bytes: u64) -> io::Result<()> {
+    let free_bytes = node::free_bytes(dir)?;
+    if free_bytes >= wanted_bytes {
+        return Ok(());
+    }
+    let error = ScratchError::Space { dir: dir.to_owned(), free_bytes, wanted_bytes };
+    Err(io::Error::new(io::ErrorKind::StorageFull, error))
 }
 
 /// A temporary file that regularly checks the free space while it is written.

@@ -93,6 +93,9 @@ pub struct Keyspace {
     /// Where it is backed up.
     #[prost(message, required, tag = "17")]
     pub backup: crate::KeyspaceBackup,
+    /// The id of the [job](crate::FollowJob) with which it follows a source, until it has taken over. Otherwise 0.
+    #[prost(uint64, tag = "18")]
+    pub follow_job: u64,
 }
 
 impl Keyspace {
@@ -210,6 +213,15 @@ pub struct KeyspaceChange {
     /// The first range of the `default` that a restore may replace, although that still has its data. 0: none.
     #[prost(uint64, tag = "15")]
     pub replaces: u64,
+    /// The source for [`KeyspaceAction::Follow`].
+    #[prost(message, optional, boxed, tag = "16")]
+    pub follow: Option<Box<migration::Follow>>,
+    /// The job that asks for [`KeyspaceAction::Reload`].
+    #[prost(uint64, tag = "17")]
+    pub follow_job: u64,
+    /// The epoch of that job.
+    #[prost(uint64, tag = "18")]
+    pub epoch: u64,
 }
 
 /// The kinds of changes.
@@ -229,6 +241,10 @@ pub enum KeyspaceAction {
     Retry = 5,
     /// Replaces a data range without any replica by an empty one, or by one with the data of a streamed load.
     Refill = 6,
+    /// Adds a keyspace that follows a source, or lets `default` do so. The response has the id of the job.
+    Follow = 7,
+    /// Replaces the data of such a keyspace by that of a streamed load.
+    Reload = 8,
 }
 
 impl KeyspaceChange {
@@ -281,6 +297,18 @@ fn delete_ranges(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(
     count(txn, |counts| counts.data_ranges = counts.data_ranges.saturating_sub(data_ranges))
 }
 
+/// Deletes the data of a keyspace that follows a source. The boundaries for the time after its promotion remain.
+pub(crate) fn drop_copy(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
+    let queue = keyspace.resizes.queue.clone();
+    let prefix_rules = keyspace.prefix_rules.clone();
+    delete_ranges(txn, keyspace)?;
+    keyspace.resizes.queue = queue;
+    keyspace.prefix_rules = prefix_rules;
+    keyspace.job = 0;
+    keyspace.set_phase(KeyspacePhase::Loading);
+    put(txn, keyspace)
+}
+
 /// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
 pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
     delete_ranges(txn, &mut keyspace)?;
@@ -312,10 +340,13 @@ pub(crate) fn change(
     if action == KeyspaceAction::Create {
         return create(editor, change, found);
     }
+    if action == KeyspaceAction::Follow {
+        return jobs::follow::begin(editor, change, found).map(Response::Created);
+    }
     let found = found.filter(|found| [0, found.id].contains(&change.id));
     let keyspace = found.ok_or(Error::KeyspaceNotFound)?;
     match action {
-        KeyspaceAction::Create | KeyspaceAction::Update => {
+        KeyspaceAction::Create | KeyspaceAction::Follow | KeyspaceAction::Update => {
             let is_new = |rules: &&Rules| rules.constraints != keyspace.rules.constraints;
             if let Some(rules) = change.rules.as_ref().filter(is_new) {
                 rules.check_nodes(&editor.nodes()?).map_err(Error::Unsafe)?;
@@ -333,9 +364,21 @@ pub(crate) fn change(
         KeyspaceAction::Refill => {
             return jobs::begin_refill(editor, keyspace, RangeId(change.range), change.load);
         }
-        KeyspaceAction::Abort if keyspace.phase() == KeyspacePhase::Ready => {}
+        KeyspaceAction::Reload if change.follow_job != keyspace.follow_job => {
+            return Err(Error::ReplayDeposed);
+        }
+        KeyspaceAction::Reload => {
+            let load = change.load.ok_or(Error::NotCapable)?;
+            return jobs::follow::reload(editor, keyspace, change.epoch, load)
+                .map(Response::Created);
+        }
+        KeyspaceAction::Abort
+            if keyspace.phase() == KeyspacePhase::Ready || keyspace.follow_job != 0 => {}
         KeyspaceAction::Delete if keyspace.id() == KeyspaceId::DEFAULT => {
             return Err(Error::KeyspaceIsDefault);
+        }
+        KeyspaceAction::Delete if keyspace.follow_job != 0 => {
+            jobs::cancel(editor, keyspace.follow_job)?
         }
         KeyspaceAction::Delete | KeyspaceAction::Abort if keyspace.job != 0 => {
             jobs::cancel(editor, keyspace.job)?;
@@ -445,6 +488,7 @@ fn take_name(
     let is_replaced = old.ranges().next() == Some(RangeId(change.replaces));
     if old.id() != KeyspaceId::DEFAULT
         || old.job != 0
+        || old.follow_job != 0
         || !(is_replaced || is_given_up(&editor.txn.ranges_of(&old)?, &nodes, is_forced))
     {
         return Err(Error::KeyspaceExists);
@@ -458,11 +502,12 @@ fn take_name(
     Ok(true)
 }
 
-fn create(
+/// The record of a new keyspace without ranges, and whether clients have used its name before. The caller stores it.
+pub(crate) fn prepare(
     editor: &mut Editor<'_, '_>,
-    change: KeyspaceChange,
+    change: &KeyspaceChange,
     found: Option<Keyspace>,
-) -> Result<Response, Error> {
+) -> Result<(Keyspace, bool), Error> {
     let nodes = editor.nodes()?;
     let mut keyspace = Keyspace {
         name: change.name.clone(),
@@ -470,8 +515,8 @@ fn create(
         origin: change.origin,
         ..Keyspace::default()
     };
-    set_boundaries(editor.txn, &mut keyspace, &change)?;
-    let was_used = take_name(editor, &mut keyspace, &change, found)?;
+    set_boundaries(editor.txn, &mut keyspace, change)?;
+    let was_used = take_name(editor, &mut keyspace, change, found)?;
     editor.require_upgrade()?;
     // The rules of a lost range may have no nodes left, but the loss is the better reason.
     if let Some(load) = &change.load {
@@ -488,6 +533,15 @@ fn create(
             .map_err(Error::Unsafe)?;
     }
     keyspace_settings::initialize(editor, &mut keyspace, change.settings)?;
+    Ok((keyspace, was_used))
+}
+
+fn create(
+    editor: &mut Editor<'_, '_>,
+    change: KeyspaceChange,
+    found: Option<Keyspace>,
+) -> Result<Response, Error> {
+    let (mut keyspace, was_used) = prepare(editor, &change, found)?;
     let bump = change.bump_revision.unwrap_or(if was_used { etcd::REVISION_BUMP } else { 0 });
     if change.load.is_some() || bump > 0 {
         let wanted = change.load.unwrap_or_default();
@@ -503,6 +557,7 @@ fn create(
         };
         return jobs::begin_load(editor, keyspace, load).map(Response::Created);
     }
+    let nodes = editor.nodes()?;
     let id = keyspace.id;
     let place = |_: &RangeDescriptor, rules: &Rules| {
         placement::first_placement(id, rules, &nodes).ok_or(Error::NoSuitableNode)

@@ -69,7 +69,8 @@ pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use following::rules_like_members;
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
 pub use jobs::{
-    Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair, Replacement, Work,
+    FollowJob, Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair,
+    Replacement, Work,
 };
 pub use keys::Subject;
 pub use keyspace_settings::{DEFAULT_RANGE_BYTES, check_keyspace_settings};

@@ -140,6 +140,15 @@ impl From<daemon::DaemonError> for Exit {
     }
 }
 
+impl From<server::ConvertError> for Exit {
+    fn from(error: server::ConvertError) -> Self {
+        match error {
+            server::ConvertError::Sort(_) => Self::io(error),
+            _ => Self::failed(error),
+        }
+    }
+}
+
 impl From<node::RestoreError> for Exit {
     fn from(error: node::RestoreError) -> Self {
         Self::failed(error)

@@ -117,8 +117,10 @@ pub struct Config {
     pub keep_alive_timeout: Duration,
     /// The maximum size of a response message in bytes (default: 2 GiB - 1, as in the Go client).
     pub response_bytes_max: usize,
-    /// The HTTP/2 flow-control window of a connection and of each stream, in bytes.
+    /// The HTTP/2 flow-control window of each stream, in bytes.
     pub window_bytes: u32,
+    /// The window that all streams of a connection share, in bytes.
+    pub connection_window_bytes: u32,
     /// The maximum number of messages that wait to be sent on a streaming call.
     pub stream_queue_max: usize,
     /// Whether requests contain the header `hasleader: true` (etcd's `WithRequireLeader`). A member without a leader
@@ -155,6 +157,7 @@ impl Config {
             keep_alive_timeout: Duration::from_secs(5),
             response_bytes_max: i32::MAX as usize,
             window_bytes: 1 << 20,
+            connection_window_bytes: 1 << 20,
             stream_queue_max: 1024,
             require_leader: false,
         })

@@ -14,7 +14,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, TE};
+pub use http::HeaderValue;
+use http::header::{CONTENT_TYPE, HeaderMap, TE};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
@@ -111,6 +112,11 @@ impl<Q: Message> Requests<Q> {
     pub async fn send(&self, message: &Q) -> bool {
         self.sender.send(frame(message)).await.is_ok()
     }
+
+    /// Like [`Requests::send`], for an encoded message.
+    pub async fn send_encoded(&self, message: &[u8]) -> bool {
+        self.sender.send(frame_encoded(message)).await.is_ok()
+    }
 }
 
 /// Encodes a message with its frame header.
@@ -122,6 +128,12 @@ pub fn frame(message: &impl Message) -> Bytes {
     message.encode_raw(&mut out);
     debug_assert_eq!(out.len(), FRAME_HEADER_BYTES + len);
     out.freeze()
+}
+
+/// Adds the frame header to an encoded message.
+pub fn frame_encoded(message: &[u8]) -> Bytes {
+    let len = u32::try_from(message.len()).unwrap_or(u32::MAX);
+    [&[0][..], &len.to_be_bytes(), message].concat().into()
 }
 
 /// Returns the length of the first message in `buffer`, or `None` if its header is incomplete.
@@ -193,7 +205,7 @@ impl Connection {
             http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .initial_stream_window_size(config.window_bytes)
-                .initial_connection_window_size(config.window_bytes)
+                .initial_connection_window_size(config.connection_window_bytes)
                 .keep_alive_interval(config.keep_alive_interval)
                 .keep_alive_timeout(config.keep_alive_timeout)
                 .max_header_list_size(64 * 1024)
@@ -317,6 +329,9 @@ impl Connection {
             headers
                 .insert("quorate-max-staleness", value.expect("digits and a unit are printable"));
         }
+        if options.ignores_certificate {
+            headers.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
+        }
         if let Some(token) = options.token {
             headers.insert("token", token);
         }
@@ -349,6 +364,8 @@ pub struct CallOptions {
     pub keyspace: Option<HeaderValue>,
     /// The token of the user who sends the call.
     pub token: Option<HeaderValue>,
+    /// The call is made for another client, so the name in the certificate of the connection is not its user.
+    pub ignores_certificate: bool,
     /// A read may lack the writes of this time.
     pub staleness_max: Option<Duration>,
 }
@@ -421,21 +438,46 @@ impl<R: Message + Default> Responses<R> {
     /// # Errors
     /// [`Failure`]; no further messages follow.
     pub async fn message(&mut self) -> Result<Option<R>, Failure> {
+        self.next_frame().await?.map(|frame| decode(frame.slice(FRAME_HEADER_BYTES..))).transpose()
+    }
+
+    /// Like [`Responses::message`], but returns the encoded message with its frame header.
+    ///
+    /// # Errors
+    /// See [`Responses::message`].
+    pub async fn next_frame(&mut self) -> Result<Option<Bytes>, Failure> {
+        let Some(len) = self.next_len().await? else { return Ok(None) };
+        let whole = FRAME_HEADER_BYTES + len;
+        self.buffer.reserve(whole.saturating_sub(self.buffer.len()));
+        while self.buffer.len() < whole {
+            self.fill().await?;
+        }
+        Ok(Some(self.buffer.split_to(whole).freeze()))
+    }
+
+    /// Like [`Responses::message`], but waits only for the length of the message, which remains the next one.
+    ///
+    /// # Errors
+    /// See [`Responses::message`].
+    pub async fn next_len(&mut self) -> Result<Option<usize>, Failure> {
         loop {
-            if let Some(len) = message_len(&self.buffer, self.bytes_max)? {
-                let whole = FRAME_HEADER_BYTES + len;
-                if self.buffer.len() >= whole {
-                    self.buffer.advance(FRAME_HEADER_BYTES);
-                    return decode(self.buffer.split_to(len).freeze()).map(Some);
-                }
-                self.buffer.reserve(whole - self.buffer.len());
+            let len = message_len(&self.buffer, self.bytes_max)?;
+            if len.is_some() || !self.fill().await? {
+                return Ok(len);
             }
-            match next_piece(&mut self.body).await? {
-                Piece::Data(data) => self.buffer.extend_from_slice(&data),
-                Piece::End { .. } if self.buffer.is_empty() => return Ok(None),
-                Piece::End { .. } => {
-                    return Err(Failure::Malformed("the stream ended inside a message".into()));
-                }
+        }
+    }
+
+    /// Receives more data. Returns false at the end of the call.
+    async fn fill(&mut self) -> Result<bool, Failure> {
+        match next_piece(&mut self.body).await? {
+            Piece::Data(data) => {
+                self.buffer.extend_from_slice(&data);
+                Ok(true)
+            }
+            Piece::End { .. } if self.buffer.is_empty() => Ok(false),
+            Piece::End { .. } => {
+                Err(Failure::Malformed("the stream ended inside a message".into()))
             }
         }
     }

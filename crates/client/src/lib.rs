@@ -45,6 +45,7 @@ pub mod lock;
 pub mod maintenance;
 pub mod nodes;
 mod pool;
+pub mod sources;
 pub mod times;
 mod user;
 pub mod watch;

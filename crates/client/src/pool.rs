@@ -212,6 +212,7 @@ impl Client {
                 |_| Failure::NotSent("no response to the login, which needs a quorum".into()),
             )??;
         let options = CallOptions {
+            ignores_certificate: false,
             timeout: Some(timeout),
             require_leader: config.require_leader,
             keyspace: self.keyspace.clone(),

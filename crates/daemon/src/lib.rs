@@ -9,6 +9,7 @@ mod auth;
 mod config;
 mod console;
 mod corrupt_check;
+mod dialer;
 mod discovery;
 mod error;
 mod feature_gates;

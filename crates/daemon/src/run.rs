@@ -293,5 +293,6 @@ fn server_config(config: &StartConfig) -> Result<server::ServerConfig> {
         server.api.auth.jwt = Some(files.load()?);
     }
     server.api.shown_settings = config.shown();
+    server.api.dialer = Some(std::sync::Arc::new(crate::dialer::RealDialer));
     Ok(server)
 }

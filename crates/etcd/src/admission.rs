@@ -81,6 +81,7 @@ impl<'a> Admitted<'a> {
         }
         check_size(class, limits).map_err(Refusal::Invalid)?;
         if let Class::Write { .. } = class {
+            checks.check_original(state)?;
             checks.check_alarms(state, growth_bytes > 0)?;
         }
         permitted?;

@@ -298,6 +298,12 @@ errors! {
     RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
     /// A request of a backup names another version of its keyspace's protection. Clients never see this error.
     ProtectionChanged: FailedPrecondition, Never, NotApplied, "quorate: the state of the backup has changed: read it again";
+    /// Only the source of this keyspace accepts writes. The node has not heard of that yet, or it would have passed the call on.
+    KeyspaceIsCopy: Unavailable, Later, NotApplied, "quorate: the keyspace follows another store, which decides on its writes";
+    /// The keyspace is no copy, or a later epoch has written to it. Clients never see this error.
+    ReplayDeposed: FailedPrecondition, Never, NotApplied, "quorate: another node has taken over the job of the keyspace";
+    /// A replayed event does not fit the state of the copy. Clients never see this error.
+    ReplayDiverged: FailedPrecondition, Never, NotApplied, "quorate: an event of the source does not fit the copy";
     /// Other ranges must check permissions for this write. The node sends it to the root, so clients never see this error.
     NeedsCoordinator: Unavailable, Later, NotApplied, "quorate: the request concerns several ranges";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts

@@ -191,6 +191,10 @@ impl<'a> Evaluation<'a> {
         let mut draft = self.draft();
         let limits = &self.config.limits;
         let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
+            // A late keep-alive revokes its lease.
+            if leases.is_expired {
+                checks.check_alarms(&draft, false)?;
+            }
             if let Scope::Root(layout) = self.scope
                 && let Some(work) =
                     DistributedTxn::of_request(&draft, layout, command, checks, leases, limits)?
@@ -202,6 +206,10 @@ impl<'a> Evaluation<'a> {
             Ok(self.finish(draft, Ok(response), event)?)
         });
         match result {
+            // No client could disarm the alarm of a copy, because its calls go to the source.
+            Err(Refusal::OverQuota) if matches!(command.request, Request::Replay(_)) => {
+                Err(Error::NoSpace.into())
+            }
             Err(Refusal::OverQuota) => Ok(self.exceed_quota()?),
             result => result,
         }
@@ -210,6 +218,10 @@ impl<'a> Evaluation<'a> {
     /// Revokes an expired lease.
     pub(crate) fn expiry(&self, id: LeaseId) -> Result<Outcome, Error> {
         let mut draft = self.draft();
+        // The alarm may have come while a long revocation was waiting.
+        if self.overlay.is_none() && alarm::active(&draft)?.corrupt {
+            return Err(Error::Corrupt);
+        }
         let event = keyspace::expire(&mut draft, id)?;
         self.finish(draft, Ok(Response::Stored), Some(event))
     }

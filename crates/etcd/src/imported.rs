@@ -180,6 +180,8 @@ impl Checker<'_> {
             self.split(key, value)
         } else if key.starts_with(mvcc::kept::PREFIX) && self.expected.origin == Origin::Cluster {
             if crate::protection::is_valid_row(key, value) { Ok(()) } else { Err(malformed(key)) }
+        } else if key == meta::COPY && self.expected.origin == Origin::Cluster {
+            decode::<u64>(key, value).map(drop)
         } else if key == meta::CHECK {
             self.number("the number of checks", decode::<Check>(key, value)?.number)
         } else if key == meta::GENERATION {

@@ -37,6 +37,7 @@
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`times`]: when each revision was written.
 //! - [`protection`]: what a keyspace keeps for its backup.
+//! - [`replay`]: the writes of a keyspace that follows another store.
 //! - [`split`]: a keyspace in many ranges.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
 //!
@@ -95,6 +96,7 @@ mod meta;
 mod preview;
 pub mod protection;
 mod read;
+pub mod replay;
 mod replicas;
 mod request;
 pub mod restore;

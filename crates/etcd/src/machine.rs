@@ -478,6 +478,8 @@ impl<E: Engine> Machine<E> {
         let limits = &self.config.limits;
         let view = self.state.view();
         let Some(leading) = &mut self.leading else { return Ok(expired) };
+        leading.keyspace.add_missing_deadlines(now, &Draft::new(&view, None), limits)?;
+        leading.pause_expiries_if_frozen(now, &view)?;
         let mut bytes = 0;
         // A root has no keys, so none of its revocations takes long.
         let budget = (!matches!(self.role, Role::Root(_))).then(|| Budget::new(limits));
@@ -550,6 +552,16 @@ impl Leading {
     /// The revision of the next write in *dense mode*: the log of this range assigns the revisions, without gaps.
     pub(crate) fn next_revision(&self, view: &View) -> Revision {
         self.overlay.revision().unwrap_or_else(|| view.revision()).next()
+    }
+
+    /// As in etcd, no lease expires under the alarm `CORRUPT`. A standby cluster relies on that while it takes over.
+    fn pause_expiries_if_frozen(&mut self, now: Duration, view: &View) -> Result<(), Error> {
+        if self.keyspace.next_expired(now).is_some()
+            && keyspace::alarm::active(&Draft::new(view, Some(&self.overlay)))?.corrupt
+        {
+            self.keyspace.pause_expiries(now);
+        }
+        Ok(())
     }
 
     /// A draft for a proposal of the leader itself.

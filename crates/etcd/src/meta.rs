@@ -9,6 +9,7 @@
 //! | `auth/user/` name | a [`UserRow`] |
 //! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
+//! | `copy` | a `UInt64Value`: the epoch of the last [`Replay`](crate::replay::Replay); absent unless the keyspace follows a source |
 //! | `kept/journal/` index | the changes of leases, users and roles in this log entry |
 //! | `kept/protection` | the [`Protection`](crate::protection::Protection) |
 //! | `kept/trimmed` | how far the journal is removed |
@@ -32,6 +33,7 @@ pub(crate) const ROLES: &[u8] = b"auth/role/";
 pub(crate) const USERS: &[u8] = b"auth/user/";
 pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
+pub(crate) const COPY: &[u8] = b"copy";
 pub(crate) const GENERATION: &[u8] = b"replicas";
 pub(crate) const JOURNAL: &[u8] = b"kept/journal/";
 pub(crate) const PROTECTION: &[u8] = b"kept/protection";

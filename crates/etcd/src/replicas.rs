@@ -49,7 +49,7 @@ impl<E: Engine> Machine<E> {
     /// A write batch that separates the state from the replicas that it had, and removes the results of their checks.
     /// Only the single replica of a range may apply it. `term` is the term of its entry.
     ///
-    /// A new keyspace also loses the alarms about the quota, and the key for simple tokens. If it gets a password for
+    /// A new keyspace also loses the alarms about the quota, the key for simple tokens, and its source. If it gets a password for
     /// `root`, authentication is enabled, and a new user replaces the old one.
     ///
     /// # Errors
@@ -61,6 +61,9 @@ impl<E: Engine> Machine<E> {
         draft.set(Bytes::from_static(meta::GENERATION), None);
         if let Detached::NewKeyspace { root } = to {
             auth::forget_token_key(&mut draft)?;
+            if draft.meta_get(meta::COPY)?.is_some() {
+                draft.set(meta::COPY.into(), None);
+            }
             root.map_or(Ok(()), |hash| auth::set_root(&mut draft, hash, &self.config.limits))?;
             let no_space = [meta::ALARMS, &(AlarmType::Nospace as i32).to_be_bytes()].concat();
             for key in draft.meta_scan(&no_space)?.into_keys() {

@@ -111,6 +111,8 @@ pub enum Request {
     Protect(crate::protection::ProtectRequest),
     /// Removes some obsolete records of the [journal](crate::protection::journal).
     TrimJournal,
+    /// Changes a keyspace that follows a source.
+    Replay(crate::replay::Replay),
     /// An encoded change of the cluster's catalog.
     Catalog(Bytes),
     /// A subrequest of a transaction over several ranges.
@@ -148,6 +150,7 @@ impl Request {
             | Request::BeginCheck(_)
             | Request::ReportHash(_)
             | Request::Protect(_)
+            | Request::Replay(_)
             | Request::TrimJournal
             | Request::Alarm(_) => Part::Keyspace,
             Request::AuthStatus(_)
@@ -237,6 +240,7 @@ impl Request {
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
             | Request::Catalog(_)
+            | Request::Replay(_)
             | Request::Protect(_)
             | Request::Alarm(_) => false,
             Request::Subrequest(subrequest) => !subrequest.is_part(),
@@ -261,6 +265,7 @@ impl Request {
             Request::Txn(txn) => quota::txn(txn),
             Request::Subrequest(subrequest) => subrequest.puts().map(quota::put).sum(),
             Request::LeaseGrant(_) => quota::LEASE_BYTES,
+            Request::Replay(replay) => replay.growth_bytes(),
             Request::UserAdd(request) => of_users(request.encoded_len()),
             Request::UserChangePassword(request) => of_users(request.encoded_len()),
             Request::UserGrantRole(request) => of_users(request.encoded_len()),

@@ -75,6 +75,10 @@ methods! {
         VERIFY = "BackupVerify", FORGET = "BackupForget", RESTORE = "BackupRestore",
         WRITE_BACK = "BackupWriteBack",
     }
+    /// Keyspaces that follow another store. Only Quorate has this service.
+    sources = "quoratepb.Sources" { FOLLOW = "Follow", PROMOTE = "Promote", UNFOLLOW = "Unfollow", }
+    /// The call with which a node asks another one whether it can use such a store.
+    peer_sources = "quoratepb.PeerSources" { PROBE = "PeerProbe", }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",

@@ -29,6 +29,7 @@ const FILES: &[&str] = &[
     "monitor.proto",
     "mvcc.proto",
     "nodes.proto",
+    "sources.proto",
     "times.proto",
     "watch.proto",
 ];

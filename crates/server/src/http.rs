@@ -486,6 +486,7 @@ async fn metrics(
     let mut text = api::metrics::text(cluster);
     if purpose == Purpose::Metrics || require(cluster, client, head, Need::Root).await.is_ok() {
         text.insert_str(0, &api::metrics::keyspaces::problems(&cluster.node));
+        text.insert_str(0, &api::metrics::keyspaces::source_lags(&cluster.node));
     }
     page(METRICS_TEXT, text)
 }

@@ -40,8 +40,8 @@ mod server;
 
 pub use access::{ANY, Access};
 pub use api::{
-    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, Failure, FeatureGate, Jwt,
-    PoolLimits, VERSION, archives, snapshot_from_pages, version,
+    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, ConvertError, Failure,
+    FeatureGate, Jwt, PoolLimits, SnapshotFile, VERSION, archives, snapshot_from_pages, version,
 };
 pub use config::ServerConfig;
 pub use console::CONSOLE_PATH;

@@ -70,6 +70,7 @@ pub(crate) fn serve(
     };
     let host = head.authority.as_deref();
     let (call_head, encoding) = metadata::read(call, host, |index| Some(head.known_header(index)?));
+    let client = if metadata::is_of_proxy(head) { client.without_certificate() } else { client };
     let pending = frontend.api.begin(client, call_head);
     if call == Call::KeyspaceImport {
         body.widen(IMPORT_WINDOW_BYTES);

@@ -235,6 +235,7 @@ impl Acceptor {
             tokio::task::spawn_local(close_slow_clients(resources.clone()));
             tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
             tokio::task::spawn_local(resources.api.record_history(node.clone()));
+            tokio::task::spawn_local(resources.api.follow_sources(node.clone()));
             let accept = move |port| accept(port, frontends.clone(), drain.clone());
             let keyspace_ports = Arc::clone(&resources.api.ports);
             tokio::task::spawn_local(crate::ports::follow(

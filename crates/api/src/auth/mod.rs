@@ -305,15 +305,22 @@ pub(crate) async fn prepare_logins(keyspace: &Keyspace) {
     }
 }
 
+/// The request that gives a keyspace a key for simple tokens, unless it has one.
+pub(crate) fn new_token_key() -> Result<Request, Error> {
+    let mut key = vec![0; TOKEN_KEY_BYTES];
+    SystemRandom::new()
+        .fill(&mut key)
+        .map_err(|_| Error::Storage("no random numbers".to_owned()))?;
+    Ok(Request::SetTokenKey(key.into()))
+}
+
 /// Returns the key for simple tokens, and creates it if there is none.
 async fn token_key(keyspace: &Keyspace) -> Result<Bytes, Failure> {
     let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.node.view());
     if let Some(key) = stored()? {
         return Ok(key);
     }
-    let mut key = vec![0; TOKEN_KEY_BYTES];
-    SystemRandom::new().fill(&mut key).map_err(|_| Failure::internal("no random numbers"))?;
-    let request = Request::SetTokenKey(key.into());
+    let request = new_token_key()?;
     let owner = if keyspace.is_catalog() {
         keyspace.node.keyspace(DEFAULT_KEYSPACE).await?
     } else {

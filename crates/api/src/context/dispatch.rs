@@ -12,6 +12,7 @@ use prost::Message;
 use super::{Context, OpenStream};
 use crate::call::{Call, unknown};
 use crate::failure::Failure;
+use crate::follow::service as sources;
 use crate::message::{ReadRequest, decode, state_request_of};
 use crate::protocol::{LocalFuture, RequestStream};
 use crate::service::{
@@ -176,7 +177,19 @@ async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failur
         Call::Authenticate => unary(cx, message, auth::authenticate).await,
         Call::UserAdd => unary(cx, message, auth::user_add).await,
         Call::UserChangePassword => unary(cx, message, auth::user_change_password).await,
+        Call::Follow | Call::Promote | Call::Unfollow | Call::PeerProbe => {
+            Box::pin(dispatch_sources(cx, message)).await
+        }
         _ => Box::pin(dispatch_clients(cx, message)).await,
+    }
+}
+
+async fn dispatch_sources(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failure> {
+    match cx.call {
+        Call::Follow => unary(cx, message, sources::follow).await,
+        Call::Promote => unary(cx, message, sources::promote).await,
+        Call::Unfollow => unary(cx, message, sources::unfollow).await,
+        _ => unary(cx, message, sources::probe_for_peer).await,
     }
 }
 

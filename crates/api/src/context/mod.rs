@@ -30,6 +30,8 @@ use crate::budget::{Charge, Meter};
 use crate::call::{Call, CallHead, CallOptions, Kind};
 use crate::client::Client;
 use crate::failure::{Failure, code_name};
+use crate::follow::calls::{SourceCall, goes_to_source};
+use crate::follow::gates::SourceGate;
 use crate::forward::{Attempt, Outgoing, Route, Target};
 use crate::keyspace::Keyspace;
 use crate::message::{decode, encode, state_request_of};
@@ -41,8 +43,10 @@ use crate::service::maintenance;
 pub(crate) struct Context {
     pub(crate) api: Rc<Api>,
     pub(crate) keyspace: Rc<Keyspace>,
-    /// The name of the keyspace, if this node has no replica of it. Then `keyspace` is the catalog.
+    /// The name of the keyspace, if this node has no replica of it, or the call has a `gate`. Then `keyspace` is the catalog.
     remote: Option<String>,
+    /// The way to the source, if the keyspace has followed one at the beginning of the call.
+    gate: Option<Rc<SourceGate>>,
     /// The host that the client has used, if it selects the keyspace and the call lists the members.
     pub(crate) keyspace_host: Option<String>,
     pub(crate) call: Call,
@@ -150,6 +154,7 @@ impl Api {
             // After an error the call only reports it, so it never uses this keyspace.
             keyspace: open.unwrap_or_else(|| Rc::clone(self.keyspaces.catalog())),
             remote: None,
+            gate: None,
             keyspace_host: (call == Call::MemberList && by_address).then(host),
             call,
             client: Rc::clone(client),
@@ -193,28 +198,71 @@ impl PendingCall {
 
     /// Opens the keyspace if necessary, and checks whether this node may serve the call.
     async fn check(&mut self) -> Result<(), Failure> {
-        if let Some(name) = std::mem::replace(&mut self.to_open, Ok(None))? {
-            let api = &self.context.api;
-            let is_elsewhere = api.forwarder.is_elsewhere(&api.keyspaces.catalog().node, &name);
-            let opened = if is_elsewhere && !self.context.client.is_forwarded {
-                Err(Error::NoReplica.into())
-            } else {
-                Box::pin(api.keyspaces.open(&name)).await
-            };
-            let context = Rc::get_mut(&mut self.context).expect("no handler has started");
-            match opened {
-                // The catalog has the administrators of `default`, and some of these calls concern this very node.
-                Err(_) if context.call.concerns_cluster() => {}
-                Err(failure) if context.may_forward(&failure) => context.remote = Some(name),
-                opened => context.keyspace = opened?,
-            }
+        let to_open = std::mem::replace(&mut self.to_open, Ok(None))?;
+        let context = Rc::get_mut(&mut self.context).expect("no handler has started");
+        let name = to_open.as_deref().unwrap_or_else(|| context.keyspace.node.keyspace_name());
+        if to_open.is_some() || context.find_gate(name)?.is_some() {
+            let name = to_open.unwrap_or_else(|| context.keyspace.node.keyspace_name().to_owned());
+            Box::pin(context.locate(name)).await?;
         }
-        Rc::get_mut(&mut self.context).expect("no handler has started").count_call();
-        self.context.check_restrictions().await
+        context.count_call();
+        context.check_restrictions().await
     }
 }
 
 impl Context {
+    /// Finds out what serves the call: the source of its keyspace, the replica of this node, or another node.
+    async fn locate(&mut self, name: String) -> Result<(), Failure> {
+        let api = Rc::clone(&self.api);
+        let system = api.keyspaces.catalog();
+        if self.client.is_forwarded && self.find_gate(&name)?.is_some() {
+            // The other node may know of a takeover that this one has not heard of.
+            linearizable_view(system).await.map_err(|_| Error::NoReplica)?;
+            api.gates.refresh(system)?;
+        }
+        let mut gate = self.find_gate(&name)?;
+        let is_elsewhere =
+            api.forwarder.is_elsewhere(&system.node, &name) && !self.client.is_forwarded;
+        let mut opened = Err(Error::NoReplica.into());
+        if gate.is_none() && !is_elsewhere {
+            opened = Box::pin(api.keyspaces.open(&name)).await;
+            // This may have brought the catalog up to date. No client must read a copy.
+            api.gates.refresh(system)?;
+            gate = self.find_gate(&name)?;
+        }
+        if let Some(gate) = gate {
+            SourceCall::check(&self.options)?;
+            if let Some(id) = gate.observer.reused_name_of {
+                self.client.age.check(id)?;
+            }
+            self.keyspace = Rc::clone(system);
+            self.gate = Some(gate);
+            opened = Err(Error::NoReplica.into());
+        }
+        match opened {
+            // The catalog has the administrators of `default`, and some of these calls concern this very node.
+            Err(_) if self.call.concerns_cluster() => {}
+            Err(failure) if self.may_forward(&failure) => self.remote = Some(name),
+            opened => self.keyspace = opened?,
+        }
+        Ok(())
+    }
+
+    /// The gate through which the call must go. A node itself reads the copy.
+    fn find_gate(&self, name: &str) -> Result<Option<Rc<SourceGate>>, Error> {
+        let gate = self.api.gates.get(self.api.keyspaces.catalog(), name)?;
+        Ok(if gate.is_some() && !self.client.is_node && goes_to_source(self.call) {
+            gate
+        } else {
+            None
+        })
+    }
+
+    /// This call, for the source of its keyspace.
+    pub(crate) fn at_source(&self) -> Option<SourceCall<'_>> {
+        Some(SourceCall { context: self, gate: self.gate.as_deref()? })
+    }
+
     /// Counts the call for its connection and its keyspace.
     fn count_call(&mut self) {
         if self.client.is_node {
@@ -409,6 +457,11 @@ impl Context {
         outgoing: &Outgoing<'_>,
         message: Bytes,
     ) -> Result<Bytes, Failure> {
+        if let Some(call) = self.at_source()
+            && let Some(response) = Box::pin(call.exchange(&message)).await?
+        {
+            return Ok(response);
+        }
         let mut route = Route::new(&self.api, outgoing);
         if self.has_replica() && self.should_try_others() {
             route.refused(route.own_id(), Refusal::NoLeader, false);
@@ -429,6 +482,11 @@ impl Context {
     }
 
     async fn forward_stream(&self, message: Bytes, open: OpenStream<'_>) -> Result<(), Failure> {
+        if let Some(call) = self.at_source()
+            && Box::pin(call.stream(&message, open)).await?
+        {
+            return Ok(());
+        }
         let outgoing = self.outgoing();
         let count = |bytes| self.count_sent(bytes);
         self.staleness.set(Route::new(&self.api, &outgoing).stream(message, open, &count).await?);

@@ -126,3 +126,20 @@ pub fn problems(node: &Handle) -> String {
     }
     text
 }
+
+/// One series for each keyspace that follows a source, like [`problems`].
+#[must_use]
+pub fn source_lags(node: &Handle) -> String {
+    const NAME: &str = "quorate_keyspace_source_lag_revisions";
+    let mut text = format!(
+        "# HELP {NAME} How far the copy was behind its source at their last contact.\n# TYPE {NAME} gauge\n"
+    );
+    for job in node.catalog().view().running_jobs().unwrap_or_default() {
+        if let Some(follow) = job.follow() {
+            // Writing to a string cannot fail.
+            let _ =
+                writeln!(text, "{NAME}{{keyspace=\"{}\"}} {}", job.keyspace, follow.record.lag());
+        }
+    }
+    text
+}

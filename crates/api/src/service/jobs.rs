@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use catalog::{Catalog as _, Job, JobAction, JobChange, JobState, Replacement, Work};
+use catalog::{Catalog as _, FollowJob, Job, JobAction, JobChange, JobState, Replacement, Work};
 use etcd::Command;
 use proto::quoratepb as pb;
 use serde_json::json;
@@ -48,7 +48,11 @@ pub(crate) async fn replace(
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let replacement = Some(Replacement { old, peer_urls, stays_learner, ..Default::default() });
     let change = JobChange { replacement, ..JobChange::new(JobAction::Replace, 0) };
-    let id = handle.begin_job(caller, change).await?;
+    find(&handle, handle.begin_job(caller, change).await?)
+}
+
+/// Describes a job that has just begun or changed. A node with a full disk may not have its record.
+pub(crate) fn find(handle: &node::Handle, id: u64) -> Result<pb::Job, Failure> {
     Ok(describe(handle.view().job(id)?.unwrap_or(Job { id, ..Job::default() })))
 }
 
@@ -63,10 +67,19 @@ fn describe(job: Job) -> pb::Job {
         Some(Work::Load(load)) => load.node,
         Some(Work::Replacement(replacement)) => replacement.new,
         Some(Work::Repair(repair)) => repair.node,
+        Some(Work::Follow(follow)) => follow.record.node,
         Some(Work::Recovery(_)) | None => 0,
     };
+    let follow = job.follow().map(|FollowJob { record, .. }| pb::FollowStatus {
+        stage: record.stage().name().to_owned(),
+        source: record.shown_source(),
+        trouble: record.trouble.clone(),
+        promotions: record.promotions,
+        failure: record.failure.clone(),
+        may_be_frozen: record.position.may_be_frozen,
+    });
     let kind = job.kind().to_owned();
     let state = state.to_owned();
     let Job { id, keyspace, status, done, total, began_s, ended_s, .. } = job;
-    pb::Job { id, kind, state, keyspace, status, done, total, began_s, ended_s, node }
+    pb::Job { id, kind, state, keyspace, status, done, total, began_s, ended_s, node, follow }
 }

@@ -30,7 +30,7 @@ use crate::protocol::ResponseStream;
 use crate::read_index::linearizable_view;
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
-pub(super) async fn administer(
+pub(crate) async fn administer(
     context: &Context,
     arguments: Option<Value>,
 ) -> Result<(Handle, Caller), Failure> {
@@ -51,7 +51,7 @@ pub(super) async fn administer_locally(
     Ok(handle.clone())
 }
 
-pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
+pub(crate) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
     let name = short(&request.name);
     let copy_of = short(&request.copy_of);
     let arguments = json!({
@@ -108,7 +108,7 @@ fn checked_prefixes(all: &[pb::PrefixRules]) -> Result<Vec<PrefixRules>, Failure
 }
 
 /// Sorts the boundaries of a new keyspace, and adds those that its prefixes need. A later rule replaces an earlier one.
-pub(super) fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Failure> {
+pub(crate) fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Failure> {
     let last: BTreeMap<_, _> = change.prefix_rules.iter().map(|one| (&one.prefix, one)).collect();
     change.prefix_rules = last.into_values().filter(|one| one.rules.is_some()).cloned().collect();
     change.split_at.extend(change.prefix_rules.iter().flat_map(PrefixRules::boundaries));
@@ -125,7 +125,7 @@ fn checked_settings(settings: pb::KeyspaceSettings) -> Result<pb::KeyspaceSettin
 }
 
 /// The name and the settings of a new keyspace.
-pub(super) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
+pub(crate) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
     Ok(KeyspaceChange {
         settings: checked_settings(request.settings())?,
         bump_revision: request.bump_revision,
@@ -319,7 +319,7 @@ pub(crate) async fn defaults(
 }
 
 /// The records of a keyspace. `handle` is that of the catalog.
-pub(super) fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
+pub(crate) fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
     catalog::check_keyspace_name(name)?;
     if name == SYSTEM_KEYSPACE {
         return Err(Error::CatalogIsReadOnly.into());

@@ -11,13 +11,20 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::read_index::linearizable_view;
 
-/// Some clients replace their endpoints by the URLs in this list. If the address selects the keyspace, the URLs of the
-/// members would lead them to `default`. So they receive the URL that they have used instead.
 pub(crate) async fn list(
     context: Rc<Context>,
     request: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Failure> {
     context.require(Need::User).await?;
+    of_catalog(&context, request).await
+}
+
+/// Some clients replace their endpoints by the URLs in this list. If the address selects the keyspace, the URLs of the
+/// members would lead them to `default`. So they receive the URL that they have used instead.
+pub(crate) async fn of_catalog(
+    context: &Context,
+    request: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, Failure> {
     let catalog = context.api.keyspaces.catalog();
     let view =
         if request.linearizable { linearizable_view(catalog).await? } else { catalog.node.view() };

@@ -32,3 +32,4 @@ pub(crate) mod status;
 pub(crate) mod times;
 mod watch;
 pub(crate) mod watch_route;
+mod watch_source;

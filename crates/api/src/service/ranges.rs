@@ -261,6 +261,15 @@ fn backup_status(
     })
 }
 
+/// The source that a keyspace follows, with the status of its job.
+fn followed_source(handle: &Handle, keyspace: &catalog::Keyspace) -> Option<String> {
+    if keyspace.follow_job == 0 {
+        return None;
+    }
+    let job = handle.catalog().view().job(keyspace.follow_job).ok()??;
+    Some(format!("{} ({})", job.follow()?.record.shown_source(), job.status))
+}
+
 pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
     let mut problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
@@ -268,6 +277,7 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         problems.push(catalog::OWES_BUMP.to_owned());
     }
     let backup = backup_status(handle, &placed, state.backup);
+    let follows = followed_source(handle, &placed.keyspace).unwrap_or_default();
     let own_state = shown_state(placed.state(&handle.nodes()));
     // A root shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
@@ -311,6 +321,7 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
         problems,
         backup,
+        follows,
         joining: with(ReplicaState::Joining),
         leaving: with(ReplicaState::Leaving),
         move_reason: placement.reason().to_string(),

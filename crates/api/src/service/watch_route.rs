@@ -17,7 +17,7 @@ use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::Notify;
 
-use super::{times, watch};
+use super::{times, watch, watch_source};
 use crate::attribution::connections::CountedWatches;
 use crate::budget::Charge;
 use crate::context::{Context, OpenStream};
@@ -143,6 +143,18 @@ impl Session<'_> {
 
     async fn serve(&self, mut stop: Stop<'_>) -> Failure {
         let context = self.context;
+        if let Some(call) = context.at_source() {
+            let outcome = tokio::select! {
+                biased;
+                outcome = Box::pin(watch_source::serve(self, call)) => outcome,
+                () = &mut stop => Err(context.stopped()),
+            };
+            if let Err(failure) = outcome {
+                // They may be behind the last progress that the source has sent.
+                self.bookmarks.take();
+                return failure;
+            }
+        }
         let mut left = context.is_remote().then_some(Refusal::Absent);
         left = left.or(context.should_try_others().then_some(Refusal::NoLeader));
         loop {
@@ -170,7 +182,10 @@ impl Session<'_> {
         let context = self.context;
         let outgoing = context.outgoing();
         let mut route = Route::new(&context.api, &outgoing);
-        route.refused(route.own_id(), why, false);
+        // After a takeover, this node may have the only replica.
+        if context.at_source().is_none() {
+            route.refused(route.own_id(), why, false);
+        }
         let mut charge = context.client().account.charge(self.bookmarks.borrow().bytes());
         loop {
             let Some((node, insists)) = route.next_node().await? else {

@@ -6,7 +6,10 @@
 //!
 //! The history comes from a `source`: the local replica, or the data ranges of a split keyspace. Such a keyspace may not fit on any
 //! node. So a backup receives the `pages` of its history, and the client writes the database.
+//!
+//! `file` reads such a database.
 
+mod file;
 mod pages;
 mod source;
 
@@ -24,6 +27,7 @@ use mvcc::{ReadError, Record, Revision, View};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 
+pub use self::file::{ConvertError, ConvertProgress, SnapshotFile};
 pub use self::pages::snapshot_from_pages;
 pub(crate) use self::pages::{page_chunks, write_snapshot};
 pub(crate) use self::source::{HistorySource, Ranges};

@@ -96,6 +96,9 @@ pub struct Load {
     /// The continuous backup from which the nodes read the data.
     #[prost(message, optional, boxed, tag = "21")]
     pub backup: Option<Box<crate::BackupSource>>,
+    /// Whether the keyspace [follows](crate::FollowJob) the store from which the data is.
+    #[prost(bool, tag = "22")]
+    pub is_copy_of_source: bool,
 }
 
 impl Load {

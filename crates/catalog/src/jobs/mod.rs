@@ -3,6 +3,7 @@
 //! A job is a record. The leader of the catalog regularly lets each running job take its next step, which depends only on the
 //! records and the [`Facts`](crate::Facts). So a job survives the end of any process, and any node can show or cancel it.
 
+pub(crate) mod follow;
 mod load;
 mod recovery;
 mod refill;
@@ -11,6 +12,7 @@ mod replacement;
 use etcd::{Error, Response, Transaction};
 use prost::Message;
 
+pub use follow::FollowJob;
 pub(crate) use load::begin_load;
 pub(crate) use load::check_source;
 pub use load::{Load, LoadedState};
@@ -51,7 +53,7 @@ pub struct Job {
     #[prost(uint64, tag = "8")]
     pub ended_s: u64,
     /// `None` if a later version has written the record.
-    #[prost(oneof = "Work", tags = "9, 10, 11, 12")]
+    #[prost(oneof = "Work", tags = "9, 10, 11, 12, 13")]
     pub work: Option<Work>,
 }
 
@@ -83,6 +85,9 @@ pub enum Work {
     /// Exchanges a replica with wrong data.
     #[prost(message, tag = "12")]
     Repair(Repair),
+    /// Keeps a copy of another store, and takes over from it.
+    #[prost(message, tag = "13")]
+    Follow(Box<FollowJob>),
 }
 
 /// Names a damaged replica until its range has another one. The placement does the work, as in any move.
@@ -100,7 +105,7 @@ pub struct Repair {
 }
 
 impl Job {
-    /// One word for its kind: `create`, `copy`, `restore`, `refill`, `recovery`, `replacement` or `repair`.
+    /// One word for its kind: `create`, `copy`, `restore`, `refill`, `recovery`, `replacement`, `repair` or `follow`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match &self.work {
@@ -111,6 +116,7 @@ impl Job {
             Some(Work::Recovery(_)) => "recovery",
             Some(Work::Replacement(_)) => "replacement",
             Some(Work::Repair(_)) => "repair",
+            Some(Work::Follow(_)) => "follow",
             None => "unknown",
         }
     }
@@ -155,6 +161,9 @@ pub struct JobChange {
     /// For [`JobAction::Loaded`]: its size, as the quota counts it.
     #[prost(uint64, tag = "12")]
     pub size_bytes: u64,
+    /// The argument of [`JobAction::Follow`].
+    #[prost(message, optional, tag = "13")]
+    pub follow: Option<migration::Change>,
 }
 
 /// The kinds of requests. Those that begin a job return its id.
@@ -178,6 +187,10 @@ pub enum JobAction {
     Retry = 7,
     /// No attempt can succeed.
     Fail = 8,
+    /// Changes the record of a [`FollowJob`], and returns its epoch.
+    Follow = 9,
+    /// Cancels a [`FollowJob`], even if its source may remain frozen.
+    Abandon = 10,
 }
 
 impl JobChange {
@@ -256,10 +269,17 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
         if state != JobState::Done && load.is_refill {
             refill::abandon(editor.txn, load)?;
         } else if state != JobState::Done
-            && let Some(incomplete) = editor.txn.keyspace(KeyspaceId(load.keyspace))?
+            && let Some(mut incomplete) = editor.txn.keyspace(KeyspaceId(load.keyspace))?
         {
-            keyspaces::delete(editor.txn, incomplete)?;
+            if load.is_copy_of_source {
+                keyspaces::drop_copy(editor.txn, &mut incomplete)?;
+            } else {
+                keyspaces::delete(editor.txn, incomplete)?;
+            }
         }
+    }
+    if let Some(follow) = job.follow() {
+        follow::ended(editor, follow)?;
     }
     let what = match state {
         JobState::Failed => format!("has failed: {}", job.status),
@@ -286,9 +306,22 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
 
 pub(crate) fn cancel(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
     let job = editor.txn.job(id)?.ok_or(Error::JobNotFound)?;
+    if let Some(follow) = job.follow()
+        && job.state() == JobState::Running
+    {
+        follow::check_cancel(&job, &follow.record)?;
+    }
+    abandon(editor, id)
+}
+
+fn abandon(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
+    let job = editor.txn.job(id)?.ok_or(Error::JobNotFound)?;
     match job.work {
         _ if job.state() != JobState::Running => Err(Error::JobHasEnded),
         Some(Work::Recovery(_) | Work::Repair(_)) => Err(Error::JobCannotBeCancelled),
+        Some(Work::Follow(ref follow)) if follow.record.stage() == migration::Stage::Retiring => {
+            save(editor, job, Step::Done)
+        }
         _ => {
             end(editor, Job { status: Error::JobCancelled.to_string(), ..job }, JobState::Cancelled)
         }
@@ -304,6 +337,10 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<R
             }
         }
         JobAction::Cancel => cancel(editor, change.job)?,
+        JobAction::Abandon => abandon(editor, change.job)?,
+        JobAction::Follow => {
+            return follow::change(editor, change.job, &change.follow.ok_or(Error::NotCapable)?);
+        }
         JobAction::Recover => return recovery::begin(editor, &change.lost).map(Response::Created),
         JobAction::Replace => {
             let replacement = change.replacement.ok_or(Error::NotCapable)?;
@@ -322,6 +359,7 @@ fn advance(
     let Some(mut work) = job.work.take() else { return Ok(()) };
     let step = match &mut work {
         Work::Load(load) => load::next_step(editor, &mut job, load, nodes)?,
+        Work::Follow(follow) => follow::next_step(editor, follow, nodes)?,
         Work::Recovery(recovery) => recovery::next_step(editor, &mut job, recovery)?,
         Work::Replacement(replacement) => replacement::next_step(editor, replacement)?,
         Work::Repair(repair) => match editor.txn.placed(multiraft::RangeId(repair.range))? {

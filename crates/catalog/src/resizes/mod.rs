@@ -115,6 +115,9 @@ fn obstacle(
     ranges: &[RangeDescriptor],
     nodes: &[Node],
 ) -> Result<Option<String>, Error> {
+    if keyspace.follow_job != 0 {
+        return Ok(Some("the promotion of the keyspace".to_owned()));
+    }
     if keyspace.phase() != KeyspacePhase::Ready || catalog.counts()?.recovery != 0 {
         return Ok(Some("the end of a job".to_owned()));
     }

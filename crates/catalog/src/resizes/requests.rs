@@ -223,6 +223,10 @@ pub(crate) fn request(
     if request.reason().is_automatic() && keyspace.rules.follows_members {
         return Ok(());
     }
+    if keyspace.follow_job != 0 && !request.reason().is_automatic() {
+        let text = "a keyspace has one range while it follows a source: promote it first";
+        return Err(Error::Unsafe(text.to_owned()));
+    }
     if request.reason().is_automatic() && !request.is_wanted(editor, &keyspace)? {
         return Ok(());
     }

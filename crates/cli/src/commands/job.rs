@@ -17,7 +17,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A command that waits gives up if it has not seen its job for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Show and cancel long operations: copies, restores, replacements, recoveries and repairs
+/// Show and cancel long operations: copies, restores, migrations, replacements, recoveries and repairs
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 The cluster runs a job by itself, and the command that began it only waits. So a job continues if that
@@ -36,7 +36,7 @@ pub(crate) enum JobCommand {
     },
     /// End a running job
     #[command(after_help = "\
-Cancelling a copy or a restore deletes the incomplete keyspace. Cancelling a replacement keeps the
+Cancelling a copy, a restore or a migration deletes its keyspace. Cancelling a replacement keeps the
 members as they are now. Recoveries and repairs cannot be cancelled.")]
     Cancel {
         /// Its id, from `quorate job list`
@@ -72,9 +72,22 @@ pub(super) async fn wait(
     id: u64,
     suffices: impl Fn(&pb::Job) -> bool,
 ) -> Result<pb::Job> {
-    let (mut reported, mut seen) = (Instant::now(), Instant::now());
+    wait_as_any(std::slice::from_ref(client), id, suffices).await
+}
+
+/// Like [`wait`], for a job that changes the administrators. After each error, the next client asks.
+pub(super) async fn wait_as_any(
+    clients: &[Client],
+    id: u64,
+    suffices: impl Fn(&pb::Job) -> bool,
+) -> Result<pb::Job> {
+    let mut reported = Instant::now();
+    let mut seen = reported;
+    let mut errors = 0;
     loop {
-        let found = client.jobs(pb::JobListRequest { ended: true, id }).await;
+        let found =
+            clients[errors % clients.len()].jobs(pb::JobListRequest { ended: true, id }).await;
+        errors += usize::from(found.is_err());
         match found.map(|mut jobs| jobs.pop()) {
             Ok(Some(job)) if job.state == "done" => return Ok(job),
             Ok(Some(job)) if job.state != "running" => return Err(Exit::failed(describe(&job))),

@@ -97,6 +97,8 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         args: CreateArgs,
     },
+    #[command(flatten)]
+    Follow(super::follow::FollowCommand),
     /// Start the replicas again that nodes have isolated, because the keyspace had crashed them twice
     ///
     /// Remove the cause first, for example with more memory or a newer version. Otherwise these nodes crash twice more.
@@ -190,7 +192,7 @@ impl SettingArgs {
 }
 
 impl CreateArgs {
-    async fn request(
+    pub(super) async fn request(
         &self,
         client: &Client,
         name: String,
@@ -221,8 +223,10 @@ impl KeyspaceCommand {
     ///
     /// # Errors
     /// If a request fails. With several names, the keyspaces of some may have changed.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let Cluster { client, style } = cluster;
         let (verb, keyspaces) = match self {
+            Self::Follow(command) => return command.run(cluster).await,
             Self::List => return print(&KeyspaceList(client.keyspaces().await?), *style),
             Self::Show { name } => {
                 let (keyspace, nodes) =
@@ -311,7 +315,8 @@ async fn update(client: &Client, request: &pb::KeyspaceUpdateRequest) -> Result<
         updated = client.keyspace(&request.name).await?;
     }
     let keys = Vec::from_iter(boundaries_of(&request.prefix_rules));
-    if keys.is_empty() {
+    // A copy splits only after its promotion.
+    if keys.is_empty() || !updated.follows.is_empty() {
         return Ok(updated);
     }
     let queued = client.keyspace(&request.name).await?;

@@ -7,6 +7,7 @@ pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod clients;
 pub(crate) mod endpoint;
+mod follow;
 pub(crate) mod inspect;
 pub(crate) mod job;
 pub(crate) mod keyspace;

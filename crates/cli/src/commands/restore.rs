@@ -1,26 +1,22 @@
 //! `snapshot restore`: creates the data directory of a member from a snapshot.
 //!
-//! A snapshot is an etcd database. [`history`] converts its versions, with a fixed amount of memory.
+//! A snapshot is an etcd database. [`SnapshotFile`] converts its versions, with a fixed amount of memory.
 //! The disk needs three times the size of the file: for the file, temporary data, and the restored state.
 //!
 //! As with etcdutl, the restored state contains all keys with their history, leases (each with its full time to live),
 //! users, roles and alarms. It does not contain the members and other data of the old cluster. The command line defines the new
 //! cluster.
 
-mod history;
-
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use bolt::etcd::{Auth, Digest, Named, Snapshot, SnapshotError, VerifyError};
-use bytes::Bytes;
+use bolt::etcd::{Digest, VerifyError};
 use daemon::{Defaults, Flags, StartConfig, node_config};
 use etcd::BUMPED_REVISION_MAX;
-use mvcc::{LeaseId, Revision};
+use mvcc::Revision;
 use node::{Restore, RestoredRevisions};
-use proto::authpb;
+use server::SnapshotFile;
 
 use crate::exit::{Exit, Result};
 use crate::print::{print_text, text};
@@ -87,8 +83,8 @@ impl RestoreArgs {
         }
         let config = StartConfig::new(&self.flags(), Defaults::Quorate)?;
         let backup = Backup::open(&self.file, self.skip_hash_check)?;
-        for user in backup.snapshot.users().map_err(|e| backup.failed(&e))? {
-            let user = backup.account(user, |user: &authpb::User| &user.name)?;
+        for user in backup.0.users()? {
+            let user = user?;
             let name = String::from_utf8_lossy(&user.name);
             etcd::check_password_cost(&user.password, self.bcrypt_cost_max)
                 .map_err(|error| Exit::failed(format!("user {name}: {error}")))?;
@@ -205,17 +201,12 @@ struct Report {
 }
 
 /// A verified snapshot.
-struct Backup {
-    path: PathBuf,
-    snapshot: Snapshot<File>,
-    bytes: u64,
-}
+struct Backup(SnapshotFile);
 
 impl Backup {
     fn open(path: &Path, skip_hash_check: bool) -> Result<Self> {
         let failed = |e: &dyn std::fmt::Display| Exit::failed(format!("{}: {e}", path.display()));
         let file = File::open(path).map_err(|e| failed(&e))?;
-        let bytes = file.metadata().map_err(|e| failed(&e))?.len();
         if !skip_hash_check {
             match bolt::etcd::verify(&file) {
                 Ok(Digest::Verified) => {}
@@ -233,22 +224,13 @@ impl Backup {
                 Err(error) => return Err(failed(&error)),
             }
         }
-        let snapshot =
-            Snapshot::open(file, bolt::Limits::default()).map_err(|error| failed(&error))?;
-        // Anyone can compute the checksum. Pages that are used twice would let a small file cause any amount of work.
-        snapshot.reader().check().map_err(|error| failed(&error))?;
-        Ok(Self { path: path.to_owned(), snapshot, bytes })
+        Ok(Self(SnapshotFile::open(file, &path.to_string_lossy())?))
     }
 
-    fn failed(&self, error: &dyn std::fmt::Display) -> Exit {
-        Exit::failed(format!("{}: {error}", self.path.display()))
-    }
-
-    /// The revisions of the restored state. If the snapshot contains an unfinished compaction, it is completed.
+    /// The revisions of the restored state.
     fn revisions(&self, bump: u64) -> Result<RestoredRevisions> {
-        let meta = self.snapshot.meta().map_err(|e| self.failed(&e))?;
-        let compacted = meta.finished_compact.max(meta.scheduled_compact).unwrap_or(0);
-        let last = self.snapshot.revision().map_err(|e| self.failed(&e))?.max(compacted);
+        let RestoredRevisions { revision: Revision(last), compacted: Revision(compacted) } =
+            self.0.revisions()?;
         let bumped = i64::try_from(bump).ok().and_then(|bump| last.checked_add(bump));
         let revision = bumped.filter(|&bumped| bump == 0 || bumped <= BUMPED_REVISION_MAX);
         let revision = revision.ok_or_else(|| {
@@ -266,77 +248,24 @@ impl Backup {
         revisions: RestoredRevisions,
         report: &mut Report,
     ) -> Result<()> {
-        for lease in self.snapshot.leases().map_err(|e| self.failed(&e))? {
-            let lease = lease.map_err(|e| self.failed(&e))?;
-            restore.lease(LeaseId(lease.id), lease.ttl_s)?;
-            report.leases += 1;
-        }
-        // The file can contain one alarm in several encodings.
-        let alarms = self.snapshot.alarms().map_err(|e| self.failed(&e))?.into_iter();
-        let alarms = alarms.map(|alarm| etcd::restore::alarm_row(alarm.alarm, alarm.member_id));
-        alarms.collect::<BTreeSet<_>>().into_iter().try_for_each(|row| restore.row(row))?;
-        let versions = self.snapshot.versions().map_err(|e| self.failed(&e))?;
-        let versions = versions.map(|version| version.map_err(|e| self.failed(&e)));
-        report.versions = history::convert(versions, self.bytes, revisions.compacted, restore)?;
+        let mut reported = Instant::now();
+        let mut progress = |step, done: u64, total: u64| {
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                let percent = (u128::from(done) * 100 / u128::from(total.max(1))).min(100);
+                eprintln!("{step}: {percent} % of {}", text::size(total));
+            }
+        };
+        report.leases = self.0.write_leases(restore)?;
+        self.0.write_alarms(restore)?;
+        report.versions = self.0.write_history(restore, revisions.compacted, &mut progress)?;
         Ok(())
     }
 
     fn fill_accounts(&self, restore: &mut Restore) -> Result<()> {
-        let Auth { enabled, revision } = self.snapshot.auth().map_err(|e| self.failed(&e))?;
-        restore.row(etcd::restore::auth_row(enabled, revision))?;
-        let (mut users, mut roles) = (0, 0);
-        for user in self.snapshot.users().map_err(|e| self.failed(&e))? {
-            let user = self.account(user, |user: &authpb::User| &user.name)?;
-            restore.row(etcd::restore::user_row(&user))?;
-            users += 1;
-        }
-        for role in self.snapshot.roles().map_err(|e| self.failed(&e))? {
-            let role = self.account(role, |role: &authpb::Role| &role.name)?;
-            restore.row(etcd::restore::role_row(&role))?;
-            roles += 1;
-        }
-        if users > 0 {
-            let state = if enabled { "enabled" } else { "disabled" };
-            eprintln!(
-                "The snapshot has {users} users and {roles} roles. Authentication is {state}"
-            );
+        if let Some(summary) = self.0.write_accounts(restore)? {
+            eprintln!("{summary}");
         }
         Ok(())
-    }
-
-    /// Decodes a user or a role.
-    fn account<M: prost::Message + Default>(
-        &self,
-        entry: std::result::Result<Named, SnapshotError>,
-        name_of: fn(&M) -> &Bytes,
-    ) -> Result<M> {
-        let Named { name, encoded } = entry.map_err(|e| self.failed(&e))?;
-        M::decode(encoded).ok().filter(|account| *name_of(account) == name).ok_or_else(|| {
-            self.failed(&format!("the user or role {} is malformed", mvcc::shown_key(&name)))
-        })
-    }
-}
-
-/// Prints the progress to stderr.
-struct Progress {
-    what: &'static str,
-    done: u64,
-    total: u64,
-    next: Instant,
-}
-
-impl Progress {
-    fn new(what: &'static str, total: u64) -> Self {
-        Self { what, done: 0, total: total.max(1), next: Instant::now() + PROGRESS_INTERVAL }
-    }
-
-    fn add(&mut self, bytes: u64) {
-        self.done += bytes;
-        if self.next.elapsed().is_zero() {
-            return;
-        }
-        self.next = Instant::now() + PROGRESS_INTERVAL;
-        let percent = (u128::from(self.done) * 100 / u128::from(self.total)).min(100);
-        eprintln!("{}: {percent} % of {}", self.what, text::size(self.total));
     }
 }

@@ -1,6 +1,6 @@
 //! Formats jobs.
 
-use proto::quoratepb::{Job, Node};
+use proto::quoratepb::{FollowStatus, Job, Node};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, or_dash, write_all};
@@ -13,6 +13,10 @@ pub(crate) struct JobList(pub(crate) Vec<Job>, pub(crate) Vec<Node>);
 
 /// For example `40%`. `None` if the amount of work is unknown.
 fn progress(job: &Job) -> Option<String> {
+    // A job that follows a source has no end to reach.
+    if job.follow.is_some() {
+        return None;
+    }
     let percent = job.done.saturating_mul(100).checked_div(job.total)?;
     Some(format!("{}%", percent.min(100)))
 }
@@ -50,6 +54,16 @@ fn object(job: &Job) -> Object {
         .with("began_s", job.began_s)
         .with("ended_s", job.ended_s)
         .with("node", job.node)
+        .with_nonzero("follow", job.follow.as_ref().map(follow_object))
+}
+
+fn follow_object(status: &FollowStatus) -> Object {
+    Object::default()
+        .with("stage", status.stage.as_str())
+        .with("source", status.source.as_str())
+        .with("trouble", status.trouble.as_str())
+        .with("failure", status.failure.as_str())
+        .with("may_be_frozen", status.may_be_frozen)
 }
 
 impl Show for JobList {

@@ -128,6 +128,7 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
             "backup",
             keyspace.backup.as_ref().filter(|backup| !backup.url.is_empty()).map(backup_object),
         )
+        .with_nonzero("follows", keyspace.follows.as_str())
         .with("is_manual", keyspace.is_manual)
         .with("joining", list(keyspace.joining.iter().copied()))
         .with("leaving", list(keyspace.leaving.iter().copied()))
@@ -208,6 +209,7 @@ impl Show for KeyspaceDetails {
             ("leader in", rules.leader_preferences.join(", or else ")),
             ("survives", rules.survive),
             ("backup", keyspace.backup.as_ref().map(backup_text).unwrap_or_default()),
+            ("follows", keyspace.follows.clone()),
             ("shard", shards::homes_text(keyspace, nodes)),
             ("move", running_move(keyspace, nodes)),
         ];

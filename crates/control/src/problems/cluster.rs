@@ -14,7 +14,7 @@ use super::{Problem, ProblemKind};
 use crate::reports::StuckShards;
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 9] = [
+pub(super) const KINDS: [ProblemKind; 10] = [
     ProblemKind::LostRange,
     ProblemKind::NoQuorum,
     ProblemKind::Corruption,
@@ -23,6 +23,7 @@ pub(super) const KINDS: [ProblemKind; 9] = [
     ProblemKind::Isolated,
     ProblemKind::NodeDown,
     ProblemKind::TooFewReplicas,
+    ProblemKind::Source,
     ProblemKind::ViolatedRules,
 ];
 
@@ -216,14 +217,16 @@ pub(super) fn find(
         }
     }
     let mut problems = findings.into_problems(&nodes);
+    problems.extend(super::sources::find(catalog)?);
     // No descriptor shows this.
     if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?
         && default.ranges().len() == 0
         && default.job == 0
+        && default.follow_job == 0
     {
-        let text = "keyspace default has no data, because its restore has failed or was cancelled"
+        let text = "keyspace default has no data, because its restore has failed or was cancelled, or it no longer follows its source"
             .to_owned();
-        let remedy = "find the reason with `quorate job list --all`, and repeat the restore";
+        let remedy = "find the reason with `quorate job list --all`, and repeat the restore. `quorate keyspace create default` creates an empty one";
         problems.push(
             Problem::new(ProblemKind::LostRange, "restore of default", text, remedy)
                 .of([default.name]),

@@ -57,6 +57,8 @@ kinds! {
     TooFewReplicas = "too_few_replicas",
     /// The backup of a keyspace that this node leads is behind, has a gap, or is prevented by its rules.
     Backup = "backup",
+    /// A keyspace does not keep up with its source, or has taken over from one that still runs.
+    Source = "source",
     /// The log of this node syncs slowly.
     SlowDisk = "slow_disk",
     /// This node reaches another one only through a third.
@@ -85,9 +87,12 @@ impl ProblemKind {
     /// Whether every node sees the problems of this kind. Otherwise only the node that has one does.
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
-        use ProblemKind::{Isolated, NodeDown, Paused, TooFewReplicas, ViolatedRules};
+        use ProblemKind::{Isolated, NodeDown, Paused, Source, TooFewReplicas, ViolatedRules};
         self.is_critical()
-            || matches!(self, Isolated | NodeDown | TooFewReplicas | ViolatedRules | Paused)
+            || matches!(
+                self,
+                Isolated | NodeDown | TooFewReplicas | Source | ViolatedRules | Paused
+            )
     }
 
     /// Whether clients fail now.

@@ -5,6 +5,7 @@
 
 mod cluster;
 pub(crate) mod list;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

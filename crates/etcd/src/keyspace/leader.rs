@@ -89,6 +89,8 @@ pub(crate) enum LeaseEvent {
     Renewed { id: LeaseId, ttl_s: i64 },
     /// The deadline is removed now.
     Revoked(LeaseId),
+    /// The keyspace is no longer a [copy](crate::replay). The times of all its leases start when the proposal is applied.
+    AllBegin,
 }
 
 /// What only the leader of a keyspace keeps.
@@ -98,7 +100,9 @@ pub(crate) struct Leader {
     in_flight: VecDeque<(Option<LeaseEvent>, Option<Duration>)>,
     /// When the leader last looked for expired leases.
     last_expiry: Duration,
-    /// No lease is revoked before this time, because Raft has rejected the last revocations.
+    /// Whether leases may lack their deadlines, after [`LeaseEvent::AllBegin`].
+    lacks_deadlines: bool,
+    /// No lease is revoked before this time, because Raft has rejected the last revocations, or an alarm forbids them.
     not_before: Duration,
     seed: u64,
     /// The number of grants that this leader has evaluated.
@@ -113,6 +117,8 @@ pub(crate) struct Leader {
 pub(crate) struct Checks {
     /// The active alarms, including proposals in flight; `None` if they must be read from the state.
     alarms: Option<Alarms>,
+    /// Whether the keyspace is known not to be a [copy](crate::replay). It never becomes one again.
+    is_original: bool,
     /// The users and roles, including proposals in flight. Idle ranges have none.
     permissions: Option<Box<Permissions>>,
 }
@@ -126,6 +132,12 @@ impl Checks {
             return Err(Error::Corrupt);
         }
         if alarms.no_space && grows { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Rejects a write to a [copy](crate::replay).
+    pub(crate) fn check_original(&mut self, state: &Draft<'_>) -> Result<(), Error> {
+        self.is_original = self.is_original || state.meta_get(meta::COPY)?.is_none();
+        if self.is_original { Ok(()) } else { Err(Error::KeyspaceIsCopy) }
     }
 
     /// Whether authentication is enabled, and the caller lacks the role `root`.
@@ -164,7 +176,10 @@ impl Leader {
         limits: &Limits,
     ) -> Result<Self, Error> {
         let mut deadlines = Deadlines::default();
-        for (id, row) in lease::all(state)? {
+        let is_copy = state.meta_get(meta::COPY)?.is_some();
+        // broken ExpiresLeasesOfCopy: let is_copy = false;
+        let running = if is_copy { Vec::new() } else { lease::all(state)? };
+        for (id, row) in running {
             let ttl = lease::ttl(row.ttl_s) + limits.lease_extension;
             // broken ExpiresLeasesOnLeaderChange: let ttl = Duration::ZERO;
             deadlines.set(id, now + ttl);
@@ -173,6 +188,7 @@ impl Leader {
             deadlines,
             in_flight: VecDeque::new(),
             last_expiry: now,
+            lacks_deadlines: false,
             not_before: Duration::ZERO,
             seed: lease::mix(seed),
             grants: 0,
@@ -290,13 +306,38 @@ impl Leader {
             }
             // The lease has a deadline again if its grant was applied after the revocation was evaluated.
             Some(LeaseEvent::Revoked(id)) => drop(self.deadlines.remove(id)),
+            Some(LeaseEvent::AllBegin) => self.lacks_deadlines = true,
             Some(LeaseEvent::Renewed { .. }) => unreachable!("a renewal writes nothing"),
             None => {}
         }
     }
 
+    /// Gives the leases of a former copy their whole TTL, plus the extension. `applied` has no proposals in flight.
+    pub(crate) fn add_missing_deadlines(
+        &mut self,
+        now: Duration,
+        applied: &Draft<'_>,
+        limits: &Limits,
+    ) -> Result<(), Error> {
+        if self.lacks_deadlines {
+            for (id, row) in lease::all(applied)? {
+                self.deadlines.set(id, now + lease::ttl(row.ttl_s) + limits.lease_extension);
+            }
+            self.lacks_deadlines = false;
+        }
+        Ok(())
+    }
+
+    /// Revokes no lease for a while, or until the next proposal is applied.
+    pub(crate) fn pause_expiries(&mut self, now: Duration) {
+        self.not_before = now + RECHECK_AFTER;
+    }
+
     /// When the next lease must be revoked.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        if self.lacks_deadlines {
+            return Some(Duration::ZERO);
+        }
         self.deadlines.first().map(|(deadline, _)| deadline.max(self.not_before))
     }
 

@@ -37,6 +37,7 @@ pub(crate) fn evaluate(
 ) -> Executed {
     let response = match request {
         Request::LeaseGrant(request) => return grant(draft, request, facts, limits),
+        Request::Replay(replay) => return replay.evaluate(draft, limits),
         Request::LeaseRevoke(request) => return revoke(draft, request.id),
         Request::LeaseKeepAlive(request) => {
             return keep_alive(draft, LeaseId(request.id), facts);
@@ -56,7 +57,10 @@ pub(crate) fn evaluate(
     Ok((response, None))
 }
 
-fn compact(draft: &mut Draft<'_>, revision: i64) -> Result<pb::CompactionResponse, Error> {
+pub(crate) fn compact(
+    draft: &mut Draft<'_>,
+    revision: i64,
+) -> Result<pb::CompactionResponse, Error> {
     if revision <= draft.compact_mark()? {
         return Err(Error::Compacted);
     }

@@ -55,6 +55,8 @@ pub(crate) struct Draft<'a> {
     base: Revision,
     /// The revision of the changes; `None` if the request changes no keys.
     write_revision: Option<Revision>,
+    /// Whether the request takes its revision even if no key changes.
+    takes_revision: bool,
     /// The compaction that the request causes.
     compact: Option<Revision>,
     keep_from: Option<Revision>,
@@ -108,6 +110,7 @@ impl<'a> Draft<'a> {
             basis: None,
             base,
             write_revision: None,
+            takes_revision: false,
             compact: None,
             keep_from: None,
             compacted,
@@ -229,6 +232,19 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Lets the request take its revision, even if it changes no key.
+    pub(crate) fn take_revision(&mut self) {
+        self.takes_revision = true;
+    }
+
+    /// Skips the revisions before this one, and compacts there. The request must change no key.
+    pub(crate) fn bump_to(&mut self, revision: Revision) {
+        assert!(revision > self.base && !self.changes_keys(), "a bump is a revision of its own");
+        self.write_revision = Some(revision);
+        self.compact = Some(revision);
+        self.take_revision();
+    }
+
     /// Sets the [position](Change::position) of the following changes. It begins at 0.
     pub(crate) fn set_position(&mut self, position: u32) {
         assert!(position >= self.position, "positions never decrease within a commit");
@@ -265,11 +281,11 @@ impl<'a> Draft<'a> {
     }
 
     fn changes_keys(&self) -> bool {
-        !self.order.is_empty() || !self.deleted.unnamed.spans.is_empty()
+        self.takes_revision || !self.order.is_empty() || !self.deleted.unnamed.spans.is_empty()
     }
 
     /// Whether the request has put this key, or deleted it by its name.
-    pub(super) fn has_written(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_written(&self, key: &[u8]) -> bool {
         self.own.contains_key(key)
     }
 

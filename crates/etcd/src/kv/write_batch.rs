@@ -399,7 +399,7 @@ impl WriteBatch {
     }
 
     /// Checks that the write batch can follow the revision `newest`.
-    /// Only the ranges of a split keyspace `may_skip` revisions.
+    /// Apart from a bump, only the ranges of a split keyspace `may_skip` revisions.
     pub(crate) fn check(
         &self,
         newest: Revision,
@@ -408,7 +408,8 @@ impl WriteBatch {
         let mut reached = newest;
         if let Some(commit) = &self.commit {
             reached = commit.revision;
-            if reached <= newest || (reached != newest.next() && !may_skip) {
+            let is_bump = commit.change_count() == 0 && self.compact == Some(reached);
+            if reached <= newest || (reached != newest.next() && !may_skip && !is_bump) {
                 return Err(MalformedWriteBatch::Revision { newest, found: reached });
             }
             let mut records = commit.changes.iter().filter_map(|change| change.record.as_ref());

@@ -144,7 +144,29 @@ impl Bookmarks {
 
     /// Notes an encoded response of the hub. Returns whether the client must receive it, or `None` if it is invalid.
     pub fn received(&mut self, response: Bytes) -> Option<bool> {
-        let Head { header, watch_id, created, canceled, fragment } = Head::decode(response).ok()?;
+        self.note(Head::decode(response).ok()?)
+    }
+
+    /// Like [`Bookmarks::received`], for a response of etcd. Its headers can be ahead of a watcher that catches up, so only the
+    /// events count.
+    pub fn received_from_etcd(&mut self, response: &WatchResponse) -> Option<bool> {
+        let &WatchResponse { header, watch_id, created, canceled, fragment, .. } = response;
+        let mut header = header?;
+        let begins_now = |request: &RequestUnion| matches!(request, RequestUnion::CreateRequest(create) if create.start_revision == 0);
+        if !(created && self.unanswered.iter().find(|one| is_create(one)).is_some_and(begins_now)) {
+            let last = response.events.last().and_then(|event| event.kv.as_ref());
+            header.revision = last.map_or(0, |kv| kv.mod_revision);
+        }
+        self.note(Head { header: Some(header), watch_id, created, canceled, fragment })
+    }
+
+    /// All watches have received their events up to this revision.
+    pub fn complete_up_to(&mut self, revision: i64) {
+        self.progress = (self.progress.0 + 1, revision);
+    }
+
+    fn note(&mut self, head: Head) -> Option<bool> {
+        let Head { header, watch_id, created, canceled, fragment } = head;
         let header = header?;
         let next = header.revision.checked_add(1)?;
         self.is_within_response = fragment;

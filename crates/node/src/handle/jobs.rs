@@ -1,9 +1,7 @@
 //! Begins jobs, and waits for their ends. A job continues if its caller goes away.
 
 use bytes::Bytes;
-use catalog::{
-    Catalog as _, Job, JobChange, JobState, KeyspaceChange, KeyspaceId, Load, Placed, Work,
-};
+use catalog::{Catalog as _, Job, JobState, KeyspaceChange, KeyspaceId, Load, Placed, Work};
 use etcd::{Caller, Command, Error, Origin, Request, Response};
 
 use super::Handle;
@@ -34,16 +32,16 @@ impl From<Access> for Load {
 }
 
 impl Handle {
-    /// Begins a recovery or a replacement, and returns the id of its job.
+    /// Makes a change of the catalog that begins a job or an epoch, and returns its number.
     ///
     /// # Errors
     /// Those of the change, and of [`Handle::execute`].
-    pub async fn begin_job(&self, caller: Caller, change: JobChange) -> Result<u64, Error> {
-        self.job_for(caller, change.into()).await
-    }
-
-    async fn job_for(&self, caller: Caller, request: Request) -> Result<u64, Error> {
-        match self.catalog().submit(Command { caller, request }).await? {
+    pub async fn begin_job(
+        &self,
+        caller: Caller,
+        change: impl Into<Request>,
+    ) -> Result<u64, Error> {
+        match self.catalog().submit(Command { caller, request: change.into() }).await? {
             Response::Created(id) => Ok(id),
             _ => Err(Error::NotCapable),
         }
@@ -166,7 +164,7 @@ impl Handle {
         change: KeyspaceChange,
         load: Load,
     ) -> Result<u64, Error> {
-        self.job_for(caller, KeyspaceChange { load: Some(load), ..change }.into()).await
+        self.begin_job(caller, KeyspaceChange { load: Some(load), ..change }).await
     }
 
     /// Waits until clients can use the keyspace of a job.

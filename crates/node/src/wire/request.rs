@@ -19,6 +19,7 @@ macro_rules! kinds {
                 Request::BeginCheck(time) => (BEGIN_CHECK, time.encode_to_vec().into()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
                 Request::Protect(request) => (PROTECT, request.encode_to_vec().into()),
+                Request::Replay(replay) => (REPLAY, replay.encode_to_vec().into()),
                 Request::TrimJournal => (TRIM_JOURNAL, Bytes::new()),
                 Request::Catalog(change) => (CATALOG, change.clone()),
             }
@@ -32,6 +33,7 @@ macro_rules! kinds {
                 Request::BeginCheck(time) => time.encoded_len(),
                 Request::ReportHash(report) => report.encoded_len(),
                 Request::Protect(request) => request.encoded_len(),
+                Request::Replay(replay) => replay.encoded_len(),
                 Request::TrimJournal => 0,
                 Request::Catalog(change) => change.len(),
             }
@@ -45,6 +47,7 @@ macro_rules! kinds {
                 BEGIN_CHECK => Request::BeginCheck(decode(bytes)?),
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 PROTECT => Request::Protect(decode(bytes)?),
+                REPLAY => Request::Replay(decode(bytes)?),
                 TRIM_JOURNAL => Request::TrimJournal,
                 CATALOG => Request::Catalog(bytes),
                 _ => return Err(Malformed("an unknown type of request")),
@@ -92,6 +95,7 @@ const REPORT_HASH: u32 = 38;
 const CATALOG: u32 = 39;
 const PROTECT: u32 = 41;
 const TRIM_JOURNAL: u32 = 42;
+const REPLAY: u32 = 43;
 
 kinds! {
     1 = Range,

@@ -451,6 +451,9 @@ pub struct Keyspace {
     /// Its continuous backup. A data range has none.
     #[prost(message, optional, tag = "32")]
     pub backup: ::core::option::Option<BackupStatus>,
+    /// The source that it follows, and how far it has come. Empty if it follows none.
+    #[prost(string, tag = "33")]
+    pub follows: ::prost::alloc::string::String,
 }
 /// How far the continuous backup of a keyspace has come.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1275,9 +1278,34 @@ pub struct Job {
     /// When it ended, in seconds since 1970. 0: it is running.
     #[prost(uint64, tag = "9")]
     pub ended_s: u64,
-    /// The node that loads the data, the damaged node, or the new member of a replacement. 0: none.
+    /// The node that loads the data, the damaged node, the new member of a replacement, or the node that follows a source. 0: none.
     #[prost(uint64, tag = "10")]
     pub node: u64,
+    /// Only for the kind "follow". `done` and `total` are then the revisions of the copy and of the source.
+    #[prost(message, optional, tag = "11")]
+    pub follow: ::core::option::Option<FollowStatus>,
+}
+/// The state of a job that follows a source.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowStatus {
+    /// "copying", "following", "comparing", "freezing", "promoted" or "retiring".
+    #[prost(string, tag = "1")]
+    pub stage: ::prost::alloc::string::String,
+    /// The endpoints of the source.
+    #[prost(string, tag = "2")]
+    pub source: ::prost::alloc::string::String,
+    /// Why the job does not keep up now. Empty if it does.
+    #[prost(string, tag = "3")]
+    pub trouble: ::prost::alloc::string::String,
+    /// The number of promotions that were requested.
+    #[prost(uint64, tag = "4")]
+    pub promotions: u64,
+    /// Why the last of them has failed. Empty if it has not.
+    #[prost(string, tag = "5")]
+    pub failure: ::prost::alloc::string::String,
+    /// Whether an alarm of this job may stand on the source.
+    #[prost(bool, tag = "6")]
+    pub may_be_frozen: bool,
 }
 /// Ends a running job.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2139,6 +2167,57 @@ impl RangeOrder {
             _ => None,
         }
     }
+}
+/// An etcd, or a keyspace of another cluster. The files are absolute paths that must exist on every node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Source {
+    /// The client URLs of its members; 1 to 16.
+    #[prost(string, repeated, tag = "1")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its keyspace, if it is a Quorate cluster and the address selects none.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The authorities for its certificates. Empty: those of the operating system.
+    #[prost(string, tag = "3")]
+    pub ca_file: ::prost::alloc::string::String,
+    /// The certificate that the nodes present. Empty: none.
+    #[prost(string, tag = "4")]
+    pub cert_file: ::prost::alloc::string::String,
+    /// The key of that certificate.
+    #[prost(string, tag = "5")]
+    pub key_file: ::prost::alloc::string::String,
+    /// The user that copies. It needs the role root. Empty: none.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// A file whose only line is the password of that user.
+    #[prost(string, tag = "7")]
+    pub password_file: ::prost::alloc::string::String,
+}
+/// Creates a keyspace that follows a source.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FollowRequest {
+    /// The keyspace. Its boundaries take effect after the promotion.
+    #[prost(message, optional, tag = "1")]
+    pub create: ::core::option::Option<KeyspaceCreateRequest>,
+    /// What it follows.
+    #[prost(message, optional, tag = "2")]
+    pub source: ::core::option::Option<Source>,
+    /// Accepts a source that takes users from certificates. Until the promotion, a certificate then identifies no client.
+    #[prost(bool, tag = "3")]
+    pub clients_use_passwords: bool,
+    /// Required for "default": the source's users with the role root become the administrators of this cluster.
+    #[prost(bool, tag = "4")]
+    pub adopt_administrators: bool,
+}
+/// Promotes a keyspace, or gives it up. A promotion that runs must first be undone, so Unfollow may need to be repeated until the job has ended.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowEndRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Continues without the source.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 /// Asks which revision the keyspace had at a time. Fails with OUT_OF_RANGE if its commit times begin later.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

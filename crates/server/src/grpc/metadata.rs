@@ -67,6 +67,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "sec-fetch-site",
     "user-agent",
     TIME,
+    "grpcgateway-accept",
     // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
 ];
@@ -84,6 +85,12 @@ const ORIGIN: usize = 10;
 const FETCH_SITE: usize = 11;
 const USER_AGENT: usize = 12;
 const TIME_MS: usize = 13;
+const GATEWAY: usize = 14;
+
+/// Whether a proxy sends the call for another client. As in etcd, its certificate then names no user.
+pub(crate) fn is_of_proxy(head: &Head) -> bool {
+    head.known_header(GATEWAY).is_some()
+}
 
 /// What an HTTP/2 request of any protocol says about its sender.
 pub(crate) fn provenance(is_tls: bool, head: &Head) -> Provenance<'_> {

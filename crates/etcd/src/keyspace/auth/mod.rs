@@ -7,6 +7,7 @@
 //! - `admin` evaluates the requests that read and change users and roles.
 //! - `permissions` decides whether a [`Caller`] may execute a request.
 //! - `administrators` copies the users with the role `root` to another keyspace.
+//! - `accounts` replaces all users and roles by those of another store.
 //! - `cost` limits the work that a stored password causes.
 //! - `grants` finds out whether the permissions of a user cover some keys.
 //!
@@ -19,6 +20,7 @@
 //!
 //! Sources: `server/auth` and `server/etcdserver/apply/auth.go` of etcd 3.7.3.
 
+mod accounts;
 mod admin;
 mod administrators;
 mod cost;
@@ -32,6 +34,7 @@ use mvcc::View;
 use prost::Message;
 use proto::authpb;
 
+pub use accounts::Accounts;
 pub(crate) use admin::{evaluate, set_root};
 pub use administrators::Administrators;
 pub(crate) use administrators::replace_users;

@@ -100,7 +100,11 @@ impl<E: Engine> Loader<E> {
         Ok(match &self.role {
             NewRange::Whole => {
                 history::check_whole(&view)?;
-                Vec::new()
+                if self.permit.load.is_copy_of_source {
+                    vec![etcd::replay::copy_row()]
+                } else {
+                    Vec::new()
+                }
             }
             NewRange::Root(layout) => {
                 let rows = history::root_rows(&view, layout)?;

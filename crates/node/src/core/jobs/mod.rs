@@ -350,7 +350,12 @@ impl<E: Engine> Shard<E> {
         }
         for (range, revision) in self.jobs.compactor.due(now, auto_compaction) {
             if self.ranges.led.contains(&range) {
-                let keyspace = self.placed(range)?.map(|placed| placed.keyspace.name);
+                let keyspace = self.placed(range)?.map(|placed| placed.keyspace);
+                // A copy repeats the compactions of its source.
+                if keyspace.as_ref().is_some_and(|keyspace| keyspace.follow_job != 0) {
+                    continue;
+                }
+                let keyspace = keyspace.map(|keyspace| keyspace.name);
                 tracing::info!(keyspace, revision, "compacting");
                 self.wake(now, range)?;
                 self.ask(

@@ -257,6 +257,7 @@ impl<E: Engine> Shard<E> {
             if since + patience <= now
                 && self.ranges.led.contains(&range)
                 && let Some(Placed { keyspace, .. }) = self.placed(range)?
+                && keyspace.follow_job == 0
                 && let Some(request) = keyspace.resizes.queue.first()
                 && let Some(cause) = keyspace
                     .resize_waits_for(&catalog, &self.shared.node.nodes.all)

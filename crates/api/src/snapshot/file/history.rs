@@ -22,8 +22,7 @@ use mvcc::{Record, Revision, version_place};
 use node::Restore;
 use prost::Message as _;
 
-use super::Progress;
-use crate::exit::{Exit, Result};
+use super::{ConvertError, ConvertProgress, Result};
 
 /// The memory in which the operations are sorted, and that for the events.
 const OPERATIONS_SORT_BYTES: usize = 64 << 20;
@@ -45,7 +44,10 @@ struct Operation {
 impl Operation {
     fn decode(Version { revision: at, encoded }: Version) -> Result<Self> {
         let invalid = |error: &dyn std::fmt::Display| {
-            Exit::failed(format!("invalid snapshot: a version at revision {}: {error}", at.main))
+            ConvertError::Invalid(format!(
+                "invalid snapshot: a version at revision {}: {error}",
+                at.main
+            ))
         };
         if at.tombstone {
             let gone = proto::mvccpb::KeyValue::decode(encoded).map_err(|e| invalid(&e))?;
@@ -57,13 +59,16 @@ impl Operation {
 
     /// The value in the first sort: both revisions, whether it is a deletion, and the version as etcd encodes it.
     fn sorted_value(Version { revision: at, encoded }: &Version) -> Vec<u8> {
-        let (main, sub) = (at.main.to_be_bytes(), at.sub.to_be_bytes());
+        let main = at.main.to_be_bytes();
+        let sub = at.sub.to_be_bytes();
         [&main[..], &sub, &[at.tombstone.into()], encoded].concat()
     }
 
     fn from_sorted(value: Vec<u8>) -> Result<Self> {
         let mut encoded = Bytes::from(value);
-        let (main, sub, tombstone) = (encoded.get_i64(), encoded.get_i64(), encoded.get_u8() == 1);
+        let main = encoded.get_i64();
+        let sub = encoded.get_i64();
+        let tombstone = encoded.get_u8() == 1;
         Self::decode(Version { revision: RevisionKey { main, sub, tombstone }, encoded })
     }
 }
@@ -105,27 +110,32 @@ pub(super) fn convert(
     file_bytes: u64,
     compacted: Revision,
     restore: &mut Restore,
+    progress: ConvertProgress<'_>,
 ) -> Result<u64> {
     let scratch = restore.scratch_dir().to_owned();
     let new_file = || tempfile::tempfile_in(&scratch);
     let mut operations = Sorter::new(OPERATIONS_SORT_BYTES, new_file);
-    let sorted_bytes = sort(versions, file_bytes, compacted, &mut operations)?;
+    let sorted_bytes = sort(versions, file_bytes, compacted, &mut operations, progress)?;
 
     let mut events = Sorter::new(EVENTS_SORT_BYTES, new_file);
-    let mut operations = operations.finish().map_err(sort_error)?.peekable();
-    let (mut progress, mut written) = (Progress::new("written", sorted_bytes), 0);
+    let mut operations = operations.finish()?.peekable();
+    let mut done_bytes = 0;
+    let mut written = 0;
     while let Some(pair) = operations.next() {
-        let (place, value) = pair.map_err(sort_error)?;
-        progress.add((place.len() + value.len()) as u64);
+        let (place, value) = pair?;
+        done_bytes += (place.len() + value.len()) as u64;
+        progress("written", done_bytes, sorted_bytes);
         let mut outcome = Outcome::of(Operation::from_sorted(value)?);
         let is_same = |pair: &std::io::Result<Pair>| pair.as_ref().is_ok_and(|(p, _)| *p == place);
         while let Some(Ok((_, value))) = operations.next_if(is_same) {
             outcome = outcome.then(Operation::from_sorted(value)?);
         }
-        let (deletions, Operation { at, key, record }) = (outcome.events(), outcome.last);
-        for &deleted in deletions.iter().filter(|_| at.main >= compacted.0) {
+        let deletions = outcome.events();
+        let Operation { at, key, record } = outcome.last;
+        let kept = if at.main >= compacted.0 { deletions } else { &[] };
+        for &deleted in kept {
             let order = [at.main.to_be_bytes(), at.sub.to_be_bytes()].concat();
-            events.push(&order, &[&[deleted.into()], &key[..]].concat()).map_err(sort_error)?;
+            events.push(&order, &[&[deleted.into()], &key[..]].concat())?;
         }
         if !deletions.is_empty() {
             restore.version(place.into(), record.map(|record| record.encoded))?;
@@ -133,7 +143,7 @@ pub(super) fn convert(
         }
     }
     drop(operations);
-    write_events(events.finish().map_err(sort_error)?, restore)?;
+    write_events(events.finish()?, restore)?;
     Ok(written)
 }
 
@@ -143,28 +153,33 @@ fn sort(
     file_bytes: u64,
     compacted: Revision,
     sorter: &mut Sorter<File, impl FnMut() -> std::io::Result<File>>,
+    progress: ConvertProgress<'_>,
 ) -> Result<u64> {
-    let (mut progress, mut sorted_bytes) = (Progress::new("read", file_bytes), 0);
-    let (mut main, mut put_bytes) = (0, 0);
+    let mut read_bytes = 0;
+    let mut sorted_bytes = 0;
+    let mut main = 0;
+    let mut put_bytes = 0;
     for version in versions {
         let version = version?;
-        progress.add(version.encoded.len() as u64);
+        read_bytes += version.encoded.len() as u64;
+        progress("read", read_bytes, file_bytes);
         if version.encoded.is_empty() && !version.revision.tombstone {
             continue;
         }
         let value = Operation::sorted_value(&version);
         let Operation { at, key, record } = Operation::decode(version)?;
         if at.main != main {
-            (main, put_bytes) = (at.main, 0);
+            main = at.main;
+            put_bytes = 0;
         }
         put_bytes += record.map_or(0, |record| record.encoded.len());
         if put_bytes > REVISION_PUT_BYTES_MAX && main >= compacted.0 {
-            return Err(Exit::failed(format!(
+            return Err(ConvertError::Invalid(format!(
                 "revision {main} puts more than {REVISION_PUT_BYTES_MAX} bytes. Compact it, for example with --bump-revision"
             )));
         }
         let place = version_place(&key, Revision(main));
-        sorter.push(&place, &value).map_err(sort_error)?;
+        sorter.push(&place, &value)?;
         sorted_bytes += (place.len() + value.len()) as u64;
     }
     Ok(sorted_bytes)
@@ -175,16 +190,13 @@ fn write_events(
     restore: &mut Restore,
 ) -> Result<()> {
     for pair in events {
-        let (order, value) = pair.map_err(sort_error)?;
-        let (revision, mut key) = (Revision((&order[..]).get_i64()), Bytes::from(value));
+        let (order, value) = pair?;
+        let revision = Revision((&order[..]).get_i64());
+        let mut key = Bytes::from(value);
         let deleted = key.get_u8() == 1;
         restore.commit(revision, vec![(key, deleted)])?;
     }
     Ok(())
-}
-
-fn sort_error(error: std::io::Error) -> Exit {
-    Exit::io(format!("cannot sort the history in temporary files: {error}"))
 }
 
 #[cfg(test)]
@@ -202,9 +214,12 @@ mod tests {
             };
             Ok(Version { revision: RevisionKey { main: 7, sub, tombstone: version == 0 }, encoded })
         });
-        let (dir, compacted) = (tempfile::tempdir().unwrap(), Revision(0));
+        let dir = tempfile::tempdir().unwrap();
+        let compacted = Revision(0);
         let revisions = node::RestoredRevisions { revision: at, compacted };
-        let fill = |restore: &mut Restore| convert(versions, 0, compacted, restore).map(drop);
+        let fill = |restore: &mut Restore| {
+            convert(versions, 0, compacted, restore, &mut |_, _, _| {}).map(drop)
+        };
         let view = node::restore_temporarily(dir.path(), revisions, fill).unwrap();
         let changes = view.events(at..=at).unwrap().flat_map(|c| c.unwrap().changes.clone());
         let text = |mvcc::Change { key, record, .. }| {

@@ -1,0 +1,160 @@
+//! Makes the calls of clients at the source. Their messages are not decoded, but count against the memory budget.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use etcd::{Code, Error};
+use migration::CallKind;
+use migration::source::{self, CallError, Connection, Credentials, Head, Responses};
+use proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction};
+
+use super::gates::SourceGate;
+use crate::attribution::phases::Phase;
+use crate::budget::Meter;
+use crate::call::{Call, CallOptions};
+use crate::context::{Context, OpenStream};
+use crate::failure::Failure;
+use crate::message::decode;
+use crate::protocol::ResponseStream;
+use crate::service::members;
+
+/// A smaller response needs no reservation.
+const RESERVED_BYTES_MIN: usize = 64 << 10;
+
+/// Whether the source serves this method. The others concern this cluster, or read the copy.
+pub(crate) fn goes_to_source(call: Call) -> bool {
+    !call.concerns_cluster()
+        && !call.is_extension()
+        && !matches!(call, Call::MoveLeader | Call::HealthCheck | Call::HealthWatch)
+}
+
+fn kind_of(call: Call, request: &Bytes) -> Result<CallKind, Failure> {
+    use Call::*;
+    Ok(match call {
+        Put | Txn | DeleteRange | Compact | LeaseGrant | LeaseRevoke | Unlock | Proclaim
+        | Resign => CallKind::Write,
+        Lock | Campaign => CallKind::Lasting,
+        Alarm if decode::<AlarmRequest>(request.clone())?.action() == AlarmAction::Get => {
+            CallKind::Read
+        }
+        _ if call.is_repeatable() => CallKind::Read,
+        _ => CallKind::Administration,
+    })
+}
+
+/// A call of a client, on its way through a gate.
+pub(crate) struct SourceCall<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) gate: &'a SourceGate,
+}
+
+impl SourceCall<'_> {
+    /// etcd ignores headers that it does not know, so such a read would silently return the present.
+    pub(crate) fn check(options: &CallOptions) -> Result<(), Failure> {
+        if options.time_ms.is_some() {
+            let text =
+                "quorate-time: the keyspace follows a source, so only its revisions can be named";
+            return Err(Failure::new(Code::FailedPrecondition, text));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn token(&self) -> Option<&[u8]> {
+        self.context.options.token.as_deref()
+    }
+
+    /// A member without a leader must refuse the call, because the client cannot choose another one.
+    pub(crate) fn head(&self, credentials: Credentials) -> Head {
+        Head { path: self.context.call.path(), credentials, requires_leader: true, timeout: None }
+    }
+
+    /// Waits until the client can take a response. The source keeps sending meanwhile.
+    pub(crate) async fn writable(&self, out: &dyn ResponseStream) {
+        let charged = async {
+            let _window = self.context.client().account.charge(SourceGate::WINDOW_BYTES as usize);
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = out.writable() => {}
+            never = charged => never,
+        }
+    }
+
+    /// Receives the next response, when there is memory for it.
+    pub(crate) async fn receive(
+        &self,
+        responses: &mut dyn Responses,
+    ) -> Result<Option<Bytes>, CallError> {
+        let Some(bytes) = responses.next_len().await? else { return Ok(None) };
+        let mut meter = Meter::default();
+        if bytes >= RESERVED_BYTES_MIN {
+            let account = &self.context.client().account;
+            let _window = account.charge(bytes.min(SourceGate::WINDOW_BYTES as usize));
+            let reserved =
+                Meter::reserved(account, bytes, self.context.api.config.memory_wait_max).await;
+            // The source has already executed the call.
+            meter = reserved.map_err(|Failure { code, message, .. }| CallError::Status {
+                code,
+                message: format!("quorate: no memory for the response of the source ({message})"),
+                is_without_effect: false,
+            })?;
+        }
+        Ok(responses.next().await?.map(|response| meter.hold(response)))
+    }
+
+    /// Makes a call with one response. Returns `None` if the keyspace must serve it.
+    pub(crate) async fn exchange(&self, request: &Bytes) -> Result<Option<Bytes>, Failure> {
+        let context = self.context;
+        context.enter(Phase::OtherNode);
+        let send = async |connection: &Rc<dyn Connection>, credentials| {
+            let mut responses = connection.call(self.head(credentials), request.clone());
+            let response = self.receive(&mut *responses).await?.ok_or_else(source::ended)?;
+            responses.next_len().await.map(|_| response)
+        };
+        let Some(response) =
+            self.gate.pass(kind_of(context.call, request)?, self.token(), send).await?
+        else {
+            return Ok(None);
+        };
+        // The source has checked the caller, but its members would lead the client back to it.
+        if context.call == Call::MemberList {
+            return context
+                .encode(&members::of_catalog(context, decode(request.clone())?).await?)
+                .map(Some);
+        }
+        context.count_sent(response.len());
+        Ok(Some(response))
+    }
+
+    /// Makes a call with a stream of responses. Returns false if the keyspace must serve it.
+    pub(crate) async fn stream(
+        &self,
+        request: &Bytes,
+        open: OpenStream<'_>,
+    ) -> Result<bool, Failure> {
+        // An observer begins with the current leader, so it can begin again. Other streams end at the source, like a write.
+        let is_observer = self.context.call == Call::Observe;
+        let has_sent = Cell::new(false);
+        let send = async |connection: &Rc<dyn Connection>, credentials| {
+            if has_sent.get() && !is_observer {
+                return Err(source::ended());
+            }
+            let mut responses = connection.call(self.head(credentials), request.clone());
+            let out = open();
+            while let Some(response) = self.receive(&mut *responses).await? {
+                has_sent.set(true);
+                self.context.count_sent(response.len());
+                out.put(response, None);
+                self.writable(&*out).await;
+            }
+            Ok(())
+        };
+        let kind = if is_observer { CallKind::Lasting } else { CallKind::Write };
+        match self.gate.pass(kind, self.token(), send).await? {
+            None if has_sent.get() && !is_observer => Err(Error::TimeoutDueToConnectionLost.into()),
+            passed => Ok(passed.is_some()),
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Passes the calls of clients on to the source, until the keyspace takes over.
+//!
+//! A promotion needs no agreement of the gates. A write that meets the alarm has had no effect, so its gate holds it until the catalog
+//! shows the takeover or the abort. The gate does not use the copy, so it also works while that is replaced.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etcd::Error;
+use futures_util::lock::Mutex;
+use proto::quoratepb::Source;
+
+use crate::record::{Position, Stage};
+use crate::source::{CallError, Connection, Credentials, Dialer};
+use crate::time::{Clock, until};
+
+/// For how long a call searches a member of the source that serves it, and the pause after it has tried all.
+const SEARCH_MAX: Duration = Duration::from_secs(4);
+const SEARCH_PAUSE: Duration = Duration::from_millis(100);
+
+/// For how long a call waits for the end of a freeze.
+const HOLD_MAX: Duration = Duration::from_secs(30);
+
+/// A token that no server has issued.
+const NO_TOKEN: &[u8] = b"anonymous";
+
+/// What a node knows about the record of a job.
+pub trait Observer: Clock {
+    /// A position that was current at some moment during this call.
+    ///
+    /// # Errors
+    /// If the catalog has no quorum, or the keyspace was given up.
+    async fn confirm(&self) -> Result<Position, CallError>;
+
+    /// Waits until the position in this node's catalog, which may be old, passes a test.
+    ///
+    /// # Errors
+    /// If the keyspace was given up.
+    async fn wait(&self, test: impl Fn(Position) -> bool) -> Result<Position, CallError>;
+}
+
+/// What a gate may do with a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallKind {
+    /// It may be repeated at any time.
+    Read,
+    /// It changes keys or leases, so the alarm stops it.
+    Write,
+    /// It changes users or alarms, which the alarm does not stop.
+    Administration,
+    /// A stream, or a call that waits in the queue of a lock. It continues in the keyspace after the takeover.
+    Lasting,
+}
+
+/// The way to one source, for the clients of one thread.
+pub struct Gate<O> {
+    /// Where the gate learns of the promotion.
+    pub observer: O,
+    dialer: Arc<dyn Dialer>,
+    source: Source,
+    connection: RefCell<Option<Rc<dyn Connection>>>,
+    /// The number of the endpoint to try next. Its lock lets one call connect at a time.
+    next_endpoint: Mutex<usize>,
+    has_refused_no_token: Cell<bool>,
+}
+
+impl<O: Observer> Gate<O> {
+    /// The memory that a call can take without being read.
+    pub const WINDOW_BYTES: u32 = 256 << 10;
+
+    /// A gate that begins with the endpoint that `seed` selects. The source must have one.
+    pub fn new(observer: O, dialer: Arc<dyn Dialer>, source: Source, seed: u16) -> Self {
+        Self {
+            observer,
+            dialer,
+            source,
+            connection: RefCell::default(),
+            next_endpoint: Mutex::new(seed.into()),
+            has_refused_no_token: Cell::new(false),
+        }
+    }
+
+    /// Makes a call of a client with this `token` at the source, by calling `send` once or several times. Returns `None` if the keyspace
+    /// has taken over, and must serve the call.
+    ///
+    /// # Errors
+    /// What the client must receive.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub async fn pass<T>(
+        &self,
+        kind: CallKind,
+        token: Option<&[u8]>,
+        send: impl AsyncFn(&Rc<dyn Connection>, Credentials) -> Result<T, CallError>,
+    ) -> Result<Option<T>, CallError> {
+        loop {
+            // 1. M5.
+            let before = self.observer.confirm().await?;
+            // broken TrustsOldStage: let before = self.observer.wait(|_| true).await?;
+            match before.stage() {
+                Stage::Copying => return Err(Error::KeyspaceNotReady.into()),
+                Stage::Comparing | Stage::Freezing if kind == CallKind::Administration => {
+                    let text = "users and alarms cannot change while the keyspace is being promoted: try again afterwards";
+                    return Err(Error::Unsafe(text.to_owned()).into());
+                }
+                Stage::Following | Stage::Comparing | Stage::Freezing => {}
+                Stage::Promoted | Stage::Retiring => return self.served().await.map(|()| None),
+            }
+
+            // 2. A frozen source never answers some calls, such as the renewal of a lease that it cannot expire. But the outcome of a
+            //    write must be awaited (M6).
+            let sent = self.search(kind, token, &send);
+            let outcome = match kind {
+                CallKind::Write | CallKind::Administration => Some(sent.await),
+                CallKind::Read | CallKind::Lasting => until(self.takeover(), sent).await,
+            };
+
+            // 3. Only the alarm of this job is hidden from the client.
+            match outcome {
+                None => {}
+                Some(Err(error)) if error.is(&Error::Corrupt) => {
+                    let after = self.observer.confirm().await?;
+                    if !before.may_be_frozen && after.frozen_in == before.frozen_in {
+                        return Err(error);
+                    }
+                    self.hold(|now| !after.may_be_frozen || has_thawed(after, now)).await?;
+                }
+                Some(Ok(_)) if kind == CallKind::Administration && self.may_miss_change().await => {
+                    return Err(Error::Timeout.into());
+                }
+                Some(outcome) => return outcome.map(Some),
+            }
+        }
+    }
+
+    /// Waits until this node knows that the takeover is decided.
+    ///
+    /// # Errors
+    /// If the keyspace was given up.
+    pub async fn takeover(&self) -> Result<Position, CallError> {
+        self.observer.wait(|position| position.stage() >= Stage::Promoted).await
+    }
+
+    /// After the [takeover](Self::takeover): waits until the keyspace serves calls.
+    ///
+    /// # Errors
+    /// If that takes long.
+    pub async fn served(&self) -> Result<(), CallError> {
+        self.hold(|position| position.stage() == Stage::Retiring).await
+    }
+
+    /// A call on this connection has failed. If its member is the reason, later calls use another one.
+    pub fn failed(&self, connection: &Rc<dyn Connection>, error: &CallError) {
+        if error.is_of_member() {
+            self.connection.borrow_mut().take_if(|current| Rc::ptr_eq(current, connection));
+        }
+    }
+
+    async fn hold(&self, is_over: impl Fn(Position) -> bool) -> Result<(), CallError> {
+        let waited = until(self.observer.sleep(HOLD_MAX), self.observer.wait(is_over)).await;
+        let stuck =
+            || CallError::NotSent("it is frozen, and the promotion makes no progress".to_owned());
+        waited.ok_or_else(stuck)?.map(drop)
+    }
+
+    /// Whether the job may have compared the users for the last time before the source has applied a change.
+    async fn may_miss_change(&self) -> bool {
+        !self.observer.confirm().await.is_ok_and(|position| position.stage() < Stage::Freezing)
+    }
+
+    /// Tries the members of the source in turn.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn search<T>(
+        &self,
+        kind: CallKind,
+        token: Option<&[u8]>,
+        send: &impl AsyncFn(&Rc<dyn Connection>, Credentials) -> Result<T, CallError>,
+    ) -> Result<T, CallError> {
+        let deadline = self.observer.now() + SEARCH_MAX;
+        let token = token.filter(|token| !token.is_empty());
+        let mut failures: usize = 0;
+        loop {
+            let credentials = self.credentials(kind, token);
+            let has_no_token = token.is_none() && credentials != Credentials::Anonymous;
+            let error = match self.connect().await {
+                Err(error) => error,
+                Ok(connection) => match send(&connection, credentials).await {
+                    Ok(response) => return Ok(response),
+                    Err(error) if has_no_token && error.is(&Error::InvalidAuthToken) => {
+                        self.has_refused_no_token.set(true);
+                        continue;
+                    }
+                    Err(error) => {
+                        self.failed(&connection, &error);
+                        error
+                    }
+                },
+            };
+            let is_safe = kind == CallKind::Read || error.is_without_effect();
+            // broken RepeatsLostWriteAtSource: let is_safe = true;
+            if !is_safe || !error.is_of_member() || self.observer.now() >= deadline {
+                return Err(error);
+            }
+            failures += 1;
+            if failures.is_multiple_of(self.source.endpoints.len()) {
+                self.observer.sleep(SEARCH_PAUSE).await;
+            }
+        }
+    }
+
+    /// M7. etcd logs a warning for each [anonymous](Credentials::Anonymous) call with a certificate. So the frequent calls have an invalid
+    /// token instead, as long as the source ignores it: recent versions do that while authentication is disabled.
+    fn credentials(&self, kind: CallKind, token: Option<&[u8]>) -> Credentials {
+        let is_frequent = matches!(kind, CallKind::Read | CallKind::Write);
+        let has_certificate = !self.source.cert_file.is_empty();
+        match token {
+            Some(token) => Credentials::Token(Bytes::copy_from_slice(token)),
+            None if is_frequent && has_certificate && !self.has_refused_no_token.get() => {
+                Credentials::Token(Bytes::from_static(NO_TOKEN))
+            }
+            None => Credentials::Anonymous,
+        }
+    }
+
+    async fn connect(&self) -> Result<Rc<dyn Connection>, CallError> {
+        let open = || self.connection.borrow().clone().filter(|current| !current.is_closed());
+        if let Some(connection) = open() {
+            return Ok(connection);
+        }
+        let turn = until(self.observer.sleep(SEARCH_MAX), self.next_endpoint.lock()).await;
+        let mut next =
+            turn.ok_or_else(|| CallError::NotSent("no member accepts a connection".to_owned()))?;
+        if let Some(connection) = open() {
+            return Ok(connection);
+        }
+        *next += 1;
+        let endpoint = &self.source.endpoints[*next % self.source.endpoints.len()];
+        let connection = self.dialer.connect(&self.source, endpoint, Self::WINDOW_BYTES).await?;
+        self.connection.replace(Some(Rc::clone(&connection)));
+        Ok(connection)
+    }
+}
+
+/// Whether the freeze that `frozen` shows has ended, in one way or the other. `now` may be the older position.
+fn has_thawed(frozen: Position, now: Position) -> bool {
+    now.stage() >= Stage::Promoted
+        || now.frozen_in > frozen.frozen_in
+        || (now.frozen_in == frozen.frozen_in && !now.may_be_frozen)
+}

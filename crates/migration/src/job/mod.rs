@@ -1,0 +1,195 @@
+//! The job that keeps a copy up to date, and promotes it.
+//!
+//! The job is a series of *sessions*. Each has its own epoch, and one connection to one member of the source. Any failure ends the
+//! session, and the next one finds out from the record and the copy what is left to do. So a lost response, a new leader and the death
+//! of the node all take the same path.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `session` | the beginning of a session: alarms, snapshots; the time after the takeover |
+//! | `replayer`, `revisions` | the events of the watch |
+//! | `follower` | what is not in the watch; the promotion |
+//! | `leases`, `accounts`, `compare` | the comparisons of both sides |
+//! | `member` | typed calls to the source |
+//! | `probe` | the check of a source before a job begins |
+
+mod accounts;
+mod compare;
+mod follower;
+mod leases;
+mod member;
+mod probe;
+mod replayer;
+mod revisions;
+mod session;
+
+use std::time::Duration;
+
+use etcd::Error;
+use etcd::replay::{Accounts, Replay};
+use mvcc::View;
+
+pub use self::probe::{Probed, probe};
+use self::session::Session;
+use crate::record::{Action, Change, Follow};
+use crate::source::{CallError, Dialer};
+use crate::time::{Clock, until};
+
+/// The pause after a failed session. It triples with each further one.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Why a session ends.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Stop {
+    /// Another session may succeed.
+    #[error("{0}")]
+    Failed(String),
+    /// An operator must change something first. A promotion or the first copy gives up.
+    #[error("{0}")]
+    Refused(String),
+    /// Only a new snapshot can bring the copy up to date.
+    #[error("{0}, so the job copies a new snapshot")]
+    Outdated(String),
+    /// The source has lost writes.
+    #[error(
+        "the source has gone back from revision {from} to {to}, so the copy stays as it is: keep it with `quorate keyspace promote \
+         --force`, or drop it with `quorate keyspace unfollow --force`"
+    )]
+    WentBack {
+        /// The revision that it has had.
+        from: i64,
+        /// The revision that it has.
+        to: i64,
+    },
+}
+
+impl From<CallError> for Stop {
+    fn from(error: CallError) -> Self {
+        let of_user =
+            [Error::AuthFailed, Error::UserEmpty, Error::UserNotFound, Error::PermissionDenied];
+        match error {
+            _ if of_user.iter().any(|known| error.is(known)) => Self::Refused(format!(
+                "the source answers \"{error}\": the copy needs a user with the role root (--from-user and --from-password-file)"
+            )),
+            CallError::Status { .. } => Self::Failed(format!("the source answers \"{error}\"")),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::ReplayDiverged => Self::Outdated("an event of the source does not fit the copy".to_owned()),
+            Error::NoSpace => Self::Refused(
+                "the copy has no space: check the disks, or raise its quota with `quorate keyspace update --quota`".to_owned(),
+            ),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+/// The node that runs a job.
+pub trait Host: Clock {
+    /// See [`Replica`].
+    type Replica: Replica;
+    /// See [`Download`].
+    type Download: Download;
+
+    /// The id of this node.
+    fn node(&self) -> u64;
+
+    /// The way to the source.
+    fn dialer(&self) -> &dyn Dialer;
+
+    /// Waits until the record in this node's catalog passes a test. It never returns after the end of the job.
+    async fn record(&self, test: impl Fn(&Follow) -> bool) -> Follow;
+
+    /// Lets the catalog [apply](Follow::apply) a change, and returns the epoch after it.
+    ///
+    /// # Errors
+    /// Those of the change. After others, the outcome is unknown.
+    async fn change(&self, change: Change) -> Result<u64, Error>;
+
+    /// This node's replica of the copy. Waits while a snapshot is being loaded, and returns `None` if none has been.
+    ///
+    /// # Errors
+    /// If this node has no replica.
+    async fn replica(&self) -> Result<Option<Self::Replica>, Error>;
+
+    /// Waits until this node may receive another snapshot.
+    ///
+    /// # Errors
+    /// If it cannot create a file.
+    async fn begin_download(&self) -> Result<Self::Download, Stop>;
+}
+
+/// A replica of the copy.
+pub trait Replica {
+    /// Its state, with all requests that have returned.
+    fn view(&self) -> View;
+
+    /// Executes a request. Concurrent ones usually keep the order in which they were first polled.
+    ///
+    /// # Errors
+    /// Those of the request, and of consensus.
+    async fn replay(&self, request: Replay) -> Result<(), Error>;
+}
+
+/// A snapshot of the source, in a temporary file.
+pub trait Download {
+    /// Adds a chunk, after which so many bytes follow.
+    ///
+    /// # Errors
+    /// If the disk has no room for the whole snapshot.
+    fn append(&mut self, chunk: &[u8], remaining_bytes: u64) -> Result<(), Stop>;
+
+    /// Reads the users and roles.
+    ///
+    /// # Errors
+    /// If the snapshot is invalid.
+    async fn accounts(self) -> Result<Accounts, Stop>;
+
+    /// Replaces the copy, unless the session with this epoch has ended. The old copy remains until the snapshot is verified.
+    ///
+    /// # Errors
+    /// If the snapshot is invalid, or its load fails.
+    async fn load(self, epoch: u64) -> Result<(), Stop>;
+}
+
+/// Runs the job. The host drops this future when the catalog no longer assigns the job to its node.
+pub async fn run(host: &impl Host) -> std::convert::Infallible {
+    let mut pause = PAUSE_MIN;
+    let mut needs_snapshot = false;
+    loop {
+        let began = host.now();
+        let claim = Change { node: host.node(), ..Action::Claim.into() };
+        if let Ok(epoch) = host.change(claim).await {
+            let record = host.record(|record| record.epoch >= epoch).await;
+            let session = Session { host, epoch, record };
+            let deposed = host.record(|record| record.epoch != epoch);
+            if let Some(Err(stop)) =
+                until(deposed, Box::pin(session.run(&mut needs_snapshot))).await
+            {
+                needs_snapshot |= matches!(stop, Stop::Outdated(_));
+                let action = match stop {
+                    Stop::Failed(_) | Stop::Outdated(_) => Action::Retry,
+                    Stop::Refused(_) => Action::GiveUp,
+                    Stop::WentBack { .. } => Action::Halt,
+                };
+                let _next_claim_also_aborts = session.report(action, stop.to_string()).await;
+            }
+        }
+        // Clients wait while the source is frozen, and after the takeover.
+        let is_urgent = |record: &Follow| {
+            record.position.may_be_frozen || record.stage() == crate::Stage::Promoted
+        };
+        if host.now() >= began + 2 * PAUSE_MAX {
+            pause = PAUSE_MIN;
+        }
+        host.sleep(pause / 8).await;
+        until(host.record(is_urgent), host.sleep(pause)).await;
+        pause = PAUSE_MAX.min(3 * pause);
+    }
+}

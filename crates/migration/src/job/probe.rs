@@ -1,0 +1,58 @@
+//! Checks a source before a job begins, so that the operator learns of a mistake at once.
+
+use futures_util::future::join_all;
+use proto::etcdserverpb as pb;
+use proto::method::auth;
+use proto::quoratepb::Source;
+
+use super::Stop;
+use super::member::Member;
+use crate::source::{Credentials, Dialer};
+use crate::time::Clock;
+
+/// What a working source says about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probed {
+    /// The id of its cluster.
+    pub cluster_id: u64,
+    /// Whether authentication is enabled.
+    pub has_authentication: bool,
+    /// Whether it also takes the name in a certificate for a user.
+    pub identifies_certificates: bool,
+}
+
+/// Asks all endpoints of a source. Some may be down.
+///
+/// # Errors
+/// If none of them serves the user that copies, or if they belong to different clusters.
+pub async fn probe(
+    clock: &impl Clock,
+    dialer: &dyn Dialer,
+    source: &Source,
+) -> Result<Probed, Stop> {
+    let ask = async |endpoint: &String| {
+        let member = Member::connect(clock, dialer, source, endpoint).await?;
+        // Like a snapshot, this needs the role `root`.
+        member.call::<()>(auth::ROLE_LIST, &pb::AuthRoleListRequest {}).await?;
+        let has_authentication = member.lacks_user(Credentials::Anonymous).await?;
+        let identifies_certificates =
+            has_authentication && !member.lacks_user(Credentials::OfNode).await?;
+        Ok(Probed { cluster_id: member.cluster_id, has_authentication, identifies_certificates })
+    };
+    let mut answers: Vec<Result<Probed, Stop>> = join_all(source.endpoints.iter().map(ask)).await;
+    // A refusal says more than a member that is down.
+    answers.sort_by_key(|answer| (answer.is_err(), !matches!(answer, Err(Stop::Refused(_)))));
+    let mut found = answers
+        .first()
+        .cloned()
+        .ok_or_else(|| Stop::Refused("the source has no endpoint".to_owned()))??;
+    for other in answers.into_iter().flatten() {
+        if other.cluster_id != found.cluster_id {
+            return Err(Stop::Refused(
+                "the endpoints of the source belong to different clusters".to_owned(),
+            ));
+        }
+        found.identifies_certificates |= other.identifies_certificates;
+    }
+    Ok(found)
+}

@@ -1,0 +1,106 @@
+//! Watches all keys of the source, and writes each revision to the copy.
+
+use std::time::Duration;
+
+use etcd::Error;
+use etcd::replay::{Replay, Replayed};
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use proto::etcdserverpb::WatchCreateRequest;
+use proto::etcdserverpb::watch_request::RequestUnion;
+
+use super::member::{FIRST_KEY, receive};
+use super::revisions::{Revisions, TOO_LARGE};
+use super::{Replica, Stop};
+use crate::handover::{encoded, progress_request};
+use crate::source::{self, Requests, Responses};
+use crate::time::Clock;
+
+/// The number of revisions in flight. They share the syncs of the log.
+const REVISIONS_AT_ONCE: usize = 1024;
+
+/// How often a wait looks at the copy. It is short at first, because clients wait for the last one.
+const POLL_MIN: Duration = Duration::from_millis(2);
+const POLL_MAX: Duration = Duration::from_millis(50);
+
+/// Writes to the copy for one session.
+pub(super) struct Replayer<'a, R> {
+    pub(super) replica: &'a R,
+    pub(super) epoch: u64,
+    /// Those of the watch.
+    pub(super) requests: Box<dyn Requests>,
+    pub(super) may_have_gaps: bool,
+}
+
+impl<R: Replica> Replayer<'_, R> {
+    pub(super) fn revision(&self) -> i64 {
+        self.replica.view().revision().0
+    }
+
+    pub(super) async fn write(&self, change: Replayed) -> Result<(), Error> {
+        self.replica.replay(Replay { epoch: self.epoch, change: Some(change) }).await
+    }
+
+    /// Replays the events until something fails.
+    pub(super) async fn run(&self, responses: &mut dyn Responses) -> Result<(), Stop> {
+        // Before 3.5.16, etcd omits the deletions of its compacted revision. So the watch begins one revision early, and fails instead.
+        let start_revision = self.revision();
+        let watch = WatchCreateRequest {
+            key: FIRST_KEY,
+            range_end: FIRST_KEY,
+            start_revision,
+            fragment: true,
+            ..Default::default()
+        };
+        self.requests.send(encoded(RequestUnion::CreateRequest(watch))).await;
+        let mut revisions = Revisions::new(start_revision, self.may_have_gaps);
+        loop {
+            let mut read = receive(responses).await;
+            // What has arrived before a failure may be the last that a lost source has sent.
+            let outcome = loop {
+                let response = read.and_then(|response| response.ok_or_else(source::ended));
+                let pushed =
+                    response.map_err(Stop::from).and_then(|response| revisions.push(response));
+                if pushed.is_err() || revisions.is_full(REVISIONS_AT_ONCE) {
+                    break pushed;
+                }
+                match receive(responses).now_or_never() {
+                    Some(next) => read = next,
+                    None => break Ok(()),
+                }
+            };
+            self.write_all(&mut revisions).await?;
+            outcome?;
+        }
+    }
+
+    async fn write_all(&self, revisions: &mut Revisions) -> Result<(), Stop> {
+        let all = revisions.take();
+        let mut rest = &all[..];
+        while !rest.is_empty() {
+            let some = rest.iter().take(REVISIONS_AT_ONCE);
+            let outcomes =
+                join_all(some.map(|one| self.write(Replayed::Revision(one.clone())))).await;
+            match &outcomes[0] {
+                Ok(()) => {}
+                Err(Error::RequestTooLarge) => return Err(Stop::Outdated(TOO_LARGE.to_owned())),
+                Err(error) => return Err(error.clone().into()),
+            }
+            // A later one may only have exceeded a limit for requests in flight, or overtaken another one.
+            rest = &rest[outcomes.iter().take_while(|outcome| outcome.is_ok()).count()..];
+        }
+        Ok(())
+    }
+
+    /// Waits until the copy has this revision. [`Replayer::run`] must run meanwhile.
+    pub(super) async fn reach(&self, clock: &impl Clock, revision: i64) {
+        let mut pause = POLL_MIN;
+        while self.revision() < revision {
+            if self.may_have_gaps && pause == POLL_MAX {
+                self.requests.send(progress_request()).await;
+            }
+            clock.sleep(pause).await;
+            pause = POLL_MAX.min(pause * 3 / 2);
+        }
+    }
+}

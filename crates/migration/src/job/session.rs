@@ -1,0 +1,214 @@
+//! One session of the job: it cleans up after the earlier ones, and then does what the stage needs.
+
+use std::time::Duration;
+
+use etcd::replay::{Replay, Replayed};
+use etcd::{Code, Error};
+use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
+
+use super::follower::Follower;
+use super::member::{Member, receive};
+use super::{Download as _, Host, Replica as _, Stop};
+use crate::record::{Action, Change, Follow, Stage};
+use crate::source::CallError;
+use crate::time::until;
+
+/// How often a session reports its progress. All nodes write each report.
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time in which the next chunk of a snapshot must arrive. A Quorate node writes the whole file first.
+const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(3600);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A source is gone if none of its members has answered for this time, which is longer than a restart.
+const GONE_AFTER: Duration = Duration::from_secs(30);
+
+const STILL_FROZEN: &str = "the frozen source still runs, and answers reads with old data";
+const STILL_WRITING: &str =
+    "the source still runs and is not frozen, so it accepts writes that the keyspace never gets";
+
+pub(super) struct Session<'a, H> {
+    pub(super) host: &'a H,
+    pub(super) epoch: u64,
+    /// The record at the beginning of the session, or later.
+    pub(super) record: Follow,
+}
+
+impl<'a, H: Host> Session<'a, H> {
+    /// Succeeds when the job is done, or when a new session must continue with a new copy.
+    pub(super) async fn run(&self, needs_snapshot: &mut bool) -> Result<(), Stop> {
+        if self.record.stage() >= Stage::Promoted {
+            return self.serve(self.record.position.last_revision.is_none()).await;
+        }
+
+        // 1. Clients wait for the end of an aborted freeze, so that must not depend on a quorum of the copy. But if a recovery of the
+        //    catalog has lost the takeover, the keyspace already serves, and the alarm must stay.
+        if let Some(Ok(Some(replica))) =
+            until(self.host.sleep(Duration::from_secs(1)), self.host.replica()).await
+            && !etcd::replay::is_copy(&replica.view())?
+        {
+            return self.serve(false).await;
+        }
+        if self.record.is_halted && !self.record.position.may_be_frozen {
+            return std::future::pending().await;
+        }
+        let member = self.connect().await?;
+        self.lift_aborted(&member).await?;
+        if self.record.position.may_be_frozen {
+            self.report(Action::Lifted, "").await?;
+        }
+        if self.record.is_halted {
+            return Ok(());
+        }
+
+        // 2. A source that was rebuilt after a disaster must not replace the last copy of its data.
+        let revision = member.revision().await?;
+        if revision < self.record.source_revision {
+            return Err(Stop::WentBack { from: self.record.source_revision, to: revision });
+        }
+
+        // 3. Afterwards no earlier session can write to the copy, and the view has all that they have written.
+        let replica = self.host.replica().await?;
+        if let Some(replica) = &replica {
+            replica.replay(Replay { epoch: self.epoch, change: None }).await?;
+        }
+        match replica {
+            Some(replica) if !*needs_snapshot => {
+                Box::pin(Follower::run(self, &member, &replica)).await?;
+                drop(replica);
+                self.serve(false).await
+            }
+            old => {
+                drop(old);
+                let snapshot = self.download(&member).await?;
+                self.report(Action::Describe, "loading the snapshot").await?;
+                snapshot.load(self.epoch).await?;
+                *needs_snapshot = false;
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) async fn report(
+        &self,
+        action: Action,
+        text: impl Into<String>,
+    ) -> Result<(), Error> {
+        self.change(Change { text: text.into(), ..action.into() }).await
+    }
+
+    pub(super) async fn change(&self, change: Change) -> Result<(), Error> {
+        self.host.change(Change { epoch: self.epoch, ..change }).await.map(drop)
+    }
+
+    /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.
+    async fn connect(&self) -> Result<Member<'a, H>, CallError> {
+        let Follow { source, cluster_id, .. } = &self.record;
+        // A failed session takes two epochs.
+        let first = usize::from((self.epoch / 2).to_le_bytes()[0]);
+        let mut failure = None;
+        for endpoint in source.endpoints.iter().cycle().skip(first).take(source.endpoints.len()) {
+            let error = match Member::connect(self.host, self.host.dialer(), source, endpoint).await
+            {
+                Ok(member) if member.cluster_id == *cluster_id => return Ok(member),
+                Ok(_) => CallError::NotSent(format!("{endpoint} now belongs to another cluster")),
+                Err(error) => error,
+            };
+            // An answer says more than a member that is down.
+            if !matches!(failure, Some(CallError::Status { .. })) {
+                failure = Some(error);
+            }
+        }
+        Err(failure.unwrap_or_else(crate::source::ended))
+    }
+
+    /// Lifts the alarms of earlier sessions (M3), and returns the others. The request that raises one can arrive at any later time.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) async fn lift_aborted(
+        &self,
+        member: &Member<'_, H>,
+    ) -> Result<Vec<pb::AlarmMember>, Stop> {
+        assert!(self.record.stage() < Stage::Promoted, "M3: no earlier session has taken over");
+        let mut others = Vec::new();
+        for alarm in member.alarms().await? {
+            let epoch = alarm.member_id.wrapping_sub(self.record.alarm_base);
+            let is_aborted = epoch < self.epoch;
+            // broken LiftsAlarmOfSuccessor: let is_aborted = epoch != self.epoch;
+            if is_aborted && alarm.alarm() == pb::AlarmType::Corrupt {
+                member.set_alarm(AlarmAction::Deactivate, alarm.member_id).await?;
+            } else {
+                others.push(alarm);
+            }
+        }
+        Ok(others)
+    }
+
+    /// Receives a snapshot with all writes before this call.
+    pub(super) async fn download(&self, member: &Member<'_, H>) -> Result<H::Download, Stop> {
+        let host = self.host;
+        self.report(Action::Describe, "waiting for a snapshot").await?;
+        let mut download = host.begin_download().await?;
+        member.revision().await?;
+        let mut responses = member.snapshot();
+        let mut timeout = FIRST_CHUNK_TIMEOUT;
+        let mut reported = host.now();
+        loop {
+            let next =
+                until(host.sleep(timeout), receive::<pb::SnapshotResponse>(&mut *responses)).await;
+            let next =
+                next.ok_or_else(|| CallError::Lost("its snapshot has stalled".to_owned()))??;
+            let Some(chunk) = next else { return Ok(download) };
+            download.append(&chunk.blob, chunk.remaining_bytes)?;
+            timeout = CHUNK_TIMEOUT;
+            if host.now() >= reported + REPORT_INTERVAL {
+                let text =
+                    format!("receiving a snapshot, {} MiB left", chunk.remaining_bytes >> 20);
+                let _is_only_for_people = self.report(Action::Describe, text).await;
+                reported = host.now();
+            }
+        }
+    }
+
+    /// After the takeover: makes the copy an ordinary keyspace, and waits until the source is gone.
+    async fn serve(&self, is_forced: bool) -> Result<(), Stop> {
+        let replica = self.host.replica().await?.ok_or(Error::KeyspaceNotReady)?;
+        if etcd::replay::is_copy(&replica.view())? {
+            replica
+                .replay(Replay { epoch: self.epoch, change: Some(Replayed::End(is_forced)) })
+                .await?;
+        }
+        drop(replica);
+        let mut shown = if is_forced { "" } else { STILL_FROZEN };
+        self.report(Action::Serve, shown).await?;
+        let mut seen = self.host.now();
+        while self.host.now() < seen + GONE_AFTER {
+            let found = self.former_source().await;
+            if found.is_some() {
+                seen = self.host.now();
+            }
+            if shown != found.unwrap_or_default() {
+                shown = found.unwrap_or_default();
+                self.report(Action::Serve, shown).await?;
+            }
+            self.host.sleep(REPORT_INTERVAL / 2).await;
+        }
+        Ok(self.report(Action::Finish, "").await?)
+    }
+
+    /// What is wrong with the source after the takeover, unless it is gone.
+    async fn former_source(&self) -> Option<&'static str> {
+        let alarms = async { self.connect().await?.alarms().await };
+        match alarms.await {
+            Ok(alarms) if alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt) => {
+                Some(STILL_FROZEN)
+            }
+            Ok(_) => Some(STILL_WRITING),
+            // Its keyspace was deleted.
+            Err(error) if error.has_code(Code::NotFound) => None,
+            Err(CallError::Status { .. }) => {
+                Some("a member of the source still runs, and can answer reads with old data")
+            }
+            Err(CallError::NotSent(_) | CallError::Lost(_)) => None,
+        }
+    }
+}
