@@ -134,6 +134,15 @@ groups:
         annotations:
           summary: "The backup of keyspace {{ $labels.keyspace }} is behind, has a gap, or is prevented by its rules. See `quorate status`."
           runbook: runbooks.md#a-backup-is-behind
+      - alert: QuorateSource
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="source"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="source"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} does not keep up with its source, or has taken over from one that still runs. See `quorate status`."
+          runbook: runbooks.md#a-keyspace-has-trouble-with-its-source
       - alert: QuorateLargeRange
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="large_range"})

@@ -199,12 +199,20 @@ impl Api {
         Ok(client.selector.select(domain, host, named)?.name.into_owned())
     }
 
+    /// Whether this node passes the calls for a keyspace on to its source.
+    pub fn passes_on(&self, name: &str) -> bool {
+        let gate = self.gates.get(self.keyspaces.catalog(), name);
+        gate.is_ok_and(|gate| gate.is_some_and(|gate| gate.observer.has_caught_up()))
+    }
+
     /// Whether a keyspace has authentication. A node without a replica asks another one.
     ///
     /// # Errors
     /// If the keyspace does not exist, or is not available.
     pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
         match self.keyspaces.open(name).await {
+            // Its copy is being replaced. The source checks the caller.
+            Err(_) if self.passes_on(name) => Ok(false),
             Err(failure) if failure.is_no_replica() => {
                 Ok(Dispatcher::of_node(self, name).auth_status().await?.enabled)
             }

@@ -40,6 +40,10 @@ pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<
         }
         Err(error) => return Err(error.into()),
     };
+    if etcd::replay::is_copy(&default.view())? {
+        let text = "default follows a source, and has its users: enable authentication there";
+        return Err(Failure::new(Code::Unavailable, text));
+    }
     let root = || ROOT.to_owned();
     for request in [
         Request::UserAdd(pb::AuthUserAddRequest {

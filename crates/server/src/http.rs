@@ -413,8 +413,17 @@ async fn keyspace_of_page(
     head: &Parts,
     (name, path): (&str, &str),
 ) -> Result<Rc<Keyspace>, Response<Bytes>> {
+    let passes_on = frontend.api.passes_on(name);
+    if passes_on && path == "/version" {
+        // Only the source knows the token.
+        return Err(Box::pin(remote_page(frontend, client, head, (name, path))).await);
+    }
     let failure = match frontend.api.keyspaces.open(name).await {
         Ok(keyspace) => return Ok(keyspace),
+        // While the copy is being replaced, calls need only the catalog. So load balancers must keep the node.
+        Err(_) if passes_on && (path == "/health" || probe_of(path).is_some()) => {
+            return Ok(Rc::clone(frontend.api.keyspaces.catalog()));
+        }
         Err(failure) => failure,
     };
     let is_about_node =

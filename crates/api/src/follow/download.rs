@@ -7,13 +7,13 @@ use std::io::Write as _;
 use bolt::etcd::Digest;
 use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspacePhase};
 use etcd::replay::Accounts;
-use etcd::{Caller, Error, Request, Response};
+use etcd::{Caller, Error, Permissions, Request, Response};
 use migration::job::{Download, Stop};
 use node::{Access, LoadError};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::runner::Runner;
-use super::service::{DEFAULT_HAS_KEYS, first_key};
+use super::service::{DEFAULT_HAS_KEYS, WOULD_OPEN_CLUSTER, first_key};
 use crate::snapshot::{ConvertError, SnapshotFile};
 
 /// The beginning of the names of the temporary directories. A node deletes them when it starts.
@@ -83,9 +83,11 @@ impl Download for SnapshotDownload {
     }
 
     async fn accounts(self) -> Result<Accounts, Stop> {
+        let runner = self.runner.clone();
         let (accounts, _) = self
             .read(|runner, file| file.accounts(runner.config.limits.accounts_bytes_max))
             .await?;
+        check_administrators(&runner, accounts.is_enabled)?;
         Ok(accounts)
     }
 
@@ -107,6 +109,7 @@ impl Download for SnapshotDownload {
         });
         let ((view, dir), permit) = converted.await?;
         check_former_ranges(&runner).await?;
+        check_administrators(&runner, Permissions::default().is_enabled(&view)?)?;
 
         // The load continues if this session ends, so its thread owns the temporary state.
         let (sender, chunks) = std::sync::mpsc::sync_channel(1);
@@ -130,6 +133,18 @@ impl Download for SnapshotDownload {
             Err(invalid) => Err(Stop::Refused(invalid.to_string())),
         }
     }
+}
+
+/// A change at the source must not end the authentication of the whole cluster.
+fn check_administrators(runner: &Runner, has_authentication: bool) -> Result<(), Stop> {
+    let is_default = runner.keyspace == catalog::DEFAULT_KEYSPACE;
+    if is_default
+        && !has_authentication
+        && Permissions::default().is_enabled(&runner.catalog.view())?
+    {
+        return Err(Stop::Refused(WOULD_OPEN_CLUSTER.to_owned()));
+    }
+    Ok(())
 }
 
 /// A write to `default` may have been on its way when the job began. The load must not delete it.

@@ -50,6 +50,11 @@ fn position_of(catalog: &View, job: u64) -> Result<Option<Position>, Error> {
 }
 
 impl JobObserver {
+    /// Whether the first copy has caught up, so that the keyspace has clients.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.position.borrow().is_some_and(|position| position.stage() > Stage::Copying)
+    }
+
     fn start(system: &Rc<Keyspace>, job: u64, follow: &FollowJob, reuses_name: bool) -> Self {
         let (sender, position) = watch::channel(Some(follow.record.position));
         let catalog = system.node.clone();

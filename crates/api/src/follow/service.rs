@@ -36,6 +36,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const DEFAULT_HAS_KEYS: &str =
     "keyspace default has keys: delete them, or follow under another name";
 
+pub(super) const WOULD_OPEN_CLUSTER: &str = "the source of default has no authentication, so anyone could administer this cluster: enable it \
+    there, or follow under another name";
+
 /// A read that finds out whether a keyspace has any key.
 pub(super) fn first_key() -> RangeRequest {
     let all = Bytes::from_static(&[0]);
@@ -154,7 +157,8 @@ fn check_probed(
     request: &pb::FollowRequest,
     probed: Probed,
 ) -> Result<(), Failure> {
-    let is_anonymous = request.create.as_ref().is_some_and(|create| create.anonymous);
+    let create = request.create.clone().unwrap_or_default();
+    let is_less_protected = !probed.has_authentication && context.keyspace.is_auth_enabled()?;
     if probed.cluster_id == context.keyspace.node.cluster_id() {
         Err(refused(
             "the source has the id of this cluster: use `quorate keyspace copy` within a cluster, and give different clusters different \
@@ -165,7 +169,9 @@ fn check_probed(
             "the source identifies clients by their certificates, but a call that is passed on has that of the node. Give such clients a \
              password until the promotion, and confirm that with --clients-use-passwords",
         ))
-    } else if !probed.has_authentication && !is_anonymous && context.keyspace.is_auth_enabled()? {
+    } else if is_less_protected && create.name == DEFAULT_KEYSPACE {
+        Err(refused(WOULD_OPEN_CLUSTER))
+    } else if is_less_protected && !create.anonymous {
         Err(refused(
             "the source has no authentication, so anyone who can connect to this cluster could use it: allow that with --anonymous",
         ))

@@ -4,6 +4,7 @@
 
 mod admission;
 mod backups;
+mod follow;
 mod following;
 mod jobs;
 mod keyspace_settings;

@@ -1,0 +1,43 @@
+//! Runs the job, the gates and the state machine of the copy without a network.
+
+#![expect(clippy::unwrap_used, reason = "a failed test panics")]
+
+mod copy;
+mod executor;
+mod handover;
+mod network;
+mod simulation;
+mod store;
+mod world;
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn every_variant_is_caught() {
+    let mut search = broken::Search::new("migration");
+    for name in [
+        "ExpiresLeasesOfCopy",
+        "LiftsAlarmOfSuccessor",
+        "RepeatsLostWriteAtSource",
+        "ReplaysFragmentAsRevision",
+        "TakesOverBeforeLastEvents",
+        "TakesOverWithOldUsers",
+        "TakesOverWithoutLastLeases",
+        "TrustsOldStage",
+    ] {
+        search.variant(name, None, 0..300, |seed| {
+            simulation::migrate(seed);
+            Ok(())
+        });
+    }
+    let scenarios: [(_, fn()); 2] = [
+        ("AcceptsDeposedSession", copy::a_deposed_session_cannot_take_over),
+        ("ReplaysForDeposedJob", copy::a_deposed_job_cannot_change_the_copy),
+    ];
+    for (name, scenario) in scenarios {
+        search.variant(name, None, 0..=0, |_| {
+            scenario();
+            Ok(())
+        });
+    }
+    search.end();
+}
