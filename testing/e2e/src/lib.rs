@@ -13,6 +13,7 @@
 //! - [`blackbox`]: injects faults into networks, disks, processes and clocks, and checks what clients observe.
 //! - [`hostile`]: a tenant that tries to stop the nodes and the other tenants.
 //! - [`failover`]: measures how long clients wait for a new leader.
+//! - [`follow`]: a keyspace that follows an etcd or another cluster, and a proxy that delays its freeze.
 //! - [`browser`], [`lab_page`]: control a real browser, to test and measure the page of the lab.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
@@ -31,6 +32,7 @@ pub mod ctl;
 pub mod differential;
 pub mod disk;
 pub mod failover;
+pub mod follow;
 pub mod hostile;
 pub mod lab_page;
 pub mod network;

@@ -182,11 +182,24 @@ pub fn failure(message: &str) -> Option<Failure> {
         "etcdserver: key not found" => Failure::KeyNotFound,
         "etcdserver: mvcc: database space exceeded"
         | "etcdserver: too many requests"
+        | "etcdserver: corrupt cluster"
         | "etcdserver: rpc not supported for learner" => Failure::Other(message.to_owned()),
+        _ if needs_login(message) => Failure::Other(message.to_owned()),
         // No connection could be opened, so the request was never sent.
         _ if message.contains("tcp connect error") => Failure::Other(message.to_owned()),
         _ => return None,
     })
+}
+
+/// Returns whether etcd's clients log in and repeat their call after this error. So the call must have had no effect.
+#[must_use]
+pub fn needs_login(message: &str) -> bool {
+    matches!(
+        message,
+        "etcdserver: invalid auth token"
+            | "etcdserver: user name is empty"
+            | "etcdserver: revision of auth store is old"
+    )
 }
 
 /// Returns the name of a call for the tables that a run prints.

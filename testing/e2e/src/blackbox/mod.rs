@@ -15,7 +15,7 @@
 //! - [`net`], [`proxy`], [`volume`], [`member`]: the parts that can fail.
 //! - [`schedule`], [`testbed`], [`faults`], [`operations`]: the steps, and the evidence that each has really
 //!   occurred.
-//! - [`worker`], [`watchers`], [`record`], [`convert`]: the clients and the history that they record.
+//! - [`workload`], [`worker`], [`watchers`], [`record`], [`convert`]: the clients and the history that they record.
 //! - [`mod@run`], [`verdict`]: one run, and the check of its history.
 //!
 //! The seed determines the steps, which members fail, and the calls. It does not determine how processes and threads
@@ -44,5 +44,6 @@ pub mod verdict;
 pub mod volume;
 pub mod watchers;
 pub mod worker;
+pub mod workload;
 
 pub use run::{Options, run};

@@ -8,9 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use history::record::{
-    Call, Filters, Get, History, LeaseRevoke, Operation, Outcome, Put, Revision, Span,
-};
+use history::record::{Call, Get, History, LeaseRevoke, Operation, Outcome, Put, Revision, Span};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
@@ -22,15 +20,11 @@ use super::schedule::{self, Kind};
 use super::testbed::Testbed;
 use super::verdict::{self, Verdict};
 use super::volume;
-use super::watchers::Watcher;
-use super::worker::Worker;
+use super::workload::Workload;
 use crate::tools::Program;
 
-const CLIENTS: u32 = 14;
 /// The interval between two lines about the progress.
 const PROGRESS: Duration = Duration::from_secs(5);
-/// The time in which the watchers must receive the last events after all faults have ended.
-const WATCHERS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that an interrupted run has to stop its clients.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(60);
 const PREFIX: &str = "quorate-blackbox-";
@@ -141,70 +135,8 @@ fn logs_in(directory: &TempDir) -> String {
     text
 }
 
-/// The clients of a run.
-struct Workload {
-    workers: Vec<JoinHandle<()>>,
-    watchers: Vec<JoinHandle<()>>,
-}
-
-impl Workload {
-    fn start(testbed: &Testbed, seed: u64) -> Result<Self> {
-        let shared = &testbed.shared;
-        let collector = Watcher::collector(shared, 500)?;
-        let mut watchers = vec![tokio::spawn(collector.work())];
-        let none = Filters::default();
-        let kinds = [
-            (Span::all(), (true, true, none)),
-            (Span::all(), (false, true, none)),
-            (Span::prefix("g0"), (true, false, none)),
-            (Span::prefix("g03."), (false, false, Filters { no_delete: true, ..none })),
-            (Span::prefix("g04."), (true, false, Filters { no_put: true, ..none })),
-            (Span::prefix("l/"), (true, false, none)),
-            (Span::one("g01.0/1"), (false, true, none)),
-        ];
-        for (number, (span, options)) in (501..).zip(kinds) {
-            watchers.push(tokio::spawn(Watcher::new(shared, number, span, options)?.work()));
-        }
-        let worker = |id| Ok(tokio::spawn(Worker::new(shared, id, seed)?.work()));
-        let workers = (0..CLIENTS).map(worker).collect::<Result<Vec<_>>>()?;
-        Ok(Self { workers, watchers })
-    }
-
-    /// Stops the workers after their current calls.
-    async fn stop_workers(&mut self, testbed: &Testbed) -> Result<()> {
-        testbed.record().clients_stop.store(true, Ordering::SeqCst);
-        for worker in self.workers.drain(..) {
-            worker.await.context("a client")?;
-        }
-        Ok(())
-    }
-
-    /// Stops each watcher when it has received all events, or after [`WATCHERS_TIMEOUT`].
-    async fn stop_watchers(&mut self, testbed: &Testbed) -> Result<()> {
-        let record = testbed.record();
-        // The watchers wait for the events of collected commits. So the collector must have received all of them
-        // first.
-        let end = Instant::now() + WATCHERS_TIMEOUT;
-        while record.collected.load(Ordering::SeqCst) < record.highest_revision()
-            && Instant::now() < end
-        {
-            sleep(Duration::from_millis(50)).await;
-        }
-        record.watchers_stop.store(true, Ordering::SeqCst);
-        let end = Instant::now() + WATCHERS_TIMEOUT;
-        while !self.watchers.iter().all(JoinHandle::is_finished) && Instant::now() < end {
-            sleep(Duration::from_millis(50)).await;
-        }
-        record.watchers_abort.store(true, Ordering::SeqCst);
-        for watcher in self.watchers.drain(..) {
-            watcher.await.context("a watcher")?;
-        }
-        Ok(())
-    }
-}
-
 async fn run_workload(testbed: &mut Testbed, options: &Options) -> Result<()> {
-    let mut workload = Workload::start(testbed, options.seed)?;
+    let mut workload = Workload::start(&testbed.shared, options.seed)?;
     testbed.recover().await.context("before any fault")?;
     if options.lie {
         testbed.sync_mode = SyncMode::Skip;
@@ -221,8 +153,8 @@ async fn run_workload(testbed: &mut Testbed, options: &Options) -> Result<()> {
     };
     if outcome.is_err() {
         // The history up to here is still checked, so the clients must end in order.
-        workload.stop_workers(testbed).await?;
-        workload.stop_watchers(testbed).await?;
+        workload.stop_workers().await?;
+        workload.stop_watchers().await?;
         return outcome;
     }
     finish(testbed, &mut workload).await
@@ -286,7 +218,7 @@ impl Drop for Progress {
 
 /// Reads all keys after the last fault and compares the states of the members.
 async fn finish(testbed: &mut Testbed, workload: &mut Workload) -> Result<()> {
-    workload.stop_workers(testbed).await?;
+    workload.stop_workers().await?;
     for slot in testbed.slots() {
         testbed.member(slot).move_clock(0)?;
     }
@@ -298,7 +230,7 @@ async fn finish(testbed: &mut Testbed, workload: &mut Workload) -> Result<()> {
     ensure!(execute_anywhere(testbed, Call::Put(put)).await, "the last put has failed");
     let (revision, hash) = testbed.converge().await?;
     println!("blackbox: all members are at revision {revision} with hash {hash:08x}");
-    workload.stop_watchers(testbed).await?;
+    workload.stop_watchers().await?;
     let collected = testbed.record().collected.load(Ordering::SeqCst);
     ensure!(
         collected <= revision,

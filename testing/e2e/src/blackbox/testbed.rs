@@ -89,9 +89,11 @@ impl Testbed {
             Member::new(&programs[slot - 1].clone().with(flags), directory, &helpers, slot, members)
         };
         let all = (1..=members).map(new).collect::<Result<Vec<_>>>()?;
+        let port = if has_keyspace { net::KEYSPACE_PORT } else { net::CLIENT_PORT };
         let shared = SharedState {
             incarnations: all.iter().map(|member| Arc::clone(&member.incarnation)).collect(),
-            port: if has_keyspace { net::KEYSPACE_PORT } else { net::CLIENT_PORT },
+            endpoints: (1..=members).map(|slot| format!("{}:{port}", net::address(slot))).collect(),
+            user: None,
             record: Arc::new(Record::default()),
             keys: Keys::new(GROUPS),
             leases: Arc::default(),
@@ -149,7 +151,7 @@ impl Testbed {
     /// Returns whether the clients use [`net::KEYSPACE`].
     #[must_use]
     pub fn has_keyspace(&self) -> bool {
-        self.shared.port == net::KEYSPACE_PORT
+        self.shared.endpoints[0] != net::endpoint(1)
     }
 
     /// Returns the member ID of a slot. The responses for a keyspace may come from another member.

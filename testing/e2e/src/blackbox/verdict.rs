@@ -24,7 +24,12 @@ pub struct Verdict {
 /// Checks a history. Also fails if the search gives up before it has a result, or if the history contains nothing to
 /// check.
 pub fn check(history: &History) -> Result<Verdict> {
-    let settings = replay::Settings { violations_max: VIOLATIONS_MAX, ..Default::default() };
+    check_with(history, replay::Settings::default())
+}
+
+/// Like [`check`], for a store with other guarantees than Quorate's.
+pub fn check_with(history: &History, settings: replay::Settings) -> Result<Verdict> {
+    let settings = replay::Settings { violations_max: VIOLATIONS_MAX, ..settings };
     let replay = replay::check(history, &settings);
     if !replay.is_clean() {
         bail!("verdict: VIOLATION\n{replay}");

@@ -139,6 +139,7 @@ impl Watcher {
     /// Watches at one member until the connection ends.
     async fn connect(&mut self, member: usize) -> End {
         let record = Arc::clone(&self.shared.record);
+        self.shared.log_in(&mut self.connections[member]).await;
         let (key, range_end) = convert::span(&self.watch.span);
         let mut filters = Vec::new();
         if self.watch.filters.no_put {

@@ -16,7 +16,7 @@ use proto::etcdserverpb as pb;
 use proto::method;
 
 use super::convert;
-use super::net::{Slot, address};
+use super::net::Slot;
 use super::record::{KEYS_PER_GROUP, Keys, Record};
 use crate::random::Rng;
 use crate::rpc::{Client, RpcError};
@@ -36,8 +36,10 @@ const LEASES_MAX: usize = 12;
 pub struct SharedState {
     /// For each slot, from 1 on, the number of times that the member's process was started.
     pub incarnations: Vec<Arc<AtomicU32>>,
-    /// The port that the clients use on each member.
-    pub port: u16,
+    /// For each slot, the endpoint that the clients use.
+    pub endpoints: Vec<String>,
+    /// The user of all clients, if they need one. Its name is also its password.
+    pub user: Option<&'static str>,
     /// The record of all operations.
     pub record: Arc<Record>,
     /// The keys that are in use.
@@ -49,8 +51,17 @@ pub struct SharedState {
 impl SharedState {
     /// Returns a new connection to each member.
     pub fn connect(&self) -> Result<Vec<Client>> {
-        let connect = |slot| Client::new(&format!("{}:{}", address(slot), self.port));
-        (1..=self.incarnations.len()).map(connect).collect()
+        self.endpoints.iter().map(|endpoint| Client::new(endpoint)).collect()
+    }
+
+    /// Tries to give a connection a new token, if the clients have a user.
+    pub async fn log_in(&self, client: &mut Client) {
+        if let Some(user) = self.user
+            && let Ok(Ok(token)) =
+                tokio::time::timeout(TIMEOUT, client.authenticate(user, user)).await
+        {
+            *client = client.with_token(Some(&token));
+        }
     }
 }
 
@@ -76,17 +87,25 @@ impl Worker {
     /// Sends random calls to random members until the clients are to stop.
     pub async fn work(mut self) {
         while !self.shared.record.clients_stop.load(Ordering::SeqCst) {
-            let slot = 1 + self.rng.index(self.connections.len());
-            let call = self.random_call();
-            let patient = matches!(call, Call::Get(_)) && self.rng.one_in(4);
-            let timeout = if patient { LONG_TIMEOUT } else { TIMEOUT };
-            let pause = if self.execute(slot, call, timeout).await {
-                Duration::from_millis(self.rng.below(40))
-            } else {
-                BACKOFF
-            };
-            tokio::time::sleep(pause).await;
+            self.step(|_| true).await;
         }
+    }
+
+    /// Sends one of the allowed calls to a random member, and pauses.
+    pub async fn step(&mut self, is_allowed: impl Fn(&Call) -> bool) {
+        let slot = 1 + self.rng.index(self.connections.len());
+        let mut call = self.random_call();
+        while !is_allowed(&call) {
+            call = self.random_call();
+        }
+        let patient = matches!(call, Call::Get(_)) && self.rng.one_in(4);
+        let timeout = if patient { LONG_TIMEOUT } else { TIMEOUT };
+        let pause = if self.execute(slot, call, timeout).await {
+            Duration::from_millis(self.rng.below(40))
+        } else {
+            BACKOFF
+        };
+        tokio::time::sleep(pause).await;
     }
 
     /// Sends a call to a member and records the outcome. Returns whether the member has executed it, which includes
@@ -116,6 +135,9 @@ impl Worker {
                 )
         );
         self.update_state(&call, &outcome);
+        if error.as_deref().is_some_and(convert::needs_login) {
+            self.shared.log_in(&mut self.connections[slot - 1]).await;
+        }
         record.push(
             Operation {
                 client: self.id,

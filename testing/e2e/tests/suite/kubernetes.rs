@@ -26,7 +26,7 @@ use e2e::tools::{kube_apiserver, quorate};
 use serde_json::{Value, json};
 
 const NODES: usize = 5;
-const NAMESPACES: [&str; 4] = ["a", "b", "c", "d"];
+pub(super) const NAMESPACES: [&str; 4] = ["a", "b", "c", "d"];
 /// The last one divides a namespace.
 const BOUNDARIES: &str = "/registry/leases/,/registry/namespaces/,/registry/pods/,/registry/secrets/,\
                           /registry/pods/b/,/registry/pods/c/,/registry/pods/d/,/registry/pods/d/p2";
@@ -36,7 +36,7 @@ const WRITES_PER_STEP: usize = 60;
 /// The revision of each pod, by namespace and name.
 type Pods = BTreeMap<String, u64>;
 
-fn revision(object: &Value) -> Result<u64> {
+pub(super) fn revision(object: &Value) -> Result<u64> {
     let text = object["metadata"]["resourceVersion"].as_str();
     Ok(text.with_context(|| format!("no resourceVersion: {object}"))?.parse()?)
 }
@@ -45,14 +45,14 @@ fn name(pod: &Value) -> String {
     format!("{}/{}", pod["metadata"]["namespace"], pod["metadata"]["name"])
 }
 
-struct ApiServer {
+pub(super) struct ApiServer {
     _process: Running,
     port: u16,
     log: PathBuf,
 }
 
 impl ApiServer {
-    fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
+    pub(super) fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
         let port = ports::free()?;
         let flags = files.flags(&format!(
             "--etcd-servers={endpoints} --etcd-cafile=@ca.crt --etcd-certfile=@apiserver.crt --etcd-keyfile=@apiserver.key \
@@ -75,15 +75,22 @@ impl ApiServer {
         Ok(server)
     }
 
-    fn log(&self) -> String {
+    pub(super) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    fn cache_initializations(&self) -> Result<Vec<String>> {
+    pub(super) fn cache_initializations(&self) -> Result<Vec<String>> {
         let metrics = output(&mut self.curl("/metrics"))?;
         let is_wanted =
             |line: &&str| line.starts_with("apiserver_watch_cache_initializations_total");
         Ok(metrics.lines().filter(is_wanted).map(str::to_owned).collect())
+    }
+
+    pub(super) fn caches_rebuilt_since(&self, initializations: &[String]) -> Result<Vec<String>> {
+        let mut rebuilt = self.cache_initializations()?;
+        // A cache may be slow to begin, and service accounts have two.
+        rebuilt.retain(|line| !line.ends_with(" 1") && !initializations.contains(line));
+        Ok(rebuilt)
     }
 
     fn curl(&self, path: &str) -> Command {
@@ -101,7 +108,7 @@ impl ApiServer {
         command
     }
 
-    fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+    pub(super) fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let header = format!("Content-Type: application/{kind}");
         let arguments = ["--request", method, "--header", &header, "--data", &body.to_string()];
@@ -109,7 +116,7 @@ impl ApiServer {
     }
 
     /// Lists all pods in pages of this size, or with 0 at once.
-    fn list(&self, limit: usize) -> Result<(u64, Pods)> {
+    pub(super) fn list(&self, limit: usize) -> Result<(u64, Pods)> {
         let (mut pods, mut next) = (Pods::new(), String::new());
         loop {
             let path = format!("/api/v1/pods?limit={limit}&continue={next}");
@@ -126,20 +133,20 @@ impl ApiServer {
 }
 
 #[derive(Debug, PartialEq)]
-struct Event {
-    revision: u64,
+pub(super) struct Event {
+    pub(super) revision: u64,
     pod: String,
     is_deletion: bool,
 }
 
 /// One watch of all pods. The test fails if the API server ends it.
-struct Watch {
+pub(super) struct Watch {
     _process: Running,
     file: PathBuf,
 }
 
 impl Watch {
-    fn start(server: &ApiServer, after: u64) -> Result<Self> {
+    pub(super) fn start(server: &ApiServer, after: u64) -> Result<Self> {
         let file = server.log.with_extension("events");
         let mut curl = server.curl(&format!("/api/v1/pods?watch=1&resourceVersion={after}"));
         let process = curl.stdin(Stdio::null()).stdout(File::create(&file)?).spawn()?;
@@ -156,7 +163,7 @@ impl Watch {
         text.split_inclusive('\n').filter(|line| line.ends_with('\n')).map(parse).collect()
     }
 
-    fn events_up_to(&self, last: u64) -> Result<Vec<Event>> {
+    pub(super) fn events_up_to(&self, last: u64) -> Result<Vec<Event>> {
         let is_complete =
             |events: &Vec<Event>| events.last().is_some_and(|event| event.revision >= last);
         wait_for("the last event", TIMEOUT, || self.events().ok().filter(is_complete))
@@ -166,47 +173,54 @@ impl Watch {
 
 /// What the clients have seen.
 #[derive(Default)]
-struct Seen {
+pub(super) struct Seen {
     /// The revisions of the acknowledged writes.
-    writes: Vec<u64>,
+    pub(super) writes: Vec<u64>,
     /// The highest of them at the beginning of each list, its revision, and its pods.
     lists: Vec<(u64, u64, Pods)>,
-    failures: usize,
+    pub(super) failures: Vec<String>,
 }
 
-/// Creates, changes and deletes five pods in turn, and lists all pods after each write.
 fn work(servers: &[ApiServer], namespace: &str, seen: &Mutex<Seen>, is_over: &AtomicBool) {
-    let (all, seen) =
-        (format!("/api/v1/namespaces/{namespace}/pods"), || seen.lock().expect("no client panics"));
-    for step in (0_usize..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-        let (pod, writer) = (format!("p{}", step % 5), &servers[step % 2]);
-        let written = match step / 5 % 4 {
-            0 => writer.send("POST", &all, &new_pod(&pod)),
-            3 => {
-                writer.send("DELETE", &format!("{all}/{pod}"), &json!({ "gracePeriodSeconds": 0 }))
-            }
-            _ => {
-                let change = json!({ "metadata": { "labels": { "step": step.to_string() } } });
-                writer.send("PATCH", &format!("{all}/{pod}"), &change)
-            }
-        };
-        match written.and_then(|pod| revision(&pod)) {
-            Ok(revision) => seen().writes.push(revision),
-            Err(_) => seen().failures += 1,
-        }
-        let acknowledged = seen().writes.iter().copied().max().unwrap_or(0);
-        match servers[step / 2 % 2].list([0, 0, 7][step % 3]) {
-            Ok((revision, pods)) => seen().lists.push((acknowledged, revision, pods)),
-            Err(_) => seen().failures += 1,
-        }
+    for step in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+        write_and_list(servers, namespace, step, seen);
     }
 }
 
-fn new_pod(name: &str) -> Value {
+/// Consecutive steps create, change and delete five pods in turn. Each lists all pods after its write.
+pub(super) fn write_and_list(
+    servers: &[ApiServer],
+    namespace: &str,
+    step: usize,
+    seen: &Mutex<Seen>,
+) {
+    let all = format!("/api/v1/namespaces/{namespace}/pods");
+    let seen = || seen.lock().expect("no client panics");
+    let (pod, writer) = (format!("p{}", step % 5), &servers[step % 2]);
+    let written = match step / 5 % 4 {
+        0 => writer.send("POST", &all, &new_pod(&pod)),
+        3 => writer.send("DELETE", &format!("{all}/{pod}"), &json!({ "gracePeriodSeconds": 0 })),
+        _ => {
+            let change = json!({ "metadata": { "labels": { "step": step.to_string() } } });
+            writer.send("PATCH", &format!("{all}/{pod}"), &change)
+        }
+    };
+    match written.and_then(|pod| revision(&pod)) {
+        Ok(revision) => seen().writes.push(revision),
+        Err(error) => seen().failures.push(error.to_string()),
+    }
+    let acknowledged = seen().writes.iter().copied().max().unwrap_or(0);
+    match servers[step / 2 % 2].list([0, 0, 7][step % 3]) {
+        Ok((revision, pods)) => seen().lists.push((acknowledged, revision, pods)),
+        Err(error) => seen().failures.push(error.to_string()),
+    }
+}
+
+pub(super) fn new_pod(name: &str) -> Value {
     json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "c", "image": "i" }] } })
 }
 
-fn judge(seen: &Seen, events: &[Event]) -> Result<()> {
+pub(super) fn judge(seen: &Seen, events: &[Event]) -> Result<()> {
     ensure!(
         events.is_sorted_by(|one, next| one.revision < next.revision),
         "events are out of order"
@@ -429,14 +443,12 @@ fn run_clients(splits: bool) -> Result<()> {
     let seen = seen.into_inner()?;
     judge(&seen, &events)?;
     println!("{}", store.administer("range list --keyspace=prod")?);
-    let (writes, lists, failures) = (seen.writes.len(), seen.lists.len(), seen.failures);
+    let (writes, lists, failures) = (seen.writes.len(), seen.lists.len(), seen.failures.len());
     println!(
         "{rounds} {what}, {writes} writes, {} events, {lists} lists, {failures} failed calls",
         events.len()
     );
-    let mut rebuilt = servers[0].cache_initializations()?;
-    // A cache may be slow to begin, and service accounts have two.
-    rebuilt.retain(|line| !line.ends_with(" 1") && !caches.contains(line));
+    let rebuilt = servers[0].caches_rebuilt_since(&caches)?;
     let is_undisturbed = failures == 0 && !caches.is_empty() && rebuilt.is_empty();
     ensure!(is_undisturbed || !splits, "{rebuilt:#?}\n{}", servers[0].log());
     Ok(())
@@ -447,7 +459,7 @@ fn the_judge_notices_lost_events_and_stale_lists() {
     let event = |revision| Event { revision, pod: "p".into(), is_deletion: false };
     let judged = |list: (u64, u64), events: &[Event]| {
         let lists = vec![(3, list.0, Pods::from([("p".into(), list.1)]))];
-        judge(&Seen { writes: vec![3], lists, failures: 0 }, events).is_ok()
+        judge(&Seen { writes: vec![3], lists, failures: Vec::new() }, events).is_ok()
     };
     assert!(judged((3, 3), &[event(2), event(3)]));
     assert!(!judged((3, 3), &[event(3), event(2)]) && !judged((3, 2), &[event(2)]));

@@ -1,0 +1,202 @@
+//! One of the two clusters of a migration: an etcd, or Quorate.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use net::tls::Connector;
+
+use super::{Connection, KEYSPACE, RUNTIME, eventually};
+use crate::certificates::Files;
+use crate::cluster::Cluster;
+use crate::ports;
+use crate::rpc::Client;
+use crate::server::Server;
+use crate::shell::{command, json, output};
+use crate::tools::{Program, Version, etcd, quorate};
+
+const SERVER_TLS: &str = "--cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@ca.crt --client-cert-auth --peer-auto-tls";
+/// The certificate of all clients. No user has this name.
+const CERTIFICATE: &str = "server";
+
+/// A cluster, and the keyspace that its clients use. Each user has its name as its password.
+pub struct Side {
+    /// The processes.
+    pub cluster: Cluster,
+    /// The keyspace of the clients.
+    pub keyspace: &'static str,
+    /// The endpoint of that keyspace on each member.
+    pub endpoints: Vec<String>,
+    /// The member id of each process.
+    ids: Vec<u64>,
+    /// With certificates, the members use TLS and demand one from each client.
+    files: Option<Arc<Files>>,
+    paused: Option<usize>,
+}
+
+impl Side {
+    /// Starts a real etcd.
+    pub fn etcd(version: Version, members: usize, files: Option<&Arc<Files>>) -> Result<Self> {
+        let program = etcd(version)?.with(&["--quota-backend-bytes=8000000000"]);
+        Self::start(vec![program; members], files)
+    }
+
+    /// Starts nodes that have a port for [`KEYSPACE`], which does not exist yet.
+    pub fn quorate(nodes: usize, files: Option<&Arc<Files>>) -> Result<Self> {
+        let scheme = if files.is_some() { "https" } else { "http" };
+        let mut endpoints = Vec::new();
+        let mut programs = Vec::new();
+        for _ in 0..nodes {
+            let endpoint = format!("127.0.0.1:{}", ports::free()?);
+            let listen = format!("--listen-keyspace-urls={KEYSPACE}={scheme}://{endpoint}");
+            programs.push(quorate()?.with(&[&listen]));
+            endpoints.push(endpoint);
+        }
+        Ok(Self { keyspace: KEYSPACE, endpoints, ..Self::start(programs, files)? })
+    }
+
+    fn start(mut programs: Vec<Program>, files: Option<&Arc<Files>>) -> Result<Self> {
+        let cluster = Cluster::spawn_with(&programs[0].clone(), programs.len(), |settings| {
+            settings.program = programs.remove(0).with(&["--bcrypt-cost=4"]);
+            if let Some(files) = files {
+                settings.tls = true;
+                settings.program.extra.extend(files.flags(SERVER_TLS));
+            }
+        })?;
+        let mut side = Self {
+            endpoints: cluster.servers.iter().map(|server| server.settings.endpoint()).collect(),
+            cluster,
+            keyspace: "default",
+            ids: Vec::new(),
+            files: files.cloned(),
+            paused: None,
+        };
+        for member in 0..side.endpoints.len() {
+            eventually("a new member", || side.connect(member, None)?.revision())?;
+        }
+        side.ids = eventually("the names of the members", || side.member_ids())?;
+        Ok(side)
+    }
+
+    fn member_ids(&self) -> Result<Vec<u64>> {
+        let list = json(self.administer("member list -w json"))?;
+        let id = |server: &Server| {
+            let mut members = list["members"].as_array()?.iter();
+            let member = members.find(|member| member["name"] == *server.settings.name)?;
+            member.get("clientURLs").and(member["ID"].as_u64())
+        };
+        self.cluster.servers.iter().map(id).collect::<Option<_>>().with_context(|| list.to_string())
+    }
+
+    /// Returns the index of the member with this id.
+    pub fn index_of(&self, id: u64) -> Result<usize> {
+        self.ids.iter().position(|&own| own == id).with_context(|| format!("no member {id}"))
+    }
+
+    /// Returns the id of the member with this index.
+    #[must_use]
+    pub fn id_of(&self, member: usize) -> u64 {
+        self.ids[member]
+    }
+
+    /// Lets the clients use the keyspace `default`.
+    pub fn use_default(&mut self) {
+        self.keyspace = "default";
+        self.endpoints = self.cluster.endpoints().split(',').map(str::to_owned).collect();
+    }
+
+    /// Returns the client URLs of the members that run and are not paused, separated by commas.
+    #[must_use]
+    pub fn urls(&self) -> String {
+        let servers = self.cluster.servers.iter().enumerate();
+        let awake =
+            servers.filter(|(index, server)| server.is_running() && self.paused != Some(*index));
+        awake.map(|(_, server)| server.settings.client_url()).collect::<Vec<_>>().join(",")
+    }
+
+    /// Replaces `@` by the directory of the certificates.
+    pub(super) fn with_paths(&self, line: &str) -> String {
+        match &self.files {
+            Some(files) => files.flags(line).join(" "),
+            None => line.trim().to_owned(),
+        }
+    }
+
+    pub(super) fn command(&self, line: &str) -> Result<Command> {
+        let mut command = command(&self.urls(), line)?;
+        if let Some(files) = &self.files {
+            command.args(files.flags(&format!(
+                "--cacert=@ca.crt --cert=@{CERTIFICATE}.crt --key=@{CERTIFICATE}.key"
+            )));
+        }
+        Ok(command)
+    }
+
+    /// Runs a command of `quorate` that concerns the cluster.
+    pub fn administer(&self, line: &str) -> Result<String> {
+        output(&mut self.command(line)?)
+    }
+
+    /// Runs commands in the keyspace, which are separated by semicolons. Returns what the last one prints.
+    pub fn run(&self, user: Option<&str>, lines: &str) -> Result<String> {
+        let mut printed = String::new();
+        for line in lines.split("; ") {
+            let mut command = self.command(line)?;
+            if self.keyspace != "default" {
+                command.args(["--keyspace", self.keyspace]);
+            }
+            if let Some(user) = user {
+                command.arg(format!("--user={user}:{user}"));
+            }
+            printed = output(&mut command)?;
+        }
+        Ok(printed)
+    }
+
+    /// Enables authentication, with root, and with alice, who may only use the keys that begin with `a`.
+    pub fn enable_users(&self) -> Result<()> {
+        let lines = "user add root:root; role add root; user grant-role root root; user add alice:alice; role add own; \
+                     role grant-permission own readwrite a --prefix; user grant-role alice own; auth enable";
+        self.run(None, lines).map(drop)
+    }
+
+    /// Connects to the keyspace at a member, and logs in if there is a user.
+    pub fn connect(&self, member: usize, user: Option<&str>) -> Result<Connection> {
+        let endpoint = &self.endpoints[member];
+        let mut client = RUNTIME.block_on(async {
+            let Some(files) = &self.files else { return Client::new(endpoint) };
+            let tls = Connector::new(&files.client(Some(CERTIFICATE)))?;
+            Client::with_tls(&format!("https://{endpoint}"), Arc::new(tls))
+        })?;
+        if let Some(user) = user {
+            client = client.with_token(Some(&RUNTIME.block_on(client.authenticate(user, user))?));
+        }
+        Ok(Connection { client })
+    }
+
+    /// Pauses a member, after the one that was paused before has continued. Later commands avoid it.
+    pub fn pause(&mut self, member: usize) -> Result<()> {
+        self.resume()?;
+        self.paused = Some(member);
+        self.cluster.servers[member].pause()
+    }
+
+    /// Lets the paused member continue.
+    pub fn resume(&mut self) -> Result<()> {
+        self.paused.take().map_or(Ok(()), |member| self.cluster.servers[member].resume())
+    }
+
+    /// Kills all members.
+    pub fn kill(&mut self) -> Result<()> {
+        self.cluster.servers.iter_mut().try_for_each(Server::kill)
+    }
+
+    /// Starts all members that were killed.
+    pub fn restart(&mut self) -> Result<()> {
+        self.cluster
+            .servers
+            .iter_mut()
+            .filter(|server| !server.is_running())
+            .try_for_each(Server::restart)
+    }
+}
