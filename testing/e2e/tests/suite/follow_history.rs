@@ -37,7 +37,7 @@ enum Kill {
     /// The node of the job, at a random time around the takeover.
     JobAfterFreeze,
     /// The node of the job, as soon as the promotion has begun.
-    JobBeforeFreeze,
+    JobInComparison,
     OtherInFreeze,
     AllInFreeze,
 }
@@ -45,7 +45,7 @@ enum Kill {
 const KILLS: [Kill; 5] = [
     Kill::JobInFreeze,
     Kill::JobAfterFreeze,
-    Kill::JobBeforeFreeze,
+    Kill::JobInComparison,
     Kill::OtherInFreeze,
     Kill::AllInFreeze,
 ];
@@ -187,7 +187,7 @@ impl<'a> Round<'a> {
         let node = self.migration.node_of_job()?;
         self.trap.set(AlarmAction::Activate);
         let command = self.migration.begin("promote", "")?;
-        if kill == Kill::JobBeforeFreeze {
+        if kill == Kill::JobInComparison {
             let has_begun =
                 || self.migration.job().ok().filter(|job| job["follow"]["stage"] != "following");
             wait_for("the comparison", TIMEOUT, has_begun)?;
@@ -208,7 +208,7 @@ impl<'a> Round<'a> {
                 std::thread::sleep(Duration::from_millis(self.rng.below(300)));
                 self.kill(node)?;
             }
-            Kill::JobBeforeFreeze => {}
+            Kill::JobInComparison => {}
         }
         self.trap.release();
         command.wait()?;
