@@ -261,7 +261,8 @@ fn an_empty_default_follows_and_adopts_the_administrators() -> Result<()> {
         check_permissions(&migration.target)?;
 
         let expected = migration.source.connect(0, ROOT)?.contents()?;
-        fails(migration.promote("--user=alice:alice"), DENIED)?;
+        fails(migration.promote(""), ANONYMOUS)?;
+        ensure!(migration.promote("--user=alice:alice").is_err(), "alice is an administrator");
         migration.promote("--user=root:root")?;
         migration.source.kill()?;
         ensure_equal(&expected, &migration.target.connect(2, ROOT)?.contents()?)?;

@@ -5,6 +5,7 @@
 //!
 //! Each of `QUORATE_ROUNDS` rounds is one migration, with the seeds from `QUORATE_SEED` on. The seed selects the [`Kill`].
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32};
@@ -15,11 +16,11 @@ use e2e::blackbox::record::{Keys, Record};
 use e2e::blackbox::verdict;
 use e2e::blackbox::worker::{SharedState, Worker};
 use e2e::blackbox::workload::Workload;
-use e2e::follow::{Migration, RUNTIME, Trap, ensure_equal, eventually, fails, variable};
+use e2e::follow::{FROZEN, Migration, RUNTIME, Trap, ensure_equal, eventually, fails, variable};
 use e2e::random::Rng;
 use e2e::server::wait_for;
 use e2e::shell::TIMEOUT;
-use history::record::{Call, Compact, Get, History, Revision, Span};
+use history::record::{Call, Compact, Failure, Get, History, Outcome, Revision, Span};
 use history::replay::{self, Rule};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::alarm_request::AlarmAction;
@@ -28,6 +29,8 @@ use tokio::task::JoinHandle;
 
 const ROOT: Option<&str> = Some("root");
 const WRITES_PER_STEP: u64 = 150;
+/// The ids of the clients of the source.
+const DIRECT_CLIENTS: Range<u32> = 100..104;
 
 /// Which nodes die during the promotion, and when.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -99,7 +102,7 @@ impl<'a> Round<'a> {
     fn start_direct_workers(&mut self, is_allowed: fn(&Call) -> bool) -> Result<()> {
         self.stop_direct_workers()?;
         let _runtime = RUNTIME.enter();
-        for id in 100..104 {
+        for id in DIRECT_CLIENTS {
             let mut worker = Worker::new(&self.direct, id, self.rng.below(1 << 32))?;
             let stop = Arc::clone(&self.direct_stop);
             self.direct_workers.push(RUNTIME.spawn(async move {
@@ -116,6 +119,11 @@ impl<'a> Round<'a> {
         Ok(self.direct_workers.drain(..).try_for_each(|worker| RUNTIME.block_on(worker))?)
     }
 
+    /// Prints an event with the time of the history.
+    fn log(&self, event: &str) {
+        println!("{:.3?}: {event}", Duration::from_nanos(self.moved.record.now().0));
+    }
+
     fn progress(&self) -> Result<()> {
         let record = &self.moved.record;
         let goal = record.acknowledged.load(SeqCst) + WRITES_PER_STEP;
@@ -127,6 +135,7 @@ impl<'a> Round<'a> {
         self.migration.target.cluster.check_alive()?;
         self.migration.target.cluster.servers[node].kill()?;
         self.moved.incarnations[node].fetch_add(1, SeqCst);
+        self.log(&format!("node {} is killed", node + 1));
         Ok(())
     }
 
@@ -159,6 +168,7 @@ impl<'a> Round<'a> {
         let leader = self.leader_of_source()?;
         self.migration.source.cluster.servers[leader].kill()?;
         self.direct.incarnations[leader].fetch_add(1, SeqCst);
+        self.log("the leader of the source is killed");
         self.progress()?;
         self.migration.source.restart()?;
         eventually("a restart", || self.migration.source.connect(leader, ROOT)?.revision())?;
@@ -186,6 +196,7 @@ impl<'a> Round<'a> {
         self.start_direct_workers(|call| matches!(call, Call::Put(_)))?;
         let node = self.migration.node_of_job()?;
         self.trap.set(AlarmAction::Activate);
+        self.log("the promotion begins");
         let command = self.migration.begin("promote", "")?;
         if kill == Kill::JobInComparison {
             let has_begun =
@@ -211,7 +222,7 @@ impl<'a> Round<'a> {
             Kill::JobInComparison => {}
         }
         self.trap.release();
-        command.wait()?;
+        self.log(&command.wait()?);
         self.progress()?;
         self.restart()
     }
@@ -262,6 +273,10 @@ fn migrate(migration: &mut Migration, seed: u64) -> Result<()> {
     round.promote(kill).context("the promotion")?;
     let history = round.finish()?;
     println!("{:?}", judge(&history)?.replay.seen);
+    let frozen = Outcome::Failed(Failure::Other(format!("etcdserver: {FROZEN}")));
+    for operation in history.operations.iter().filter(|operation| operation.outcome == frozen) {
+        ensure!(DIRECT_CLIENTS.contains(&operation.client.0), "a node has not held {operation:?}");
+    }
 
     let target = &round.migration.target;
     ensure_equal(&users, &target.connect(0, ROOT)?.users()?)?;
