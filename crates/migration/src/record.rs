@@ -215,6 +215,8 @@ impl Follow {
         let mut parts = vec![self.stage().name(), &self.activity, &self.trouble];
         if self.stage() == Stage::Following {
             parts.insert(1, &lag);
+        } else if self.stage() == Stage::Retiring && self.trouble.is_empty() {
+            parts.push("checking that the source stays away");
         }
         parts.retain(|part| !part.is_empty());
         parts.join(": ")

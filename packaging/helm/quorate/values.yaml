@@ -31,7 +31,7 @@ cluster:
 
 auth:
   enabled: true
-  # A Secret whose key `password` has the first password of the administrator `root`.
+  # A Secret whose key `password` has the first password of the administrator `root`, without a newline at its end.
   existingSecret: ""
 
 tls:
@@ -63,7 +63,7 @@ spread:
   # Whether each pod needs a machine of its own.
   onePodPerMachine: true
   # Tells each node its zone, so that it spreads the replicas of a keyspace, too. That matters with more pods than zones. It needs a
-  # Kubernetes that copies the label topology.kubernetes.io/zone to pods (PodTopologyLabelsAdmission).
+  # Kubernetes that copies the label topology.kubernetes.io/zone to pods (PodTopologyLabelsAdmission). Without the label, no pod starts.
   localityFromPodLabel: false
 
 # Both need the Prometheus operator.
@@ -76,6 +76,8 @@ monitoring:
 service:
   type: ClusterIP
   annotations: {}
+  # The ports of keyspaces (`quorate keyspace create NAME --port N`), such as [2479].
+  keyspacePorts: []
 
 serviceAccount:
   annotations: {}

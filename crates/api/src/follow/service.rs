@@ -9,7 +9,7 @@ use catalog::{
     Catalog as _, DEFAULT_KEYSPACE, JobAction, JobChange, KeyspaceAction, KeyspacePhase,
 };
 use etcd::{Caller, Code, Command, Error};
-use migration::job::Probed;
+use migration::job::{Probed, Stop};
 use migration::{Action, Follow, Stage};
 use node::Handle;
 use prost::Message as _;
@@ -63,9 +63,14 @@ super::node_clock!(ProbeClock);
 
 async fn probe(context: &Context, source: &pb::Source) -> Result<Probed, Failure> {
     let clock = ProbeClock { catalog: context.keyspace.node.clone() };
-    migration::job::probe(&clock, &*super::dialer(&context.api.config)?, source)
-        .await
-        .map_err(refused)
+    migration::job::probe(&clock, &*super::dialer(&context.api.config)?, source).await.map_err(
+        |stop| match stop {
+            Stop::Failed(text) => refused(format!(
+                "{text}. Check http:// or https:// in --from, and --from-cacert and --from-cert"
+            )),
+            other => refused(other),
+        },
+    )
 }
 
 /// PeerSources.PeerProbe

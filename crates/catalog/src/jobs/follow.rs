@@ -114,7 +114,7 @@ fn change_source(editor: &mut Editor<'_, '_>, id: u64, new: Follow) -> Result<u6
         || new.source.keyspace != record.source.keyspace
     {
         return Err(Error::Unsafe(format!(
-            "keyspace {} already follows {}",
+            "keyspace {} already follows {}: a new list of endpoints must be of that source, and keep one of these",
             job.keyspace,
             record.shown_source()
         )));

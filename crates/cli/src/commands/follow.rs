@@ -259,7 +259,7 @@ async fn unfollow(client: &Client, request: &pb::FollowEndRequest) -> Result<(pb
         text += "The source may still be frozen: run `etcdctl alarm disarm` there\n";
     }
     if name == catalog::DEFAULT_KEYSPACE && !is_in(&job, Stage::Copying) {
-        text += "The administrators remain those of the source, until `quorate keyspace create default` creates an empty one\n";
+        text += "Create an empty one with `quorate keyspace create default --root-password TEXT`. Until then, the source's root administers\n";
     }
     Ok((job, text))
 }

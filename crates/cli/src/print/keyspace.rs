@@ -25,6 +25,13 @@ fn state_name(state: KeyspaceState) -> String {
     state.as_str_name().to_lowercase()
 }
 
+fn shown_state(keyspace: &Keyspace) -> String {
+    match keyspace.state() {
+        KeyspaceState::Ready if !keyspace.follows.is_empty() => "following".to_owned(),
+        state => state_name(state).replace('_', " "),
+    }
+}
+
 /// Whether the clients of all keys can read, and write.
 fn serves(state: KeyspaceState) -> (bool, bool) {
     use KeyspaceState::{Corrupt, NoSpace, OverQuota, Ready};
@@ -35,6 +42,9 @@ fn serves(state: KeyspaceState) -> (bool, bool) {
 pub(crate) fn effect(keyspace: &Keyspace) -> String {
     let what = match keyspace.state() {
         KeyspaceState::Ready => return String::new(),
+        KeyspaceState::Incomplete if !keyspace.follows.is_empty() => {
+            "it has no copy of its source until a snapshot is loaded"
+        }
         KeyspaceState::Incomplete => "all calls fail until its copy or restore has ended",
         KeyspaceState::Lost => "reads and writes fail, because no replica is left",
         KeyspaceState::Isolated => "reads and writes fail, because its replicas are isolated",
@@ -59,7 +69,7 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
     let quota_bytes = keyspace.settings().quota_bytes();
     vec![
         keyspace.name.clone(),
-        state_name(keyspace.state()).replace('_', " "),
+        shown_state(keyspace),
         reported(keyspace.keys.to_string()),
         reported(keyspace.revision.to_string()),
         reported(text::size(keyspace.size_bytes)),

@@ -226,7 +226,7 @@ pub(super) fn find(
     {
         let text = "keyspace default has no data, because its restore has failed or was cancelled, or it no longer follows its source"
             .to_owned();
-        let remedy = "find the reason with `quorate job list --all`, and repeat the restore. `quorate keyspace create default` creates an empty one";
+        let remedy = "find the reason with `quorate job list --all`, and repeat the restore. `quorate keyspace create default --root-password TEXT` creates an empty one";
         problems.push(
             Problem::new(ProblemKind::LostRange, "restore of default", text, remedy)
                 .of([default.name]),

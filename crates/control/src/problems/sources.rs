@@ -25,11 +25,7 @@ fn problem(job: &Job) -> Option<Problem> {
     let source = record.shown_source();
     let trouble = &record.trouble;
     let (text, remedy) = if record.stage() == Stage::Retiring {
-        let stop = if record.source.keyspace.is_empty() {
-            "stop all its members"
-        } else {
-            "delete that keyspace"
-        };
+        let stop = "stop the members of an etcd, or delete the keyspace in the other cluster";
         (
             format!("keyspace {name} has taken over from {source}: {trouble}"),
             format!("{stop}. See {RUNBOOK}"),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use etcd::replay::Replayed;
-use etcd::{Request, Response};
-use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
+
+use proto::etcdserverpb::alarm_request::AlarmAction;
 
 use super::accounts::{self, Likeness};
 use super::compare::Comparison;
@@ -253,7 +253,8 @@ impl<H: Host> Follower<'_, H> {
         let alarms = self.session.lift_aborted(self.member).await?;
         if let Some(other) = alarms.iter().find(|alarm| Some(alarm.member_id) != own) {
             return Err(Stop::Refused(format!(
-                "the source has the alarm {} of member {:x}: remove its cause, and run `etcdctl alarm disarm` there",
+                "the source has the alarm {} of member {:x}. If another keyspace has taken over from it, follow that one. Otherwise \
+                 remove the cause, and run `etcdctl alarm disarm` there",
                 other.alarm().as_str_name(),
                 other.member_id
             )));
@@ -263,11 +264,10 @@ impl<H: Host> Follower<'_, H> {
                 "another client has lifted the alarm of the source".to_owned(),
             ));
         }
-        let list = Request::Alarm(pb::AlarmRequest::default());
-        match etcd::read(&self.replayer.replica.view(), &list, &etcd::Limits::default())? {
-            Response::Alarm(found) if found.alarms.is_empty() => Ok(()),
-            _ => Err(Stop::Outdated("the replicas of the copy differ".to_owned())),
+        if super::is_frozen(&self.replayer.replica.view())? {
+            return Err(Stop::Outdated("the replicas of the copy differ".to_owned()));
         }
+        Ok(())
     }
 }
 

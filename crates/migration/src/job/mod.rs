@@ -6,10 +6,11 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | `session` | the beginning of a session: alarms, snapshots; the time after the takeover |
+//! | `session` | the beginning of a session: alarms and snapshots |
 //! | `replayer`, `revisions` | the events of the watch |
 //! | `follower` | what is not in the watch; the promotion |
 //! | `leases`, `accounts`, `compare` | the comparisons of both sides |
+//! | `retirement` | the source after the takeover |
 //! | `member` | typed calls to the source |
 //! | `probe` | the check of a source before a job begins |
 
@@ -20,14 +21,16 @@ mod leases;
 mod member;
 mod probe;
 mod replayer;
+mod retirement;
 mod revisions;
 mod session;
 
 use std::time::Duration;
 
-use etcd::Error;
 use etcd::replay::{Accounts, Replay};
+use etcd::{Error, Request, Response};
 use mvcc::View;
+use proto::etcdserverpb as pb;
 
 pub use self::probe::{Probed, probe};
 use self::session::Session;
@@ -156,6 +159,13 @@ pub trait Download {
     /// # Errors
     /// If the snapshot is invalid, or its load fails.
     async fn load(self, epoch: u64) -> Result<(), Stop>;
+}
+
+/// Whether a keyspace has the alarm `CORRUPT`.
+fn is_frozen(view: &View) -> Result<bool, Error> {
+    let list = pb::AlarmRequest { alarm: pb::AlarmType::Corrupt.into(), ..Default::default() };
+    let response = etcd::read(view, &Request::Alarm(list), &etcd::Limits::default())?;
+    Ok(matches!(response, Response::Alarm(found) if !found.alarms.is_empty()))
 }
 
 /// Runs the job. The host drops this future when the catalog no longer assigns the job to its node.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use etcd::Error;
 use etcd::replay::{Replay, Replayed};
-use etcd::{Code, Error};
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 use super::follower::Follower;
 use super::member::{Member, receive};
-use super::{Download as _, Host, Replica as _, Stop};
+use super::{Download as _, Host, Replica as _, Stop, retirement};
 use crate::record::{Action, Change, Follow, Stage};
 use crate::source::CallError;
 use crate::time::until;
@@ -19,13 +19,6 @@ pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The time in which the next chunk of a snapshot must arrive. A Quorate node writes the whole file first.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(3600);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A source is gone if none of its members has answered for this time, which is longer than a restart.
-const GONE_AFTER: Duration = Duration::from_secs(30);
-
-const STILL_FROZEN: &str = "the frozen source still runs, and answers reads with old data";
-const STILL_WRITING: &str =
-    "the source still runs and is not frozen, so it accepts writes that the keyspace never gets";
 
 pub(super) struct Session<'a, H> {
     pub(super) host: &'a H,
@@ -102,7 +95,7 @@ impl<'a, H: Host> Session<'a, H> {
     }
 
     /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.
-    async fn connect(&self) -> Result<Member<'a, H>, CallError> {
+    pub(super) async fn connect(&self) -> Result<Member<'a, H>, CallError> {
         let Follow { source, cluster_id, .. } = &self.record;
         // A failed session takes two epochs.
         let first = usize::from((self.epoch / 2).to_le_bytes()[0]);
@@ -178,37 +171,6 @@ impl<'a, H: Host> Session<'a, H> {
                 .await?;
         }
         drop(replica);
-        let mut shown = if is_forced { "" } else { STILL_FROZEN };
-        self.report(Action::Serve, shown).await?;
-        let mut seen = self.host.now();
-        while self.host.now() < seen + GONE_AFTER {
-            let found = self.former_source().await;
-            if found.is_some() {
-                seen = self.host.now();
-            }
-            if shown != found.unwrap_or_default() {
-                shown = found.unwrap_or_default();
-                self.report(Action::Serve, shown).await?;
-            }
-            self.host.sleep(REPORT_INTERVAL / 2).await;
-        }
-        Ok(self.report(Action::Finish, "").await?)
-    }
-
-    /// What is wrong with the source after the takeover, unless it is gone.
-    async fn former_source(&self) -> Option<&'static str> {
-        let alarms = async { self.connect().await?.alarms().await };
-        match alarms.await {
-            Ok(alarms) if alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt) => {
-                Some(STILL_FROZEN)
-            }
-            Ok(_) => Some(STILL_WRITING),
-            // Its keyspace was deleted.
-            Err(error) if error.has_code(Code::NotFound) => None,
-            Err(CallError::Status { .. }) => {
-                Some("a member of the source still runs, and can answer reads with old data")
-            }
-            Err(CallError::NotSent(_) | CallError::Lost(_)) => None,
-        }
+        retirement::watch_source(self, is_forced).await
     }
 }

@@ -10,6 +10,9 @@ spec:
     {{- include "quorate.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 2379, targetPort: client}
+    {{- range .Values.service.keyspacePorts }}
+    - {name: keyspace-{{ . }}, port: {{ . }}}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -25,6 +25,11 @@ pub(super) async fn run(
     arguments["delete_newer"] = request.delete_newer.into();
     let (handle, _) = administer(context, Some(arguments)).await?;
     let keyspace = find(&handle, selection.keyspace())?.keyspace;
+    if keyspace.follow_job != 0 {
+        let text =
+            format!("keyspace {} follows a source, which decides on its writes", keyspace.name);
+        return Err(etcd::Error::Unsafe(text).into());
+    }
     let open = open(context, &selection).await?;
     let resolved = open.resolve(&keyspace.name, &selection).await?;
     let mut result = restored(&keyspace.name, &resolved);
