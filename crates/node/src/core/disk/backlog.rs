@@ -197,6 +197,10 @@ impl<E: Engine> Shard<E> {
         let repeated = self.refused.take_if(|(at, _)| *at <= now);
         self.shared.output.tasks.extend(repeated.map(|(_, task)| task));
         if self.backlog.busy.is_empty() {
+            // A split adds its range to the round. With one split after the other, `freeze` would never find the round complete.
+            if self.backlog.round.is_empty() && self.has_resize_to_apply() {
+                self.next_round(now);
+            }
             self.schedule_resize()?;
         }
         let has_time =

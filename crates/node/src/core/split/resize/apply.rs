@@ -145,6 +145,10 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
+    pub(in crate::core) fn has_resize_to_apply(&self) -> bool {
+        !self.shared.resizing.applying.is_empty()
+    }
+
     /// Continues the old range after the write.
     fn resized(&mut self, now: Duration, range: RangeId, done: Done) -> Result<(), Fatal> {
         let Some(group) = self.groups.get_mut(range) else { return Ok(()) };
