@@ -3,18 +3,20 @@
 //! A promotion needs no agreement of the gates. A write that meets the alarm has had no effect, so its gate holds it until the catalog
 //! shows the takeover or the abort. The gate does not use the copy, so it also works while that is replaced.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::Error;
-use futures_util::lock::Mutex;
+use proto::etcdserverpb::RangeRequest;
+use proto::method::{auth, kv};
 use proto::quoratepb::Source;
 
-use crate::record::{Position, Stage};
-use crate::source::{CallError, Connection, Credentials, Dialer};
+use crate::link::{AnyResponse, Link};
+use crate::record::{Follow, Position, Stage};
+use crate::source::{self, CallError, Connection, Credentials, Dialer, Head};
 use crate::time::{Clock, until};
 
 /// For how long a call searches a member of the source that serves it, and the pause after it has tried all.
@@ -23,6 +25,9 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// For how long a call waits for the end of a freeze.
 const HOLD_MAX: Duration = Duration::from_secs(30);
+
+/// A longer header could make the source close the connection, which other clients use, too.
+const TOKEN_BYTES_MAX: usize = 8 << 10;
 
 /// A token that no server has issued.
 const NO_TOKEN: &[u8] = b"anonymous";
@@ -60,27 +65,30 @@ pub struct Gate<O> {
     /// Where the gate learns of the promotion.
     pub observer: O,
     dialer: Arc<dyn Dialer>,
-    source: Source,
-    connection: RefCell<Option<Rc<dyn Connection>>>,
-    /// The number of the endpoint to try next. Its lock lets one call connect at a time.
-    next_endpoint: Mutex<usize>,
+    /// Only its source and the id of that cluster are current.
+    record: Follow,
+    /// A member can limit the streams of a connection, so those that last must not keep the others out.
+    for_lasting: Link,
+    for_others: Link,
     has_refused_no_token: Cell<bool>,
 }
 
 impl<O: Observer> Gate<O> {
-    /// The memory that a call can take without being read.
-    pub const WINDOW_BYTES: u32 = 256 << 10;
-
     /// A gate that begins with the endpoint that `seed` selects. The source must have one.
-    pub fn new(observer: O, dialer: Arc<dyn Dialer>, source: Source, seed: u16) -> Self {
+    pub fn new(observer: O, dialer: Arc<dyn Dialer>, record: Follow, seed: u16) -> Self {
         Self {
             observer,
             dialer,
-            source,
-            connection: RefCell::default(),
-            next_endpoint: Mutex::new(seed.into()),
+            record,
+            for_lasting: Link::new(seed.into()),
+            for_others: Link::new(seed.into()),
             has_refused_no_token: Cell::new(false),
         }
+    }
+
+    /// Where it passes calls to.
+    pub fn source(&self) -> &Source {
+        &self.record.source
     }
 
     /// Makes a call of a client with this `token` at the source, by calling `send` once or several times. Returns `None` if the keyspace
@@ -154,7 +162,8 @@ impl<O: Observer> Gate<O> {
     /// A call on this connection has failed. If its member is the reason, later calls use another one.
     pub fn failed(&self, connection: &Rc<dyn Connection>, error: &CallError) {
         if error.is_of_member() {
-            self.connection.borrow_mut().take_if(|current| Rc::ptr_eq(current, connection));
+            self.for_lasting.give_up(connection);
+            self.for_others.give_up(connection);
         }
     }
 
@@ -180,11 +189,15 @@ impl<O: Observer> Gate<O> {
     ) -> Result<T, CallError> {
         let deadline = self.observer.now() + SEARCH_MAX;
         let token = token.filter(|token| !token.is_empty());
+        if token.is_some_and(|token| token.len() > TOKEN_BYTES_MAX) {
+            return Err(Error::InvalidAuthToken.into());
+        }
+        let link = if kind == CallKind::Lasting { &self.for_lasting } else { &self.for_others };
         let mut failures: usize = 0;
         loop {
             let credentials = self.credentials(kind, token);
             let has_no_token = token.is_none() && credentials != Credentials::Anonymous;
-            let error = match self.connect().await {
+            let error = match link.connect(&self.observer, &*self.dialer, &self.record).await {
                 Err(error) => error,
                 Ok(connection) => match send(&connection, credentials).await {
                     Ok(response) => return Ok(response),
@@ -204,7 +217,7 @@ impl<O: Observer> Gate<O> {
                 return Err(error);
             }
             failures += 1;
-            if failures.is_multiple_of(self.source.endpoints.len()) {
+            if failures.is_multiple_of(self.source().endpoints.len()) {
                 self.observer.sleep(SEARCH_PAUSE).await;
             }
         }
@@ -214,7 +227,7 @@ impl<O: Observer> Gate<O> {
     /// token instead, as long as the source ignores it: recent versions do that while authentication is disabled.
     fn credentials(&self, kind: CallKind, token: Option<&[u8]>) -> Credentials {
         let is_frequent = matches!(kind, CallKind::Read | CallKind::Write);
-        let has_certificate = !self.source.cert_file.is_empty();
+        let has_certificate = !self.source().cert_file.is_empty();
         match token {
             Some(token) => Credentials::Token(Bytes::copy_from_slice(token)),
             None if is_frequent && has_certificate && !self.has_refused_no_token.get() => {
@@ -224,22 +237,43 @@ impl<O: Observer> Gate<O> {
         }
     }
 
-    async fn connect(&self) -> Result<Rc<dyn Connection>, CallError> {
-        let open = || self.connection.borrow().clone().filter(|current| !current.is_closed());
-        if let Some(connection) = open() {
-            return Ok(connection);
+    /// M7. Old versions of etcd serve some methods without a user, and rely on TLS to keep strangers out. So before such a call gets the
+    /// node's certificate, a read shows whether the source knows its caller.
+    ///
+    /// # Errors
+    /// If it does not, or cannot be asked.
+    pub async fn check_caller(
+        &self,
+        connection: &dyn Connection,
+        head: &Head,
+    ) -> Result<(), CallError> {
+        let checks_itself =
+            [kv::RANGE, kv::PUT, kv::DELETE_RANGE, kv::TXN, auth::AUTHENTICATE, auth::STATUS];
+        if self.source().cert_file.is_empty() || checks_itself.contains(&head.path) {
+            return Ok(());
         }
-        let turn = until(self.observer.sleep(SEARCH_MAX), self.next_endpoint.lock()).await;
-        let mut next =
-            turn.ok_or_else(|| CallError::NotSent("no member accepts a connection".to_owned()))?;
-        if let Some(connection) = open() {
-            return Ok(connection);
+        let read = RangeRequest { serializable: true, ..source::smallest_read() };
+        match source::unary::<()>(connection, Head { path: kv::RANGE, ..head.clone() }, &read).await
+        {
+            Err(error)
+                if error.is(&Error::PermissionDenied) || error.is(&Error::AuthOldRevision) =>
+            {
+                Ok(())
+            }
+            Err(CallError::Lost(reason)) => Err(CallError::NotSent(reason)),
+            outcome => outcome,
         }
-        *next += 1;
-        let endpoint = &self.source.endpoints[*next % self.source.endpoints.len()];
-        let connection = self.dialer.connect(&self.source, endpoint, Self::WINDOW_BYTES).await?;
-        self.connection.replace(Some(Rc::clone(&connection)));
-        Ok(connection)
+    }
+
+    /// Checks a response that begins with a header, before its client receives it.
+    ///
+    /// # Errors
+    /// If it is from another cluster than the source.
+    pub fn check_response(&self, response: &Bytes) -> Result<(), CallError> {
+        if source::decode::<AnyResponse>(response)?.is_of_other_cluster(&self.record) {
+            return Err(CallError::Lost("another cluster has answered".to_owned()));
+        }
+        Ok(())
     }
 }
 

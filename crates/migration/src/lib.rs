@@ -25,7 +25,7 @@
 //! | M4 | Under the alarm, the copy reaches the revision, leases, users and compaction of the source. Only then does the job record the takeover. | No acknowledged write may be missing. |
 //! | M5 | A gate confirms the stage with a read index after a call has arrived, and before it passes the call on. | A frozen source still answers reads. If the takeover comes later, its state was current at some moment of the call. |
 //! | M6 | A gate repeats a write only if the source has certainly not applied it. | etcd's requests have no ids. |
-//! | M7 | A call without a token never has the identity of the node's certificate. | That may be the user that copies. |
+//! | M7 | A call without a valid token never has the identity or the access of the node's certificate. | That may name the user that copies. |
 //!
 //! # Caveats
 //!
@@ -37,10 +37,12 @@
 mod gate;
 pub mod handover;
 pub mod job;
+mod link;
 mod record;
 pub mod source;
 mod time;
 
 pub use gate::{CallKind, Gate, Observer};
+pub use link::WINDOW_BYTES;
 pub use record::{Action, Change, Follow, Position, Stage};
 pub use time::Clock;

@@ -112,7 +112,7 @@ pub struct Follow {
     /// The number of promotions that have begun.
     #[prost(uint64, tag = "13")]
     pub promotions: u64,
-    /// The source has lost writes that the copy has. So the job copies nothing any more.
+    /// The source has another history than the copy. So the job copies nothing any more.
     #[prost(bool, tag = "14")]
     pub is_halted: bool,
 }
@@ -273,6 +273,10 @@ impl Follow {
                 self.trouble = text;
             }
             (Action::Retry | Action::GiveUp | Action::Halt, _) => {
+                if change.source_revision > self.source_revision {
+                    self.revision = change.revision;
+                    self.source_revision = change.source_revision;
+                }
                 self.is_halted |= action == Action::Halt;
                 self.trouble.clone_from(&text);
                 self.fail(text, action != Action::Retry);

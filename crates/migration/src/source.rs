@@ -7,6 +7,7 @@ use bytes::Bytes;
 use etcd::{Code, Effect, Error};
 pub use futures_util::future::LocalBoxFuture;
 use prost::Message;
+use proto::etcdserverpb as pb;
 use proto::quoratepb::Source;
 
 /// The size of the prefix of a response: a flag and the length.
@@ -148,4 +149,42 @@ pub fn decode<M: Message + Default>(response: &Bytes) -> Result<M, CallError> {
 #[must_use]
 pub fn ended() -> CallError {
     CallError::Lost("it has ended the call".to_owned())
+}
+
+/// The maximum size of a response. Its decoded form can be six times as large.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+/// The lowest key, which also stands for "no end".
+pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
+
+/// The next response of a call.
+pub(crate) async fn receive<M: Message + Default>(
+    responses: &mut dyn Responses,
+) -> Result<Option<M>, CallError> {
+    let Some(len) = responses.next_len().await? else { return Ok(None) };
+    if len > RESPONSE_BYTES_MAX {
+        let message = format!("a response with more than {RESPONSE_BYTES_MAX} bytes");
+        return Err(CallError::Status {
+            code: Code::ResourceExhausted,
+            message,
+            is_without_effect: false,
+        });
+    }
+    responses.next().await?.as_ref().map(decode).transpose()
+}
+
+/// The cheapest read that checks its caller.
+pub(crate) fn smallest_read() -> pb::RangeRequest {
+    pb::RangeRequest { key: FIRST_KEY, count_only: true, ..Default::default() }
+}
+
+/// Makes a call with one request and one response.
+pub(crate) async fn unary<A: Message + Default>(
+    connection: &dyn Connection,
+    head: Head,
+    request: &impl Message,
+) -> Result<A, CallError> {
+    let mut responses = connection.call(head, request.encode_to_vec().into());
+    let response = receive(&mut *responses).await?.ok_or_else(ended)?;
+    responses.next_len().await.map(|_| response)
 }

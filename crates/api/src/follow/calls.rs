@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use etcd::{Code, Error};
-use migration::CallKind;
 use migration::source::{self, CallError, Connection, Credentials, Head, Responses};
+use migration::{CallKind, WINDOW_BYTES};
 use proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction};
 
 use super::gates::SourceGate;
@@ -69,10 +69,21 @@ impl SourceCall<'_> {
         Head { path: self.context.call.path(), credentials, requires_leader: true, timeout: None }
     }
 
+    async fn begin(
+        &self,
+        connection: &dyn Connection,
+        credentials: Credentials,
+        request: &Bytes,
+    ) -> Result<Box<dyn Responses>, CallError> {
+        let head = self.head(credentials);
+        self.gate.check_caller(connection, &head).await?;
+        Ok(connection.call(head, request.clone()))
+    }
+
     /// Waits until the client can take a response. The source keeps sending meanwhile.
     pub(crate) async fn writable(&self, out: &dyn ResponseStream) {
         let charged = async {
-            let _window = self.context.client().account.charge(SourceGate::WINDOW_BYTES as usize);
+            let _window = self.context.client().account.charge(WINDOW_BYTES as usize);
             std::future::pending().await
         };
         tokio::select! {
@@ -91,7 +102,7 @@ impl SourceCall<'_> {
         let mut meter = Meter::default();
         if bytes >= RESERVED_BYTES_MIN {
             let account = &self.context.client().account;
-            let _window = account.charge(bytes.min(SourceGate::WINDOW_BYTES as usize));
+            let _window = account.charge(bytes.min(WINDOW_BYTES as usize));
             let reserved =
                 Meter::reserved(account, bytes, self.context.api.config.memory_wait_max).await;
             // The source has already executed the call.
@@ -109,8 +120,9 @@ impl SourceCall<'_> {
         let context = self.context;
         context.enter(Phase::OtherNode);
         let send = async |connection: &Rc<dyn Connection>, credentials| {
-            let mut responses = connection.call(self.head(credentials), request.clone());
+            let mut responses = self.begin(&**connection, credentials, request).await?;
             let response = self.receive(&mut *responses).await?.ok_or_else(source::ended)?;
+            self.gate.check_response(&response)?;
             responses.next_len().await.map(|_| response)
         };
         let Some(response) =
@@ -141,7 +153,7 @@ impl SourceCall<'_> {
             if has_sent.get() && !is_observer {
                 return Err(source::ended());
             }
-            let mut responses = connection.call(self.head(credentials), request.clone());
+            let mut responses = self.begin(&**connection, credentials, request).await?;
             let out = open();
             while let Some(response) = self.receive(&mut *responses).await? {
                 has_sent.set(true);

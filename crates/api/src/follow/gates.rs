@@ -10,7 +10,6 @@ use migration::source::CallError;
 use migration::{Gate, Observer, Position, Stage};
 use mvcc::View;
 use node::Handle;
-use proto::quoratepb::Source;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -26,7 +25,6 @@ pub(crate) struct JobObserver {
     /// Its calls share their read indexes.
     system: Rc<Keyspace>,
     job: u64,
-    source: Source,
     /// The id of the keyspace, if a deleted one had its name.
     pub(crate) reused_name_of: Option<KeyspaceId>,
     /// `None` if the keyspace was given up.
@@ -70,7 +68,6 @@ impl JobObserver {
             catalog: system.node.clone(),
             system: Rc::clone(system),
             job,
-            source: follow.record.source.clone(),
             reused_name_of: reuses_name.then_some(KeyspaceId(follow.keyspace)),
             position,
             task: task.abort_handle(),
@@ -153,7 +150,7 @@ impl Gates {
             let source = &follow.record.source;
             let known = self.by_keyspace.borrow().get(&job.keyspace).cloned();
             let gate = match known
-                .filter(|gate| gate.observer.job == job.id && gate.observer.source == *source)
+                .filter(|gate| gate.observer.job == job.id && gate.source() == source)
             {
                 Some(gate) => gate,
                 None => {
@@ -163,7 +160,7 @@ impl Gates {
                     Rc::new(Gate::new(
                         observer,
                         super::dialer(&system.config)?,
-                        source.clone(),
+                        follow.record.clone(),
                         seed,
                     ))
                 }

@@ -268,9 +268,10 @@ pub(crate) async fn promote(
     request: pb::FollowEndRequest,
 ) -> Result<pb::Job, Failure> {
     let followed = Followed::find(&context, &request).await?;
-    let record = &followed.record;
-    let is_untried = record.stage() < Stage::Promoted && record.failure.is_empty();
-    if request.force && is_untried && followed.has_source(&context).await {
+    if request.force
+        && followed.record.stage() < Stage::Promoted
+        && followed.has_source(&context).await
+    {
         return Err(refused(
             "the source works, so --force would lose its last writes: promote without it, or stop the source first",
         ));

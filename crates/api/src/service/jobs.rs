@@ -34,6 +34,15 @@ pub(crate) async fn cancel(
     pb::JobCancelRequest { id }: pb::JobCancelRequest,
 ) -> Result<pb::Done, Failure> {
     let (handle, caller) = administer(&context, Some(json!({ "job": id }))).await?;
+    if let Some(job) = handle.view().job(id)?.filter(|job| job.state() == JobState::Running)
+        && job.follow().is_some()
+    {
+        let text = format!(
+            "that would delete what may be the last copy of a source: use `quorate keyspace unfollow {}`",
+            job.keyspace
+        );
+        return Err(etcd::Error::Unsafe(text).into());
+    }
     let request = JobChange::new(JobAction::Cancel, id).into();
     handle.execute_as(Command { caller, request }).await?;
     Ok(pb::Done {})

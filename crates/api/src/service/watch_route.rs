@@ -240,6 +240,7 @@ impl Session<'_> {
             }
             loop {
                 let request = self.inbox.first().await;
+                watch_source::check_token(self.context, &request)?;
                 call.writable().await;
                 while self.bookmarks.borrow().is_full() {
                     answered.notified().await;
@@ -277,7 +278,7 @@ impl Session<'_> {
         tokio::select! {
             biased;
             outcome = responses => outcome,
-            never = requests => never,
+            failed = requests => failed,
         }
     }
 }

@@ -10,10 +10,12 @@ use migration::handover::Handover;
 use migration::source::{self, CallError, Connection, Requests, Responses};
 use migration::{CallKind, Clock as _};
 use prost::Message as _;
+use proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
 use tokio::sync::Notify;
 
 use super::watch_route::Session;
 use crate::attribution::connections::CountedWatches;
+use crate::context::Context;
 use crate::failure::Failure;
 use crate::follow::calls::SourceCall;
 
@@ -55,6 +57,19 @@ pub(super) async fn serve(session: &Session<'_>, call: SourceCall<'_>) -> Result
     }
     context.api.metrics.continued_streams.inc();
     Ok(gate.served().await?)
+}
+
+/// After the takeover, the token of a stream is invalid. Its watches continue. But etcd's clients would only get a refusal for each new
+/// one, because they log in when they open a stream. So the first new watch ends the stream.
+pub(super) fn check_token(context: &Context, request: &WatchRequest) -> Result<(), Failure> {
+    let has_old_token = context.at_source().is_some_and(|call| call.token().is_some());
+    if has_old_token && matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
+        return Err(Failure::new(
+            Code::Unavailable,
+            "quorate: the keyspace has taken over from its source: log in again",
+        ));
+    }
+    Ok(())
 }
 
 /// etcd's clients give up a watch after "no leader". But another member, or another node, may have one.
@@ -100,6 +115,7 @@ impl Relay<'_> {
             self.handover.arriving();
             self.call.writable(out).await;
             let message = self.call.receive(responses).await?.ok_or_else(source::ended)?;
+            self.call.gate.check_response(&message)?;
             let response = source::decode(&message)?;
             if self.handover.received(self.call.gate.observer.now(), &response) {
                 let mut bookmarks = bookmarks.borrow_mut();

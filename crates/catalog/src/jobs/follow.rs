@@ -214,12 +214,15 @@ pub(super) fn next_step(
     };
     // Clients wait during a freeze. Otherwise a short silence must not interrupt a snapshot.
     let failed = if record.position.may_be_frozen { Health::Silent } else { Health::Down };
-    let suitable = nodes.iter().filter(is_suitable);
-    if !suitable.clone().any(|node| node.id == record.node && node.health < failed) {
+    // A node without a replica can still lift an alarm, and report the trouble.
+    let has_suitable = nodes.iter().filter(is_suitable).any(|node| node.health < failed);
+    let candidates =
+        nodes.iter().filter(|node| is_suitable(node) || (needs_replica && !has_suitable));
+    if !candidates.clone().any(|node| node.id == record.node && node.health < failed) {
         // The last part spreads the jobs without a copy.
         let spread = |node: &Node| node.id.wrapping_mul(2 * keyspace.id + 1);
         let rank = |node: &&Node| (node.id != placement.leader, node.health, spread(node));
-        match suitable.filter(|node| node.is_up()).min_by_key(rank) {
+        match candidates.filter(|node| node.is_up()).min_by_key(rank) {
             Some(node) => record.assign(node.id),
             None => {
                 return Ok(Step::Continues(format!(

@@ -36,8 +36,8 @@ pub(crate) enum JobCommand {
     },
     /// End a running job
     #[command(after_help = "\
-Cancelling a copy, a restore or a migration deletes its keyspace. Cancelling a replacement keeps the
-members as they are now. Recoveries and repairs cannot be cancelled.")]
+Cancelling a copy or a restore deletes the incomplete keyspace. Cancelling a replacement keeps the
+members as they are now. Recoveries and repairs cannot be cancelled. `quorate keyspace unfollow` ends a migration.")]
     Cancel {
         /// Its id, from `quorate job list`
         id: u64,

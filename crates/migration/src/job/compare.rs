@@ -13,7 +13,8 @@ use proto::method::kv;
 use proto::mvccpb::KeyValue;
 
 use super::Stop;
-use super::member::{FIRST_KEY, Member};
+use super::member::Member;
+use crate::source::FIRST_KEY;
 use crate::time::Clock;
 
 /// A page ends after this number of keys, or this size.
@@ -70,6 +71,28 @@ impl Comparison {
         self.next = end;
         Ok(true)
     }
+}
+
+/// Requires that the source has made the last change of the copy, too, unless it has compacted that revision.
+pub(super) async fn last_change(member: &Member<'_, impl Clock>, copy: View) -> Result<(), Stop> {
+    let revision = copy.revision();
+    let last = copy
+        .events(revision..=revision)
+        .and_then(|mut commits| commits.next().transpose())
+        .map_err(Error::from)?;
+    let Some(key) = last.and_then(|commit| Some(commit.changes.first()?.key.clone())) else {
+        return Ok(());
+    };
+    let own = copy.get(&key, revision).map_err(Error::from)?.map(|record| record.encoded);
+    let request = pb::RangeRequest { key: key.clone(), revision: revision.0, ..Default::default() };
+    let theirs = match member.call::<pb::RangeResponse>(kv::RANGE, &request).await {
+        Err(error) if error.is(&Error::Compacted) => return Ok(()),
+        response => response?.kvs.first().map(|kv| Bytes::from(kv.encode_to_vec())),
+    };
+    if own == theirs {
+        return Ok(());
+    }
+    Err(Stop::Replaced(format!("the key {} differs at revision {}", shown_key(&key), revision.0)))
 }
 
 /// The keys from `start` on, and the first key after them.

@@ -52,7 +52,7 @@ impl<H: Host> Follower<'_, H> {
     ) -> Result<(), Stop> {
         let (requests, mut responses) = member.watch();
         let replayer =
-            &Replayer { replica, epoch: session.epoch, requests, may_have_gaps: member.is_quorate };
+            &Replayer { replica, epoch: session.epoch, requests, is_quorate: member.is_quorate };
         let mut follower =
             Follower { session, host: session.host, member, replayer, leases: Leases::default() };
         // A copy above its quota can replay nothing before this.
@@ -62,13 +62,19 @@ impl<H: Host> Follower<'_, H> {
             Box::pin(follower.follow()).await?;
             Box::pin(follower.promote()).await
         };
-        race(steps, replayer.run(&mut *responses)).await
+        race(steps, replayer.run(&mut *responses, &session.findings.needs_fragments)).await
     }
 
     async fn source_revision(&self) -> Result<i64, Stop> {
         let own = self.replayer.revision();
         let revision = self.member.revision().await?;
         if own <= revision {
+            // No report may hide a bump of the source from the next session.
+            if revision.abs_diff(own) > etcd::REVISION_BUMP / 2 {
+                return Err(Stop::raised(own, revision));
+            }
+            self.session.findings.revision.set(own);
+            self.session.findings.source_revision.set(revision);
             return Ok(revision);
         }
         // A recovery of this cluster bumps the revision of the copy.
@@ -76,7 +82,7 @@ impl<H: Host> Follower<'_, H> {
         if view.compacted().0 == own && own.abs_diff(revision) > etcd::REVISION_BUMP / 2 {
             return Err(Stop::Outdated("the copy was recovered".to_owned()));
         }
-        Err(Stop::WentBack { from: own, to: revision })
+        Err(Stop::went_back(own, revision))
     }
 
     /// Returns when the copy keeps up, and a promotion is requested.

@@ -14,7 +14,9 @@ use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use proto::method::{auth, kv, maintenance, watch};
 use proto::quoratepb::Source;
 
-use crate::source::{self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses};
+use crate::source::{
+    self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses, smallest_read,
+};
 use crate::time::{Clock, until};
 
 /// The time limit of a call. That of etcd itself is 7 s.
@@ -25,25 +27,6 @@ const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The size of the events that arrive while the copy writes the previous ones.
 const WINDOW_BYTES: u32 = 4 << 20;
-
-/// The maximum size of a response. The job asks for fragments and for small pages.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
-
-/// The lowest key, which also stands for "no end".
-pub(super) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
-
-/// The next response of a call.
-pub(super) async fn receive<M: Message + Default>(
-    responses: &mut dyn Responses,
-) -> Result<Option<M>, CallError> {
-    let Some(len) = responses.next_len().await? else { return Ok(None) };
-    if len > RESPONSE_BYTES_MAX {
-        return Err(CallError::Lost(format!(
-            "a response has more than {RESPONSE_BYTES_MAX} bytes"
-        )));
-    }
-    responses.next().await?.as_ref().map(source::decode).transpose()
-}
 
 /// A connection with the identity of the user that copies.
 pub(super) struct Member<'a, C> {
@@ -131,11 +114,7 @@ impl<'a, C: Clock> Member<'a, C> {
         request: &impl Message,
     ) -> Result<A, CallError> {
         let head = Head { credentials, timeout: Some(CALL_TIMEOUT), ..self.head(path) };
-        let mut responses = self.connection.call(head, request.encode_to_vec().into());
-        let exchange = async {
-            let response = receive(&mut *responses).await?.ok_or_else(source::ended)?;
-            responses.next_len().await.map(|_| response)
-        };
+        let exchange = source::unary(&*self.connection, head, request);
         let late = || CallError::Lost(format!("{path} has taken more than {CALL_TIMEOUT:?}"));
         until(self.clock.sleep(CALL_TIMEOUT), exchange).await.ok_or_else(late)?
     }
@@ -202,8 +181,4 @@ impl<'a, C: Clock> Member<'a, C> {
         };
         self.call::<pb::AlarmResponse>(maintenance::ALARM, &request).await.map(drop)
     }
-}
-
-fn smallest_read() -> pb::RangeRequest {
-    pb::RangeRequest { key: FIRST_KEY, count_only: true, ..Default::default() }
 }

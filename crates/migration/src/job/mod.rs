@@ -25,6 +25,7 @@ mod retirement;
 mod revisions;
 mod session;
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use etcd::replay::{Accounts, Replay};
@@ -54,17 +55,32 @@ pub enum Stop {
     /// Only a new snapshot can bring the copy up to date.
     #[error("{0}, so the job copies a new snapshot")]
     Outdated(String),
-    /// The source has lost writes.
+    /// The source was restored or rebuilt, so the copy may have the last of its former data.
     #[error(
-        "the source has gone back from revision {from} to {to}, so the copy stays as it is: keep it with `quorate keyspace promote \
-         --force`, or drop it with `quorate keyspace unfollow --force`"
+        "the source has another history now ({0}), so the copy stays as it is: keep it with `quorate keyspace promote --force`, or drop \
+         it with `quorate keyspace unfollow --force`"
     )]
-    WentBack {
-        /// The revision that it has had.
-        from: i64,
-        /// The revision that it has.
-        to: i64,
-    },
+    Replaced(String),
+}
+
+impl Stop {
+    fn raised(from: i64, to: i64) -> Self {
+        Self::Replaced(format!("its revision was raised from {from} to {to}"))
+    }
+
+    fn went_back(from: i64, to: i64) -> Self {
+        Self::Replaced(format!("it has gone back from revision {from} to {to}"))
+    }
+}
+
+/// What a session leaves to the next ones on its node. Another node finds it out again.
+#[derive(Default)]
+struct Findings {
+    needs_snapshot: Cell<bool>,
+    needs_fragments: Cell<bool>,
+    /// The revisions of the copy and of the source at their last contact.
+    revision: Cell<i64>,
+    source_revision: Cell<i64>,
 }
 
 impl From<CallError> for Stop {
@@ -171,24 +187,30 @@ fn is_frozen(view: &View) -> Result<bool, Error> {
 /// Runs the job. The host drops this future when the catalog no longer assigns the job to its node.
 pub async fn run(host: &impl Host) -> std::convert::Infallible {
     let mut pause = PAUSE_MIN;
-    let mut needs_snapshot = false;
+    let findings = &Findings::default();
     loop {
         let began = host.now();
         let claim = Change { node: host.node(), ..Action::Claim.into() };
         if let Ok(epoch) = host.change(claim).await {
             let record = host.record(|record| record.epoch >= epoch).await;
-            let session = Session { host, epoch, record };
+            let session = Session { host, epoch, record, findings };
             let deposed = host.record(|record| record.epoch != epoch);
-            if let Some(Err(stop)) =
-                until(deposed, Box::pin(session.run(&mut needs_snapshot))).await
-            {
-                needs_snapshot |= matches!(stop, Stop::Outdated(_));
+            if let Some(Err(stop)) = until(deposed, Box::pin(session.run())).await {
+                if let Stop::Outdated(_) = stop {
+                    findings.needs_snapshot.set(true);
+                }
                 let action = match stop {
                     Stop::Failed(_) | Stop::Outdated(_) => Action::Retry,
                     Stop::Refused(_) => Action::GiveUp,
-                    Stop::WentBack { .. } => Action::Halt,
+                    Stop::Replaced(_) => Action::Halt,
                 };
-                let _next_claim_also_aborts = session.report(action, stop.to_string()).await;
+                let report = Change {
+                    text: stop.to_string(),
+                    revision: findings.revision.take(),
+                    source_revision: findings.source_revision.take(),
+                    ..action.into()
+                };
+                let _next_claim_also_aborts = session.change(report).await;
             }
         }
         // Clients wait while the source is frozen, and after the takeover.

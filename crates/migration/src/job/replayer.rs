@@ -1,19 +1,19 @@
 //! Watches all keys of the source, and writes each revision to the copy.
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use etcd::Error;
 use etcd::replay::{Replay, Replayed};
+use etcd::{Code, Error};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use proto::etcdserverpb::WatchCreateRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
 
-use super::member::{FIRST_KEY, receive};
 use super::revisions::{Revisions, TOO_LARGE};
 use super::{Replica, Stop};
 use crate::handover::{encoded, progress_request};
-use crate::source::{self, Requests, Responses};
+use crate::source::{self, FIRST_KEY, Requests, Responses, receive};
 use crate::time::Clock;
 
 /// The number of revisions in flight. They share the syncs of the log.
@@ -29,7 +29,7 @@ pub(super) struct Replayer<'a, R> {
     pub(super) epoch: u64,
     /// Those of the watch.
     pub(super) requests: Box<dyn Requests>,
-    pub(super) may_have_gaps: bool,
+    pub(super) is_quorate: bool,
 }
 
 impl<R: Replica> Replayer<'_, R> {
@@ -42,22 +42,29 @@ impl<R: Replica> Replayer<'_, R> {
     }
 
     /// Replays the events until something fails.
-    pub(super) async fn run(&self, responses: &mut dyn Responses) -> Result<(), Stop> {
+    pub(super) async fn run(
+        &self,
+        responses: &mut dyn Responses,
+        needs_fragments: &Cell<bool>,
+    ) -> Result<(), Stop> {
         // Before 3.5.16, etcd omits the deletions of its compacted revision. So the watch begins one revision early, and fails instead.
         let start_revision = self.revision();
         let watch = WatchCreateRequest {
             key: FIRST_KEY,
             range_end: FIRST_KEY,
             start_revision,
-            fragment: true,
+            // etcd needs minutes to divide 100,000 small events. So it does that only after a response that was too large.
+            fragment: needs_fragments.take() || self.is_quorate,
             ..Default::default()
         };
         self.requests.send(encoded(RequestUnion::CreateRequest(watch))).await;
-        let mut revisions = Revisions::new(start_revision, self.may_have_gaps);
+        let mut revisions = Revisions::new(start_revision, self.is_quorate);
         loop {
             let mut read = receive(responses).await;
             // What has arrived before a failure may be the last that a lost source has sent.
             let outcome = loop {
+                needs_fragments
+                    .set(read.as_ref().is_err_and(|error| error.has_code(Code::ResourceExhausted)));
                 let response = read.and_then(|response| response.ok_or_else(source::ended));
                 let pushed =
                     response.map_err(Stop::from).and_then(|response| revisions.push(response));
@@ -96,7 +103,8 @@ impl<R: Replica> Replayer<'_, R> {
     pub(super) async fn reach(&self, clock: &impl Clock, revision: i64) {
         let mut pause = POLL_MIN;
         while self.revision() < revision {
-            if self.may_have_gaps && pause == POLL_MAX {
+            // Its last revisions may have no events.
+            if self.is_quorate && pause == POLL_MAX {
                 self.requests.send(progress_request()).await;
             }
             clock.sleep(pause).await;

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use etcd::Error;
 use etcd::replay::{Replay, Replayed};
+use mvcc::View;
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 use super::follower::Follower;
-use super::member::{Member, receive};
-use super::{Download as _, Host, Replica as _, Stop, retirement};
+use super::member::Member;
+use super::{Download as _, Findings, Host, Replica as _, Stop, compare, retirement};
 use crate::record::{Action, Change, Follow, Stage};
-use crate::source::CallError;
+use crate::source::{CallError, receive};
 use crate::time::until;
 
 /// How often a session reports its progress. All nodes write each report.
@@ -25,11 +26,12 @@ pub(super) struct Session<'a, H> {
     pub(super) epoch: u64,
     /// The record at the beginning of the session, or later.
     pub(super) record: Follow,
+    pub(super) findings: &'a Findings,
 }
 
 impl<'a, H: Host> Session<'a, H> {
     /// Succeeds when the job is done, or when a new session must continue with a new copy.
-    pub(super) async fn run(&self, needs_snapshot: &mut bool) -> Result<(), Stop> {
+    pub(super) async fn run(&self) -> Result<(), Stop> {
         if self.record.stage() >= Stage::Promoted {
             return self.serve(self.record.position.last_revision.is_none()).await;
         }
@@ -54,19 +56,16 @@ impl<'a, H: Host> Session<'a, H> {
             return Ok(());
         }
 
-        // 2. A source that was rebuilt after a disaster must not replace the last copy of its data.
-        let revision = member.revision().await?;
-        if revision < self.record.source_revision {
-            return Err(Stop::WentBack { from: self.record.source_revision, to: revision });
-        }
-
-        // 3. Afterwards no earlier session can write to the copy, and the view has all that they have written.
+        // 2. Afterwards no earlier session can write to the copy, and the view has all that they have written.
         let replica = self.host.replica().await?;
         if let Some(replica) = &replica {
             replica.replay(Replay { epoch: self.epoch, change: None }).await?;
         }
+
+        // 3. A source that was rebuilt after a disaster must not replace the last copy of its data.
+        self.check_history(&member, replica.as_ref().map(|replica| replica.view())).await?;
         match replica {
-            Some(replica) if !*needs_snapshot => {
+            Some(replica) if !self.findings.needs_snapshot.get() => {
                 Box::pin(Follower::run(self, &member, &replica)).await?;
                 drop(replica);
                 self.serve(false).await
@@ -76,7 +75,7 @@ impl<'a, H: Host> Session<'a, H> {
                 let snapshot = self.download(&member).await?;
                 self.report(Action::Describe, "loading the snapshot").await?;
                 snapshot.load(self.epoch).await?;
-                *needs_snapshot = false;
+                self.findings.needs_snapshot.set(false);
                 Ok(())
             }
         }
@@ -92,6 +91,24 @@ impl<'a, H: Host> Session<'a, H> {
 
     pub(super) async fn change(&self, change: Change) -> Result<(), Error> {
         self.host.change(Change { epoch: self.epoch, ..change }).await.map(drop)
+    }
+
+    /// Requires that the source continues the history of the copy, as far as that can be seen.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn check_history(&self, member: &Member<'_, H>, copy: Option<View>) -> Result<(), Stop> {
+        let known = self.record.source_revision;
+        let revision = member.revision().await?;
+        if revision < known {
+            return Err(Stop::went_back(known, revision));
+        }
+        // broken FollowsRebuiltSource: return Ok(());
+        if known > 0 && revision.abs_diff(known) > etcd::REVISION_BUMP / 2 {
+            return Err(Stop::raised(known, revision));
+        }
+        match copy.filter(|copy| copy.revision().0 <= revision) {
+            Some(copy) => compare::last_change(member, copy).await,
+            None => Ok(()),
+        }
     }
 
     /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.

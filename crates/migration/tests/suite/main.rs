@@ -24,12 +24,13 @@ fn every_variant_is_caught() {
         "TakesOverWithoutLastLeases",
         "TrustsOldStage",
     ] {
-        search.variant(name, None, 0..300, |seed| {
+        search.variant(name, None, 0..1000, |seed| {
             simulation::migrate(seed);
             Ok(())
         });
     }
-    let scenarios: [(_, fn()); 2] = [
+    let scenarios: [(_, fn()); 3] = [
+        ("FollowsRebuiltSource", simulation::a_rebuilt_source_does_not_change_the_copy),
         ("AcceptsDeposedSession", copy::a_deposed_session_cannot_take_over),
         ("ReplaysForDeposedJob", copy::a_deposed_job_cannot_change_the_copy),
     ];

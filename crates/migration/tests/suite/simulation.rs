@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etcd::Request;
 use etcd::replay::Accounts;
 use futures_util::future::select;
 use migration::job::Host as _;
@@ -17,7 +18,7 @@ use proto::method::{auth, kv, lease};
 
 use crate::executor::ms;
 use crate::network::{Network, serve};
-use crate::store::put;
+use crate::store::{Store, put};
 use crate::world::{Node, World, world};
 
 const NODES: u64 = 3;
@@ -220,7 +221,7 @@ pub(crate) fn migrate(seed: u64) -> u64 {
         for node in nodes.clone() {
             start_client(
                 node.id,
-                Some(Gate::new(node, Arc::new(Network), world.record.borrow().source.clone(), 0)),
+                Some(Gate::new(node, Arc::new(Network), world.record.borrow().clone(), 0)),
             );
         }
         world.has_faults.set(!is_calm);
@@ -258,6 +259,27 @@ fn check_end(world: &World, acknowledged: &Acknowledged) {
     }
     let later = world.executor.now() + ms(7000);
     assert_eq!(world.copy().at(later).content().leases, [], "leases expire after the takeover");
+}
+
+/// The events of the new source would fit, because it writes other keys.
+#[test]
+pub(crate) fn a_rebuilt_source_does_not_change_the_copy() {
+    let world = World::create(0);
+    let write = |key| world.source().execute(Request::Put(put(key, 0))).unwrap();
+    world.executor.run(async {
+        write("old");
+        start_node(&world, 1);
+        expect(&world, "the copy catches up", || world.stage() == Stage::Following).await;
+        let before = world.copy().content();
+        world.record.borrow_mut().assign(2);
+        world.executor.sleep(ms(2000)).await;
+        *world.source() = Store::new();
+        write("new");
+        write("newer");
+        start_node(&world, 2);
+        expect(&world, "the job halts", || world.record.borrow().is_halted).await;
+        assert_eq!(world.copy().content(), before);
+    });
 }
 
 fn run_seeds(count: u64) {

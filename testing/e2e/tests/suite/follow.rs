@@ -79,6 +79,10 @@ fn check_permissions(target: &Side) -> Result<()> {
     for node in 0..target.endpoints.len() {
         let alice = target.connect(node, ALICE)?;
         alice.put("a")?;
+        // Old versions of etcd would serve these to the certificate of the node.
+        let stranger = target.connect(node, None)?;
+        fails(stranger.change_space_alarm(AlarmAction::Activate), ANONYMOUS)?;
+        fails(stranger.call::<()>(lease::LEASES, &()), ANONYMOUS)?;
         for (client, reason) in [(alice, DENIED), (target.connect(node, None)?, ANONYMOUS)] {
             fails(client.put("z"), reason)?;
             fails(client.read_all(0), reason)?;
@@ -292,6 +296,7 @@ fn unfollow_deletes_the_copy_and_leaves_the_source() -> Result<()> {
         migration.follow("--reuse-name")?;
         migration.source.kill()?;
         fails(migration.unfollow(""), "--force")?;
+        fails(migration.target.administer("job cancel 3"), "keyspace unfollow")?;
         migration.unfollow("--force")?;
         is_deleted(&migration.target)
     })
@@ -307,6 +312,7 @@ fn the_source_continues_after_a_failed_promotion() -> Result<()> {
         fails(migration.promote(""), "alarm")?;
         ensure!(direct.alarms()? == [1], "the alarms have changed");
         direct.change_space_alarm(AlarmAction::Deactivate)?;
+        fails(migration.promote("--force"), "the source works")?;
         direct.write_history(1)?;
         let last = migration.target.connect(0, None)?.write_history(2)?;
         ensure!(direct.revision()? == last, "the calls no longer go to the source");

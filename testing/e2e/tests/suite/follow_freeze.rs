@@ -32,9 +32,13 @@ struct Attempt {
 
 impl Attempt {
     fn begin(migration: &Migration) -> Result<Self> {
+        Self::with_options(migration, "")
+    }
+
+    fn with_options(migration: &Migration, options: &str) -> Result<Self> {
         let direct = migration.source.connect(0, None)?;
         direct.write_history(1)?;
-        let trap = migration.follow_through_trap("")?;
+        let trap = migration.follow_through_trap(options)?;
         trap.set(AlarmAction::Activate);
         let command = migration.begin("promote", "")?;
         let alarm = trap.wait()?;
@@ -220,5 +224,19 @@ fn a_user_that_is_added_just_before_the_freeze_is_not_lost() -> Result<()> {
         }
         migration.source.kill()?;
         migration.target.run(None, "user get late").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "night: waits for a takeover"]
+fn a_node_without_a_replica_lifts_the_freeze() -> Result<()> {
+    Migration::start(1)?.test(|migration| {
+        let attempt = Attempt::with_options(migration, "--replicas=1")?;
+        migration.target.pause(attempt.node)?;
+        attempt.freeze()?;
+        let moved = migration.target.connect((attempt.node + 1) % 3, None)?;
+        eventually("a write", || moved.put("k"))?;
+        ensure!(attempt.direct.alarms()?.is_empty());
+        migration.target.resume()
     })
 }

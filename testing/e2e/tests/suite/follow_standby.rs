@@ -80,3 +80,21 @@ fn a_forced_promotion_continues_after_the_loss_of_the_source() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "night: starts two clusters"]
+fn the_standby_keeps_its_data_if_the_source_is_created_again() -> Result<()> {
+    start()?.test(|migration| {
+        migration.follow("--from-keyspace=prod")?;
+        let keys = migration.source.connect(0, None)?.read_all(0)?.kvs;
+        migration.source.administer("keyspace delete prod --yes")?;
+        migration.source.administer("keyspace create prod --reuse-name")?;
+        eventually("the halt", || {
+            ensure!(migration.target.administer("job list")?.contains("another history"));
+            Ok(())
+        })?;
+        migration.promote("--force")?;
+        ensure!(migration.target.connect(0, None)?.read_all(0)?.kvs == keys, "the keys differ");
+        Ok(())
+    })
+}
