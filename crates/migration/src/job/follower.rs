@@ -11,6 +11,7 @@ use super::compare::Comparison;
 use super::leases::Leases;
 use super::member::Member;
 use super::replayer::Replayer;
+use super::revisions::COMPACTED;
 use super::session::{REPORT_INTERVAL, Session};
 use super::{Download as _, Host, Replica as _, Stop};
 use crate::record::{Action, Change, Stage};
@@ -55,8 +56,13 @@ impl<H: Host> Follower<'_, H> {
             &Replayer { replica, epoch: session.epoch, requests, is_quorate: member.is_quorate };
         let mut follower =
             Follower { session, host: session.host, member, replayer, leases: Leases::default() };
-        // A copy above its quota can replay nothing before this.
         follower.source_revision().await?;
+        // A watch may begin at the compacted revision. But before 3.5.16, etcd omits the deletions of that revision.
+        let own = replayer.revision();
+        if member.oldest_revision(own, own + 1).await? > own {
+            return Err(Stop::Outdated(COMPACTED.to_owned()));
+        }
+        // A copy above its quota can replay nothing before this.
         follower.copy_compaction().await?;
         let steps = async {
             Box::pin(follower.follow()).await?;

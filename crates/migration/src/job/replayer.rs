@@ -47,18 +47,17 @@ impl<R: Replica> Replayer<'_, R> {
         responses: &mut dyn Responses,
         needs_fragments: &Cell<bool>,
     ) -> Result<(), Stop> {
-        // Before 3.5.16, etcd omits the deletions of its compacted revision. So the watch begins one revision early, and fails instead.
-        let start_revision = self.revision();
+        let last = self.revision();
         let watch = WatchCreateRequest {
             key: FIRST_KEY,
             range_end: FIRST_KEY,
-            start_revision,
+            start_revision: last + 1,
             // etcd needs minutes to divide 100,000 small events. So it does that only after a response that was too large.
             fragment: needs_fragments.take() || self.is_quorate,
             ..Default::default()
         };
         self.requests.send(encoded(RequestUnion::CreateRequest(watch))).await;
-        let mut revisions = Revisions::new(start_revision, self.is_quorate);
+        let mut revisions = Revisions::new(last, self.is_quorate);
         loop {
             let mut read = receive(responses).await;
             // What has arrived before a failure may be the last that a lost source has sent.

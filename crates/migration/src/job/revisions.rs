@@ -13,6 +13,7 @@ const REVISION_BYTES_MAX: usize = 8 << 20;
 /// A gap is filled with empty revisions until so many wait for their write.
 const FILLED_MAX: usize = 100_000;
 
+pub(super) const COMPACTED: &str = "the source has compacted events that the copy lacks";
 pub(super) const TOO_LARGE: &str = "a revision of the source is too large for one write";
 
 /// See the [module](self).
@@ -47,9 +48,7 @@ impl Revisions {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn push(&mut self, response: WatchResponse) -> Result<(), Stop> {
         if response.compact_revision > 0 {
-            return Err(Stop::Outdated(
-                "the source has compacted events that the copy lacks".to_owned(),
-            ));
+            return Err(Stop::Outdated(COMPACTED.to_owned()));
         }
         if response.canceled {
             return Err(Stop::Failed(format!(
