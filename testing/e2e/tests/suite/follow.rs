@@ -314,6 +314,13 @@ fn the_source_continues_after_a_failed_promotion() -> Result<()> {
     })
 }
 
+fn promote_second_copy(migration: &mut Migration) -> Result<()> {
+    migration.wait_for_copy(migration.source.connect(0, None)?.put("last")?)?;
+    let jobs = migration.target.administer("job list --all")?;
+    ensure!(jobs.matches("restore").count() >= 2, "the job has loaded no second snapshot");
+    migration.promote_and_compare(None)
+}
+
 #[test]
 #[ignore = "night: needs a real etcd"]
 fn the_job_copies_again_if_the_source_compacts_past_it() -> Result<()> {
@@ -333,8 +340,7 @@ fn the_job_copies_again_if_the_source_compacts_past_it() -> Result<()> {
         migration.wait_for_copy(direct.put("after")?)?;
         traffic.check("during the new copy")?;
         drop(traffic);
-        migration.wait_for_copy(direct.put("last")?)?;
-        migration.promote_and_compare(None)
+        promote_second_copy(migration)
     })
 }
 
@@ -355,8 +361,7 @@ fn the_job_copies_again_after_a_huge_revision() -> Result<()> {
         let failed = traffic.take_failed_calls();
         ensure!(failed.is_empty(), "{failed:#?}");
         drop(traffic);
-        migration.wait_for_copy(direct.put("last")?)?;
-        migration.promote_and_compare(None)
+        promote_second_copy(migration)
     })
 }
 
