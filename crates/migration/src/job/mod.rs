@@ -35,7 +35,7 @@ use proto::etcdserverpb as pb;
 
 pub use self::probe::{Probed, probe};
 use self::session::Session;
-use crate::record::{Action, Change, Follow};
+use crate::record::{Action, Change, Follow, Stage};
 use crate::source::{CallError, Dialer};
 use crate::time::{Clock, until};
 
@@ -190,38 +190,48 @@ pub async fn run(host: &impl Host) -> std::convert::Infallible {
     let findings = &Findings::default();
     loop {
         let began = host.now();
-        let claim = Change { node: host.node(), ..Action::Claim.into() };
-        if let Ok(epoch) = host.change(claim).await {
-            let record = host.record(|record| record.epoch >= epoch).await;
-            let session = Session { host, epoch, record, findings };
-            let deposed = host.record(|record| record.epoch != epoch);
-            if let Some(Err(stop)) = until(deposed, Box::pin(session.run())).await {
-                if let Stop::Outdated(_) = stop {
-                    findings.needs_snapshot.set(true);
-                }
-                let action = match stop {
-                    Stop::Failed(_) | Stop::Outdated(_) => Action::Retry,
-                    Stop::Refused(_) => Action::GiveUp,
-                    Stop::Replaced(_) => Action::Halt,
-                };
-                let report = Change {
-                    text: stop.to_string(),
-                    revision: findings.revision.take(),
-                    source_revision: findings.source_revision.take(),
-                    ..action.into()
-                };
-                let _next_claim_also_aborts = session.change(report).await;
-            }
+        // After a load, the source would compact past the new copy during a pause.
+        if run_session(host, findings).await {
+            continue;
         }
-        // Clients wait while the source is frozen, and after the takeover.
-        let is_urgent = |record: &Follow| {
-            record.position.may_be_frozen || record.stage() == crate::Stage::Promoted
-        };
         if host.now() >= began + 2 * PAUSE_MAX {
             pause = PAUSE_MIN;
         }
+        // Clients wait while the source is frozen, and after the takeover.
+        let is_urgent =
+            |record: &Follow| record.position.may_be_frozen || record.stage() == Stage::Promoted;
         host.sleep(pause / 8).await;
         until(host.record(is_urgent), host.sleep(pause)).await;
         pause = PAUSE_MAX.min(3 * pause);
     }
+}
+
+/// Claims an epoch, runs its session, and reports a failure. Returns whether the session has succeeded.
+async fn run_session(host: &impl Host, findings: &Findings) -> bool {
+    let claim = Change { node: host.node(), ..Action::Claim.into() };
+    let Ok(epoch) = host.change(claim).await else { return false };
+    let record = host.record(|record| record.epoch >= epoch).await;
+    let session = Session { host, epoch, record, findings };
+    let deposed = host.record(|record| record.epoch != epoch);
+    let stop = match until(deposed, Box::pin(session.run())).await {
+        None => return false,
+        Some(Ok(())) => return true,
+        Some(Err(stop)) => stop,
+    };
+    if let Stop::Outdated(_) = stop {
+        findings.needs_snapshot.set(true);
+    }
+    let action = match stop {
+        Stop::Failed(_) | Stop::Outdated(_) => Action::Retry,
+        Stop::Refused(_) => Action::GiveUp,
+        Stop::Replaced(_) => Action::Halt,
+    };
+    let report = Change {
+        text: stop.to_string(),
+        revision: findings.revision.take(),
+        source_revision: findings.source_revision.take(),
+        ..action.into()
+    };
+    let _next_claim_also_aborts = session.change(report).await;
+    false
 }
