@@ -27,7 +27,7 @@ The files must exist on every node. The copy has one range: --split-at takes eff
 
 Example:
   quorate keyspace follow prod --port 2479 --from https://etcd-0:2379,https://etcd-1:2379 \\
-      --from-cacert /etc/quorate/etcd-ca.crt --from-user root --from-password-file /etc/quorate/etcd-password
+      --from-cacert /etc/etcd/ca.crt --from-user root --from-password-file /etc/etcd/password
   (point the clients to the port 2479 of the nodes)
   quorate keyspace promote prod
 

@@ -282,6 +282,21 @@ pub(crate) fn a_rebuilt_source_does_not_change_the_copy() {
     });
 }
 
+#[test]
+fn a_huge_token_never_reaches_the_shared_connection() {
+    let world = World::create(0);
+    world.executor.run(async {
+        let gate =
+            Gate::new(start_node(&world, 1), Arc::new(Network), world.record.borrow().clone(), 0);
+        expect(&world, "the copy catches up", || world.stage() == Stage::Following).await;
+        let pass = async |bytes| {
+            gate.pass(CallKind::Read, Some(&vec![b'~'; bytes]), async |_, _| Ok(())).await
+        };
+        assert_eq!(pass(8192).await, Ok(Some(())));
+        assert_eq!(pass(8193).await, Err(etcd::Error::InvalidAuthToken.into()));
+    });
+}
+
 fn run_seeds(count: u64) {
     let mut reloads = 0;
     for seed in 0..count {

@@ -217,12 +217,15 @@ mod tests {
         "data ranges in a cluster",
         "running [jobs]",
         "calls that list, verify, erase or restore backups",
+        "snapshots of [sources]",
         "problems of one kind",
         "record of the names of deleted",
         // These need certificates. The tests of TLS have them.
         "possible issuers in a chain",
         "names times name constraints",
         "warnings about expiring certificates",
+        // This needs a source. The tests of the crate `migration` have one.
+        "a token that a node passes on",
         // These need a forged snapshot. The fuzzer and the tests of restores have them.
         "revision and auth revision of a restored",
         "key, and key with its value, in a restored",

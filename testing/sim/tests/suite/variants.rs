@@ -187,6 +187,10 @@ fn the_list_contains_all_variants_of_the_sources() {
         collect_names(&crates.join(name).join("src"), &mut names);
     }
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
+    // No simulated node belongs to a node set. That module has a simulation of its own, which searches for these variants.
+    let mut of_node_sets = BTreeSet::new();
+    collect_names(&crates.join("control/src/bootstrap"), &mut of_node_sets);
+    names.retain(|name| !of_node_sets.contains(name));
     let listed = variants::VARIANTS.iter().map(|variant| variant.name.to_owned());
     assert_eq!(listed.collect::<BTreeSet<_>>(), names);
 }
