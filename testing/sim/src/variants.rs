@@ -47,6 +47,14 @@ fn with_early_death(plan: &mut Plan) {
     plan.events.sort_by_key(|planned| planned.at_us);
 }
 
+/// One keyspace is deleted and created again many times. Neither a fault nor an old lease delays its successor, so a shard
+/// can miss both changes in one stall.
+fn with_one_name(Plan { profile, events, .. }: &mut Plan) {
+    profile.with_keyspaces(1);
+    (profile.members, profile.seconds, profile.support) = (3, 60, Support::Fortified);
+    events.clear();
+}
+
 /// The keyspaces have several ranges.
 fn with_splits(plan: &mut Plan) {
     *plan = Plan::draw_split(plan.seed);
@@ -217,7 +225,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "ReadWaitsForNotice", mistake: None, prepare: with_keyspaces },
     Variant { name: "WatchWaitsForNotice", mistake: None, prepare: with_keyspaces },
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
-    Variant { name: "ReusesNameBeforeOtherShard", mistake: None, prepare: with_moves },
+    Variant { name: "ReusesNameBeforeOtherShard", mistake: None, prepare: with_one_name },
     Variant { name: "ShardActsBeforeCheckpoint", mistake: None, prepare: with_moves },
     Variant { name: "StuckShardKeepsLeaders", mistake: None, prepare: with_moves },
     Variant { name: "TrustsOtherShardOfPeer", mistake: None, prepare: with_moves },
