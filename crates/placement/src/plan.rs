@@ -452,12 +452,25 @@ impl<'a> Planner<'a> {
         }
         let is_surplus = count > range.rules.target();
         let new = self.best_node(range, Some(old.node), |_| !is_surplus).map(|(_, node)| node);
+        let new = new.or_else(|| self.drained_survivor(range));
         // The only candidate may have a damaged replica, which it cannot erase while the range wants a removed node.
         let is_final = self.node(old.node).is_none()
             || (reason == Reason::NodeLeaves && self.candidates(range).next().is_none());
         let may_shrink =
             count > 1 && (is_surplus || (is_joining && reason != Reason::Stalled) || is_final);
         (new.is_some() || may_shrink).then(|| changed(range, Some(old.node), new, reason))
+    }
+
+    /// A drained node receives no replicas. But if a recovery has removed the nodes of all wanted ones, it keeps its leaving
+    /// replica, because the move could never end.
+    fn drained_survivor(&self, range: &Range) -> Option<&'a Node> {
+        if !self.wanted_nodes(range).is_empty() {
+            return None;
+        }
+        let intact = range.placement.with(ReplicaState::Leaving).filter(|one| !one.is_damaged);
+        intact.filter_map(|one| self.node(one.node)).find(|node| {
+            node.duty == Duty::Draining && node.is_up() && range.rules.allow(&node.locality)
+        })
     }
 
     /// The other goals. They wait while a node of the range is unavailable.

@@ -136,6 +136,17 @@ fn a_recovered_range_continues_from_a_leaving_replica() {
 }
 
 #[test]
+fn a_recovered_range_continues_on_a_drained_node() {
+    let mut model = Model::plain(3, 1);
+    model.nodes = vec![Node { duty: Duty::Draining, ..node(1, "") }];
+    model.ranges[0].placement.remove(1);
+    model.ranges[0].placement.add(4);
+    while !plan(&model.nodes, &mut model.ranges).is_empty() {}
+    let wanted = model.ranges[0].placement.wanted().map(|replica| replica.node);
+    assert_eq!(wanted.collect::<Vec<_>>(), [1]);
+}
+
+#[test]
 fn a_drained_node_does_not_keep_replicas_from_a_new_one() {
     let mut model = Model::plain(3, 100);
     model.nodes[0].duty = Duty::Draining;
