@@ -9,6 +9,7 @@
 //! - [`ctl`], [`transcript`]: run etcdctl, and compare its output.
 //! - [`rpc`]: gRPC calls with arbitrary bytes, so that tests can also send malformed messages.
 //! - [`differential`]: compares the responses to random requests.
+//! - [`consul`]: a cluster with service discovery, a real Consul, and the comparison of their answers.
 //! - [`chains`]: unusual certificates, to compare which ones a server or a client accepts.
 //! - [`blackbox`]: injects faults into networks, disks, processes and clocks, and checks what clients observe.
 //! - [`hostile`]: a tenant that tries to stop the nodes and the other tenants.
@@ -29,6 +30,7 @@ pub mod blackbox;
 pub mod browser;
 pub mod certificates;
 pub mod chains;
+pub mod consul;
 pub mod ctl;
 pub mod differential;
 pub mod disk;

@@ -122,6 +122,13 @@ pub fn seaweed() -> Result<PathBuf> {
     Ok(found.context("SeaweedFS is missing: run .ci/install")?.join("bin/weed"))
 }
 
+/// Returns a program of a package from conda-forge: `consul`, `prometheus`, `traefik` or `opentofu`.
+pub fn packaged(package: &str, program: &str) -> Result<PathBuf> {
+    let found = installed(&format!("{package}-")).into_iter().next();
+    let found = found.with_context(|| format!("{package} is missing: run .ci/install night"))?;
+    Ok(found.join("bin").join(program))
+}
+
 /// Returns a real etcd.
 pub fn etcd(version: Version) -> Result<Program> {
     Ok(Program { extra: quiet(version), ..Program::new(etcd_tool(version, "etcd")?, true) })
