@@ -3,6 +3,7 @@
 //! [`Site`] is a Quorate cluster whose nodes serve Consul's HTTP API and DNS. [`Reference`] is a real Consul, which provides the
 //! expected results. [`Client`] talks to both.
 
+mod balanced;
 mod client;
 
 use std::fs::File;
@@ -14,6 +15,7 @@ use anyhow::{Context, Result};
 use serde_json::json;
 use tempfile::TempDir;
 
+pub use self::balanced::{Balanced, start_haproxy};
 pub use self::client::{Answer, Client};
 use crate::certificates::Files;
 use crate::cluster::Cluster;
@@ -149,6 +151,8 @@ impl Reference {
             "node_name": "127.0.0.1",
             "log_level": "warn",
             "disable_update_check": true,
+            // By default, the catalog gets a new output of a check only after some minutes.
+            "check_update_interval": "0s",
             "connect": {"enabled": false},
             "ports": {
                 "http": listeners.http.port(),

@@ -1,4 +1,5 @@
-//! Patroni, which keeps one PostgreSQL server of several writable, works with our members. It only uses the JSON gateway.
+//! Patroni, which keeps one PostgreSQL server of several writable, works with our members. It uses the JSON gateway, or
+//! Consul's API.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,8 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
+use e2e::consul::{Balanced, Client};
 use e2e::ports;
 use e2e::server::{http_get, wait_for};
+use e2e::shell::check;
 use e2e::tools::subject;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -29,7 +32,8 @@ struct Postgres {
 }
 
 impl Postgres {
-    fn start(name: &'static str, parent: &Path, members: &str) -> Result<Self> {
+    /// `store` is the line of the configuration that names the cluster.
+    fn start(name: &'static str, parent: &Path, store: &str) -> Result<Self> {
         let directory = parent.join(name);
         fs::create_dir(&directory)?;
         let user = |flag: &str| -> Result<u32> {
@@ -39,7 +43,7 @@ impl Postgres {
         let (uid, gid) = (user("-u")?, user("-g")?);
         chown(&directory, Some(uid), Some(gid))?;
         let (port, control_port) = (ports::free()?, ports::free()?);
-        let settings = settings(name, &directory, port, control_port, members)?;
+        let settings = settings(name, &directory, port, control_port, store)?;
         let file = parent.join(format!("{name}.yml"));
         fs::write(&file, settings)?;
         let log = fs::File::create(parent.join(format!("{name}.log")))?;
@@ -110,7 +114,7 @@ fn settings(
     directory: &Path,
     port: u16,
     control_port: u16,
-    members: &str,
+    store: &str,
 ) -> Result<String> {
     let programs = fs::read_dir("/usr/lib/postgresql").context("PostgreSQL is missing")?;
     let programs = programs.filter_map(|version| Some(version.ok()?.path().join("bin")));
@@ -118,7 +122,7 @@ fn settings(
         (programs.max().context("PostgreSQL is missing")?, directory.display());
     let mut text = format!("scope: demo\nname: {name}\n");
     writeln!(text, "restapi: {{listen: '127.0.0.1:{control_port}'}}")?;
-    writeln!(text, "etcd3: {{hosts: '{members}'}}")?;
+    writeln!(text, "{store}")?;
     text.push_str(
         "bootstrap:
   dcs: {ttl: 20, loop_wait: 2, retry_timeout: 5}
@@ -138,44 +142,71 @@ postgresql:
 
 /// The leader of PostgreSQL stays the same if the leader of our cluster crashes. If PostgreSQL's leader crashes, the
 /// other server becomes the leader and has all data.
+fn fails_over(
+    store: &str,
+    kill_node: impl FnOnce() -> Result<()>,
+    is_announced: impl Fn(&Postgres) -> Result<()>,
+) -> Result<()> {
+    let directory = tempfile::Builder::new().prefix("quorate-e2e-").tempdir()?;
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))?;
+    let mut servers = vec![
+        Postgres::start("p1", directory.path(), store)?,
+        Postgres::start("p2", directory.path(), store)?,
+    ];
+    let index = wait_for("a leader with a replica", LEADER_TIMEOUT, || {
+        servers.iter().position(|server| server.leads(true))
+    })?;
+    let mut leader = servers.remove(index);
+    leader.sql("create table t(x int)")?;
+    leader.sql("insert into t values (1)")?;
+    is_announced(&leader)?;
+    kill_node()?;
+    // Longer than the time to live of the leader's key.
+    std::thread::sleep(Duration::from_secs(25));
+    leader.sql("insert into t values (2)")?;
+    ensure!(leader.leads(true), "PostgreSQL has another leader");
+    leader.crash();
+    let other = &servers[0];
+    wait_for("the other server is writable", LEADER_TIMEOUT, || {
+        other.sql("insert into t values (3)").ok()
+    })?;
+    let rows = other.sql("select x from t order by x")?;
+    ensure!(other.leads(false), "another server is writable than Patroni's leader");
+    ensure!(rows == "1\n2\n3\n", "{rows}");
+    is_announced(other)
+}
+
 #[test]
 #[ignore = "night: needs the server's binary, Patroni and root"]
 fn patroni_keeps_a_leader() {
-    let run = || -> Result<()> {
-        let mut cluster = Cluster::start(&subject()?, 3)?;
-        let directory = tempfile::Builder::new().prefix("quorate-e2e-").tempdir()?;
-        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))?;
-        let members = cluster.endpoints();
-        let mut servers = vec![
-            Postgres::start("p1", directory.path(), &members)?,
-            Postgres::start("p2", directory.path(), &members)?,
-        ];
-        let index = wait_for("a leader with a replica", LEADER_TIMEOUT, || {
-            servers.iter().position(|server| server.leads(true))
-        })?;
-        let mut leader = servers.remove(index);
-        leader.sql("create table t(x int)")?;
-        leader.sql("insert into t values (1)")?;
+    let mut cluster = Cluster::start(&subject().unwrap(), 3).unwrap();
+    let store = format!("etcd3: {{hosts: '{}'}}", cluster.endpoints());
+    let kill_leader = || {
         let is_leader = |server: &e2e::server::Server| {
             let port = server.settings.client_port;
             let metrics = http_get(port, "/metrics", Duration::from_secs(5)).unwrap_or_default();
             metrics.contains("\netcd_server_is_leader 1")
         };
         let store = cluster.servers.iter().position(is_leader).context("no leader of the store")?;
-        cluster.servers[store].kill()?;
-        // Longer than the time to live of the leader's key.
-        std::thread::sleep(Duration::from_secs(25));
-        leader.sql("insert into t values (2)")?;
-        ensure!(leader.leads(true), "PostgreSQL has another leader");
-        leader.crash();
-        let other = &servers[0];
-        wait_for("the other server is writable", LEADER_TIMEOUT, || {
-            other.sql("insert into t values (3)").ok()
-        })?;
-        let rows = other.sql("select x from t order by x")?;
-        ensure!(other.leads(false), "another server is writable than Patroni's leader");
-        ensure!(rows == "1\n2\n3\n", "{rows}");
-        Ok(())
+        cluster.servers[store].kill()
     };
-    run().unwrap_or_else(|error| panic!("{error:#}"));
+    check(fails_over(&store, kill_leader, |_| Ok(())));
+}
+
+/// Patroni also registers each server as an instance, with its role as a tag and with an HTTP check.
+#[test]
+#[ignore = "night: needs Patroni, HAProxy and root"]
+fn patroni_keeps_a_leader_through_the_api_of_consul() {
+    let mut cluster = Balanced::start().unwrap();
+    let address = cluster.address;
+    let store = format!("consul: {{host: '{address}', register_service: true}}");
+    let is_announced = |leader: &Postgres| {
+        wait_for("the leader is the only healthy primary", LEADER_TIMEOUT, || {
+            let found =
+                Client::new(address).read("health/service/demo?passing&tag=primary").ok()?;
+            let ports = found.as_array()?.iter().map(|instance| &instance["Service"]["Port"]);
+            ports.eq([leader.port]).then_some(())
+        })
+    };
+    check(fails_over(&store, || cluster.kill_node(), is_announced));
 }
