@@ -5,6 +5,7 @@
 
 mod balanced;
 mod client;
+pub mod compare;
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
