@@ -194,6 +194,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot listen on the port of a keyspace. See `quorate status`."
           runbook: runbooks.md#the-port-of-a-keyspace-is-in-use
+      - alert: QuorateDiscoveryImpaired
+        expr: quorate_problems{job="quorate",kind="discovery"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot keep the services of a keyspace current. See `quorate status`."
+          runbook: runbooks.md#service-discovery-is-impaired
       - alert: QuoratePlacementPaused
         expr: max by (kind) (quorate_problems{job="quorate",kind="paused"}) > 0
         for: 2h

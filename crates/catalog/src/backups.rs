@@ -269,7 +269,7 @@ impl Backups {
     ) -> Result<Option<Assignment>, Error> {
         let Coverage::Target(target) = self.coverage(keyspace) else { return Ok(None) };
         let mut description = pb::KeyspaceCreateRequest {
-            settings: Some(keyspace.settings),
+            settings: Some(keyspace.settings.clone()),
             rules: Some(shown_rules(keyspace.rules.clone())),
             origin: keyspace.origin,
             ..Default::default()

@@ -9,6 +9,7 @@ pub(crate) const ADMINISTRATORS: Bytes = Bytes::from_static(b"administrators");
 pub(crate) const BACKUPS: Bytes = Bytes::from_static(b"backups");
 pub(crate) const COUNTS: Bytes = Bytes::from_static(b"counts");
 pub(crate) const SETTINGS: Bytes = Bytes::from_static(b"settings");
+pub(crate) const DISCOVERY: &str = "discovery/";
 pub(crate) const EVENTS: &str = "events/";
 pub(crate) const FLOORS: &str = "floors/";
 pub(crate) const FOUNDING_ROWS: &str = "founding-rows/";

@@ -11,7 +11,9 @@ use prost::Message as _;
 
 use crate::change::Editor;
 use crate::read::{record, store};
-use crate::{Catalog as _, Keyspace, KeyspaceSettings, RangeDescriptor, Refusal, keys, ranges};
+use crate::{
+    Catalog as _, Keyspace, KeyspaceSettings, Networks, RangeDescriptor, Refusal, keys, ranges,
+};
 
 /// The size from which a range splits, unless its keyspace has another one.
 pub const DEFAULT_RANGE_BYTES: u64 = 512 << 20;
@@ -53,6 +55,8 @@ impl Keyspace {
             port: Some(self.settings.port()),
             split: Some(self.settings.split().into()),
             range_bytes: Some(self.effective_range_bytes()),
+            publish_dns: Some(self.settings.publish_dns()),
+            check_networks: Some(self.settings.check_networks().to_owned()),
             ..self.settings
         }
     }
@@ -69,6 +73,7 @@ pub fn check_keyspace_settings(settings: &KeyspaceSettings) -> Result<(), String
     if (1..RANGE_BYTES_MIN).contains(&settings.range_bytes()) {
         return Err(format!("the size of a range is at least {} KiB", RANGE_BYTES_MIN >> 10));
     }
+    settings.check_networks().parse::<Networks>()?;
     Ok(())
 }
 
@@ -113,7 +118,22 @@ fn merge(
     }
     // Protobuf's merge replaces exactly the fields that are present, so this function need not list them.
     keyspace.settings.merge(given.encode_to_vec().as_slice()).expect("an encoded message is valid");
-    Ok(())
+    let settings = &keyspace.settings;
+    let has_discovery = settings.publish_dns() || !settings.check_networks().is_empty();
+    list_for_discovery(txn, &keyspace.name, has_discovery)
+}
+
+/// Maintains the index from which nodes learn the keyspaces with service discovery, without reading all keyspaces.
+pub(crate) fn list_for_discovery(
+    txn: &mut Transaction<'_>,
+    name: &str,
+    is_wanted: bool,
+) -> Result<(), Error> {
+    let key = keys::named(keys::DISCOVERY, name);
+    if record::<String>(txn, &key)?.is_some() == is_wanted {
+        return Ok(());
+    }
+    if is_wanted { store(txn, &key, &name.to_owned()) } else { txn.delete(&key) }
 }
 
 /// Reserves a port, and frees the previous one. 0 is no port. The caller stores the keyspace.

@@ -316,6 +316,7 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     if keyspace.id() == KeyspaceId::DEFAULT {
         return put(txn, &Keyspace { job: 0, ..keyspace });
     }
+    keyspace_settings::list_for_discovery(txn, &keyspace.name, false)?;
     crate::backups::keyspace_deleted(txn, &keyspace)?;
     // No client has used an incomplete keyspace, so an interrupted load can be repeated.
     if keyspace.phase() == KeyspacePhase::Ready {
@@ -532,7 +533,7 @@ pub(crate) fn prepare(
             .try_for_each(|rules| rules.check_nodes(&nodes))
             .map_err(Error::Unsafe)?;
     }
-    keyspace_settings::initialize(editor, &mut keyspace, change.settings)?;
+    keyspace_settings::initialize(editor, &mut keyspace, change.settings.clone())?;
     Ok((keyspace, was_used))
 }
 

@@ -15,6 +15,7 @@
 //! | `administrators` | the [`CopiedAdministrators`] |
 //! | `backups` | the [`BackupSettings`] |
 //! | `counts` | the [`Counts`] |
+//! | `discovery/` name | the name of a keyspace that is published in DNS, or may run health checks |
 //! | `events/` id | one of the recent [`Event`]s |
 //! | `floors/` number | the highest revision to which a deleted keyspace with one of some names was bumped |
 //! | `founding-rows/` id | the [first row](Catalog::founding_row) of a range whose span or layout has changed since |
@@ -48,6 +49,7 @@ mod keyspace_settings;
 mod keyspaces;
 mod manual;
 mod members;
+mod networks;
 mod nodes;
 mod ranges;
 mod read;
@@ -80,6 +82,7 @@ pub use keyspaces::{
 };
 pub use manual::RangeMove;
 pub use members::{cluster_id, member_id};
+pub use networks::Networks;
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
 pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
 pub use ranges::{

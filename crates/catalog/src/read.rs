@@ -226,6 +226,12 @@ pub trait Catalog {
         names.map(|name| self.keyspace_named(&name)?.ok_or_else(|| invalid("a port"))).collect()
     }
 
+    /// The keyspaces whose [settings](Keyspace::settings) have `publish_dns` or `check_networks`.
+    fn keyspaces_with_discovery(&self) -> Result<Vec<Keyspace>, Error> {
+        let names = all::<String>(self, keys::DISCOVERY)?.into_iter();
+        names.map(|name| self.keyspace_named(&name)?.ok_or_else(|| invalid("a name"))).collect()
+    }
+
     /// A running job, or one of the last ended ones.
     fn job(&self, id: u64) -> Result<Option<Job>, Error> {
         let running = record(self, &keys::numbered(keys::RUNNING_JOBS, id))?;

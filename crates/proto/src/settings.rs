@@ -6,7 +6,7 @@ impl Keyspace {
     /// The settings that apply to it.
     #[must_use]
     pub fn settings(&self) -> KeyspaceSettings {
-        self.settings.unwrap_or_default()
+        self.settings.clone().unwrap_or_default()
     }
 }
 
@@ -14,7 +14,7 @@ impl KeyspaceCreateRequest {
     /// The settings that differ from the defaults.
     #[must_use]
     pub fn settings(&self) -> KeyspaceSettings {
-        self.settings.unwrap_or_default()
+        self.settings.clone().unwrap_or_default()
     }
 }
 
@@ -22,7 +22,7 @@ impl KeyspaceUpdateRequest {
     /// The settings that change.
     #[must_use]
     pub fn settings(&self) -> KeyspaceSettings {
-        self.settings.unwrap_or_default()
+        self.settings.clone().unwrap_or_default()
     }
 }
 

@@ -68,7 +68,11 @@ pub(crate) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
 }
 
 /// Adds each setting to the arguments for the audit log.
-fn with_settings(mut arguments: Value, settings: pb::KeyspaceSettings) -> Value {
+fn with_settings(mut arguments: Value, mut settings: pb::KeyspaceSettings) -> Value {
+    // The caller is not authorized yet, and only a valid list has a bounded length.
+    if settings.check_networks().parse::<catalog::Networks>().is_err() {
+        settings.check_networks = Some(short(settings.check_networks()));
+    }
     if let Value::Object(settings) = json!(settings) {
         for (name, value) in settings {
             arguments[name] = value;

@@ -30,7 +30,7 @@ fn an_update_changes_only_the_given_settings() {
         port: Some(2479),
         ..Default::default()
     };
-    assert_eq!(send(&mut leader, Create, "a", first).settings, first);
+    assert_eq!(send(&mut leader, Create, "a", first.clone()).settings, first);
     let no_limit = KeyspaceSettings { rate_limit: Some(0), ..Default::default() };
     let updated = send(&mut leader, Update, "a", no_limit);
     assert_eq!(updated.settings, KeyspaceSettings { rate_limit: Some(0), ..first });
@@ -41,7 +41,10 @@ fn no_request_changes_a_priority() {
     let mut leader = cluster(&[LEADER], Limits::default());
     let of_default = record(&leader, "default").settings;
     for action in [Create, Update] {
-        assert_eq!(send(&mut leader, action, "a", of_default).priority(), RangePriority::Normal);
+        assert_eq!(
+            send(&mut leader, action, "a", of_default.clone()).priority(),
+            RangePriority::Normal
+        );
     }
     let normal = KeyspaceSettings { has_high_priority: Some(false), ..Default::default() };
     assert_eq!(send(&mut leader, Update, "default", normal).priority(), RangePriority::High);
@@ -74,4 +77,26 @@ fn a_replaced_default_keeps_its_priority_and_its_port() {
 
     let new = send(&mut leader, Create, "default", KeyspaceSettings::default());
     assert_eq!(new.settings, old.settings);
+}
+
+#[test]
+fn a_keyspace_is_listed_for_discovery_while_it_has_one_of_the_settings() {
+    let mut leader = cluster(&[LEADER], Limits::default());
+    let listed = |leader: &Leader| leader.view().keyspaces_with_discovery().unwrap();
+    let dns = |is_on| KeyspaceSettings { publish_dns: Some(is_on), ..Default::default() };
+    let checks =
+        |list: &str| KeyspaceSettings { check_networks: Some(list.into()), ..Default::default() };
+    let published = send(&mut leader, Create, "a", dns(true));
+    assert_eq!(listed(&leader), [published]);
+    send(&mut leader, Update, "a", checks("10.0.0.0/8"));
+    let checked = send(&mut leader, Update, "a", dns(false));
+    assert_eq!(listed(&leader), [checked]);
+    send(&mut leader, Update, "a", checks(""));
+    assert_eq!(listed(&leader), []);
+
+    send(&mut leader, Update, "a", dns(true));
+    leader.request(KeyspaceChange::new(KeyspaceAction::Delete, "a")).unwrap();
+    let of_system = KeyspaceChange { settings: dns(true), ..KeyspaceChange::new(Update, "system") };
+    assert!(leader.request(of_system).is_err());
+    assert_eq!(listed(&leader), []);
 }

@@ -165,6 +165,13 @@ pub(crate) struct SettingArgs {
     /// The size from which a range splits, with its history; at least 64KiB [default for a new keyspace: 512MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     range_bytes: Option<u64>,
+    /// Let the nodes with --listen-dns tell everyone the addresses of its services; DNS has no login [default for a new keyspace: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    publish_dns: Option<bool>,
+    /// The networks or addresses that the nodes may contact for the health checks of its services, such as 10.0.0.0/8; an empty
+    /// value allows none [default for a new keyspace: none]
+    #[arg(long, value_name = "CIDR,...")]
+    check_networks: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -187,6 +194,8 @@ impl SettingArgs {
             split: self.split.map(|mode| mode as i32),
             range_bytes: self.range_bytes,
             has_high_priority: None,
+            publish_dns: self.publish_dns,
+            check_networks: self.check_networks.clone(),
         }
     }
 }

@@ -122,6 +122,8 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("quota_bytes", keyspace.settings().quota_bytes())
         .with("rate_limit", u64::from(keyspace.settings().rate_limit()))
         .with("port", u64::from(keyspace.settings().port()))
+        .with("publish_dns", keyspace.settings().publish_dns())
+        .with("check_networks", keyspace.settings().check_networks())
         .with("leader", keyspace.leader)
         .with("voters", list(keyspace.voters.iter().copied()))
         .with("learners", list(keyspace.learners.iter().copied()))
@@ -211,6 +213,8 @@ impl Show for KeyspaceDetails {
             ("clients", effect(keyspace)),
             ("limit", unless_zero(keyspace.settings().rate_limit(), " calls/s at each replica")),
             ("port", unless_zero(keyspace.settings().port(), "")),
+            ("dns", if keyspace.settings().publish_dns() { "published" } else { "" }.to_owned()),
+            ("checks", keyspace.settings().check_networks().to_owned()),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),
             ("split", splitting(keyspace)),
             ("queued", queued(keyspace)),

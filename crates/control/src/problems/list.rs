@@ -79,6 +79,8 @@ kinds! {
     Certificate = "certificate",
     /// This node cannot listen on the port of a keyspace.
     Port = "port",
+    /// This node cannot load or maintain the services, checks or sessions of a keyspace.
+    Discovery = "discovery",
     /// An operator has paused the moves of replicas.
     Paused = "paused",
 }

@@ -481,7 +481,7 @@ pub struct BackupStatus {
 /// The settings of a keyspace, as requests, responses, the catalog and backups have them. An absent setting keeps its value in an
 /// update, and otherwise has its default.
 #[derive(serde::Serialize, serde::Deserialize)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceSettings {
     /// The size from which writes that add data are refused. 0: no quota. The default is that of KeyspaceDefaults, but at least twice
     /// the size of a copy or an import.
@@ -505,6 +505,12 @@ pub struct KeyspaceSettings {
     #[prost(bool, optional, tag = "6")]
     #[serde(skip)]
     pub has_high_priority: ::core::option::Option<bool>,
+    /// Whether the nodes with --listen-dns tell everyone the addresses of its services. DNS has no login.
+    #[prost(bool, optional, tag = "7")]
+    pub publish_dns: ::core::option::Option<bool>,
+    /// The networks or addresses that the health checks of its services may reach, separated by commas. At most 2 KiB. Empty: none.
+    #[prost(string, optional, tag = "8")]
+    pub check_networks: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

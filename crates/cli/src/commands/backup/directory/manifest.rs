@@ -203,6 +203,8 @@ impl Entry {
             split: changed(wanted.split, present.split),
             range_bytes: changed(wanted.range_bytes, present.range_bytes),
             has_high_priority: None,
+            publish_dns: changed(wanted.publish_dns, present.publish_dns),
+            check_networks: changed(wanted.check_networks.clone(), present.check_networks),
         };
         update.settings = changed(Some(settings), Some(pb::KeyspaceSettings::default()));
         let rules = keyspace.rules.clone().unwrap_or_default();
@@ -226,7 +228,7 @@ impl Entry {
         pb::KeyspaceCreateRequest {
             name: self.name.clone(),
             // A later request sets the port, because another keyspace may have it by now.
-            settings: Some(pb::KeyspaceSettings { port: None, ..self.settings }),
+            settings: Some(pb::KeyspaceSettings { port: None, ..self.settings.clone() }),
             rules: Some(self.rules.clone().into()),
             split_at: self.split_at.iter().cloned().map(Bytes::from).collect(),
             prefix_rules: self.prefix_rules.iter().cloned().map(of_prefix).collect(),
@@ -294,10 +296,15 @@ mod tests {
         let requested = pb::KeyspaceSettings {
             quota_bytes: Some(0),
             split: Some(pb::SplitMode::Always.into()),
+            publish_dns: Some(true),
+            check_networks: Some("10.0.0.0/8".into()),
             ..Default::default()
         };
-        let all =
-            pb::KeyspaceSettings { port: Some(2479), has_high_priority: Some(true), ..requested };
+        let all = pb::KeyspaceSettings {
+            port: Some(2479),
+            has_high_priority: Some(true),
+            ..requested.clone()
+        };
         let saved = pb::Keyspace { settings: Some(all), ..Default::default() };
         let json = serde_json::json!(Entry::new(saved, Content::Saved { revision: 1 }));
         assert_eq!(json["split"], "ALWAYS");
