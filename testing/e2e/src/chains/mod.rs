@@ -132,7 +132,7 @@ impl fmt::Display for Plan {
 }
 
 #[expect(deprecated, reason = "see decision 0014")]
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -221,7 +221,7 @@ fn opentofu_locks_its_state() {
         ensure!(plan.contains("No changes"), "{plan}");
         output(&mut tofu("workspace new second"))?;
         let workspaces = output(&mut tofu("workspace list"))?;
-        ensure!(workspaces.split_whitespace().eq(["default", "*", "second"]), "{workspaces}");
+        ensure!(workspaces.starts_with("default\n* second"), "{workspaces}");
         Ok(())
     });
 }

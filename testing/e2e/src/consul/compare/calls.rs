@@ -236,6 +236,10 @@ impl Generator {
             // The last key is encoded for a URL.
             let key =
                 self.pick(if verb.ends_with("tree") { PREFIXES } else { &KEYS[..KEYS.len() - 1] });
+            // Consul 1.7.3 panics after a transaction that writes a key and then deletes all keys.
+            if verb == "delete-tree" && key.is_empty() && !operations.is_empty() {
+                continue;
+            }
             let mut fields = format!(r#""Verb":"{verb}","Key":"{key}""#);
             match verb {
                 "cas" | "check-index" | "delete-cas" => {

@@ -30,6 +30,7 @@ const SEQUENCE_LENGTH: usize = 50;
 const SEQUENCE_TIME_MAX: Duration = Duration::from_secs(14);
 /// How long a read with `stale` may show old data.
 const STALENESS_MAX: Duration = Duration::from_secs(5);
+const REDUCTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// A run ends after this many differences.
 const DIFFERENCES_MAX: usize = 8;
 
@@ -89,6 +90,7 @@ impl<'a> Comparison<'a> {
         let mut reports = Vec::new();
         for (name, calls) in sequences {
             if let Some(difference) = self.run(&calls)? {
+                println!("{name} differs {difference}");
                 reports.push(format!("{name}:\n{}", self.reduce(calls, difference)?));
             }
             if reports.len() == DIFFERENCES_MAX {
@@ -101,12 +103,15 @@ impl<'a> Comparison<'a> {
 
     /// Removes calls as long as a difference remains. Returns the remaining calls with their difference.
     fn reduce(&mut self, mut calls: Vec<Call>, mut difference: String) -> Result<String> {
+        let deadline = Instant::now() + REDUCTION_TIME_MAX;
         let mut step = calls.len() / 2;
         while step > 0 {
             for start in (0..calls.len()).step_by(step).rev() {
                 let mut fewer = calls.clone();
                 fewer.drain(start..calls.len().min(start + step));
-                if let Some(remaining) = self.run(&fewer)? {
+                if Instant::now() < deadline
+                    && let Some(remaining) = self.run(&fewer)?
+                {
                     calls = fewer;
                     difference = remaining;
                 }
