@@ -185,18 +185,19 @@ impl Api {
         client.age.is_outdated(&client.selector, &self.keyspaces.catalog().node.view())
     }
 
-    /// The name of the keyspace of a request that is not a call, such as a health check.
+    /// The name of the keyspace of a request that is not a call, such as a health check. It is `fallback` if the request selects none.
     ///
     /// # Errors
     /// If the name is invalid, contradicts the address, or is not allowed by the certificate.
-    pub fn select(
+    pub fn select_or(
         &self,
         client: &Client,
         host: Option<&[u8]>,
         named: Option<&[u8]>,
+        fallback: &str,
     ) -> Result<String, Failure> {
         let domain = self.config.keyspace_domain.as_deref();
-        Ok(client.selector.select(domain, host, named)?.name.into_owned())
+        Ok(client.selector.select_or(domain, host, named, fallback)?.name.into_owned())
     }
 
     /// Whether this node passes the calls for a keyspace on to its source.
@@ -224,6 +225,32 @@ impl Api {
     pub(crate) fn party_of(&self, account: &Account) -> Party {
         let open = account.tenant().and_then(|tenant| self.keyspaces.get(&tenant.name));
         open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party())
+    }
+
+    /// Runs long work for a connection on another thread, on which keyspaces take turns.
+    ///
+    /// # Errors
+    /// If that thread fails.
+    pub async fn run_large<T: Send + 'static>(
+        &self,
+        account: &Account,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        self.keyspaces.catalog().pools.run(self.party_of(account), work).await
+    }
+
+    /// Waits until a connection may send a large response. The result holds the reservation.
+    ///
+    /// # Errors
+    /// If there is no memory in time.
+    pub async fn reserve_response(
+        &self,
+        account: &Arc<Account>,
+        response: Bytes,
+    ) -> Result<Bytes, Failure> {
+        Ok(Meter::reserved(account, response.len(), self.config.memory_wait_max)
+            .await?
+            .hold(response))
     }
 
     /// Converts a large response to another format, on other threads. `measure` finds the size of the result, and `convert`

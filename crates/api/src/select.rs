@@ -54,6 +54,17 @@ impl Selector {
         authority: Option<&[u8]>,
         header: Option<&'a [u8]>,
     ) -> Result<Selected<'a>, Failure> {
+        self.select_or(domain, authority, header, DEFAULT_KEYSPACE)
+    }
+
+    /// Like [`Selector::select`], with another keyspace than `default` for a request that selects none.
+    pub(crate) fn select_or<'a>(
+        &'a self,
+        domain: Option<&str>,
+        authority: Option<&[u8]>,
+        header: Option<&'a [u8]>,
+        fallback: &'a str,
+    ) -> Result<Selected<'a>, Failure> {
         let of_authority = || of_host(str::from_utf8(authority?).ok()?, domain).map(Cow::Owned);
         let of_address = self.fixed.as_deref().map(Cow::Borrowed);
         let of_address = of_address.or_else(|| domain.and_then(|_| of_authority()));
@@ -68,7 +79,7 @@ impl Selector {
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         let by_address = of_address.is_some();
-        let name = of_header.or(of_address).unwrap_or(Cow::Borrowed(DEFAULT_KEYSPACE));
+        let name = of_header.or(of_address).unwrap_or(Cow::Borrowed(fallback));
         if !self.allowed.is_empty() && !self.allowed.iter().any(|allowed| includes(allowed, &name))
         {
             let text = format!("quorate: the certificate is not valid for keyspace {name}");

@@ -8,6 +8,7 @@
 //! A setting is declared in the configuration of the crate that uses it, together with its default. The modules here begin with
 //! these defaults, and overwrite the settings whose options are given.
 
+mod consul_options;
 mod limits;
 mod node_options;
 mod server_options;
@@ -202,7 +203,8 @@ impl StartConfig {
 
         let client_tls = Security::for_clients(flags)?;
         let peer_tls = Security::for_peers(flags)?;
-        warnings.extend(client_tls.unused("cert-file", &server.listen_client_urls));
+        let served = [&server.listen_client_urls[..], &server.consul.listen_urls].concat();
+        warnings.extend(client_tls.unused("cert-file", &served));
         warnings.extend(peer_tls.unused("peer-cert-file", &listen_peer_urls));
         warnings.extend(super::tls::ignored_suites(flags));
         let initial_cluster = initial_cluster(flags, &node.name, &advertise_peer_urls);

@@ -98,6 +98,15 @@ flags! {
             listen_keyspace_urls: "listen-keyspace-urls" "QUORATE_LISTEN_KEYSPACE_URLS" "NAME=URL,...";
             /// Select keyspaces by host name: with etcd.example, clients of team-a.etcd.example use the keyspace team-a
             keyspace_domain: "keyspace-domain" "QUORATE_KEYSPACE_DOMAIN" "DOMAIN";
+            /// URLs at which to serve clients of Consul, such as http://localhost:8500 [default: none]
+            listen_consul_urls: "listen-consul-urls" "QUORATE_LISTEN_CONSUL_URLS" "URL,...";
+            /// Addresses at which to answer DNS queries for .consul, such as 127.0.0.1:8600. Only for keyspaces with
+            /// `quorate keyspace update NAME --publish-dns` [default: none]
+            listen_dns: "listen-dns" "QUORATE_LISTEN_DNS" "ADDRESS:PORT,...";
+            /// Keyspace for clients of Consul and names in DNS that select no datacenter [default: default]
+            consul_keyspace: "consul-keyspace" "QUORATE_CONSUL_KEYSPACE" "NAME";
+            /// Limits of service discovery, such as checks_max=8. `--consul-limit help` lists them
+            consul_limit: "consul-limit" "QUORATE_CONSUL_LIMIT" "NAME=NUMBER,...";
             /// All initial members with their peer URLs, such as a=http://host:2380,b=... [default: only this member]
             initial_cluster: "initial-cluster" "ETCD_INITIAL_CLUSTER" "NAME=URL,...";
             /// Peer address of a member of a running cluster, such as 10.0.0.1:2380. The first start joins that cluster

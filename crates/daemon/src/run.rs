@@ -363,7 +363,12 @@ pub fn node_config(config: &StartConfig) -> node::Config {
 /// The configuration of the server, with its certificates and keys.
 fn server_config(config: &StartConfig) -> Result<ServerConfig> {
     let mut server = config.server.clone();
-    let urls = [&server.listen_client_urls, &server.listen_http_urls, &server.listen_metrics_urls];
+    let urls = [
+        &server.listen_client_urls,
+        &server.listen_http_urls,
+        &server.listen_metrics_urls,
+        &server.consul.listen_urls,
+    ];
     let of_keyspaces = server.listen_keyspace_urls.iter().map(|(_, url)| url);
     if urls.into_iter().flatten().chain(of_keyspaces).any(|url| url.tls) {
         server.tls = client_tls(config)?;

@@ -27,6 +27,8 @@ pub struct ServerConfig {
     pub listen_keyspace_urls: Vec<(String, Url)>,
     /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
+    /// The listeners and limits of service discovery.
+    pub consul: consul::ConsulConfig,
     /// Whether the URLs for clients serve metrics and health checks over plain HTTP, too.
     pub metrics_on_client_urls: bool,
     /// Whether `/version` needs no credentials even while authentication is enabled, as in etcd.
@@ -66,6 +68,7 @@ impl Default for ServerConfig {
             listen_keyspace_urls: Vec::new(),
             cert_expiry_warning: Duration::from_secs(30 * 24 * 60 * 60),
             listen_metrics_urls: Vec::new(),
+            consul: consul::ConsulConfig::default(),
             metrics_on_client_urls: true,
             public_version: false,
             process_bytes_max: u64::MAX,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use api::{Api, ApiResources, Client, Drain, Failure};
 use bytes::{Bytes, BytesMut};
+use consul::Consul;
 use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
@@ -41,6 +42,8 @@ const CONNECTION_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 96 << 10;
 /// The maximum size of each of the two buffers of HTTP/1, and so of the headers of a request.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
+/// The size for Consul's clients, which need a connection for each blocking query.
+const CONSUL_BUFFER_BYTES: usize = 16 << 10;
 
 /// The number of bytes that distinguish HTTP/2 from HTTP/1.
 const PROTOCOL_BYTES: usize = 4;
@@ -67,6 +70,8 @@ pub(crate) enum Purpose {
     Http,
     /// Only health checks and metrics.
     Metrics,
+    /// Only the API for Consul's clients.
+    Consul,
 }
 
 /// The first frame on a connection that a client should open to another node: GOAWAY (RFC 9113, section 6.8), which says
@@ -110,6 +115,8 @@ pub(crate) type Load = Arc<AtomicUsize>;
 pub(crate) struct Frontend {
     pub(crate) api: Rc<Api>,
     pub(crate) config: Arc<ServerConfig>,
+    /// Present on the thread for service discovery.
+    pub(crate) consul: Option<Rc<Consul>>,
     /// The buffer for all reads from sockets.
     pub(crate) read_buffer: RefCell<Vec<u8>>,
     /// The queue of the connections that have started many calls in their last turn.
@@ -137,11 +144,16 @@ impl Frontend {
         resources: ServerResources,
         load: Load,
         seed: u64,
+        discovery: Option<consul::Metrics>,
     ) -> Rc<Self> {
         let ServerResources { api, config, tls, certificates } = resources;
         let (http2, drain) = (Arc::new(config.http2.clone()), api.drain.clone());
+        let api = Api::start(node, api, seed);
+        let start =
+            |metrics| Consul::start(Rc::clone(&api), config.consul.clone(), metrics, drain.clone());
         Rc::new(Frontend {
-            api: Api::start(node, api, seed),
+            consul: discovery.map(start),
+            api,
             config,
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
             busy_connections: Default::default(),
@@ -214,7 +226,8 @@ impl Frontend {
     /// The name of the keyspace of a request that is not a gRPC call.
     pub(crate) fn select(&self, client: &Client, headers: &HeaderMap) -> Result<String, Failure> {
         let value = |name| headers.get(name).map(HeaderValue::as_bytes);
-        self.api.select(client, value("host"), value(KEYSPACE).or(value(JSON_KEYSPACE)))
+        let named = value(KEYSPACE).or(value(JSON_KEYSPACE));
+        self.api.select_or(client, value("host"), named, catalog::DEFAULT_KEYSPACE)
     }
 
     /// Whether clients should use other nodes.
@@ -319,8 +332,12 @@ impl Frontend {
         let mut builder = http1::Builder::new();
         // This timeout would also run between two requests, and simple clients do not connect again.
         builder.header_read_timeout(None);
-        builder.max_buf_size(HTTP1_BUFFER_BYTES);
-        let _charge = client.account.charge(2 * HTTP1_BUFFER_BYTES);
+        let is_consul = purpose == Purpose::Consul;
+        let buffer_bytes = if is_consul { CONSUL_BUFFER_BYTES } else { HTTP1_BUFFER_BYTES };
+        builder.max_buf_size(buffer_bytes);
+        // Scripts look for `X-Consul-Index` in this spelling.
+        builder.title_case_headers(is_consul);
+        let _charge = client.account.charge(2 * buffer_bytes);
         let frontend = Rc::clone(&self);
         let service = service_fn(move |request: Request<Incoming>| {
             let (frontend, client) = (Rc::clone(&frontend), Rc::clone(&client));

@@ -291,6 +291,14 @@ pub(crate) async fn serve(
     {
         return refused.map(Body::Whole);
     }
+    if let (Purpose::Consul, Some(consul)) = (purpose, &frontend.consul) {
+        let mut response = match head.method {
+            Method::OPTIONS => Response::default(),
+            _ => crate::discovery::serve(consul, client, &head, body).await,
+        };
+        access.allow(header(ORIGIN), response.headers_mut());
+        return response.map(Body::Whole);
+    }
     let leads_to_console = head.uri.path() == "/" && frontend.config.console;
     if purpose != Purpose::Metrics && (leads_to_console || console::is_under(target.as_bytes())) {
         return Box::pin(console::serve(frontend, client, head, body)).await;

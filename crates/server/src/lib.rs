@@ -13,6 +13,7 @@
 //! - `access` refuses the requests of other web sites, whatever their protocol is.
 //! - `request` passes a gRPC call to the API, and `grpc` implements the protocol.
 //! - `gateway` passes a call with JSON to the API.
+//! - `discovery` passes the requests of Consul's clients to the crate `consul`, on a frontend thread of their own.
 //! - `console` serves the web console, whose files are in the folder `console` of this crate.
 //! - `http` serves health checks, version and metrics over plain HTTP. [`WaitingServer`] answers them before the node serves.
 //!
@@ -26,6 +27,7 @@ mod certificates;
 mod config;
 mod connection;
 mod console;
+mod discovery;
 mod frontend;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -47,6 +49,7 @@ pub use api::{
 };
 pub use config::ServerConfig;
 pub use console::CONSOLE_PATH;
+pub use consul::{ConsulConfig, Limits as ConsulLimits};
 pub use listen::{ListenError, Sockets};
 pub use server::{Server, StartError};
 pub use waiting::WaitingServer;

@@ -71,6 +71,7 @@ impl Sockets {
             (&config.listen_client_urls, clients),
             (&config.listen_http_urls, Purpose::Http),
             (&config.listen_metrics_urls, Purpose::Metrics),
+            (&config.consul.listen_urls, Purpose::Consul),
         ];
         let general = general
             .into_iter()

@@ -44,7 +44,7 @@ pub(crate) fn serve(
             }
         };
     let client = sender.client(&connection.client);
-    if !is_grpc(head) || matches!(connection.purpose, Purpose::Http | Purpose::Metrics) {
+    if !is_grpc(head) || !matches!(connection.purpose, Purpose::Clients | Purpose::Grpc) {
         let head = pages::head_of(head);
         let (frontend, connection) = (Rc::clone(frontend), Rc::clone(connection));
         return Box::pin(async move {

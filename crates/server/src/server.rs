@@ -96,21 +96,33 @@ impl Server {
 
         let mut registry = Registry::default();
         let certificates = Certificates::new(config.cert_expiry_warning, &mut registry);
+        let discovery = config.consul.is_enabled().then(|| consul::Metrics::new(&mut registry));
         let ((drain, draining), threads) = (watch::channel(false), config.frontend_threads);
         let api = ApiResources::new(config.api.clone(), &node, threads, registry, draining);
         let resources = ServerResources { api, config: Arc::new(config), tls, certificates };
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
-        let mut frontends = Vec::new();
-        for number in 0..resources.config.frontend_threads.get() {
+        let mut start = |discovery| {
             let (sender, incoming) = mpsc::channel(ASSIGNED_LEN);
             let load = Load::default();
-            frontends.push((sender, Arc::clone(&load)));
-            let (node, resources) = (node.clone(), resources.clone());
-            let frontend = FrontendThread { number, node, resources, load, incoming };
+            let frontend = FrontendThread {
+                number: server.threads.len(),
+                node: node.clone(),
+                resources: resources.clone(),
+                load: Arc::clone(&load),
+                incoming,
+                discovery,
+            };
             server.threads.push(frontend.start()?);
-        }
+            Ok::<_, StartError>((sender, load))
+        };
+        let count = resources.config.frontend_threads.get();
+        let frontends = Frontends {
+            general: (0..count).map(|_| start(None)).collect::<Result<_, _>>()?,
+            discovery: discovery.map(|metrics| start(Some(metrics))).transpose()?,
+            budget: Arc::clone(&resources.api.budget),
+        };
         let forwarded = node.forwarded();
         server
             .threads
@@ -162,6 +174,8 @@ struct FrontendThread {
     resources: ServerResources,
     load: Load,
     incoming: mpsc::Receiver<Accepted>,
+    /// Present if this is the thread for service discovery.
+    discovery: Option<consul::Metrics>,
 }
 
 impl FrontendThread {
@@ -177,9 +191,13 @@ impl FrontendThread {
                 .on_thread_start(|| node::Priority::Lowest.apply())
                 .build_local(LocalOptions::default())
         };
-        in_thread(format!("frontend-{}", self.number), runtime, move || async move {
-            let FrontendThread { number, node, resources, load, incoming } = self;
-            Frontend::new(node, resources, load, seed(number)).run(incoming).await;
+        let name = match self.discovery {
+            Some(_) => "discovery".to_owned(),
+            None => format!("frontend-{}", self.number),
+        };
+        in_thread(name, runtime, move || async move {
+            let FrontendThread { number, node, resources, load, incoming, discovery } = self;
+            Frontend::new(node, resources, load, seed(number), discovery).run(incoming).await;
         })
     }
 }
@@ -215,7 +233,7 @@ struct Acceptor {
     ports: Vec<Port>,
     forwarded: mpsc::Receiver<net::Stream>,
     node: Handle,
-    frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
+    frontends: Frontends,
     resources: ServerResources,
 }
 
@@ -230,7 +248,6 @@ impl Acceptor {
             tokio::task::spawn_local(
                 Arc::clone(&resources.certificates).follow(resources.tls.clone(), node.clone()),
             );
-            let frontends = Frontends { all: frontends, budget: Arc::clone(&resources.api.budget) };
             tokio::task::spawn_local(guard_memory(resources.clone()));
             tokio::task::spawn_local(close_slow_clients(resources.clone()));
             tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
@@ -318,7 +335,8 @@ async fn accept_forwarded(mut forwarded: mpsc::Receiver<net::Stream>, frontends:
 /// The frontend threads, as the acceptor sees them.
 #[derive(Clone)]
 struct Frontends {
-    all: Vec<(mpsc::Sender<Accepted>, Load)>,
+    general: Vec<(mpsc::Sender<Accepted>, Load)>,
+    discovery: Option<(mpsc::Sender<Accepted>, Load)>,
     budget: Arc<Budget>,
 }
 
@@ -335,8 +353,12 @@ impl Frontends {
             );
             return;
         }
+        let suitable = match &accepted {
+            Accepted::Client(new) if new.purpose == Purpose::Consul => self.discovery.as_slice(),
+            _ => &self.general,
+        };
         let Some((frontend, load)) =
-            self.all.iter().min_by_key(|(_, load)| load.load(Ordering::Relaxed))
+            suitable.iter().min_by_key(|(_, load)| load.load(Ordering::Relaxed))
         else {
             return;
         };

@@ -8,6 +8,8 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
+use proto::etcdserverpb as pb;
+use proto::etcdserverpb::watch_request::RequestUnion;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
@@ -56,6 +58,31 @@ impl Requests for OneRequest {
 
     async fn only(&mut self) -> Result<Bytes, Failure> {
         self.next().await?.ok_or_else(|| Failure::internal("a call has no request"))
+    }
+}
+
+/// The requests of a watch: its creation, and then one for its progress after each notification.
+pub(super) struct WatchRequests {
+    pub(super) creation: OneRequest,
+    pub(super) wants_progress: Rc<Notify>,
+}
+
+impl Requests for WatchRequests {
+    async fn next_size(&mut self) -> Result<Option<usize>, Failure> {
+        self.creation.next_size().await
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        if let Some(creation) = self.creation.next().await? {
+            return Ok(Some(creation));
+        }
+        self.wants_progress.notified().await;
+        let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+        Ok(Some(pb::WatchRequest { request_union: Some(progress) }.encode_to_vec().into()))
+    }
+
+    async fn only(&mut self) -> Result<Bytes, Failure> {
+        self.creation.only().await
     }
 }
 
@@ -153,12 +180,7 @@ pub(super) async fn decode_response<A: Message + Default + 'static>(
     if message.len() <= DECODE_HERE_BYTES_MAX {
         return decode(message);
     }
-    let Dispatcher { api, client, .. } = dispatcher;
-    api.keyspaces
-        .catalog()
-        .pools
-        .run(api.party_of(&client.account), move || decode(message))
-        .await?
+    dispatcher.api.run_large(&dispatcher.client.account, move || decode(message)).await?
 }
 
 /// A running call with a stream of responses. Dropping it cancels the call.
@@ -171,7 +193,11 @@ pub(super) struct Responses {
 impl Responses {
     /// The call gets its own task. Otherwise it would hold up the queues for memory and for the rate limit while its frontend does
     /// not read.
-    pub(super) fn start(dispatcher: &Dispatcher, call: PendingCall, request: OneRequest) -> Self {
+    pub(super) fn start(
+        dispatcher: &Dispatcher,
+        call: PendingCall,
+        request: impl Requests,
+    ) -> Self {
         let outbox = Outbox::new(dispatcher);
         let responder = Rc::clone(&outbox);
         let task = tokio::task::spawn_local(async move {

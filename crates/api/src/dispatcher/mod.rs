@@ -15,8 +15,9 @@ use std::time::Duration;
 use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::watch_request::RequestUnion;
+use tokio::sync::Notify;
 
-use self::exchange::{OneRequest, Responses, decode_response, run_unary};
+use self::exchange::{OneRequest, Responses, WatchRequests, decode_response, run_unary};
 use crate::api::Api;
 use crate::call::{Call, CallHead, CallOptions};
 use crate::client::Client;
@@ -180,7 +181,15 @@ impl Dispatcher {
     pub fn watch(&self, request: pb::WatchCreateRequest) -> Watch {
         let request =
             pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-        Watch(self.stream(Call::Watch, &request))
+        let wants_progress = Rc::new(Notify::new());
+        let requests = WatchRequests {
+            creation: OneRequest::new(self, &request),
+            wants_progress: Rc::clone(&wants_progress),
+        };
+        Watch {
+            responses: Responses::start(self, self.begin(Call::Watch), requests),
+            wants_progress,
+        }
     }
 
     fn begin(&self, call: Call) -> PendingCall {
@@ -221,7 +230,10 @@ impl Dispatcher {
 }
 
 /// A running watch. Dropping it ends the watch.
-pub struct Watch(Responses);
+pub struct Watch {
+    responses: Responses,
+    wants_progress: Rc<Notify>,
+}
 
 impl Watch {
     /// Waits for the next response. Dropping the future loses none.
@@ -232,6 +244,11 @@ impl Watch {
     /// # Errors
     /// If the stream has ended, for example because the node stops or the keyspace was deleted.
     pub async fn next(&mut self) -> Result<pb::WatchResponse, Failure> {
-        self.0.next().await
+        self.responses.next().await
+    }
+
+    /// Asks for a response without events, up to whose revision the watch has delivered all. As in etcd, a watch that is behind sends none.
+    pub fn request_progress(&self) {
+        self.wants_progress.notify_one();
     }
 }

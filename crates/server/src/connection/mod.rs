@@ -164,6 +164,7 @@ fn page_fields(headers: &http::HeaderMap) -> Vec<(&'static str, Bytes)> {
     ];
     let value = |name| headers.get(name).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     let names = NAMES.into_iter().chain(crate::console::HEADERS.map(|(name, _)| name));
+    let names = names.chain(consul::RESPONSE_HEADERS);
     names.filter_map(|name| Some((name, value(name)?))).collect()
 }
 

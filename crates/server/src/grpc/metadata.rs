@@ -70,6 +70,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "grpcgateway-accept",
     // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
+    consul::REQUEST_HEADER,
 ];
 const CONTENT_TYPE: usize = 0;
 const TIMEOUT: usize = 1;

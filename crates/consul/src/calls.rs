@@ -1,0 +1,356 @@
+//! Serves a request of the HTTP API: finds its keyspace and its user, runs its call, and builds the response.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::{Client, Dispatcher, LocalFuture};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use catalog::Catalog as _;
+use discovery::kv::{self, Operation, Refusal};
+use discovery::query::{self, Query, QueryKind};
+use discovery::records::{Node, Session};
+use discovery::registry::{self, Change};
+use discovery::wire::{self, Call, RawRequest, ReadOptions};
+use discovery::{Consistency, Error, ErrorKind, Host as _, sessions};
+use http::header::{
+    AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, X_CONTENT_TYPE_OPTIONS,
+};
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode};
+use net::Remote;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde_json::{Value, json};
+
+use crate::caller::{Caller, PATIENCE, error_of, no_path};
+use crate::datacenters::keyspace_named;
+use crate::{Consul, answers};
+
+/// The only header of Consul's own that the frontend reads.
+pub const REQUEST_HEADER: &str = "x-consul-token";
+
+/// The headers of Consul's own that responses have.
+pub const RESPONSE_HEADERS: [&str; 4] = [
+    "x-consul-index",
+    "x-consul-knownleader",
+    "x-consul-lastcontact",
+    "x-consul-effective-consistency",
+];
+
+/// The version of Consul whose behaviour this frontend has. Clients choose their calls by it.
+const CONSUL_VERSION: &str = "1.7.3";
+
+/// Larger bodies are parsed in the pool.
+const PARSE_HERE_BYTES_MAX: usize = 16 << 10;
+
+/// The memory of a parsed request for each byte of its JSON. An empty tag has three bytes.
+const PARSED_FACTOR: usize = 8;
+
+/// After this time without a confirmation, a stale answer says that no leader is known.
+const LEADER_KNOWN_MAX: Duration = Duration::from_secs(5);
+
+/// How long a change waits for the end of the sessions that it has caused.
+const SESSION_END_MAX: Duration = Duration::from_secs(2);
+
+fn response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+fn json_response(body: impl Into<Bytes>) -> Response<Bytes> {
+    response("application/json", body)
+}
+
+/// A client has chosen parts of the text, so a browser must never run it.
+fn text_response(body: impl Into<Bytes>) -> Response<Bytes> {
+    let mut response = response("text/plain; charset=utf-8", body);
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    response
+}
+
+fn with_status(mut response: Response<Bytes>, status: StatusCode) -> Response<Bytes> {
+    *response.status_mut() = status;
+    response
+}
+
+impl Consul {
+    /// The size of the largest body that a request may have, in bytes.
+    #[must_use]
+    pub fn body_bytes_max(&self) -> usize {
+        wire::body_bytes_max(&self.config.limits)
+    }
+
+    /// Serves a request whose origin was checked. `body` is `None` if it has exceeded [`Consul::body_bytes_max`]. The caller charges
+    /// the client for both bodies.
+    pub fn serve<'a>(
+        self: &'a Rc<Self>,
+        client: &'a Rc<Client>,
+        head: &'a Parts,
+        body: Option<Bytes>,
+    ) -> LocalFuture<'a, Response<Bytes>> {
+        Box::pin(async move {
+            let response = self.respond(client, head, body).await.unwrap_or_else(|error| {
+                let status = StatusCode::from_u16(error.kind.status())
+                    .expect("each kind has a valid status");
+                with_status(text_response(error.message), status)
+            });
+            self.metrics.requests.get_or_create(&[("code", response.status().as_u16())]).inc();
+            response
+        })
+    }
+
+    async fn respond(
+        self: &Rc<Self>,
+        client: &Rc<Client>,
+        head: &Parts,
+        body: Option<Bytes>,
+    ) -> Result<Response<Bytes>, Error> {
+        let body = body.ok_or_else(|| wire::too_large(self.config.limits.value_bytes_max))?;
+        let json_bytes = if head.uri.path().starts_with("/v1/kv/") { 0 } else { body.len() };
+        let _charge = client.account.charge(PARSED_FACTOR * json_bytes);
+        let parse = self.parser(client, head, body);
+        let request = if json_bytes <= PARSE_HERE_BYTES_MAX {
+            parse()?
+        } else {
+            Box::pin(self.api.run_large(&client.account, parse))
+                .await
+                .map_err(|failure| error_of(&failure))??
+        };
+
+        let host = head.headers.get(HOST).map(HeaderValue::as_bytes);
+        let named = request.datacenter.as_deref().map(str::as_bytes);
+        let keyspace = self.api.select_or(client, host, named, &self.config.keyspace);
+        let keyspace = keyspace.map_err(|failure| error_of(&failure))?;
+        if keyspace == catalog::SYSTEM_KEYSPACE {
+            return Err(no_path("the keyspace system has no services"));
+        }
+        let secret = request.token.or_else(|| secret_in(head));
+        let mut caller = Caller::of_client(self, &keyspace, client, secret.as_deref());
+        match request.call {
+            Call::Query(query) => Box::pin(read(&mut caller, client, &query, request.read)).await,
+            Call::Write(operation) => {
+                let is_written = Box::pin(kv::write(&caller, operation)).await?;
+                Ok(json_response(if is_written { "true" } else { "false" }))
+            }
+            Call::Txn { operations, refusals } => {
+                Box::pin(transact(&mut caller, client, &operations, refusals, request.read)).await
+            }
+            Call::CreateSession(session) => Box::pin(create_session(&caller, *session)).await,
+            Call::RenewSession(id) => Box::pin(renew_session(&caller, client, &id)).await,
+            Call::DestroySession(id) => Box::pin(destroy_session(&caller, &id)).await,
+            Call::AgentChange(one) => {
+                Box::pin(change(&caller, &one)).await.map(|()| Response::default())
+            }
+            Call::CatalogChange(one) => {
+                Box::pin(change(&caller, &one)).await.map(|()| json_response("true"))
+            }
+            Call::Agent(node) => describe(&caller, &agent(&keyspace, &node)),
+            // The names of other keyspaces are those of other tenants.
+            Call::Datacenters => describe(&caller, &json!([keyspace])),
+            Call::Leader => describe(
+                &caller,
+                &json!(Box::pin(self.leader(&keyspace)).await.unwrap_or_default()),
+            ),
+            Call::Peers => {
+                describe(&caller, &self.addresses().map(|(_, address)| address).collect())
+            }
+        }
+    }
+
+    fn parser(
+        &self,
+        client: &Client,
+        head: &Parts,
+        body: Bytes,
+    ) -> impl FnOnce() -> Result<wire::Request, Error> + use<> {
+        let caller = match client.peer {
+            Remote::Tcp(address) => address.ip().to_canonical(),
+            Remote::Unix => std::net::Ipv4Addr::LOCALHOST.into(),
+        };
+        let method = head.method.clone();
+        let uri = head.uri.clone();
+        let limits = self.config.limits;
+        move || {
+            let raw = RawRequest {
+                method: method.as_str(),
+                path: uri.path(),
+                query: uri.query().unwrap_or_default(),
+                body: &body,
+                caller: &caller.to_string(),
+            };
+            wire::parse(raw, &limits)
+        }
+    }
+
+    /// The ids of the members, with the host and port of their client URLs. Their peer URLs are not for tenants.
+    fn addresses(&self) -> impl Iterator<Item = (u64, String)> {
+        let members = self.node().view().members().unwrap_or_default().into_iter();
+        members.filter_map(|one| {
+            Some((one.id, one.client_urls.first()?.split_once("://")?.1.to_owned()))
+        })
+    }
+
+    async fn leader(&self, keyspace: &str) -> Option<String> {
+        let leader = Dispatcher::of_node(&self.api, keyspace).status().await.ok()?.leader;
+        self.addresses().find(|(id, _)| *id == leader).map(|(_, address)| address)
+    }
+}
+
+/// `NAME:PASSWORD` from the headers. Some clients can only send it as basic authentication.
+fn secret_in(head: &Parts) -> Option<String> {
+    let text = |name| {
+        str::from_utf8(head.headers.get(name)?.as_bytes()).ok().filter(|text| !text.is_empty())
+    };
+    if let Some(token) = text(REQUEST_HEADER) {
+        return Some(token.to_owned());
+    }
+    let (scheme, value) = text(AUTHORIZATION.as_str())?.split_once(' ')?;
+    match scheme.to_ascii_lowercase().as_str() {
+        "bearer" => Some(value.to_owned()),
+        "basic" => String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok(),
+        _ => None,
+    }
+}
+
+/// Answers a call that shows no data of the keyspace, and so needs no user.
+fn describe(caller: &Caller<'_>, value: &Value) -> Result<Response<Bytes>, Error> {
+    keyspace_named(caller.consul, caller.keyspace)?;
+    Ok(json_response(value.to_string()))
+}
+
+fn agent(datacenter: &str, node: &str) -> Value {
+    json!({
+        "Config": {
+            "Datacenter": datacenter, "NodeName": node, "NodeID": "", "Revision": "quorate",
+            "Server": false, "Version": CONSUL_VERSION,
+        },
+        "DebugConfig": {},
+        "Member": { "Name": node, "Addr": Node::implied(node).address, "Status": 1, "Tags": { "dc": datacenter } },
+        "Meta": {},
+    })
+}
+
+/// The time since this node has last known the keyspace to be current.
+fn staleness(caller: &Caller<'_>) -> Option<Duration> {
+    Some(caller.consul.datacenters.get(caller.keyspace)?.last_known()?.confirmed()?.elapsed())
+}
+
+fn choose_consistency(caller: &mut Caller<'_>, options: ReadOptions) {
+    if options.staleness_max.is_none_or(|max| staleness(caller).is_some_and(|time| time <= max)) {
+        caller.consistency = options.consistency;
+    }
+}
+
+/// The Go client fails without these headers.
+async fn add_read_headers(response: &mut Response<Bytes>, caller: &Caller<'_>, index: i64) {
+    let (staleness, level) = match caller.consistency {
+        Consistency::Linearizable => (Duration::ZERO, "consistent"),
+        Consistency::Stale => {
+            // Only a mirror knows. Without a confirmation, the data may be as old as the start of the node.
+            let _or_is_unknown = caller.mirror().await;
+            (staleness(caller).unwrap_or_else(|| caller.consul.node().now()), "stale")
+        }
+    };
+    let values = [
+        HeaderValue::from(index),
+        HeaderValue::from_static(if staleness < LEADER_KNOWN_MAX { "true" } else { "false" }),
+        HeaderValue::from(u64::try_from(staleness.as_millis()).unwrap_or(u64::MAX)),
+        HeaderValue::from_static(level),
+    ];
+    for (name, value) in RESPONSE_HEADERS.into_iter().zip(values) {
+        response.headers_mut().insert(name, value);
+    }
+}
+
+async fn read(
+    caller: &mut Caller<'_>,
+    client: &Client,
+    query: &Query,
+    options: ReadOptions,
+) -> Result<Response<Bytes>, Error> {
+    choose_consistency(caller, options);
+    let answer = caller.consul.answers.read(caller, client, query, options).await?;
+    let mut response = match (answer.body, &query.kind) {
+        (None, QueryKind::AgentService(id)) => {
+            return Err(ErrorKind::NotFound.because(format!("unknown service ID: {id}")));
+        }
+        (None, _) => with_status(Response::default(), StatusCode::NOT_FOUND),
+        (Some(value), QueryKind::RawValue) => text_response(value),
+        (Some(json), _) => json_response(json),
+    };
+    add_read_headers(&mut response, caller, answer.index).await;
+    Ok(response)
+}
+
+async fn transact(
+    caller: &mut Caller<'_>,
+    client: &Client,
+    operations: &[Operation],
+    refusals: Vec<(usize, Refusal)>,
+    options: ReadOptions,
+) -> Result<Response<Bytes>, Error> {
+    let is_read = operations.iter().all(|operation| !operation.verb.is_write());
+    let outcome = if refusals.is_empty() {
+        if is_read && !operations.is_empty() {
+            choose_consistency(caller, options);
+        }
+        kv::transact(caller, operations, caller.consistency).await?
+    } else {
+        Err(refusals)
+    };
+    let status = if outcome.is_ok() { StatusCode::OK } else { StatusCode::CONFLICT };
+    let entries = || outcome.iter().flatten();
+    let index = entries().filter_map(|entry| entry.indexes.modify).max().unwrap_or(1);
+    let work_bytes =
+        entries().map(|entry| size_of_val(entry) + entry.key.len() + entry.value.len()).sum();
+    let body = answers::encode(caller, client, work_bytes, move |out| {
+        query::write_outcome(&outcome, is_read, out)
+    });
+    let mut response = with_status(json_response(body.await?), status);
+    if is_read {
+        add_read_headers(&mut response, caller, index).await;
+    }
+    Ok(response)
+}
+
+async fn create_session(caller: &Caller<'_>, session: Session) -> Result<Response<Bytes>, Error> {
+    let mut random = [0; 16];
+    SystemRandom::new()
+        .fill(&mut random)
+        .map_err(|_| ErrorKind::Unavailable.because("no random numbers"))?;
+    let session = Session { id: sessions::uuid(u128::from_le_bytes(random)), ..session };
+    sessions::create(caller, &session).await?;
+    Ok(json_response(json!({ "ID": session.id }).to_string()))
+}
+
+async fn renew_session(
+    caller: &Caller<'_>,
+    client: &Client,
+    id: &str,
+) -> Result<Response<Bytes>, Error> {
+    let session = sessions::renew(caller, id).await?;
+    // The node that has created the session may be gone, and some node must release its locks.
+    caller.datacenter()?;
+    let body =
+        answers::encode(caller, client, 0, move |out| query::write_sessions(&[session], out));
+    Ok(json_response(body.await?))
+}
+
+async fn destroy_session(caller: &Caller<'_>, id: &str) -> Result<Response<Bytes>, Error> {
+    sessions::destroy(caller, id).await?;
+    caller.mirror().await?.until(PATIENCE, |state| !state.has_locks_of(id)).await?;
+    Ok(json_response("true"))
+}
+
+async fn change(caller: &Caller<'_>, change: &Change) -> Result<(), Error> {
+    registry::change(caller, change).await?;
+    // In Consul, a failing check ends its sessions at once. So the client should find them gone, and their locks released.
+    let mirror = caller.mirror().await?;
+
+    let _the_upkeep_goes_on =
+        mirror.until(SESSION_END_MAX, |state| !state.is_ending_sessions(caller.now())).await;
+    Ok(())
+}

@@ -1,0 +1,281 @@
+//! An open keyspace, which Consul's clients call a datacenter: its mirror, and the tasks that work on that.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Dispatcher;
+use catalog::{Keyspace, KeyspaceId, KeyspaceSettings};
+use discovery::ops::Span;
+use discovery::upkeep::Upkeep;
+use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
+use node::{Problem, ProblemKind};
+use tokio::sync::{Mutex, Notify};
+use tokio::time::Instant;
+
+use crate::Consul;
+use crate::caller::{Caller, PATIENCE, error_of};
+use crate::mirror::Mirror;
+use crate::pace::Pace;
+
+/// A first mirror begins this many revisions in the past, if it can replay them in time. It then knows the recent deletions, and
+/// so gives the same indexes as the other nodes.
+const REPLAYED_REVISIONS: i64 = 10_000;
+const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A new mirror waits up to this time for the upkeep. No node may have had the keyspace open when a heartbeat expired.
+const FIRST_UPKEEP_MAX: Duration = Duration::from_secs(1);
+
+/// The pause before a mirror is loaded again: after a failure, and after it has exceeded a limit.
+const RELOAD_DELAY: Duration = Duration::from_millis(250);
+const EXHAUSTED_DELAY: Duration = Duration::from_secs(10);
+
+/// How often a mirror confirms that it is current. Stale reads report the time since then.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A shorter trouble, such as an election, is not a problem for the status.
+const PROBLEM_AGE_MIN: Duration = Duration::from_secs(3);
+
+struct Report {
+    since: Instant,
+    text: String,
+    remedy: String,
+}
+
+pub(crate) struct Datacenter {
+    pub(crate) name: String,
+    pub(crate) id: KeyspaceId,
+    settings: RefCell<KeyspaceSettings>,
+    /// The last mirror that was complete. It may have ended.
+    complete: RefCell<Option<Rc<Mirror>>>,
+    loading: RefCell<Option<Rc<Mirror>>>,
+    /// Why there is no current mirror.
+    failure: RefCell<Option<Error>>,
+    /// Notified when a mirror is complete or has failed.
+    replaced: Notify,
+    reports: RefCell<BTreeMap<&'static str, Report>>,
+    /// The number of blocking queries.
+    pub(crate) waiters: Cell<usize>,
+    /// For the encoding of answers.
+    pub(crate) pace: Pace,
+    /// Writes take turns after a conflict. Otherwise n writers of one key would need n² attempts.
+    pub(crate) contended_writes: Arc<Mutex<()>>,
+}
+
+impl Datacenter {
+    pub(crate) fn new(keyspace: Keyspace) -> Self {
+        Self {
+            id: keyspace.id(),
+            name: keyspace.name,
+            settings: RefCell::new(keyspace.settings),
+            complete: RefCell::default(),
+            loading: RefCell::default(),
+            failure: RefCell::default(),
+            replaced: Notify::new(),
+            reports: RefCell::default(),
+            waiters: Cell::new(0),
+            pace: Pace::default(),
+            contended_writes: Arc::default(),
+        }
+    }
+
+    pub(crate) fn settings(&self) -> Ref<'_, KeyspaceSettings> {
+        self.settings.borrow()
+    }
+
+    pub(crate) fn set_settings(&self, settings: KeyspaceSettings) {
+        self.settings.replace(settings);
+    }
+
+    /// The last complete mirror, however old it is.
+    pub(crate) fn last_known(&self) -> Option<Rc<Mirror>> {
+        self.complete.borrow().clone()
+    }
+
+    fn mirrors(&self) -> impl Iterator<Item = Rc<Mirror>> {
+        self.last_known().into_iter().chain(self.loading.borrow().clone())
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.mirrors().map(|mirror| mirror.state().bytes()).sum()
+    }
+
+    /// Waits for a mirror that can serve such reads.
+    pub(crate) async fn mirror(&self, consistency: Consistency) -> Result<Rc<Mirror>, Error> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let is_usable =
+                |one: &Rc<Mirror>| consistency == Consistency::Stale || one.check().is_ok();
+            if let Some(mirror) = self.last_known().filter(is_usable) {
+                return Ok(mirror);
+            }
+            let failure = self.failure.borrow().clone();
+            let is_lasting = failure.as_ref().is_some_and(|one| one.kind != ErrorKind::Unavailable);
+            if is_lasting
+                || tokio::time::timeout_at(deadline, self.replaced.notified()).await.is_err()
+            {
+                let loading =
+                    || ErrorKind::Unavailable.because("this node is still loading the services");
+                return Err(failure.unwrap_or_else(loading));
+            }
+        }
+    }
+
+    /// Ends the mirrors. After a limit, it also frees the last known one.
+    pub(crate) fn fail(&self, error: &Error) {
+        for mirror in self.mirrors() {
+            if mirror.check().is_ok() || error.kind != ErrorKind::Unavailable {
+                mirror.end(error.clone());
+            }
+        }
+        self.loading.take();
+        if error.kind == ErrorKind::Exhausted {
+            self.complete.take();
+        }
+        self.failure.replace(Some(error.clone()));
+        self.replaced.notify_waiters();
+    }
+
+    /// Sets or clears a problem for the status and the log: its text, which follows the names of the node and the keyspace, and its remedy.
+    pub(crate) fn report(&self, subject: &'static str, problem: Option<(String, String)>) {
+        let mut reports = self.reports.borrow_mut();
+        let old = reports.remove(subject);
+        if let Some((text, remedy)) = problem {
+            let since = old.map_or_else(Instant::now, |old| old.since);
+            reports.insert(subject, Report { since, text, remedy });
+        }
+    }
+
+    pub(crate) fn problems(&self, node: &str) -> Vec<Problem> {
+        let name = &self.name;
+        let reports = self.reports.borrow();
+        let lasting =
+            reports.iter().filter(|(_, report)| report.since.elapsed() >= PROBLEM_AGE_MIN);
+        let problems = lasting.map(|(subject, Report { text, remedy, .. })| {
+            let text = format!("node {node}, keyspace {name}: {text}");
+            Problem::new(ProblemKind::Discovery, &format!("{node}:{name}:{subject}"), text, remedy)
+        });
+        problems.collect()
+    }
+
+    /// Keeps a mirror, until the task is aborted.
+    pub(crate) async fn run(self: Rc<Self>, consul: Rc<Consul>) {
+        // The history may be compacted, or contain the excess that has ended an earlier mirror. So only one attempt uses it.
+        let Err(mut error) = self.run_mirror(&consul, REPLAYED_REVISIONS).await;
+        if self.last_known().is_none() {
+            Err(error) = self.run_mirror(&consul, 0).await;
+        }
+        loop {
+            self.fail(&error);
+            consul.metrics.mirror_failures.inc();
+            let (delay, remedy) = match error.kind {
+                ErrorKind::Exhausted => (
+                    EXHAUSTED_DELAY,
+                    "raise the limit, or delete such keys with `quorate del --prefix`",
+                ),
+                _ => (
+                    RELOAD_DELAY,
+                    "make the keyspace available; DNS has the last known data until then",
+                ),
+            };
+            self.report(
+                "mirror",
+                Some((format!("cannot load the services: {error}"), remedy.to_owned())),
+            );
+            tokio::time::sleep(delay).await;
+            Err(error) = self.run_mirror(&consul, 0).await;
+        }
+    }
+
+    async fn run_mirror(&self, consul: &Rc<Consul>, replayed: i64) -> Result<Infallible, Error> {
+        let keyspace = Dispatcher::of_node(&consul.api, &self.name);
+        let current = revision(&keyspace, Consistency::Stale).await?;
+        let mirror = Mirror::new(consul, (current - replayed).max(1));
+        self.loading.replace(Some(Rc::clone(&mirror)));
+        mirror.load(consul, &keyspace).await?;
+        let work = async {
+            mirror.catch_up(current, REPLAY_TIME_MAX).await?;
+            tokio::select! {
+                never = self.run_upkeep(consul, &mirror) => Ok(never),
+                never = self.confirm(consul, &mirror) => Ok(never),
+                never = self.serve(consul, &mirror) => Ok(never),
+            }
+        };
+        tokio::select! {
+            failed = mirror.follow(consul, &keyspace) => failed,
+            failed = work => failed,
+        }
+    }
+
+    /// Lets clients see a new mirror.
+    async fn serve(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
+        let now = consul.node().now();
+        let is_tidy = |state: &_| Upkeep::default().next_time(state).is_none_or(|time| time > now);
+        let is_ready = |state: &_| is_tidy(state) && mirror.confirmed().is_some();
+        let _or_has_no_quorum = mirror.until(FIRST_UPKEEP_MAX, is_ready).await;
+        if let Some(old) = self.complete.replace(self.loading.take()) {
+            old.end(ErrorKind::Unavailable.because("the services were loaded again"));
+        }
+        self.failure.take();
+        self.report("mirror", None);
+        self.replaced.notify_waiters();
+        std::future::pending().await
+    }
+
+    async fn run_upkeep(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
+        let mut upkeep = Upkeep::default();
+        self.report("upkeep", None);
+        loop {
+            let Some(time) = upkeep.next_time(&mirror.state()) else {
+                mirror.changed().await;
+                continue;
+            };
+            let host = Caller::of_node(consul, &self.name, mirror);
+            if let Some(wait) = time.checked_sub(host.now()) {
+                let _or_is_due = tokio::time::timeout(wait, mirror.changed()).await;
+                continue;
+            }
+            let problem = upkeep.run(&host).await.err().map(|error| {
+                consul.metrics.upkeep_failures.inc();
+                let text =
+                    format!("cannot expire TTL checks or release the locks of sessions: {error}");
+                (text, "let the keyspace accept writes again: see its other problems".to_owned())
+            });
+            self.report("upkeep", problem);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn confirm(&self, consul: &Consul, mirror: &Mirror) -> Infallible {
+        loop {
+            let asked = Instant::now();
+            let keyspace = Dispatcher::of_node(&consul.api, &self.name);
+            if let Ok(revision) = revision(&keyspace, Consistency::Linearizable).await
+                && mirror.catch_up(revision, PATIENCE).await.is_ok()
+            {
+                mirror.confirm(asked);
+            }
+            self.report("invalid", invalid_keys(mirror));
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
+        }
+    }
+}
+
+async fn revision(keyspace: &Dispatcher, consistency: Consistency) -> Result<i64, Error> {
+    let mut request = consistency.range(Span::key(layout::ROOT));
+    request.count_only = true;
+    let response = keyspace.range(&request).await.map_err(|failure| error_of(&failure))?;
+    Ok(response.header.map_or(0, |header| header.revision))
+}
+
+fn invalid_keys(mirror: &Mirror) -> Option<(String, String)> {
+    let state = mirror.state();
+    let (key, reason) = state.invalid().first_key_value()?;
+    let key = key[..key.len().min(200)].escape_ascii();
+    let text =
+        format!("invalid records are ignored ({}), such as {key}: {reason}", state.invalid().len());
+    Some((text, "correct or delete these keys, which were written through etcd's API".to_owned()))
+}

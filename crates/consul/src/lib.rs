@@ -1,0 +1,118 @@
+//! The frontend for service discovery: the HTTP API of Consul's clients, DNS, and health checks.
+//!
+//! It runs the procedures of the crate `discovery` on an [`api::Dispatcher`], and has one thread, which only exists if a listener is
+//! configured. The crate `server` accepts its HTTP connections, so TLS, the memory budget and the check of origins are those of
+//! the other ports.
+//!
+//! ```text
+//! server --> calls --> caller --- Dispatcher, as the user ---> keyspace
+//!              |                                                  | one watch, as the node
+//!              +-----> answers <--- subscriptions <--- mirror <---+
+//!                                                        |
+//!                                               DNS, checks, upkeep
+//! ```
+//!
+//! - `calls` serves a request. `caller` makes the calls of its user, whom `tokens` logs in.
+//! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
+//! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
+//! - `pace` shares the thread between keyspaces.
+//!
+//! # Architecture invariants
+//!
+//! - A request sees a mirror only after the keyspace has confirmed that its user may read the same keys.
+//! - A request writes only with the permissions of its user.
+
+mod answers;
+mod caller;
+mod calls;
+mod datacenter;
+mod datacenters;
+mod metrics;
+mod mirror;
+mod pace;
+mod subscriptions;
+mod tokens;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use api::{Api, Drain};
+pub use discovery::Limits;
+use net::Url;
+
+use crate::answers::Answers;
+pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS};
+use crate::datacenters::Datacenters;
+pub use crate::metrics::Metrics;
+use crate::tokens::Tokens;
+
+/// The settings of service discovery on one node.
+#[derive(Clone, Debug)]
+pub struct ConsulConfig {
+    /// The URLs for the HTTP API.
+    pub listen_urls: Vec<Url>,
+    /// The addresses for DNS, over UDP and TCP.
+    pub listen_dns: Vec<SocketAddr>,
+    /// The keyspace of requests and names that select none.
+    pub keyspace: String,
+    /// The limits.
+    pub limits: Limits,
+}
+
+impl Default for ConsulConfig {
+    fn default() -> Self {
+        Self {
+            listen_urls: Vec::new(),
+            listen_dns: Vec::new(),
+            keyspace: catalog::DEFAULT_KEYSPACE.to_owned(),
+            limits: Limits::default(),
+        }
+    }
+}
+
+impl ConsulConfig {
+    /// Whether the node takes part in service discovery.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        !self.listen_urls.is_empty() || !self.listen_dns.is_empty()
+    }
+}
+
+/// The frontend. All its tasks share this value.
+pub struct Consul {
+    api: Rc<Api>,
+    config: ConsulConfig,
+    metrics: Metrics,
+    drain: Drain,
+    datacenters: Datacenters,
+    answers: Answers,
+    tokens: Tokens,
+}
+
+impl Consul {
+    /// Starts the frontend on the local runtime of the thread of `api`. It runs until that runtime ends.
+    pub fn start(api: Rc<Api>, config: ConsulConfig, metrics: Metrics, drain: Drain) -> Rc<Self> {
+        let consul = Rc::new(Self {
+            datacenters: Datacenters::default(),
+            answers: Answers::new(config.limits.answer_cache_bytes),
+            tokens: Tokens::new(config.limits.token_cache_bytes),
+            api,
+            config,
+            metrics,
+            drain,
+        });
+        tokio::task::spawn_local(Datacenters::maintain(Rc::clone(&consul)));
+        consul
+    }
+
+    /// The handle of the catalog.
+    fn node(&self) -> &node::Handle {
+        &self.api.keyspaces.catalog().node
+    }
+
+    /// Waits until the node stops serving clients.
+    async fn draining(&self) {
+        // An error means that the server was dropped.
+        let _ = self.drain.clone().wait_for(|drain| *drain).await;
+    }
+}

@@ -1,0 +1,123 @@
+//! Tells blocking queries and cached answers that their topic has changed.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+
+use discovery::Topic;
+use tokio::sync::{Mutex, Notify};
+
+/// The subscriptions to one mirror.
+#[derive(Clone, Default)]
+pub(crate) struct Subscriptions(Rc<RefCell<BTreeMap<Topic, Weak<Subscription>>>>);
+
+/// All readers of a topic share its subscription, which ends with the last of them.
+pub(crate) struct Subscription {
+    all: Subscriptions,
+    topic: Topic,
+    /// The topic has not changed after this revision.
+    changed: Cell<i64>,
+    waiters: Notify,
+    /// Held while an answer is encoded, so that the other readers wait for that one.
+    pub(crate) encoding: Mutex<()>,
+}
+
+impl Subscriptions {
+    /// `revision` is that of the mirror.
+    pub(crate) fn subscribe(&self, topic: Topic, revision: i64) -> Rc<Subscription> {
+        let mut all = self.0.borrow_mut();
+        if let Some(existing) = all.get(&topic).and_then(Weak::upgrade) {
+            return existing;
+        }
+        let new = Rc::new(Subscription {
+            all: self.clone(),
+            topic: topic.clone(),
+            changed: Cell::new(revision),
+            waiters: Notify::new(),
+            encoding: Mutex::new(()),
+        });
+        all.insert(topic, Rc::downgrade(&new));
+        new
+    }
+
+    /// Publishes a change. That of a key also reaches all its prefixes.
+    pub(crate) fn publish(&self, topic: Topic, revision: i64) {
+        let all = self.0.borrow();
+        if let Some(subscription) = all.get(&topic) {
+            notify(subscription, revision);
+        }
+        let Topic::Key(mut key) = topic else { return };
+        // The longest subscribed prefix of the key is also a prefix of the last subscription up to the key. So each step shortens the
+        // key, and the number of subscriptions does not matter.
+        while let Some((Topic::Prefix(last), subscription)) =
+            all.range(..=Topic::Prefix(key.clone())).next_back()
+        {
+            let common = key.chars().zip(last.chars()).take_while(|(a, b)| a == b);
+            key.truncate(common.map(|(one, _)| one.len_utf8()).sum());
+            if key == *last {
+                notify(subscription, revision);
+                if key.pop().is_none() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// The mirror has ended, so nothing is known to be unchanged.
+    pub(crate) fn end(&self) {
+        for subscription in self.0.borrow().values() {
+            notify(subscription, i64::MAX);
+        }
+    }
+}
+
+fn notify(subscription: &Weak<Subscription>, revision: i64) {
+    if let Some(subscription) = subscription.upgrade() {
+        subscription.changed.set(revision);
+        subscription.waiters.notify_waiters();
+    }
+}
+
+impl Subscription {
+    pub(crate) fn has_changed_after(&self, revision: i64) -> bool {
+        self.changed.get() > revision
+    }
+
+    pub(crate) async fn change_after(&self, revision: i64) {
+        while !self.has_changed_after(revision) {
+            self.waiters.notified().await;
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.all.0.borrow_mut().remove(&self.topic);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_reaches_exactly_its_prefixes_among_any_subscriptions() {
+        let texts = ["", "a", "aa", "aä", "aäa", "aö", "aöö", "b"];
+        for subset in 0..1 << texts.len() {
+            let all = Subscriptions::default();
+            let chosen =
+                (0..texts.len()).filter(|bit| subset >> bit & 1 == 1).map(|bit| texts[bit]);
+            let subscribe =
+                |prefix: &'static str| (prefix, all.subscribe(Topic::Prefix(prefix.into()), 0));
+            let subscribed: Vec<_> = chosen.map(subscribe).collect();
+            for (before, key) in (0..).zip(texts) {
+                all.publish(Topic::Key(key.into()), before + 1);
+                for (prefix, one) in &subscribed {
+                    assert_eq!(one.has_changed_after(before), key.starts_with(prefix));
+                }
+            }
+            drop(subscribed);
+            assert!(all.0.borrow().is_empty());
+        }
+    }
+}
