@@ -60,7 +60,7 @@ impl Failure {
     }
 
     /// Whether this or another node has failed with `error`.
-    pub fn is(&self, error: etcd::Error) -> bool {
+    pub(crate) fn is(&self, error: etcd::Error) -> bool {
         self.code == error.code() && *self == error.into()
     }
 

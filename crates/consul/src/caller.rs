@@ -24,11 +24,15 @@ const STALE_PATIENCE: Duration = Duration::from_millis(100);
 
 const HOW_TO_LOG_IN: &str = "set X-Consul-Token to NAME:PASSWORD of a user of the keyspace";
 
+fn is_one_of(failure: &Failure, errors: &[etcd::Error]) -> bool {
+    errors.iter().any(|error| failure.code == error.code() && failure.message == error.to_string())
+}
+
 /// Translates a failure of etcd's API. Clients of Consul recognize the beginnings of these texts.
 pub(crate) fn error_of(failure: &Failure) -> Error {
     use etcd::Error::*;
     let message = &failure.message;
-    let is_any = |errors: &[etcd::Error]| errors.iter().any(|error| failure.is(error.clone()));
+    let is_any = |errors: &[etcd::Error]| is_one_of(failure, errors);
     match failure.code {
         _ if is_any(&[UserEmpty]) => ErrorKind::Denied.because(format!("Permission denied: {HOW_TO_LOG_IN}")),
         _ if is_any(&[AuthFailed, NoPasswordUser, UserNotFound, InvalidAuthToken]) => unknown_token(),
@@ -58,8 +62,8 @@ pub(crate) fn no_path(reason: &str) -> Error {
 fn needs_login(failure: &Failure, token: &Token) -> bool {
     use etcd::Error::{AuthOldRevision, InvalidAuthToken, PermissionDenied, UserEmpty};
     match token {
-        Some(_) => failure.is(InvalidAuthToken) || failure.is(AuthOldRevision),
-        None => failure.is(UserEmpty) || failure.is(PermissionDenied),
+        Some(_) => is_one_of(failure, &[InvalidAuthToken, AuthOldRevision]),
+        None => is_one_of(failure, &[UserEmpty, PermissionDenied]),
     }
 }
 
@@ -171,7 +175,7 @@ impl<'a> Caller<'a> {
         };
         match self.dispatcher.authenticate(user, password).await {
             Ok(token) => Ok(Some(token.into())),
-            Err(failure) if failure.is(etcd::Error::AuthNotEnabled) => Ok(None),
+            Err(failure) if is_one_of(&failure, &[etcd::Error::AuthNotEnabled]) => Ok(None),
             Err(failure) => Err(error_of(&failure)),
         }
     }

@@ -16,6 +16,7 @@ mod clients;
 mod cluster;
 mod console;
 mod consul_answers;
+mod consul_frontend;
 mod consul_programs;
 mod continuous_backup;
 mod corrupt_check;

@@ -1,0 +1,142 @@
+//! Times, limits, and what a client of etcd's API can do to the keys.
+
+use std::time::Duration;
+
+use discovery::ops::{self, Span};
+use discovery::{Error, ErrorKind, Host as _, Limits, layout, sessions};
+
+use crate::oracle::Author;
+use crate::simulation::{complete, settle};
+use crate::world::World;
+
+fn try_call(world: &World, line: &str) -> Result<String, Error> {
+    let result = complete(world.host(0, Author::Releaser).call(line));
+    settle(world);
+    result
+}
+
+fn call(world: &World, line: &str) -> String {
+    try_call(world, line).unwrap()
+}
+
+fn wait_s(world: &World, seconds: u64) {
+    world.wait(Duration::from_secs(seconds));
+    settle(world);
+}
+
+fn put(world: &World, key: &str, value: &str) {
+    let put = ops::put(key.to_owned().into(), value.replace('\'', "\"").into(), None);
+    complete(world.host(0, Author::Releaser).txn(ops::txn(Vec::new(), vec![put]))).unwrap();
+    settle(world);
+}
+
+#[test]
+fn a_session_lives_twice_its_ttl_and_its_lock_delay_follows() {
+    let world = &World::new(Limits::default());
+    let first = call(world, "PUT session/create {'ttl':'10s'}");
+    let acquire = format!("PUT kv/a?acquire={}", call(world, "PUT session/create"));
+    assert_eq!(call(world, &format!("PUT kv/a?acquire={first}")), "true");
+    wait_s(world, 19);
+    call(world, &format!("PUT session/renew/{first}"));
+    wait_s(world, 19);
+    assert!(call(world, "GET kv/a").contains(&first));
+    wait_s(world, 2);
+    assert!(!call(world, "GET kv/a").contains(&first));
+    wait_s(world, 14);
+    assert_eq!(call(world, &acquire), "false");
+    wait_s(world, 1);
+    assert_eq!(call(world, &acquire), "true");
+}
+
+#[test]
+fn more_locks_and_instances_than_fit_a_transaction_leave_no_key() {
+    let world = &World::new(Limits::default());
+    call(world, "PUT catalog/register {'Node':'n','Address':'a'}");
+    let id = call(world, "PUT session/create {'Node':'n','Behavior':'delete'}");
+    for number in 0..140 {
+        call(world, &format!("PUT kv/{number}?acquire={id}"));
+        call(
+            world,
+            &format!(
+                "PUT agent/service/register?node=n {{'Name':'s{number}','Check':{{'TTL':'1h'}}}}"
+            ),
+        );
+    }
+    call(world, "DELETE kv/1?recurse");
+    call(world, "PUT catalog/deregister {'Node':'n'}");
+    wait_s(world, 15);
+    assert_eq!(world.stored(Span::prefix(layout::ROOT)), []);
+}
+
+#[test]
+fn only_a_new_result_is_a_write_and_a_critical_instance_is_deregistered() {
+    let world = &World::new(Limits::default());
+    let register = "PUT agent/service/register {'Name':'s','Check':{'TTL':'10s','DeregisterCriticalServiceAfter':'90s'}}";
+    let calls = [register, "PUT agent/check/pass/service:s", "PUT kv/a?flags=1 v"];
+    let revisions = [(); 4].map(|()| {
+        wait_s(world, 9);
+        for line in calls {
+            call(world, line);
+        }
+        world.revision()
+    });
+    assert_eq!(revisions, [4; 4]);
+    wait_s(world, 11);
+    wait_s(world, 89);
+    assert!(call(world, "GET health/state/critical").contains("TTL expired"));
+    wait_s(world, 1);
+    assert_eq!(call(world, "GET catalog/nodes"), "[]");
+}
+
+#[test]
+fn a_forged_lock_does_not_make_the_upkeep_change_an_entry() {
+    let world = &World::new(Limits::default());
+    let id = call(world, "PUT session/create {'Behavior':'delete'}");
+    call(world, &format!("PUT kv/held?acquire={id} v"));
+    call(world, "PUT kv/free v");
+    let before = call(world, "GET kv/?recurse");
+    for key in ["held", "free"] {
+        put(
+            world,
+            &format!("{}{key}", layout::LOCKS),
+            &format!("{{'Session':'{}'}}", sessions::uuid(99)),
+        );
+    }
+    assert_eq!(call(world, "GET kv/?recurse"), before);
+    call(world, &format!("PUT session/destroy/{id}"));
+    assert_eq!(call(world, "GET kv/?keys"), r#"["free"]"#);
+}
+
+#[test]
+fn a_record_under_the_key_of_another_service_is_ignored() {
+    let world = &World::new(Limits::default());
+    let record = "{'Node':{'Name':'10.0.0.1'},'Service':{'ID':'web','Name':'bank'}}";
+    put(world, "/consul/services/web/10.0.0.1/web", record);
+    assert_eq!(call(world, "GET catalog/services"), "{}");
+    assert_eq!(world.states[0].borrow().invalid().len(), 1);
+    call(world, "PUT agent/service/register {'Name':'web'}");
+    put(world, "/consul/services/bank/10.0.0.1/web", record);
+    assert_eq!(call(world, "GET catalog/services"), r#"{"bank":[],"web":[]}"#);
+    call(world, "PUT agent/service/deregister/web");
+    assert_eq!(call(world, "GET catalog/services"), "{}");
+}
+
+#[test]
+fn a_full_keyspace_refuses_additions_but_its_instances_go_on() {
+    let world = &World::new(Limits { state_bytes_max: 1, ..Limits::default() });
+    let register = "PUT agent/service/register {'Name':'s','Check':{'TTL':'10s'}}";
+    call(world, register);
+    let other = "PUT agent/service/register {'Name':'t'}";
+    for refused in [other, "PUT session/create"] {
+        assert_eq!(try_call(world, refused).unwrap_err().kind, ErrorKind::Exhausted);
+    }
+    assert_eq!(world.revision(), 2);
+    for line in [
+        "PUT agent/check/pass/service:s?note=fine",
+        register,
+        "PUT agent/service/deregister/s",
+        other,
+    ] {
+        call(world, line);
+    }
+}
