@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
-use super::fields::{Fields, malformed};
+use super::fields::{Fields, is_unused, malformed};
 use super::{Call, check_key, check_value_size};
 use crate::ErrorKind::{Invalid, Rejected, TooLarge};
 use crate::kv::{Operation, Refusal, Verb};
@@ -41,7 +41,8 @@ pub(super) fn session(mut fields: Fields, caller: String) -> Result<Session, Err
         Some(other) => return Err(Rejected.because(format!("Invalid Behavior setting '{other}'"))),
     };
     let checks: Option<Vec<String>> = fields.take("checks")?;
-    let usual = if checks.is_some() { Vec::new() } else { vec![AGENT_CHECK.to_owned()] };
+    let wants_none = checks.as_ref().is_some_and(Vec::is_empty);
+    let usual = if wants_none { Vec::new() } else { vec![AGENT_CHECK.to_owned()] };
     let service_checks = fields.objects("servicechecks")?.into_iter().map(|mut one| one.take("id"));
     let session = Session {
         name: fields.take("name")?,
@@ -51,7 +52,7 @@ pub(super) fn session(mut fields: Fields, caller: String) -> Result<Session, Err
         ttl: fields.take("ttl")?,
         node_checks: fields.take::<Option<_>>("nodechecks")?.unwrap_or(usual),
         service_checks: service_checks.collect::<Result<_, _>>()?,
-        checks: checks.unwrap_or_default(),
+        checks: checks.filter(|checks| *checks != [AGENT_CHECK]).unwrap_or_default(),
         ..Session::default()
     };
     fields.ignore(INDEXES);
@@ -127,7 +128,7 @@ fn weights(mut fields: Fields) -> Result<Weights, Error> {
 }
 
 fn service(fields: &mut Fields, name: String) -> Result<Service, Error> {
-    let weights = fields.object("weights")?.filter(|given| !given.is_unused()).map(weights);
+    let weights = fields.object("weights")?.map(weights);
     let service = Service {
         id: fields.text("id")?.unwrap_or_else(|| name.clone()),
         name,
@@ -309,6 +310,10 @@ pub(super) fn register(mut fields: Fields, limits: &Limits) -> Result<Change, Er
     if let Some(mut given) = fields.object("service")? {
         let unnamed = || Rejected.because("Must provide service name with ID");
         let name = given.text("service")?.ok_or_else(unnamed)?;
+        // The Go client sends weights of zero in this call if it has none.
+        if given.get("weights").is_some_and(is_unused) {
+            given.ignore(&["weights"]);
+        }
         registration.service = Some(service(&mut given, name)?);
         given.ignore(INDEXES);
         given.ignore(&["contenthash", "datacenter"]);

@@ -15,7 +15,7 @@ pub(super) fn malformed(reason: impl Display) -> Error {
 }
 
 /// Clients send the fields that they do not use with such values, also those of later versions of Consul.
-fn is_unused(value: &Value) -> bool {
+pub(super) fn is_unused(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(flag) => !flag,

@@ -183,7 +183,10 @@ impl Parser<'_> {
             "event" => "events",
             "coordinate" => "gossip and its coordinates",
             "snapshot" => "Consul's snapshots: see `quorate backup`",
-            _ => return Error::unsupported(&format!("the call {}", self.raw.path)),
+            "agent" | "catalog" | "health" | "internal" | "operator" => {
+                return Error::unsupported(&format!("the call {}", self.raw.path));
+            }
+            _ => return NotFound.because(format!("there is no call {}", self.raw.path)),
         })
     }
 

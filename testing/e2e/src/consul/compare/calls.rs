@@ -102,6 +102,7 @@ pub(super) fn final_reads() -> Vec<Call> {
         "health/state/any",
         "health/service/web",
         "health/service/db",
+        "health/service/odd",
     ];
     paths.map(|path| Call::new("GET", path, "")).into()
 }
@@ -180,7 +181,10 @@ impl Generator {
     }
 
     fn odd(&mut self) -> Call {
-        self.rng.choose(&odd_calls())
+        // The result of an active check would move indexes at any time.
+        let mut calls = odd_calls();
+        calls.retain(|call| !call.body.contains("Interval"));
+        self.rng.choose(&calls)
     }
 
     fn index(&mut self, key: &str) -> String {
@@ -236,8 +240,8 @@ impl Generator {
             // The last key is encoded for a URL.
             let key =
                 self.pick(if verb.ends_with("tree") { PREFIXES } else { &KEYS[..KEYS.len() - 1] });
-            // Consul 1.7.3 panics after a transaction that writes a key and then deletes all keys.
-            if verb == "delete-tree" && key.is_empty() && !operations.is_empty() {
+            // Consul 1.7.3 panics after a transaction that writes a key and then deletes all keys. Reading all is an odd call.
+            if key.is_empty() && (verb == "get-tree" || !operations.is_empty()) {
                 continue;
             }
             let mut fields = format!(r#""Verb":"{verb}","Key":"{key}""#);
@@ -294,7 +298,7 @@ impl Generator {
         }
         match self.rng.below(5) {
             0 => body["Checks"] = json!([]),
-            1 => body["Checks"] = json!([check]),
+            1 if node == AGENT => body["Checks"] = json!([check]),
             2 => body["NodeChecks"] = json!([check]),
             3 => body["ServiceChecks"] = json!([{"ID": check}]),
             _ => {}
@@ -302,13 +306,22 @@ impl Generator {
         self.put("session/create", &body)
     }
 
+    /// In Consul, a check keeps the old service and tags of its instance. So only an instance without checks changes these.
     fn instance(&mut self, name_field: &str) -> Value {
+        let tags = self.rng.choose(&[json!([]), json!(["v1"]), json!(["V2"]), Value::Null]);
+        let required = match self.rng.below(8) {
+            0 => {
+                json!({name_field: self.pick(&["odd", "other"]), "ID": "unchecked1", "Tags": tags})
+            }
+            1 => json!({name_field: "web", "ID": "unchecked2", "Tags": tags}),
+            2 => json!({name_field: "db"}),
+            3..=4 => json!({name_field: "web", "ID": "i/1", "Tags": ["v2", "v1"]}),
+            _ => json!({name_field: "web", "Tags": ["v1"]}),
+        };
         let optional = json!({
-            "ID": INSTANCES, "Port": [80, 81], "Address": ["", "10.1.0.1", "fd00::1", "host.example"],
-            "Tags": [[], ["v1"], ["v2", "v1"], ["V2"], null], "Meta": [{}, {"version": "1"}],
+            "Port": [80, 81], "Address": ["", "10.1.0.1", "fd00::1", "host.example"], "Meta": [{}, {"version": "1"}],
             "Weights": [{"Passing": 3, "Warning": 0}], "EnableTagOverride": [false],
         });
-        let required = json!({name_field: self.pick(SERVICES)});
         self.fields(required, optional)
     }
 
@@ -323,6 +336,7 @@ impl Generator {
         let check = self.check();
         let check = self.fields(check, json!({"CheckID": ["c/1"], "Name": ["ready"]}));
         match self.rng.below(6) {
+            _ if body["ID"].as_str().is_some_and(|id| id.starts_with("unchecked")) => {}
             0..=2 => body["Check"] = check,
             3 => body["Checks"] = json!([check]),
             4 => body["Checks"] = json!([self.check(), check]),
@@ -341,6 +355,9 @@ impl Generator {
             1 => put(format!("check/deregister/{check}")),
             2..=3 => {
                 let enable = self.pick(&["true", "false", "true&reason=new+disk"]);
+                if self.rng.one_in(4) {
+                    return put(format!("maintenance?enable={enable}"));
+                }
                 put(format!("service/maintenance/{instance}?enable={enable}"))
             }
             4..=6 => {
@@ -392,7 +409,10 @@ impl Generator {
         let node = self.pick(NODES);
         let passing = self.pick(&["passing", "passing=1", "passing=false"]);
         let (path, options): (String, &[&str]) = match self.rng.below(12) {
-            0 => (self.pick(&["agent/services", "agent/checks"]).to_owned(), &[]),
+            0 => (
+                self.pick(&["agent/services", "agent/checks", "agent/service/web"]).to_owned(),
+                &[],
+            ),
             1 => ("catalog/services".to_owned(), META),
             2 => ("catalog/nodes".to_owned(), META),
             3 => (format!("catalog/node/{node}"), &[]),

@@ -10,7 +10,7 @@ mod indexes;
 mod normal;
 mod side;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ const SEQUENCE_TIME_MAX: Duration = Duration::from_secs(14);
 /// How long a read with `stale` may show old data.
 const STALENESS_MAX: Duration = Duration::from_secs(5);
 const REDUCTION_TIME_MAX: Duration = Duration::from_secs(15);
-/// A run ends after this many differences.
+/// A run ends after this many kinds of differences.
 const DIFFERENCES_MAX: usize = 8;
 
 /// What a run has checked.
@@ -88,9 +88,12 @@ impl<'a> Comparison<'a> {
 
     fn all(&mut self, sequences: impl Iterator<Item = (String, Vec<Call>)>) -> Result<()> {
         let mut reports = Vec::new();
+        let mut kinds = BTreeSet::new();
         for (name, calls) in sequences {
-            if let Some(difference) = self.run(&calls)? {
-                println!("{name} differs {difference}");
+            let Some(difference) = self.run(&calls)? else { continue };
+            println!("{name} differs {difference}");
+            let kind = difference.lines().next().and_then(|line| line.rsplit(": ").next());
+            if kinds.insert(kind.map(str::to_owned)) {
                 reports.push(format!("{name}:\n{}", self.reduce(calls, difference)?));
             }
             if reports.len() == DIFFERENCES_MAX {
@@ -174,7 +177,7 @@ impl<'a> Comparison<'a> {
         if let Some(earlier) =
             self.readings.insert(self.subject.resolve(&call.path)?, reading.clone())
         {
-            reading.check_after(&earlier)?;
+            reading.check_after(&earlier, &call.path)?;
         }
         Ok(reading.subject.index)
     }

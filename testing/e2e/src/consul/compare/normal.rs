@@ -24,6 +24,14 @@ pub(super) fn normalize(path: &str, answer: &Answer, sessions: &[String]) -> Val
     visit(&mut body);
     let endpoint = path.split('?').next().unwrap_or_default();
     match &mut body {
+        found if endpoint == "agent/self" => {
+            *found =
+                json!(["Datacenter", "NodeName", "Version"].map(|name| &found["Config"][name]));
+        }
+        Value::String(address) if endpoint == "status/leader" => body = json!(is_address(address)),
+        Value::Array(peers) if endpoint == "status/peers" => {
+            body = json!(peers.iter().filter_map(Value::as_str).any(is_address));
+        }
         // The order follows from the IDs.
         Value::Array(list) if endpoint.starts_with("session/") => {
             list.sort_by_key(|session| session["ID"].to_string())
@@ -43,9 +51,19 @@ pub(super) fn normalize(path: &str, answer: &Answer, sessions: &[String]) -> Val
         }
         _ => {}
     }
+    // Quorate's answers to these calls have an index, although Consul's have none.
+    let compared = match endpoint {
+        "txn" => &HEADERS[1..],
+        _ if endpoint.starts_with("agent/") => &[],
+        _ => HEADERS,
+    };
     let headers: Vec<_> =
-        HEADERS.iter().filter(|name| answer.headers.contains_key(**name)).collect();
+        compared.iter().filter(|name| answer.headers.contains_key(**name)).collect();
     json!({"status": answer.status, "headers": headers, "body": body})
+}
+
+fn is_address(text: &str) -> bool {
+    text.parse::<std::net::SocketAddr>().is_ok()
 }
 
 fn matched_texts(error: &str) -> Value {
@@ -56,6 +74,13 @@ fn visit(value: &mut Value) {
     match value {
         Value::Array(list) => {
             list.retain(|element| element["CheckID"] != "serfHealth");
+            // If a lock-delay prevents a transaction, Consul reports no other reasons.
+            let is_delay = |error: &Value| {
+                error["What"].as_str().is_some_and(|text| text.contains("lock delay"))
+            };
+            if list.iter().any(is_delay) {
+                list.retain(is_delay);
+            }
             list.iter_mut().for_each(visit);
         }
         Value::Object(fields) => visit_object(fields),
@@ -66,6 +91,9 @@ fn visit(value: &mut Value) {
 fn visit_object(fields: &mut Map<String, Value>) {
     // The service of Consul's own servers.
     fields.remove("consul");
+    fields.remove("ContentHash");
+    let is_active =
+        matches!(fields.get("Type").and_then(Value::as_str), Some("http" | "tcp" | "grpc"));
     let is_of_agent =
         fields.get("Node").is_some_and(|node| node == AGENT) && fields.contains_key("Address");
     for (name, value) in fields {
@@ -73,6 +101,11 @@ fn visit_object(fields: &mut Map<String, Value>) {
             "CreateIndex" | "ModifyIndex" if value.is_u64() => *value = json!("an index"),
             "ID" | "TaggedAddresses" | "Meta" | "NodeMeta" if is_of_agent => {
                 *value = json!("set by an agent")
+            }
+            "Meta" if value.is_null() => *value = json!({}),
+            "Output" if is_active => *value = json!("a text, once the check has run"),
+            "Notes" if value.to_string().to_lowercase().contains("no reason") => {
+                *value = json!("no reason")
             }
             "What" => *value = matched_texts(value.as_str().unwrap_or_default()),
             _ => visit(value),
