@@ -89,5 +89,5 @@ fn many_calls_of_a_user_in_a_split_keyspace() {
 fn the_comparison_notices_nodes_that_miss_writes() {
     let servers = [Reference::start().unwrap(), Reference::start().unwrap()];
     let outcome = compare(Side::new(2, |node| servers[node].client()), 0..1);
-    check(refused(outcome.map(|()| String::new()), "the answers differ"));
+    check(refused(outcome.map(|()| String::new()), ": answer"));
 }

@@ -5,8 +5,13 @@ use serde_json::Value;
 
 use crate::consul::Answer;
 
-/// The index of other reads also moves with related data, such as the node of a check. This only wakes a query early.
-const WITH_EXACT_INDEX: [&str; 3] = ["kv/", "session/", "health/service/"];
+/// The index of other reads also moves with related data, such as the node of a check or an instance that a filter hides.
+/// This only wakes a query early.
+fn has_exact_index(path: &str) -> bool {
+    let is_filtered = ["passing", "tag=", "node-meta="].iter().any(|option| path.contains(option));
+    !is_filtered
+        && ["kv/", "session/", "health/service/"].iter().any(|prefix| path.starts_with(prefix))
+}
 
 /// The answers of both servers to one read.
 #[derive(Clone)]
@@ -34,7 +39,7 @@ impl Reading {
         {
             ensure!(new > old, "another result has a higher index\n  {old} for both");
         }
-        if WITH_EXACT_INDEX.iter().any(|prefix| path.starts_with(prefix))
+        if has_exact_index(path)
             && self.reference.index == earlier.reference.index
             && self.reference.json == earlier.reference.json
         {
