@@ -14,6 +14,7 @@
 //!
 //! - `calls` serves a request. `caller` makes the calls of its user, whom `tokens` logs in.
 //! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
+//! - `dns` answers from the mirrors of published keyspaces, without a login.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
 //! - `pace` shares the thread between keyspaces.
 //!
@@ -27,6 +28,7 @@ mod caller;
 mod calls;
 mod datacenter;
 mod datacenters;
+mod dns;
 mod metrics;
 mod mirror;
 mod pace;
@@ -43,6 +45,10 @@ use net::Url;
 use crate::answers::Answers;
 pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS};
 use crate::datacenters::Datacenters;
+pub use crate::dns::DnsPort;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use crate::dns::fuzzing;
 pub use crate::metrics::Metrics;
 use crate::tokens::Tokens;
 

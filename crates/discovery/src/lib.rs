@@ -24,6 +24,9 @@
 
 pub mod duration;
 mod error;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod host;
 pub mod kv;
 pub mod layout;

@@ -58,6 +58,16 @@ limits! {
     answer_bytes_max = 48 << 20;
     /// The memory for encoded answers, which all their readers share.
     answer_cache_bytes = 64 << 20;
+    /// The memory for the sorted instances of the services that DNS was asked for.
+    dns_cache_bytes = 64 << 20;
+    /// The size of a DNS reply over UDP with EDNS.
+    dns_udp_bytes_max = 8 << 10;
+    /// By how much the UDP replies to one private network may exceed its queries. Further replies are truncated.
+    dns_private_bytes_per_s = 1 << 20;
+    /// By how much the UDP replies to all public addresses together may exceed their queries.
+    dns_public_bytes_per_s = 64 << 10;
+    /// The TCP connections to one address for DNS. A further one closes the oldest.
+    dns_connections_max = 512;
     /// The memory for verified tokens.
     token_cache_bytes = 8 << 20;
     /// The blocking queries of one keyspace that wait at a node.

@@ -71,7 +71,10 @@ impl Reserved {
     }
 
     /// Like in etcd, `0.0.0.0` includes the addresses of IPv6, if the machine supports it.
-    fn tcp(address: SocketAddr) -> io::Result<Self> {
+    ///
+    /// # Errors
+    /// Those of the operating system.
+    pub fn tcp(address: SocketAddr) -> io::Result<Self> {
         if address.ip().is_unspecified()
             && let Ok(both) = Self::bind((Ipv6Addr::UNSPECIFIED, address.port()).into())
         {

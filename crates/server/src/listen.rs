@@ -11,6 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use consul::DnsPort;
 use net::tls::{Acceptor, TlsError};
 use net::{Reserved, Url};
 
@@ -34,6 +35,9 @@ pub enum ListenError {
         /// The error.
         source: io::Error,
     },
+    /// An address for DNS cannot be used.
+    #[error("cannot listen on {0} (--listen-dns): {1}")]
+    Dns(SocketAddr, #[source] io::Error),
 }
 
 /// The addresses of a server, reserved before it starts. They refuse connections until [`Server::serve`] is called.
@@ -42,6 +46,7 @@ pub enum ListenError {
 #[derive(Debug)]
 pub struct Sockets {
     pub(crate) reserved: Vec<Port>,
+    pub(crate) dns: Vec<DnsPort>,
     pub(crate) tls: Option<Acceptor>,
 }
 
@@ -91,7 +96,10 @@ impl Sockets {
             };
             reserved.extend(Reserved::all(url).map_err(failed)?.into_iter().map(port));
         }
-        Ok(Self { reserved, tls })
+        let bind_dns =
+            |&address| DnsPort::bind(address).map_err(|error| ListenError::Dns(address, error));
+        let dns = config.consul.listen_dns.iter().map(bind_dns).collect::<Result<_, _>>()?;
+        Ok(Self { reserved, dns, tls })
     }
 
     /// The TCP addresses for these purposes.

@@ -90,7 +90,7 @@ impl Server {
         let client_addresses = sockets.addresses(&[Purpose::Clients, Purpose::Grpc]);
         let http_addresses = sockets.addresses(&[Purpose::Http]);
         let metrics_addresses = sockets.addresses(&[Purpose::Metrics]);
-        let Sockets { reserved, tls } = sockets;
+        let Sockets { reserved, dns, tls } = sockets;
         let tls = tls.map(Arc::new);
         reserved.iter().try_for_each(|port| port.reserved.listen())?;
 
@@ -103,7 +103,7 @@ impl Server {
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
-        let mut start = |discovery| {
+        let mut start = |discovery, dns| {
             let (sender, incoming) = mpsc::channel(ASSIGNED_LEN);
             let load = Load::default();
             let frontend = FrontendThread {
@@ -113,14 +113,15 @@ impl Server {
                 load: Arc::clone(&load),
                 incoming,
                 discovery,
+                dns,
             };
             server.threads.push(frontend.start()?);
             Ok::<_, StartError>((sender, load))
         };
         let count = resources.config.frontend_threads.get();
         let frontends = Frontends {
-            general: (0..count).map(|_| start(None)).collect::<Result<_, _>>()?,
-            discovery: discovery.map(|metrics| start(Some(metrics))).transpose()?,
+            general: (0..count).map(|_| start(None, Vec::new())).collect::<Result<_, _>>()?,
+            discovery: discovery.map(|metrics| start(Some(metrics), dns)).transpose()?,
             budget: Arc::clone(&resources.api.budget),
         };
         let forwarded = node.forwarded();
@@ -176,6 +177,7 @@ struct FrontendThread {
     incoming: mpsc::Receiver<Accepted>,
     /// Present if this is the thread for service discovery.
     discovery: Option<consul::Metrics>,
+    dns: Vec<consul::DnsPort>,
 }
 
 impl FrontendThread {
@@ -196,8 +198,12 @@ impl FrontendThread {
             None => format!("frontend-{}", self.number),
         };
         in_thread(name, runtime, move || async move {
-            let FrontendThread { number, node, resources, load, incoming, discovery } = self;
-            Frontend::new(node, resources, load, seed(number), discovery).run(incoming).await;
+            let FrontendThread { number, node, resources, load, incoming, discovery, dns } = self;
+            let frontend = Frontend::new(node, resources, load, seed(number), discovery);
+            if let Some(consul) = &frontend.consul {
+                consul.serve_dns(dns, seed(number));
+            }
+            frontend.run(incoming).await;
         })
     }
 }

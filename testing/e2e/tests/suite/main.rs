@@ -15,6 +15,8 @@ mod catch_up;
 mod clients;
 mod cluster;
 mod console;
+mod consul_dns;
+mod consul_targets;
 mod continuous_backup;
 mod corrupt_check;
 mod differential;
