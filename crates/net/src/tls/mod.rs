@@ -225,6 +225,38 @@ impl Connector {
     }
 }
 
+/// Encrypts connections to servers outside of the cluster. It never presents a certificate.
+#[derive(Debug)]
+pub struct Anonymous(ClientConfig);
+
+impl Anonymous {
+    /// If it `verifies` servers, it trusts the authorities of the operating system.
+    ///
+    /// # Errors
+    /// If there are none.
+    pub fn new(verifies: bool) -> Result<Self, TlsError> {
+        let expected = if verifies { Expected::UrlHost } else { Expected::Anything };
+        let loaded = Settings { expected, ..Settings::default() }.client()?;
+        let mut config = Arc::unwrap_or_clone(loaded.config);
+        // A resumed session does not check the certificate again, which may have expired since.
+        config.resumption = rustls::client::Resumption::disabled();
+        Ok(Self(config))
+    }
+
+    /// Performs the handshake with the server `name`, and offers one `protocol`, such as `h2`.
+    ///
+    /// # Errors
+    /// If the server does not speak TLS, or if its certificate is not accepted.
+    pub async fn encrypt(&self, socket: Socket, name: &str, protocol: &str) -> io::Result<Stream> {
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+        let mut config = self.0.clone();
+        config.alpn_protocols = vec![protocol.into()];
+        let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, socket);
+        Ok(Either::Right(Box::new(explained(stream).await?.into())))
+    }
+}
+
 impl Settings {
     /// All files that these settings refer to.
     fn files(&self) -> Vec<PathBuf> {
