@@ -5,6 +5,7 @@
 
 mod balanced;
 mod client;
+mod service;
 pub mod compare;
 
 use std::fs::File;
@@ -18,6 +19,7 @@ use tempfile::TempDir;
 
 pub use self::balanced::{Balanced, start_haproxy};
 pub use self::client::{Answer, Client};
+pub use self::service::Service;
 use crate::certificates::Files;
 use crate::cluster::Cluster;
 use crate::server::wait_for;

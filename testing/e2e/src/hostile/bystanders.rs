@@ -11,7 +11,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, method};
 use tokio::task::JoinSet;
 
-use super::{CALL_TIMEOUT, Nodes, PASSWORD, repeat, requests};
+use super::{Agent, CALL_TIMEOUT, Nodes, PASSWORD, repeat, requests};
 use crate::rpc::Client;
 use crate::shell::TIMEOUT;
 
@@ -34,6 +34,8 @@ enum Call {
     Login,
     Snapshot,
     Keyspaces,
+    /// Registers an instance through Consul's API, and waits for its check.
+Discover,
 }
 
 /// Writes the keys of the second tenant.
@@ -58,10 +60,10 @@ pub(super) struct Bystanders {
 
 impl Bystanders {
     pub(super) async fn start(nodes: &Nodes) -> Result<Self> {
-        use Call::{Count, Keyspaces, Lease, List, Login, Put, Snapshot, Watch};
+        use Call::{Count, Discover, Keyspaces, Lease, List, Login, Put, Snapshot, Watch};
         let mut all =
             Self { clients: JoinSet::new(), must_stop: Arc::default(), attempts: Arc::default() };
-        let of_tenant = &[Put, List, Count, Watch, Lease, Login, Snapshot][..];
+        let of_tenant = &[Put, List, Count, Watch, Lease, Login, Snapshot, Discover][..];
         for (keyspace, calls) in
             [(KEYSPACE, of_tenant), ("default", &[Put, Login, Keyspaces, Snapshot])]
         {
@@ -70,6 +72,7 @@ impl Bystanders {
                 let client = nodes.connect(node, keyspace)?.with_token(Some(&token));
                 let (must_stop, attempts) = (Arc::clone(&all.must_stop), Arc::clone(&all.attempts));
                 let (calls, nodes, token) = (calls.to_vec(), nodes.clone(), token.clone());
+let agent = nodes.agent(node, keyspace);
                 all.clients.spawn(async move {
                     let mut result = (0, Duration::ZERO, String::new());
                     // The last cycle begins after the attack, and finds work that has outlived its clients.
@@ -87,7 +90,7 @@ impl Bystanders {
                             };
                             let attempt = |_| {
                                 attempts.fetch_add(1, SeqCst);
-                                execute(&client, call)
+                                execute(&client, &agent, call)
                             };
                             repeat(CALL_TIMEOUT, attempt).await.context(what.clone())?;
                             let took = began.elapsed();
@@ -118,7 +121,7 @@ impl Bystanders {
     }
 }
 
-async fn execute(client: &Client, call: Call) -> Result<()> {
+async fn execute(client: &Client, agent: &Agent, call: Call) -> Result<()> {
     let all = || pb::RangeRequest { range_end: "kez".into(), ..requests::get("key") };
     let put = requests::put("written", "value");
     match call {
@@ -164,6 +167,7 @@ async fn execute(client: &Client, call: Call) -> Result<()> {
             let mut parts = client.server_stream(method::maintenance::SNAPSHOT, &()).await?;
             while parts.message().await?.is_some() {}
         }
+Call::Discover => agent.discover().await?,
         Call::Keyspaces => client.call(method::keyspaces::LIST, &()).await?,
     }
     Ok(())

@@ -3,6 +3,7 @@
 //! Bugs hide in the products of factors: a limit holds for each range, and there are many ranges. So a plan combines
 //! three to five of them. A test compares this module with the tables of limits in the guides.
 
+use super::discovery::Abuse;
 use super::plan::{Action, Call, LARGE_BYTES, Leases, Plan, Watches};
 use crate::random::Rng;
 
@@ -11,7 +12,7 @@ use crate::random::Rng;
 pub struct Factor {
     /// Its name in the output.
     pub name: &'static str,
-    /// The limits that it approaches or exceeds. Each is the beginning of a row in a table of limits.
+    /// The limits that it approaches or exceeds. Each is the beginning of a row in a table of limits, or a name for `--consul-limit`.
     pub limits: &'static [&'static str],
     pub(super) raise: fn(&mut Plan, &mut Rng),
 }
@@ -20,6 +21,12 @@ pub struct Factor {
 fn call(plan: &mut Plan, rng: &mut Rng, kinds: &[Call]) {
     let call = rng.choose(kinds);
     plan.actions.push(Action::draw(rng, call));
+}
+
+/// Adds many calls of one of these kinds for service discovery.
+fn abuse(plan: &mut Plan, rng: &mut Rng, kinds: &[Abuse]) {
+let abuse = rng.choose(kinds);
+call(plan, rng, &[Call::Discovery(abuse)]);
 }
 
 /// All factors.
@@ -205,6 +212,11 @@ pub const FACTORS: &[Factor] = &[
             call(plan, rng, &[Call::Alarms, Call::Roles, Call::Leases]);
         },
     },
+Factor { name: "entries", limits: &["value_bytes_max", "key_bytes_max", "listed_keys_max", "txn_ops_max", "deletions_bytes_max"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Values, Abuse::Entries]);abuse(plan, rng, &[Abuse::Trees, Abuse::Lists]);},},
+Factor { name: "instances", limits: &["name_bytes_max", "record_bytes_max", "checks_max", "state_bytes_max", "all_states_bytes_max", "deregister_s_min"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Instances, Abuse::RawRecords]);abuse(plan, rng, &[Abuse::Lists]);},},
+Factor { name: "checks", limits: &["output_bytes_max", "active_checks_max", "running_checks_max", "checks_per_s_max", "check_lookups_max", "check_interval_ms_min", "check_timeout_s_max", "check_output_interval_s"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Checks, Abuse::RawChecks]);abuse(plan, rng, &[Abuse::CheckerKey, Abuse::Lists]);},},
+Factor { name: "queries", limits: &["options_max", "answer_bytes_max", "answer_cache_bytes", "blocking_queries_max", "wait_s_max"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Values]);abuse(plan, rng, &[Abuse::Waits, Abuse::Lists]);},},
+Factor { name: "sessions", limits: &["session_ttl_s_min", "token_cache_bytes"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Sessions]);abuse(plan, rng, &[Abuse::Tokens]);},},
 ];
 
 #[cfg(test)]
@@ -232,7 +244,7 @@ mod tests {
         "one user with its roles, in a restored",
     ];
 
-    /// The rows of all tables whose first column is `limit`, without their first bar.
+    /// The rows of all tables whose first column is `limit`, without their first bar, and the limits of service discovery.
     fn documented() -> Vec<String> {
         let mut rows = Vec::new();
         for guide in ["security", "ranges"] {
@@ -243,6 +255,7 @@ mod tests {
             rows.extend(table.map_while(|line| line.strip_prefix("| ")).map(String::from));
             assert!(rows.len() > before, "{guide}.md has no table of limits");
         }
+rows.extend(discovery::Limits::ALL.iter().map(|(name, ..)| (*name).to_owned()));
         rows
     }
 

@@ -12,11 +12,13 @@
 //! connections to the replica.
 
 mod bystanders;
+mod discovery;
 mod factors;
 mod plan;
 mod requests;
 mod tenant;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,11 +29,14 @@ use tokio::runtime::Runtime;
 
 use crate::certificates::Files;
 use crate::cluster::Cluster;
+use crate::consul::{Service, free_address};
 use crate::rpc::Client;
 use crate::server::wait_for;
 use crate::shell::{self, TIMEOUT};
 use crate::tools::quorate;
 use bystanders::Bystanders;
+pub use discovery::Abuse;
+use discovery::Agent;
 pub use factors::{FACTORS, Factor};
 pub use plan::{Action, Call, Data, Leases, Plan, Watches};
 use tenant::Tenant;
@@ -54,6 +59,9 @@ struct Nodes {
     tls: Arc<Connector>,
     /// That of the first node.
     peer_port: u16,
+    /// Where each node serves Consul's API, and the server for their checks.
+consul: Vec<SocketAddr>,
+service: SocketAddr,
 }
 
 impl Nodes {
@@ -62,6 +70,10 @@ impl Nodes {
         let url = &self.urls[node % self.urls.len()];
         Ok(Client::with_tls(url, Arc::clone(&self.tls))?.with_keyspace(keyspace))
     }
+
+fn agent(&self, node: usize, keyspace: &str) -> Agent {
+Agent { address: self.consul[node % self.consul.len()], keyspace: keyspace.into(), service: self.service }
+}
 
     /// A token, from the first node that issues one.
     async fn login(&self, keyspace: &str, user: &str) -> Result<String> {
@@ -97,6 +109,7 @@ pub struct Testbed {
     runtime: Runtime,
     cluster: Cluster,
     files: Files,
+_service: Service,
     nodes: Nodes,
     rounds: usize,
     is_forwarded: bool,
@@ -114,17 +127,22 @@ impl Testbed {
         let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         let data = format!("--data={DATA_BYTES_MAX}");
         let program = program.under(&["prlimit", &data, "--nofile=1024", "--core=0", "--"]);
+let consul = vec![free_address()?, free_address()?, free_address()?];
+let mut flags = consul.iter().map(|address| format!("--listen-consul-urls=http://{address}"));
         let cluster = Cluster::spawn_with(&program, 3, |settings| {
             settings.tls = true;
+settings.program.extra.extend(flags.next());
             settings.program.extra.push(format!("--locality=node={}", settings.name));
         })?;
 
         let urls = cluster.servers.iter().map(|server| server.settings.client_url()).collect();
         let peer_port = cluster.servers[0].settings.peer_port;
-        let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?), peer_port };
+        let service = Service::start("127.0.0.1:0")?;
+let tls = Arc::new(Connector::new(&files.client(None))?);
+let nodes = Nodes { urls, tls, peer_port, consul, service: service.address };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let testbed = Self { runtime, cluster, files, nodes, rounds: 0, is_forwarded };
+        let testbed = Self { runtime, cluster, files, _service: service, nodes, rounds: 0, is_forwarded };
         let add = format!("user add root:{PASSWORD}");
         for line in [&add, "user grant-role root root", "auth enable"] {
             testbed.administer(line, false)?;
@@ -149,7 +167,7 @@ impl Testbed {
     fn create(&self, name: &str, options: &str) -> Result<()> {
         let rules = if self.is_forwarded { " --replicas=1 --constraint=node=m1" } else { "" };
         let line = format!(
-            "keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD}{rules}{options}"
+            "keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD} --check-networks=127.0.0.1{rules}{options}"
         );
         self.administer(&line, true)
     }
@@ -184,7 +202,8 @@ impl Testbed {
     /// Returns how the tenant's calls have ended.
     fn attack(&mut self, name: &str, plan: &Plan) -> Result<String> {
         let urls = self.nodes.urls[self.is_forwarded.into()..].to_vec();
-        let nodes = Nodes { urls, ..self.nodes.clone() };
+        let consul = self.nodes.consul[self.is_forwarded.into()..].to_vec();
+let nodes = Nodes { urls, consul, ..self.nodes.clone() };
         let backups = self.cluster.file(&format!("{name}.backups"));
         let enable =
             format!("backup enable file://{} --only={name} --interval=200ms", backups.display());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::discovery::Abuse;
 use super::factors::{FACTORS, Factor};
 use crate::random::Rng;
 
@@ -175,11 +176,13 @@ pub enum Call {
     MoveLeader,
     /// Activates an alarm for a member that does not exist.
     Alarms,
+    /// Uses service discovery.
+Discovery(Abuse),
 }
 
 impl Call {
     pub(super) fn deletes(self) -> bool {
-        matches!(self, Self::DeleteAll { .. } | Self::DeleteSome | Self::Revoke)
+        matches!(self, Self::DeleteAll { .. } | Self::DeleteSome | Self::Revoke | Self::Discovery(Abuse::Entries))
     }
 }
 

@@ -1,7 +1,7 @@
 //! A hostile tenant cannot stop a node or another tenant. See [`e2e::hostile`].
 
 use anyhow::{Context, Result};
-use e2e::hostile::{Action, Call, Data, Leases, Plan, Testbed, Watches};
+use e2e::hostile::{Abuse, Action, Call, Data, Leases, Plan, Testbed, Watches};
 use e2e::shell::check;
 
 fn run(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
@@ -152,4 +152,29 @@ fn the_root_decides_a_transaction_with_a_thousand_leases() {
     let data = Data { keys: 36_000, leases, ranges: 72, boundary_bytes: 512, ..Data::default() };
     let attach = Action { operations: 1_000, is_nested: true, ..Action::once(Call::Attach) };
     check(run([("holders".into(), example(data, &[attach]))]));
+}
+
+/// Each plan fills a keyspace in one way, and then reads it. The seed selects the first plan.
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn service_discovery_is_abused() {
+    use Abuse::*;
+    let plans = [
+        [Checks, RawChecks, CheckerKey],
+        [RawRecords, Lists, Tokens],
+        [Values, Lists, Trees],
+        [Instances, Sessions, Lists],
+        [Entries, Trees, Waits],
+    ];
+    let action = |abuse| Action {
+        calls: if matches!(abuse, Lists | Trees | Waits | Tokens) { 600 } else { 16 },
+        operations: 120,
+        patience: std::time::Duration::from_secs(10),
+        ..Action::once(Call::Discovery(abuse))
+    };
+    let plan = |seed: u64| {
+        let abuses = plans[(seed % 5) as usize];
+        (format!("{abuses:?}"), example(Data::default(), &abuses.map(action)))
+    };
+    check(rounds(5).and_then(|seeds| run(seeds.map(plan))));
 }

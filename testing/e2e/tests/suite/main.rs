@@ -15,6 +15,7 @@ mod catch_up;
 mod clients;
 mod cluster;
 mod console;
+mod consul_checks;
 mod consul_answers;
 mod consul_programs;
 mod continuous_backup;
