@@ -346,6 +346,7 @@ async fn destroy_session(caller: &Caller<'_>, id: &str) -> Result<Response<Bytes
 }
 
 async fn change(caller: &Caller<'_>, change: &Change) -> Result<(), Error> {
+    crate::checks::admit(caller, change).await?;
     registry::change(caller, change).await?;
     // In Consul, a failing check ends its sessions at once. So the client should find them gone, and their locks released.
     let mirror = caller.mirror().await?;

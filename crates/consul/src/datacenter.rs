@@ -210,7 +210,7 @@ impl Datacenter {
         }
     }
 
-    /// Lets clients see a new mirror.
+    /// Lets clients see a new mirror, and runs its active checks.
     async fn serve(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
         let now = consul.node().now();
         let is_tidy = |state: &_| Upkeep::default().next_time(state).is_none_or(|time| time > now);
@@ -222,7 +222,7 @@ impl Datacenter {
         self.failure.take();
         self.report("mirror", None);
         self.replaced.notify_waiters();
-        std::future::pending().await
+        crate::checks::run(consul, self, mirror).await
     }
 
     async fn run_upkeep(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {

@@ -15,6 +15,7 @@
 //! - `calls` serves a request. `caller` makes the calls of its user, whom `tokens` logs in.
 //! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
+//! - `checks` sends the requests of active health checks.
 //! - `pace` shares the thread between keyspaces.
 //!
 //! # Architecture invariants
@@ -25,6 +26,7 @@
 mod answers;
 mod caller;
 mod calls;
+mod checks;
 mod datacenter;
 mod datacenters;
 mod metrics;
@@ -42,6 +44,7 @@ use net::Url;
 
 use crate::answers::Answers;
 pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS};
+use crate::checks::Checks;
 use crate::datacenters::Datacenters;
 pub use crate::metrics::Metrics;
 use crate::tokens::Tokens;
@@ -86,6 +89,7 @@ pub struct Consul {
     drain: Drain,
     datacenters: Datacenters,
     answers: Answers,
+    checks: Checks,
     tokens: Tokens,
 }
 
@@ -94,6 +98,7 @@ impl Consul {
     pub fn start(api: Rc<Api>, config: ConsulConfig, metrics: Metrics, drain: Drain) -> Rc<Self> {
         let consul = Rc::new(Self {
             datacenters: Datacenters::default(),
+            checks: Checks::new(config.limits),
             answers: Answers::new(config.limits.answer_cache_bytes),
             tokens: Tokens::new(config.limits.token_cache_bytes),
             api,

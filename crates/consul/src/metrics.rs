@@ -6,10 +6,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use crate::checks::CheckMetrics;
+
 /// The metrics of the frontend.
 #[derive(Clone, Default)]
 pub struct Metrics {
     pub(crate) requests: Family<[(&'static str, u16); 1], Counter>,
+    pub(crate) checks: CheckMetrics,
     pub(crate) blocking_queries: Gauge,
     pub(crate) encoded_answers: Counter,
     pub(crate) keyspaces: Gauge,
@@ -28,6 +31,7 @@ impl Metrics {
         let registry = registry.sub_registry_with_prefix("quorate_discovery");
         let help = "Requests to the API for Consul's clients, by the status of their responses";
         registry.register("requests", help, all.requests.clone());
+        all.checks.register(registry);
         let help = "Instances in the open keyspaces, by the worst status of their checks";
         registry.register("instances", help, all.instances.clone());
         for (name, help, gauge) in [

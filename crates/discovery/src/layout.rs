@@ -32,7 +32,7 @@ pub const LOCKS: &str = "/consul/sessions/locks/";
 pub const CHECKER: &str = "/consul/checker";
 
 /// The prefixes that a [`State`](crate::State) contains. It must be loaded in this order, because each refers to the earlier ones.
-pub const OF_STATE: [&str; 4] = [NODES, SERVICES, SESSIONS, LOCKS];
+pub const OF_STATE: [&str; 5] = [NODES, SERVICES, SESSIONS, LOCKS, CHECKER];
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'/').add(b'%').add(b' ');
 
@@ -90,11 +90,15 @@ pub(crate) enum Stored<'a> {
     Heartbeat { record: &'a str },
     Session(&'a str),
     Lock(&'a str),
+    Checker,
 }
 
 impl<'a> Stored<'a> {
     pub(crate) fn of(key: &'a [u8]) -> Option<Self> {
         let key = str::from_utf8(key).ok()?;
+        if key == CHECKER {
+            return Some(Self::Checker);
+        }
         for (prefix, record_parts) in [(NODES, 1), (SERVICES, 3)] {
             let Some(rest) = key.strip_prefix(prefix) else { continue };
             if rest.split('/').count() == record_parts + 1 {

@@ -14,6 +14,7 @@
 //! - [`wire`] parses the requests of the HTTP API, and [`query`] writes the answers to reads.
 //! - [`State`] is a copy of the [`records`] in memory. It lacks the values of [`kv`].
 //! - [`kv`], [`sessions`] and [`registry`] are the writes of clients.
+//! - [`checker`] decides where and when active checks run.
 //! - [`upkeep`] does what no client asks for, such as releasing the locks of an expired session.
 //!
 //! # Architecture invariants
@@ -22,6 +23,7 @@
 //! - A write compares all keys on which it depends. So a [`State`] that lags only causes another attempt.
 //! - Any user of etcd's API may have written a record. So no stored data is asserted, and limits also apply when it is read.
 
+pub mod checker;
 pub mod duration;
 mod error;
 mod host;

@@ -48,6 +48,20 @@ limits! {
     checks_max = 32;
     /// The output of a check. The rest is cut off.
     output_bytes_max = 4 << 10;
+    /// The checks with HTTP, TCP or gRPC in one keyspace.
+    active_checks_max = 20_000;
+    /// The active checks that run at once on a node. A keyspace gets at most half.
+    running_checks_max = 512;
+    /// The requests of active checks in a second on a node. A keyspace gets at most half.
+    checks_per_s_max = 2_000;
+    /// The host names of checks that a node resolves at once. A keyspace gets an eighth.
+    check_lookups_max = 64;
+    /// The shortest interval of an active check.
+    check_interval_ms_min = 1_000;
+    /// The longest timeout of an active check.
+    check_timeout_s_max = 60;
+    /// The time between two writes of an active check whose output changes, but not its status.
+    check_output_interval_s = 300;
     /// The memory for the services, sessions and locks of one keyspace.
     state_bytes_max = 64 << 20;
     /// The memory for the services, sessions and locks of all keyspaces.

@@ -339,6 +339,15 @@ pub struct Probe {
 }
 
 impl Check {
+    /// The request, if the check is active.
+    #[must_use]
+    pub fn probe(&self) -> Option<&Probe> {
+        match &self.kind {
+            CheckKind::Active(probe) => Some(probe),
+            _ => None,
+        }
+    }
+
     /// The time within which a heartbeat is due, unless the check needs none or has expired.
     #[must_use]
     pub fn running_ttl(&self) -> Option<Duration> {
@@ -387,6 +396,10 @@ impl Record {
     #[must_use]
     pub fn check(&self, id: &str) -> Option<&Check> {
         self.checks.iter().find(|check| check.id == id)
+    }
+
+    pub(crate) fn active_checks(&self) -> usize {
+        self.checks.iter().filter_map(Check::probe).count()
     }
 
     /// The worst status of its checks.

@@ -7,6 +7,7 @@
 //! | connections of clients | 11/16; then each new one displaces others, and at 3/4 it is refused |
 //! | temporary files of snapshots | while 13/16 are not in use |
 //! | connections of unidentified peers | 1/16 |
+//! | health checks of services | 1/32, and 1/64 for their surveys |
 //!
 //! A new descriptor has the lowest free number, which shows how many are in use.
 
@@ -48,6 +49,12 @@ pub fn client_descriptors_max() -> u64 {
 #[must_use]
 pub fn scratch_descriptors_max() -> u64 {
     share(52)
+}
+
+/// The number of health checks that run at once, if the operator wants to allow `wanted`.
+#[must_use]
+pub fn running_checks_max(wanted: usize) -> usize {
+    within_share(wanted, 2)
 }
 
 /// The number of unidentified peers, if the operator wants to allow `wanted`.

@@ -33,7 +33,9 @@ pub use core::{
     AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, RangeReport, RangeStatus,
     Reads, SHARDS_MAX, ShardCount, ShardId,
 };
-pub use descriptors::{client_descriptors_max, connections_to_displace, scratch_descriptors_max};
+pub use descriptors::{
+    client_descriptors_max, connections_to_displace, running_checks_max, scratch_descriptors_max,
+};
 pub use env::DiskFile;
 pub use handle::{Access, Chunks, FEED_COMMITS_MAX, Handle, QueryBatcher};
 pub use handle::{Cost, Lane, ReadTurn};

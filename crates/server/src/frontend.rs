@@ -197,6 +197,9 @@ impl Frontend {
                 self.idle.notified().await;
             }
         };
+        if let Some(consul) = &self.consul {
+            consul.resigned().await;
+        }
         if tokio::time::timeout(self.config.drain_timeout, idle).await.is_err() {
             let connections = self.connections.get();
             tracing::warn!(

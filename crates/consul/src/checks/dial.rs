@@ -96,7 +96,10 @@ impl Dialer<'_> {
             // A silent address must leave time for the next.
             let time = deadline.saturating_duration_since(Instant::now()) / remaining;
             remaining -= 1;
-            match timeout(time, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into())) {
+            match timeout(time, TcpStream::connect(address))
+                .await
+                .unwrap_or_else(|late| Err(late.into()))
+            {
                 Ok(socket) => return Ok(socket),
                 Err(error) => failure.get_or_insert(Failure::of_connect(address, &error)),
             };
@@ -124,7 +127,11 @@ impl Dialer<'_> {
         let socket = Socket::Left(socket);
         let stream = if let Some(protocol) = tls_protocol {
             let probe = self.job.probe();
-            let name = if probe.tls_server_name.is_empty() { &target.host } else { &probe.tls_server_name };
+            let name = if probe.tls_server_name.is_empty() {
+                &target.host
+            } else {
+                &probe.tls_server_name
+            };
             let handshake = self.tls.get(!probe.tls_skip_verify)?.encrypt(socket, name, protocol);
             self.in_time("the TLS handshake", handshake).await?
         } else {

@@ -22,18 +22,21 @@ pub(super) async fn check(dialer: &Dialer<'_>) -> Result<String, Failure> {
     let (authority, service) = split_service(&probe.target);
     let scheme = if probe.grpc_uses_tls { "https" } else { "http" };
     let implied_host = if authority.starts_with(':') { "localhost" } else { "" };
-    let request = http::Request::post(format!("{scheme}://{implied_host}{authority}/grpc.health.v1.Health/Check"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .header("user-agent", USER_AGENT)
-        .body(())
-        .map_err(Failure::critical)?;
+    let request = http::Request::post(format!(
+        "{scheme}://{implied_host}{authority}/grpc.health.v1.Health/Check"
+    ))
+    .header("content-type", "application/grpc")
+    .header("te", "trailers")
+    .header("user-agent", USER_AGENT)
+    .body(())
+    .map_err(Failure::critical)?;
     let message = HealthCheckRequest { service: service.to_owned() }.encode_to_vec();
     let length = u32::try_from(message.len()).map_err(Failure::critical)?;
     let body = [&[0][..], &length.to_be_bytes(), &message].concat();
 
     let stream = dialer.open(&target, probe.grpc_uses_tls.then_some("h2")).await?;
-    let (body, trailers) = dialer.in_time("the response", call(stream, request, body.into())).await?;
+    let (body, trailers) =
+        dialer.in_time("the response", call(stream, request, body.into())).await?;
     judge(&body, &trailers).map_err(Failure::critical)?;
     Ok(format!("gRPC check {}: success", probe.target))
 }
@@ -65,7 +68,8 @@ async fn call(
 }
 
 fn judge(body: &[u8], trailers: &HeaderMap) -> Result<(), String> {
-    let text = |name| trailers.get(name).map(|value| percent_decode(value.as_bytes()).decode_utf8_lossy());
+    let text =
+        |name| trailers.get(name).map(|value| percent_decode(value.as_bytes()).decode_utf8_lossy());
     let code = text("grpc-status").ok_or("the server does not speak gRPC")?;
     if code != "0" {
         let name = match &*code {
@@ -77,9 +81,13 @@ fn judge(body: &[u8], trailers: &HeaderMap) -> Result<(), String> {
             "16" => "Unauthenticated",
             number => number,
         };
-        return Err(format!("rpc error: code = {name} desc = {}", text("grpc-message").unwrap_or_default()));
+        return Err(format!(
+            "rpc error: code = {name} desc = {}",
+            text("grpc-message").unwrap_or_default()
+        ));
     }
-    let response = body.get(PREFIX_BYTES..).and_then(|message| HealthCheckResponse::decode(message).ok());
+    let response =
+        body.get(PREFIX_BYTES..).and_then(|message| HealthCheckResponse::decode(message).ok());
     match response.ok_or("the response of gRPC is malformed")?.status() {
         ServingStatus::Serving => Ok(()),
         status => Err(format!("gRPC serving status: {}", status.as_str_name())),

@@ -52,7 +52,9 @@ impl Request {
         headers.remove(header::TRANSFER_ENCODING);
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         headers.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
-        headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("text/plain, text/*, */*"));
+        headers
+            .entry(header::ACCEPT)
+            .or_insert(HeaderValue::from_static("text/plain, text/*, */*"));
         Ok(Self {
             url: parse_url(&probe.target).map_err(Failure::critical)?,
             method: method_of(probe).parse().map_err(Failure::critical)?,
@@ -64,7 +66,9 @@ impl Request {
     fn encode(&self) -> Result<http::Request<Full<Bytes>>, http::Error> {
         let url = &self.url;
         let mut headers = self.headers.clone();
-        headers.entry(header::HOST).or_insert(url[Position::BeforeHost..Position::AfterPort].parse()?);
+        headers
+            .entry(header::HOST)
+            .or_insert(url[Position::BeforeHost..Position::AfterPort].parse()?);
         if !url.username().is_empty() || url.password().is_some() {
             let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
             let login = BASE64_STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>());
@@ -75,7 +79,10 @@ impl Request {
             headers.insert(header::CONTENT_LENGTH, self.body.len().into());
         }
         let path = &url[Position::BeforePath..Position::AfterQuery];
-        let mut request = http::Request::builder().method(&self.method).uri(path).body(Full::new(self.body.clone()))?;
+        let mut request = http::Request::builder()
+            .method(&self.method)
+            .uri(path)
+            .body(Full::new(self.body.clone()))?;
         *request.headers_mut() = headers;
         Ok(request)
     }
@@ -88,7 +95,10 @@ impl Request {
         }
         let missing = || Failure::critical(format!("{code} response missing Location header"));
         let location = response.headers().get(header::LOCATION).ok_or_else(missing)?;
-        let url = self.url.join(&String::from_utf8_lossy(location.as_bytes())).map_err(Failure::critical)?;
+        let url = self
+            .url
+            .join(&String::from_utf8_lossy(location.as_bytes()))
+            .map_err(Failure::critical)?;
         if url.host() != self.url.host() {
             for name in [header::HOST, header::AUTHORIZATION, header::COOKIE] {
                 self.headers.remove(name);
@@ -105,17 +115,22 @@ impl Request {
     async fn send(&self, dialer: &Dialer<'_>, kept_bytes: usize) -> Result<Response, Failure> {
         let target = Target::of_url(&self.url).map_err(Failure::critical)?;
         let request = self.encode().map_err(Failure::critical)?;
-        let stream = dialer.open(&target, (self.url.scheme() == "https").then_some("http/1.1")).await?;
+        let stream =
+            dialer.open(&target, (self.url.scheme() == "https").then_some("http/1.1")).await?;
         let mut builder = hyper::client::conn::http1::Builder::new();
         builder.title_case_headers(true).max_buf_size(HEAD_BYTES_MAX.into());
-        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(Failure::critical)?;
+        let (mut sender, connection) =
+            builder.handshake(TokioIo::new(stream)).await.map_err(Failure::critical)?;
         let exchange = async {
-            let (head, mut body) = dialer.in_time("headers", sender.send_request(request)).await?.into_parts();
+            let (head, mut body) =
+                dialer.in_time("headers", sender.send_request(request)).await?.into_parts();
             // As in Consul, the status counts even if the body is incomplete.
             let mut bytes = Vec::new();
-            while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(dialer.deadline, body.frame()).await {
+            while let Ok(Some(Ok(frame))) =
+                tokio::time::timeout_at(dialer.deadline, body.frame()).await
+            {
                 bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
-bytes.drain(..bytes.len().saturating_sub(kept_bytes));
+                bytes.drain(..bytes.len().saturating_sub(kept_bytes));
             }
             Ok(Response::from_parts(head, bytes))
         };
@@ -123,7 +138,11 @@ bytes.drain(..bytes.len().saturating_sub(kept_bytes));
     }
 }
 
-async fn fetch(dialer: &Dialer<'_>, kept_bytes: usize, redirects: &mut u32) -> Result<Response, Failure> {
+async fn fetch(
+    dialer: &Dialer<'_>,
+    kept_bytes: usize,
+    redirects: &mut u32,
+) -> Result<Response, Failure> {
     let mut request = Request::new(dialer.job.probe())?;
     while *redirects < REDIRECTS_MAX {
         let response = request.send(dialer, kept_bytes).await?;
@@ -142,7 +161,8 @@ fn describe(probe: &Probe, response: &Response, bytes_max: usize) -> String {
         Some(phrase) => String::from_utf8_lossy(phrase.as_bytes()),
         None => code.canonical_reason().unwrap_or_default().into(),
     };
-    let head = format!("HTTP {} {}: {} {reason} Output: ", method_of(probe), probe.target, code.as_u16());
+    let head =
+        format!("HTTP {} {}: {} {reason} Output: ", method_of(probe), probe.target, code.as_u16());
     let body = response.body();
     let start = body.len().saturating_sub(bytes_max.saturating_sub(head.len()));
     head + &String::from_utf8_lossy(&body[start..])
@@ -176,9 +196,14 @@ mod tests {
     #[test]
     fn credentials_do_not_follow_a_redirect_to_another_host() {
         let headers = [("Cookie".to_owned(), vec!["c".to_owned()])].into();
-        let mut request = Request::new(&Probe { target: "http://u:p@a/".into(), headers, ..Probe::default() }).unwrap();
-        for (location, has_credentials) in [("/x", true), ("http://b/", false), ("http://a/", false)] {
-            let response = http::Response::builder().status(302).header("location", location).body(Vec::new());
+        let mut request =
+            Request::new(&Probe { target: "http://u:p@a/".into(), headers, ..Probe::default() })
+                .unwrap();
+        for (location, has_credentials) in
+            [("/x", true), ("http://b/", false), ("http://a/", false)]
+        {
+            let response =
+                http::Response::builder().status(302).header("location", location).body(Vec::new());
             assert!(request.redirect(&response.unwrap()).unwrap());
             for name in ["cookie", "authorization"] {
                 assert_eq!(request.encode().unwrap().headers().contains_key(name), has_credentials);

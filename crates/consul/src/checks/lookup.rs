@@ -67,10 +67,12 @@ impl Lookups {
         let ask = self.ask;
         let own_name = name.to_owned();
         // A blocking task of tokio would delay the end of the node.
-        std::thread::Builder::new().name("lookup".into()).stack_size(STACK_BYTES).spawn(move || {
-            sender.send_replace(Some(ask(&own_name).map_err(|error| error.to_string())));
-            drop(permits);
-        })?;
+        std::thread::Builder::new().name("lookup".into()).stack_size(STACK_BYTES).spawn(
+            move || {
+                sender.send_replace(Some(ask(&own_name).map_err(|error| error.to_string())));
+                drop(permits);
+            },
+        )?;
         self.running.borrow_mut().insert(name.to_owned(), lookup.clone());
         Ok(lookup)
     }
@@ -86,7 +88,9 @@ mod tests {
     fn abandoned_lookups_hold_only_the_share_of_their_keyspace() {
         let of_node = Arc::new(Semaphore::new(16));
         let mut lookups = Lookups::new(Arc::clone(&of_node), 16);
-        lookups.ask = |_| loop { std::thread::park() };
+        lookups.ask = |_| loop {
+            std::thread::park()
+        };
         for (name, free) in [("a", 15), ("a", 15), ("b", 14), ("c", 14)] {
             assert_eq!(lookups.resolve(name).now_or_never(), None);
             assert_eq!(of_node.available_permits(), free, "{name}");

@@ -18,7 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Dispatcher;
-use discovery::checker::{Checker, Done, Job, LEASE_TTL, Outcome, POLL_INTERVAL, Reach, Share, Task, Verdict};
+use discovery::checker::{
+    Checker, Done, Job, LEASE_TTL, Outcome, POLL_INTERVAL, Reach, Share, Task, Verdict,
+};
 use discovery::ops::{self, Span};
 use discovery::records::{Node, Protocol, Status};
 use discovery::registry::{Action, Change};
@@ -85,19 +87,23 @@ impl Consul {
 }
 
 fn allowance_of(datacenter: &Datacenter) -> Allowance {
-    Allowance { keyspace: datacenter.name.clone(), networks: datacenter.settings().networks() }
+    let networks = datacenter.settings().check_networks().parse().unwrap_or_default();
+    Allowance { keyspace: datacenter.name.clone(), networks }
 }
 
 /// Refuses a registration whose checks could never pass. This only helps the client: each run compares its address again.
 pub(crate) async fn admit(caller: &Caller<'_>, change: &Change) -> Result<(), Error> {
     let Action::Register(registration) = &change.action else { return Ok(()) };
-    let probes: Vec<_> = registration.checks.iter().filter_map(|(_, check)| check.probe()).collect();
+    let probes: Vec<_> =
+        registration.checks.iter().filter_map(|(_, check)| check.probe()).collect();
     if probes.is_empty() {
         return Ok(());
     }
     // A stranger must not learn the networks.
     let key = layout::node(&change.node);
-    caller.catch_up(authorize(caller, vec![Span::key(key.clone())], Consistency::Linearizable).await?).await?;
+    caller
+        .catch_up(authorize(caller, vec![Span::key(key.clone())], Consistency::Linearizable).await?)
+        .await?;
     let allowance = allowance_of(caller.datacenter()?);
     let state = caller.state();
     let stored = state.directory().record(&key).map(|record| &record.node);
@@ -107,14 +113,20 @@ pub(crate) async fn admit(caller: &Caller<'_>, change: &Change) -> Result<(), Er
     // As in Consul, a malformed target is accepted. The output of its check has the reason.
     for target in probes.into_iter().flat_map(Target::of) {
         if let Ok(host) = target.host_from(&node.unwrap_or(&implied).address) {
-            allowance.check_host(host).map_err(|reason| ErrorKind::Invalid.because(format!("Invalid check: {reason}")))?;
+            allowance
+                .check_host(host)
+                .map_err(|reason| ErrorKind::Invalid.because(format!("Invalid check: {reason}")))?;
         }
     }
     Ok(())
 }
 
 /// Takes part in the checks of a keyspace. If the future is dropped, the lease of this node expires.
-pub(crate) async fn run(consul: &Rc<Consul>, datacenter: &Datacenter, mirror: &Rc<Mirror>) -> Infallible {
+pub(crate) async fn run(
+    consul: &Rc<Consul>,
+    datacenter: &Datacenter,
+    mirror: &Rc<Mirror>,
+) -> Infallible {
     let checks = &consul.checks;
     let active = checks.active.read().await;
     let lookups = Lookups::new(Arc::clone(&checks.lookups), checks.limits.check_lookups_max);
@@ -170,7 +182,9 @@ impl Runner<'_> {
 
     async fn execute(&self, task: Task) -> Done {
         match task {
-            Task::Grant => Done::Grant(self.caller().grant(LEASE_TTL.as_secs().cast_signed()).await),
+            Task::Grant => {
+                Done::Grant(self.caller().grant(LEASE_TTL.as_secs().cast_signed()).await)
+            }
             Task::Renew(lease) => Done::Renew(self.caller().renew(lease).await),
             Task::Revoke(lease) => {
                 self.revoke(lease).await;
@@ -197,7 +211,8 @@ impl Runner<'_> {
 
     async fn revoke(&self, id: i64) {
         let keyspace = Dispatcher::of_node(&self.consul.api, &self.datacenter.name);
-        let _it_expires_otherwise = Box::pin(keyspace.lease_revoke(&pb::LeaseRevokeRequest { id })).await;
+        let _it_expires_otherwise =
+            Box::pin(keyspace.lease_revoke(&pb::LeaseRevokeRequest { id })).await;
     }
 
     async fn write(&self, txn: pb::TxnRequest) -> Result<i64, Error> {
@@ -228,7 +243,9 @@ impl Runner<'_> {
             Protocol::Grpc => grpc::check(&dialer).await,
         };
         match result {
-            Ok(output) => Outcome { verdict: Verdict::Found(Status::Passing), output, redirects: 0 },
+            Ok(output) => {
+                Outcome { verdict: Verdict::Found(Status::Passing), output, redirects: 0 }
+            }
             Err(Failure { verdict, reason }) => Outcome { verdict, output: reason, redirects: 0 },
         }
     }
@@ -237,7 +254,8 @@ impl Runner<'_> {
     async fn reaches(&self, job: &Job) -> bool {
         let _permit = self.consul.checks.survey_connections.acquire().await;
         let target = Target::of(job.probe()).ok();
-        let Some(target) = target.filter(|target| target.host_from(job.node_address()).is_ok()) else {
+        let Some(target) = target.filter(|target| target.host_from(job.node_address()).is_ok())
+        else {
             return false;
         };
         let connected = self.dialer(job, job.connect_timeout).connect(&target).await;

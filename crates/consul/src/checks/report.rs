@@ -29,16 +29,36 @@ pub(crate) struct CheckMetrics {
 
 impl CheckMetrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register("check_runs", "Runs of active checks, by their outcome", self.runs.clone());
+        registry.register(
+            "check_runs",
+            "Runs of active checks, by their outcome",
+            self.runs.clone(),
+        );
         for (name, help, counter) in [
             ("check_writes", "Transactions with the results of active checks", &self.writes),
-            ("check_surveys", "Tests of whether this node reaches the checked hosts", &self.surveys),
-            ("check_takeovers", "Times that this node has begun to check a keyspace", &self.takeovers),
+            (
+                "check_surveys",
+                "Tests of whether this node reaches the checked hosts",
+                &self.surveys,
+            ),
+            (
+                "check_takeovers",
+                "Times that this node has begun to check a keyspace",
+                &self.takeovers,
+            ),
         ] {
             registry.register(name, help, counter.clone());
         }
-        registry.register("checked_keyspaces", "Keyspaces that this node checks", self.keyspaces.clone());
-        registry.register("scheduled_checks", "Active checks that this node runs", self.scheduled.clone());
+        registry.register(
+            "checked_keyspaces",
+            "Keyspaces that this node checks",
+            self.keyspaces.clone(),
+        );
+        registry.register(
+            "scheduled_checks",
+            "Active checks that this node runs",
+            self.scheduled.clone(),
+        );
     }
 
     pub(super) fn count_run(&self, verdict: Verdict) {
@@ -108,15 +128,24 @@ fn worst_problem(keyspace: &str, summary: Summary) -> Option<(String, String)> {
     }
     if skipped > 0 {
         let remedy = "deregister checks, or raise --consul-limit active_checks_max";
-        return Some((format!("some checks do not run, and keep their status ({skipped})"), remedy.to_owned()));
+        return Some((
+            format!("some checks do not run, and keep their status ({skipped})"),
+            remedy.to_owned(),
+        ));
     }
     if delay > DELAY_MAX {
         let remedy = "use longer intervals and shorter timeouts, or raise --consul-limit running_checks_max and checks_per_s_max";
-        return Some((format!("checks are more than {} s late", DELAY_MAX.as_secs()), remedy.to_owned()));
+        return Some((
+            format!("checks are more than {} s late", DELAY_MAX.as_secs()),
+            remedy.to_owned(),
+        ));
     }
     if refused > 0 {
         let remedy = format!("deregister them, or run `{}`", allow_command(keyspace));
-        return Some((format!("some checks have addresses that are not allowed ({refused})"), remedy));
+        return Some((
+            format!("some checks have addresses that are not allowed ({refused})"),
+            remedy,
+        ));
     }
     let Reach { tried, reached } = poor_reach?;
     let remedy = "repair or deregister these hosts, or open the network from this node to them";

@@ -18,7 +18,8 @@ pub(super) struct Target {
 }
 
 pub(super) fn parse_url(text: &str) -> Result<Url, String> {
-    Url::parse(text).map_err(|error| format!("the check needs a URL like http://HOST:PORT/PATH: {error}"))
+    Url::parse(text)
+        .map_err(|error| format!("the check needs a URL like http://HOST:PORT/PATH: {error}"))
 }
 
 /// The `HOST:PORT` and the service of a check with gRPC.
@@ -43,7 +44,9 @@ impl Target {
             Protocol::Tcp => &probe.target,
             Protocol::Grpc => split_service(&probe.target).0,
         };
-        let target = text.rsplit_once(':').and_then(|(host, port)| Some(Self::new(host, port.parse().ok()?)));
+        let target = text
+            .rsplit_once(':')
+            .and_then(|(host, port)| Some(Self::new(host, port.parse().ok()?)));
         target.ok_or_else(|| format!("dial tcp: address {text}: missing port in address"))
     }
 
@@ -58,7 +61,9 @@ impl Target {
     pub(super) fn host_from<'a>(&'a self, node_address: &'a str) -> Result<&'a str, String> {
         let means_node = match literal(&self.host) {
             // An instance on the host of Quorate may listen on any of its loopback addresses.
-            Some(address) if address.is_loopback() => !literal(node_address).is_some_and(|node| node.is_loopback()),
+            Some(address) if address.is_loopback() => {
+                !literal(node_address).is_some_and(|node| node.is_loopback())
+            }
             Some(address) => address.is_unspecified(),
             None => self.host.trim_end_matches('.') == "localhost",
         };
@@ -116,8 +121,13 @@ mod tests {
 
     #[test]
     fn each_form_of_the_local_host_means_the_node() {
-        for local in ["LocalHost.", "127.9.9.9", "0x7f.1", "0.0.0.0", "[::]", "[::1]", "[::ffff:127.0.0.1]"] {
-            assert_eq!(host(Protocol::Http, &format!("http://{local}/"), "10.0.0.1").unwrap(), "10.0.0.1");
+        for local in
+            ["LocalHost.", "127.9.9.9", "0x7f.1", "0.0.0.0", "[::]", "[::1]", "[::ffff:127.0.0.1]"]
+        {
+            assert_eq!(
+                host(Protocol::Http, &format!("http://{local}/"), "10.0.0.1").unwrap(),
+                "10.0.0.1"
+            );
         }
         assert_eq!(host(Protocol::Tcp, ":80", "db.example").unwrap(), "db.example");
         assert_eq!(host(Protocol::Grpc, "[fd00::1]:80/a:b", "10.0.0.1").unwrap(), "fd00::1");
@@ -136,7 +146,8 @@ mod tests {
 
     #[test]
     fn no_network_allows_the_unspecified_address() {
-        let allowance = Allowance { keyspace: "a".into(), networks: "0.0.0.0/2,::/0".parse().unwrap() };
+        let allowance =
+            Allowance { keyspace: "a".into(), networks: "0.0.0.0/2,::/0".parse().unwrap() };
         for address in ["0.0.0.0", "::", "::ffff:0.0.0.0", "::ffff:127.0.0.1"] {
             assert!(!allowance.allows(address.parse().unwrap()), "{address}");
         }

@@ -27,8 +27,8 @@ use self::results::Results;
 use self::schedule::Schedule;
 pub use self::survey::Reach;
 use self::survey::{Appellant, Challenger};
-pub(crate) use self::tenure::Seat;
 pub use self::tenure::LEASE_TTL;
+pub(crate) use self::tenure::Seat;
 use self::tenure::{Tenure, Wish};
 use crate::{Error, Limits, State};
 
@@ -88,7 +88,10 @@ impl Share {
         // Half stays free for the next keyspace, which would otherwise wait for the timeouts of the first.
         let part = |all: usize| (all / keyspaces.max(2)).max(1);
         let rate = u32::try_from(part(limits.checks_per_s_max)).unwrap_or(u32::MAX);
-        Self { running_max: part(limits.running_checks_max), spacing: Duration::from_secs(1) / rate }
+        Self {
+            running_max: part(limits.running_checks_max),
+            spacing: Duration::from_secs(1) / rate,
+        }
     }
 }
 

@@ -44,7 +44,11 @@ pub(super) struct Finding {
 impl Finding {
     fn needs_write(&self, state: &State) -> bool {
         self.job.stored(state).is_some_and(|stored| {
-            if stored.status == self.status { stored.output != self.output } else { !self.is_doubtful }
+            if stored.status == self.status {
+                stored.output != self.output
+            } else {
+                !self.is_doubtful
+            }
         })
     }
 }
@@ -122,7 +126,8 @@ impl Results {
         let mut writes = Vec::new();
         let mut bytes = 0;
         for (key, findings) in later.chain(earlier).take(self.batch_records) {
-            let mut record = Record::clone(state.directory().record(key).expect("it needs a write"));
+            let mut record =
+                Record::clone(state.directory().record(key).expect("it needs a write"));
             for check in &mut record.checks {
                 if let Some(finding) = findings.get(check.id.as_str()) {
                     check.set_result(finding.status, &finding.output, &self.limits);
@@ -135,7 +140,10 @@ impl Results {
             }
             let compare = vec![record.unchanged()];
             // broken ResultOverwritesRegistration: let compare = Vec::new();
-            writes.push(ops::nested(ops::txn(compare, vec![ops::put(key.clone(), value, record.lease)])));
+            writes.push(ops::nested(ops::txn(
+                compare,
+                vec![ops::put(key.clone(), value, record.lease)],
+            )));
             self.last_key = key.clone();
         }
         let compare = vec![state.seat().unchanged()];

@@ -134,7 +134,8 @@ impl Schedule {
             return None;
         }
         let requests = 1 + std::mem::take(&mut self.redirects);
-        self.start_time = self.start_time.max(now.saturating_sub(POLL_INTERVAL)) + spacing * requests;
+        self.start_time =
+            self.start_time.max(now.saturating_sub(POLL_INTERVAL)) + spacing * requests;
         let (_, key) = self.queue.pop_first()?;
         let check = self.checks.get_mut(&key).expect("the queue has only scheduled checks");
         check.step = RunStep::RunningSince(now);
@@ -148,7 +149,13 @@ impl Schedule {
 
     /// Plans the next run of a check. Returns the outcome if it counts.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn finish(&mut self, now: Duration, state: &State, job: Job, outcome: Outcome) -> Option<Finding> {
+    pub(super) fn finish(
+        &mut self,
+        now: Duration,
+        state: &State,
+        job: Job,
+        outcome: Outcome,
+    ) -> Option<Finding> {
         self.redirects += outcome.redirects;
         let next_output_time = self.next_output_time(now);
         let check = self.checks.get_mut(&job.key)?;
@@ -180,7 +187,8 @@ impl Schedule {
         }
         // The output of a forbidden check says what to do, so it must neither come nor go late.
         let was_forbidden = std::mem::replace(&mut check.is_forbidden, is_forbidden);
-        let is_due = is_change || is_first || was_forbidden != is_forbidden || now >= check.output_time;
+        let is_due =
+            is_change || is_first || was_forbidden != is_forbidden || now >= check.output_time;
         // broken WritesEachOutput: let is_due = true;
         if is_due {
             check.output_time = next_output_time;

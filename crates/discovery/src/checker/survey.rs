@@ -55,7 +55,9 @@ pub(super) fn sample(state: &State, limits: &Limits) -> Vec<Job> {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let checks = active_checks(state).take(limits.active_checks_max);
     let mut ranked: Vec<_> = checks
-        .map(|(key, check)| (check.status == Status::Critical, hasher.hash_one((&key.record, &key.id)), key))
+        .map(|(key, check)| {
+            (check.status == Status::Critical, hasher.hash_one((&key.record, &key.id)), key)
+        })
         .collect();
     ranked.sort_unstable();
     let mut jobs = Vec::new();

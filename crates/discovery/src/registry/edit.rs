@@ -84,12 +84,26 @@ impl<'a> Edit<'a> {
                 self.maintenance(instance.as_deref(), reason.as_deref())?;
             }
         }
+        self.limit_active_checks()?;
         for (key, new) in std::mem::take(&mut self.records) {
             let new = new.filter(|record| !is_implied(record));
             self.plan_heartbeats(&key, new.as_ref());
             self.plan_record(key, new, matches!(action, Action::Register(_)))?;
         }
         Ok(self.plan)
+    }
+
+    fn limit_active_checks(&self) -> Result<(), Error> {
+        let directory = self.state.directory();
+        let stored = self.records.keys().filter_map(|key| directory.record(key));
+        let before: usize = stored.map(|record| record.active_checks()).sum();
+        let after: usize = self.records.values().flatten().map(Record::active_checks).sum();
+        let max = self.limits.active_checks_max;
+        if after > before && directory.active_checks() - before + after > max {
+            return Err(Error::over_limit("the number of active checks", "active_checks_max", max)
+                .exhausted());
+        }
+        Ok(())
     }
 
     fn remove(&mut self, mut keys: impl Iterator<Item = Bytes>) {

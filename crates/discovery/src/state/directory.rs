@@ -55,6 +55,7 @@ pub struct Directory {
     records: BTreeMap<Bytes, Arc<Record>>,
     /// By their names in lower case.
     nodes: BTreeMap<String, NodeIndex>,
+    active_checks: usize,
 }
 
 impl Directory {
@@ -68,6 +69,12 @@ impl Directory {
     #[must_use]
     pub fn records(&self) -> &BTreeMap<Bytes, Arc<Record>> {
         &self.records
+    }
+
+    /// The number of checks with HTTP, TCP or gRPC.
+    #[must_use]
+    pub fn active_checks(&self) -> usize {
+        self.active_checks
     }
 
     /// The record of a node, which may be implied.
@@ -143,6 +150,8 @@ impl Directory {
             Some(new) => self.records.insert(key.clone(), Arc::clone(new)),
             None => self.records.remove(key),
         };
+        self.active_checks += new.as_deref().map_or(0, Record::active_checks);
+        self.active_checks -= old.as_deref().map_or(0, Record::active_checks);
         let any = new.as_ref().or(old.as_ref())?;
         let name = any.node.name.to_ascii_lowercase();
         let implied = || Arc::new(Record { node: Node::implied(&name), ..Record::default() });

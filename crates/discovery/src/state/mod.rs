@@ -24,6 +24,7 @@ use self::changes::Changes;
 pub use self::changes::Topic;
 pub use self::directory::{Directory, Instance};
 use self::pairs::Pairs;
+use crate::checker::Seat;
 use crate::layout::{self, Stored};
 use crate::records::{Check, Lock, Record, Session, Status, from_json};
 use crate::{Error, Limits, duration, ops, sessions};
@@ -63,6 +64,7 @@ pub struct State {
     locks_by_session: Pairs<String>,
     changes: Changes,
     agenda: Agenda,
+    seat: Seat,
     /// The keys that are ignored, with the reasons.
     invalid: BTreeMap<Bytes, Error>,
     /// The memory of each key, and their sum.
@@ -101,6 +103,7 @@ impl State {
             locks_by_session: Pairs::default(),
             changes: Changes::new(revision),
             agenda: Agenda::default(),
+            seat: Seat::default(),
             invalid: BTreeMap::new(),
             sizes: BTreeMap::new(),
             bytes: 0,
@@ -177,6 +180,7 @@ impl State {
     #[must_use]
     pub fn has_timers(&self) -> bool {
         !self.sessions.is_empty()
+            || self.directory.active_checks() > 0
             || !self.heartbeats.is_empty()
             || self.agenda.iter().next().is_some()
     }
@@ -209,6 +213,10 @@ impl State {
 
     pub(crate) fn lock(&self, key: &str) -> Option<&SeenLock> {
         self.locks.get(key)
+    }
+
+    pub(crate) fn seat(&self) -> &Seat {
+        &self.seat
     }
 
     pub(crate) fn agenda(&self) -> &Agenda {
@@ -248,6 +256,7 @@ impl State {
         let limits = self.limits;
         match kind {
             Stored::Entry(name) => self.change_entry(now, name, new.is_none(), affected),
+            Stored::Checker => self.seat = new.map(Seat::decode).unwrap_or_default(),
             Stored::Record => {
                 let key = owned_key();
                 let record = self.admit(&key, new, |stored| Record::decode(stored, &limits));

@@ -5,8 +5,8 @@
 
 mod balanced;
 mod client;
-mod service;
 pub mod compare;
+mod service;
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};

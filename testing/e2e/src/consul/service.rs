@@ -36,7 +36,8 @@ pub struct Service {
 impl Service {
     /// Listens at an address such as `127.0.0.1:0`.
     pub fn start(address: &str) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let listener = runtime.block_on(TcpListener::bind(address))?;
         let address = listener.local_addr()?;
         let health = Arc::new(AtomicU16::new(200));
@@ -85,7 +86,8 @@ async fn read_request(socket: &mut BufReader<TcpStream>) -> Result<(String, Stri
     let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
     let mut body = vec![0; length.unwrap_or("0").parse()?];
     socket.read_exact(&mut body).await?;
-    let is_shown = |line: &&str| !line.starts_with("Referer") && !line.starts_with("Accept-Encoding");
+    let is_shown =
+        |line: &&str| !line.starts_with("Referer") && !line.starts_with("Accept-Encoding");
     let mut lines: Vec<_> = head.lines().filter(is_shown).collect();
     lines.sort_unstable();
     let path = head.split(' ').nth(1).context("no path")?;
@@ -95,7 +97,9 @@ async fn read_request(socket: &mut BufReader<TcpStream>) -> Result<(String, Stri
 async fn answer(mut socket: BufReader<TcpStream>, health: u16, number: u64) -> Result<()> {
     let (path, echo) = read_request(&mut socket).await?;
     let (name, location) = path[1..].split_once('?').unwrap_or((&path[1..], ""));
-    let response = |code: u16, headers: &str, body: &str| format!("HTTP/1.1 {code} Why\r\n{headers}\r\n{body}");
+    let response = |code: u16, headers: &str, body: &str| {
+        format!("HTTP/1.1 {code} Why\r\n{headers}\r\n{body}")
+    };
     let text = match name {
         "health" => response(health, "", &number.to_string()),
         "flap" => response(Rng::new(number, 0).choose(&[200, 500]), "", &"\x01".repeat(10_000)),

@@ -35,7 +35,7 @@ enum Call {
     Snapshot,
     Keyspaces,
     /// Registers an instance through Consul's API, and waits for its check.
-Discover,
+    Discover,
 }
 
 /// Writes the keys of the second tenant.
@@ -72,7 +72,7 @@ impl Bystanders {
                 let client = nodes.connect(node, keyspace)?.with_token(Some(&token));
                 let (must_stop, attempts) = (Arc::clone(&all.must_stop), Arc::clone(&all.attempts));
                 let (calls, nodes, token) = (calls.to_vec(), nodes.clone(), token.clone());
-let agent = nodes.agent(node, keyspace);
+                let agent = nodes.agent(node, keyspace);
                 all.clients.spawn(async move {
                     let mut result = (0, Duration::ZERO, String::new());
                     // The last cycle begins after the attack, and finds work that has outlived its clients.
@@ -167,7 +167,7 @@ async fn execute(client: &Client, agent: &Agent, call: Call) -> Result<()> {
             let mut parts = client.server_stream(method::maintenance::SNAPSHOT, &()).await?;
             while parts.message().await?.is_some() {}
         }
-Call::Discover => agent.discover().await?,
+        Call::Discover => agent.discover().await?,
         Call::Keyspaces => client.call(method::keyspaces::LIST, &()).await?,
     }
     Ok(())

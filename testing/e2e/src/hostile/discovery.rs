@@ -89,7 +89,8 @@ impl Agent {
     pub(super) async fn discover(&self) -> Result<()> {
         let name = format!("web-{}", self.address.port());
         let check = json!({"HTTP": format!("http://{}/200", self.service), "Interval": "1s"});
-        self.call("PUT agent/service/register", &json!({"Name": name, "Check": check}).to_string()).await?;
+        self.call("PUT agent/service/register", &json!({"Name": name, "Check": check}).to_string())
+            .await?;
         while self.call(&format!("GET health/service/{name}?passing"), "").await?[0].is_null() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -97,7 +98,13 @@ impl Agent {
     }
 
     /// Executes call `number` of an action.
-    pub(super) async fn abuse(&self, root: &Client, abuse: Abuse, action: Action, number: usize) -> Result<()> {
+    pub(super) async fn abuse(
+        &self,
+        root: &Client,
+        abuse: Abuse,
+        action: Action,
+        number: usize,
+    ) -> Result<()> {
         let bytes = LARGE_BYTES.min(ACTION_BYTES / action.calls);
         let mut result = Ok(());
         // The tenant goes on after a refusal.
@@ -110,9 +117,17 @@ impl Agent {
         result
     }
 
-    async fn operate(&self, root: &Client, abuse: Abuse, serial: usize, bytes: usize) -> Result<()> {
+    async fn operate(
+        &self,
+        root: &Client,
+        abuse: Abuse,
+        serial: usize,
+        bytes: usize,
+    ) -> Result<()> {
         let (line, body) = match abuse {
-            Abuse::Values => (format!("PUT kv/{:02000}", serial % 300), "v".repeat(bytes.min(512 << 10))),
+            Abuse::Values => {
+                (format!("PUT kv/{:02000}", serial % 300), "v".repeat(bytes.min(512 << 10)))
+            }
             Abuse::Trees => {
                 let read = json!({"KV": {"Verb": "get-tree", "Key": "0"}});
                 ("PUT txn".into(), json!(vec![read; [1, 64, 65][serial % 3]]).to_string())
@@ -129,26 +144,38 @@ impl Agent {
                 tokio::time::sleep(LINGER_TIME).await;
                 return Ok(());
             }
-            Abuse::Waits if serial.is_multiple_of(10) => (format!("PUT kv/{:02000}", 0), serial.to_string()),
+            Abuse::Waits if serial.is_multiple_of(10) => {
+                (format!("PUT kv/{:02000}", 0), serial.to_string())
+            }
             Abuse::Waits => {
                 let prefix = "0".repeat(serial % 1_900);
                 (format!("GET kv/{prefix}?recurse&index={}&wait=9999h", i64::MAX), String::new())
             }
             Abuse::Sessions => return self.lock(serial).await,
-            Abuse::Tokens => return self.send("GET catalog/services", &format!("{serial:04000}"), "").await.map(drop),
-            Abuse::Instances | Abuse::Checks => ("PUT agent/service/register".into(), self.registration(abuse, serial)),
+            Abuse::Tokens => {
+                return self
+                    .send("GET catalog/services", &format!("{serial:04000}"), "")
+                    .await
+                    .map(drop);
+            }
+            Abuse::Instances | Abuse::Checks => {
+                ("PUT agent/service/register".into(), self.registration(abuse, serial))
+            }
             Abuse::Entries | Abuse::RawChecks | Abuse::RawRecords | Abuse::CheckerKey => {
                 let txn = requests::txn(self.raw_writes(abuse, serial, bytes));
                 return Ok(root.call(method::kv::TXN, &txn).await?);
             }
         };
-        tokio::io::copy(&mut self.send(&line, PASSWORD, &body).await?, &mut tokio::io::sink()).await?;
+        tokio::io::copy(&mut self.send(&line, PASSWORD, &body).await?, &mut tokio::io::sink())
+            .await?;
         Ok(())
     }
 
     async fn lock(&self, serial: usize) -> Result<()> {
         let ttl = ["10s", "10s", "24h", "1ns"][serial % 4];
-        let session = self.call("PUT session/create", &json!({"TTL": ttl, "LockDelay": "1ms"}).to_string()).await?;
+        let session = self
+            .call("PUT session/create", &json!({"TTL": ttl, "LockDelay": "1ms"}).to_string())
+            .await?;
         let id = session["ID"].as_str().context("no session")?;
         for key in [0, serial] {
             self.call(&format!("PUT kv/{key:02000}?acquire={id}"), "").await?;
@@ -160,7 +187,8 @@ impl Agent {
     }
 
     fn target(&self, number: usize) -> String {
-        let paths = ["flap", "flap", "flap", "loop", "endless", "endless-head", "302?http://192.0.2.1/"];
+        let paths =
+            ["flap", "flap", "flap", "loop", "endless", "endless-head", "302?http://192.0.2.1/"];
         match number % 100 {
             // Each of these holds a connection until its timeout, so more would soon stop the others.
             98 => format!("http://{}/silent", self.service),
@@ -172,8 +200,12 @@ impl Agent {
 
     fn registration(&self, abuse: Abuse, serial: usize) -> String {
         let check = |number: usize| match abuse {
-            Abuse::Checks => json!({"HTTP": self.target(32 * serial + number), "Interval": "1ns", "Timeout": "999h"}),
-            _ => json!({"TTL": "1ns", "Status": "passing", "DeregisterCriticalServiceAfter": "1ns"}),
+            Abuse::Checks => {
+                json!({"HTTP": self.target(32 * serial + number), "Interval": "1ns", "Timeout": "999h"})
+            }
+            _ => {
+                json!({"TTL": "1ns", "Status": "passing", "DeregisterCriticalServiceAfter": "1ns"})
+            }
         };
         let checks: Value = (0..32).map(check).collect();
         let tags = list("\"\"", if abuse == Abuse::Checks { 0 } else { 30_000 });
@@ -181,13 +213,21 @@ impl Agent {
     }
 
     fn raw_writes(&self, abuse: Abuse, serial: usize, bytes: usize) -> Vec<Op> {
-        let put = |key: String, value: String| Op::RequestPut(requests::put(format!("/consul/{key}"), value));
+        let put = |key: String, value: String| {
+            Op::RequestPut(requests::put(format!("/consul/{key}"), value))
+        };
         let delete = |key: &'static str, end: &'static str| {
-            vec![Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv: false })]
+            vec![Op::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: key.into(),
+                range_end: end.into(),
+                prev_kv: false,
+            })]
         };
         match abuse {
             Abuse::Entries if serial % 2_500 == 2_499 => delete("/consul/kv/", "/consul/kv0"),
-            Abuse::Entries => (0..128).map(|number| put(format!("kv/0{serial}/{number}"), String::new())).collect(),
+            Abuse::Entries => (0..128)
+                .map(|number| put(format!("kv/0{serial}/{number}"), String::new()))
+                .collect(),
             Abuse::CheckerKey if serial.is_multiple_of(2) => delete("/consul/checker", ""),
             Abuse::CheckerKey => vec![put("checker".into(), "[".repeat(bytes / 100))],
             Abuse::RawChecks => {
@@ -196,7 +236,8 @@ impl Agent {
                     let probe = json!({"Target": self.target(32 * serial + number), "Interval": time, "Timeout": "2562047h"});
                     json!({"ID": number.to_string(), "Status": "passing", "Kind": {"Active": probe}, "DeregisterAfter": time})
                 };
-                let (key, value) = instance(serial, "[]", &(0..32).map(check).collect::<Value>().to_string());
+                let (key, value) =
+                    instance(serial, "[]", &(0..32).map(check).collect::<Value>().to_string());
                 vec![put(key, value)]
             }
             _ => {
@@ -215,7 +256,8 @@ fn list(item: &str, bytes: usize) -> String {
 /// The key below `/consul/`, and the value.
 fn instance(serial: usize, tags: &str, checks: &str) -> (String, String) {
     let service = format!(r#"{{"ID":"{serial}","Name":"web","Tags":{tags}}}"#);
-    let value = format!(r#"{{"Node":{{"Name":"127.0.0.1"}},"Service":{service},"Checks":{checks}}}"#);
+    let value =
+        format!(r#"{{"Node":{{"Name":"127.0.0.1"}},"Service":{service},"Checks":{checks}}}"#);
     (format!("services/web/127.0.0.1/{serial}"), value)
 }
 

@@ -25,8 +25,8 @@ fn call(plan: &mut Plan, rng: &mut Rng, kinds: &[Call]) {
 
 /// Adds many calls of one of these kinds for service discovery.
 fn abuse(plan: &mut Plan, rng: &mut Rng, kinds: &[Abuse]) {
-let abuse = rng.choose(kinds);
-call(plan, rng, &[Call::Discovery(abuse)]);
+    let abuse = rng.choose(kinds);
+    call(plan, rng, &[Call::Discovery(abuse)]);
 }
 
 /// All factors.
@@ -212,11 +212,74 @@ pub const FACTORS: &[Factor] = &[
             call(plan, rng, &[Call::Alarms, Call::Roles, Call::Leases]);
         },
     },
-Factor { name: "entries", limits: &["value_bytes_max", "key_bytes_max", "listed_keys_max", "txn_ops_max", "deletions_bytes_max"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Values, Abuse::Entries]);abuse(plan, rng, &[Abuse::Trees, Abuse::Lists]);},},
-Factor { name: "instances", limits: &["name_bytes_max", "record_bytes_max", "checks_max", "state_bytes_max", "all_states_bytes_max", "deregister_s_min"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Instances, Abuse::RawRecords]);abuse(plan, rng, &[Abuse::Lists]);},},
-Factor { name: "checks", limits: &["output_bytes_max", "active_checks_max", "running_checks_max", "checks_per_s_max", "check_lookups_max", "check_interval_ms_min", "check_timeout_s_max", "check_output_interval_s"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Checks, Abuse::RawChecks]);abuse(plan, rng, &[Abuse::CheckerKey, Abuse::Lists]);},},
-Factor { name: "queries", limits: &["options_max", "answer_bytes_max", "answer_cache_bytes", "blocking_queries_max", "wait_s_max"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Values]);abuse(plan, rng, &[Abuse::Waits, Abuse::Lists]);},},
-Factor { name: "sessions", limits: &["session_ttl_s_min", "token_cache_bytes"], raise: |plan, rng| {abuse(plan, rng, &[Abuse::Sessions]);abuse(plan, rng, &[Abuse::Tokens]);},},
+    Factor {
+        name: "entries",
+        limits: &[
+            "value_bytes_max",
+            "key_bytes_max",
+            "listed_keys_max",
+            "txn_ops_max",
+            "deletions_bytes_max",
+        ],
+        raise: |plan, rng| {
+            abuse(plan, rng, &[Abuse::Values, Abuse::Entries]);
+            abuse(plan, rng, &[Abuse::Trees, Abuse::Lists]);
+        },
+    },
+    Factor {
+        name: "instances",
+        limits: &[
+            "name_bytes_max",
+            "record_bytes_max",
+            "checks_max",
+            "state_bytes_max",
+            "all_states_bytes_max",
+            "deregister_s_min",
+        ],
+        raise: |plan, rng| {
+            abuse(plan, rng, &[Abuse::Instances, Abuse::RawRecords]);
+            abuse(plan, rng, &[Abuse::Lists]);
+        },
+    },
+    Factor {
+        name: "checks",
+        limits: &[
+            "output_bytes_max",
+            "active_checks_max",
+            "running_checks_max",
+            "checks_per_s_max",
+            "check_lookups_max",
+            "check_interval_ms_min",
+            "check_timeout_s_max",
+            "check_output_interval_s",
+        ],
+        raise: |plan, rng| {
+            abuse(plan, rng, &[Abuse::Checks, Abuse::RawChecks]);
+            abuse(plan, rng, &[Abuse::CheckerKey, Abuse::Lists]);
+        },
+    },
+    Factor {
+        name: "queries",
+        limits: &[
+            "options_max",
+            "answer_bytes_max",
+            "answer_cache_bytes",
+            "blocking_queries_max",
+            "wait_s_max",
+        ],
+        raise: |plan, rng| {
+            abuse(plan, rng, &[Abuse::Values]);
+            abuse(plan, rng, &[Abuse::Waits, Abuse::Lists]);
+        },
+    },
+    Factor {
+        name: "sessions",
+        limits: &["session_ttl_s_min", "token_cache_bytes"],
+        raise: |plan, rng| {
+            abuse(plan, rng, &[Abuse::Sessions]);
+            abuse(plan, rng, &[Abuse::Tokens]);
+        },
+    },
 ];
 
 #[cfg(test)]
@@ -255,7 +318,7 @@ mod tests {
             rows.extend(table.map_while(|line| line.strip_prefix("| ")).map(String::from));
             assert!(rows.len() > before, "{guide}.md has no table of limits");
         }
-rows.extend(discovery::Limits::ALL.iter().map(|(name, ..)| (*name).to_owned()));
+        rows.extend(discovery::Limits::ALL.iter().map(|(name, ..)| (*name).to_owned()));
         rows
     }
 

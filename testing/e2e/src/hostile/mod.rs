@@ -60,8 +60,8 @@ struct Nodes {
     /// That of the first node.
     peer_port: u16,
     /// Where each node serves Consul's API, and the server for their checks.
-consul: Vec<SocketAddr>,
-service: SocketAddr,
+    consul: Vec<SocketAddr>,
+    service: SocketAddr,
 }
 
 impl Nodes {
@@ -71,9 +71,13 @@ impl Nodes {
         Ok(Client::with_tls(url, Arc::clone(&self.tls))?.with_keyspace(keyspace))
     }
 
-fn agent(&self, node: usize, keyspace: &str) -> Agent {
-Agent { address: self.consul[node % self.consul.len()], keyspace: keyspace.into(), service: self.service }
-}
+    fn agent(&self, node: usize, keyspace: &str) -> Agent {
+        Agent {
+            address: self.consul[node % self.consul.len()],
+            keyspace: keyspace.into(),
+            service: self.service,
+        }
+    }
 
     /// A token, from the first node that issues one.
     async fn login(&self, keyspace: &str, user: &str) -> Result<String> {
@@ -109,7 +113,7 @@ pub struct Testbed {
     runtime: Runtime,
     cluster: Cluster,
     files: Files,
-_service: Service,
+    _service: Service,
     nodes: Nodes,
     rounds: usize,
     is_forwarded: bool,
@@ -127,22 +131,24 @@ impl Testbed {
         let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         let data = format!("--data={DATA_BYTES_MAX}");
         let program = program.under(&["prlimit", &data, "--nofile=1024", "--core=0", "--"]);
-let consul = vec![free_address()?, free_address()?, free_address()?];
-let mut flags = consul.iter().map(|address| format!("--listen-consul-urls=http://{address}"));
+        let consul = vec![free_address()?, free_address()?, free_address()?];
+        let mut flags =
+            consul.iter().map(|address| format!("--listen-consul-urls=http://{address}"));
         let cluster = Cluster::spawn_with(&program, 3, |settings| {
             settings.tls = true;
-settings.program.extra.extend(flags.next());
+            settings.program.extra.extend(flags.next());
             settings.program.extra.push(format!("--locality=node={}", settings.name));
         })?;
 
         let urls = cluster.servers.iter().map(|server| server.settings.client_url()).collect();
         let peer_port = cluster.servers[0].settings.peer_port;
         let service = Service::start("127.0.0.1:0")?;
-let tls = Arc::new(Connector::new(&files.client(None))?);
-let nodes = Nodes { urls, tls, peer_port, consul, service: service.address };
+        let tls = Arc::new(Connector::new(&files.client(None))?);
+        let nodes = Nodes { urls, tls, peer_port, consul, service: service.address };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let testbed = Self { runtime, cluster, files, _service: service, nodes, rounds: 0, is_forwarded };
+        let testbed =
+            Self { runtime, cluster, files, _service: service, nodes, rounds: 0, is_forwarded };
         let add = format!("user add root:{PASSWORD}");
         for line in [&add, "user grant-role root root", "auth enable"] {
             testbed.administer(line, false)?;
@@ -203,7 +209,7 @@ let nodes = Nodes { urls, tls, peer_port, consul, service: service.address };
     fn attack(&mut self, name: &str, plan: &Plan) -> Result<String> {
         let urls = self.nodes.urls[self.is_forwarded.into()..].to_vec();
         let consul = self.nodes.consul[self.is_forwarded.into()..].to_vec();
-let nodes = Nodes { urls, consul, ..self.nodes.clone() };
+        let nodes = Nodes { urls, consul, ..self.nodes.clone() };
         let backups = self.cluster.file(&format!("{name}.backups"));
         let enable =
             format!("backup enable file://{} --only={name} --interval=200ms", backups.display());

@@ -177,12 +177,18 @@ pub enum Call {
     /// Activates an alarm for a member that does not exist.
     Alarms,
     /// Uses service discovery.
-Discovery(Abuse),
+    Discovery(Abuse),
 }
 
 impl Call {
     pub(super) fn deletes(self) -> bool {
-        matches!(self, Self::DeleteAll { .. } | Self::DeleteSome | Self::Revoke | Self::Discovery(Abuse::Entries))
+        matches!(
+            self,
+            Self::DeleteAll { .. }
+                | Self::DeleteSome
+                | Self::Revoke
+                | Self::Discovery(Abuse::Entries)
+        )
     }
 }
 

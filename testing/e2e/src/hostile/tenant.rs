@@ -113,14 +113,18 @@ impl Tenant {
                 let roots = Arc::clone(&roots);
                 let (action, unary) = (*action, last.clone().flatten());
                 let peer_port = self.nodes.peer_port;
-if let Call::Discovery(abuse) = action.call {
-let agent = self.nodes.agent(number, &self.name);
-calls.spawn(async move {
-let result = agent.abuse(&roots[number % roots.len()], abuse, action, number).await;
-result.map_err(|error| RpcError { code: tonic::Code::Unknown, message: error.to_string() })
-});
-continue;
-}
+                if let Call::Discovery(abuse) = action.call {
+                    let agent = self.nodes.agent(number, &self.name);
+                    calls.spawn(async move {
+                        let result =
+                            agent.abuse(&roots[number % roots.len()], abuse, action, number).await;
+                        result.map_err(|error| RpcError {
+                            code: tonic::Code::Unknown,
+                            message: error.to_string(),
+                        })
+                    });
+                    continue;
+                }
                 calls.spawn(async move {
                     match unary {
                         None if action.call == Call::ConnectAsPeer => {

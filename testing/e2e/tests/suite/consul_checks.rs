@@ -17,7 +17,9 @@ fn allow(site: &Site, networks: &str) -> Result<()> {
     site.run(&format!("keyspace update default --check-networks={networks}"))?;
     for node in 0..site.listeners.len() {
         let client = &mut site.client(node);
-        wait_for("the networks", TIMEOUT, || register(client, "first", &json!({"TCP": ":1"})).ok())?;
+        wait_for("the networks", TIMEOUT, || {
+            register(client, "first", &json!({"TCP": ":1"})).ok()
+        })?;
         client.write("agent/service/deregister/first", "")?;
     }
     Ok(())
@@ -59,7 +61,9 @@ fn checker(site: &Site, asked: usize) -> Result<Option<usize>> {
 
 fn next_checker(site: &Site, old: Option<usize>) -> Result<usize> {
     let asked = old.map_or(0, |old| (old + 1) % 3);
-    wait_for("a checking node", TIMEOUT, || checker(site, asked).ok()?.filter(|&new| Some(new) != old))
+    wait_for("a checking node", TIMEOUT, || {
+        checker(site, asked).ok()?.filter(|&new| Some(new) != old)
+    })
 }
 
 #[test]
@@ -82,7 +86,10 @@ fn results_are_those_of_consul() -> Result<()> {
         ("passing", post("echo")),
         ("passing", post("302?/echo")),
         ("passing", post("307?/echo")),
-        ("passing", json!({"HTTP": format!("http://u:p%40@localhost:{}/echo", service.address.port())})),
+        (
+            "passing",
+            json!({"HTTP": format!("http://u:p%40@localhost:{}/echo", service.address.port())}),
+        ),
         ("passing", json!({"HTTP": service.url("stalled"), "Timeout": "2s"})),
         ("passing", json!({"HTTP": service.url("200"), "SuccessBeforePassing": 1000})),
         ("critical", json!({"HTTP": "http://127.0.0.1:1/"})),
@@ -99,7 +106,8 @@ fn results_are_those_of_consul() -> Result<()> {
     for (number, (status, check)) in cases.iter().enumerate() {
         // Consul delays a changed output on its way from the agent to the catalog.
         let expected = wait_for("the result of Consul", TIMEOUT, || {
-            let found = reference.client().read("agent/checks").ok()?[format!("service:s{number}")].take();
+            let found =
+                reference.client().read("agent/checks").ok()?[format!("service:s{number}")].take();
             (found["Status"] == *status && found["Output"] != "").then_some(found)
         });
         let expected = expected.with_context(|| check.to_string())?;
@@ -112,7 +120,10 @@ fn results_are_those_of_consul() -> Result<()> {
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn a_server_cannot_make_a_check_endless() -> Result<()> {
-    let site = Site::start(1, &["--consul-limit=check_timeout_s_max=2", "--consul-limit=active_checks_max=4"])?;
+    let site = Site::start(
+        1,
+        &["--consul-limit=check_timeout_s_max=2", "--consul-limit=active_checks_max=4"],
+    )?;
     allow(&site, "127.0.0.1")?;
     let client = &mut site.client(0);
     let service = Service::start("127.0.0.1:0")?;
@@ -152,9 +163,17 @@ fn tls_verifies_the_server_and_presents_no_certificate() -> Result<()> {
     let cases = [
         ("passing", "200 OK", json!({"HTTP": url})),
         ("critical", "certificate", json!({"HTTP": url, "TLSServerName": "other"})),
-        ("passing", "200 OK", json!({"HTTP": url, "TLSServerName": "other", "TLSSkipVerify": true})),
+        (
+            "passing",
+            "200 OK",
+            json!({"HTTP": url, "TLSServerName": "other", "TLSSkipVerify": true}),
+        ),
         ("passing", "success", json!({"GRPC": open, "GRPCUseTLS": true})),
-        ("critical", "certificate", json!({"GRPC": open, "GRPCUseTLS": true, "TLSServerName": "other"})),
+        (
+            "critical",
+            "certificate",
+            json!({"GRPC": open, "GRPCUseTLS": true, "TLSServerName": "other"}),
+        ),
         ("critical", "", json!({"GRPC": open})),
         ("critical", "", json!({"HTTP": format!("https://{strict}/version")})),
     ];
@@ -190,7 +209,8 @@ fn no_check_leaves_the_allowed_networks() -> Result<()> {
     register(client, "name", &json!({"TCP": format!("127.2:{port}")}))?;
     expect(client, "name", "critical", ADVICE)?;
 
-    let probe = json!({"Protocol": "tcp", "Target": format!("localhost:{port}"), "Interval": "200ms"});
+    let probe =
+        json!({"Protocol": "tcp", "Target": format!("localhost:{port}"), "Interval": "200ms"});
     let check = json!({"ID": "raw", "Status": "passing", "Kind": {"Active": probe}});
     let record = json!({"Node": {"Name": "127.0.0.2"}, "Service": {"ID": "raw", "Name": "raw"}, "Checks": [check]});
     site.run(&format!("put /consul/services/raw/127.0.0.2/raw {record}"))?;
@@ -201,7 +221,9 @@ fn no_check_leaves_the_allowed_networks() -> Result<()> {
     allow(&site, "127.0.0.0/8")?;
     expect(client, "raw", "passing", "Success")?;
     expect(client, "name", "passing", "Success")?;
-    wait_for("the end of the problem", TIMEOUT, || shell::refused(site.run("status"), ADVICE).err())?;
+    wait_for("the end of the problem", TIMEOUT, || {
+        shell::refused(site.run("status"), ADVICE).err()
+    })?;
     site.run("keyspace update default --check-networks=")?;
     expect(client, "raw", "critical", ADVICE).map(drop)
 }
@@ -222,7 +244,8 @@ fn only_changes_are_written() -> Result<()> {
         service.set_health(code);
         expect(client, "web", status, "")?;
         ensure!(service.connections() >= before + 4, "the threshold has not counted");
-        let stored = || anyhow::Ok(shell::json(site.run("get --prefix /consul/ -w json"))?["kvs"].take());
+        let stored =
+            || anyhow::Ok(shell::json(site.run("get --prefix /consul/ -w json"))?["kvs"].take());
         let before = stored()?;
         service.wait_for_more(8)?;
         ensure!(before.is_array() && stored()? == before, "a repeated result was written");
@@ -292,7 +315,11 @@ fn a_node_that_is_cut_off_marks_nothing() {
         let service = Service::start("127.0.0.1:80")?;
         let names = ["a", "b", "c", "d"];
         for name in names {
-            register(&mut site.client(0), name, &json!({"HTTP": service.url("200"), "Timeout": "2s"}))?;
+            register(
+                &mut site.client(0),
+                name,
+                &json!({"HTTP": service.url("200"), "Timeout": "2s"}),
+            )?;
         }
         let all = |node, status| -> Result<Vec<Value>> {
             names.iter().map(|name| expect(&mut site.client(node), name, status, "")).collect()
@@ -301,7 +328,10 @@ fn a_node_that_is_cut_off_marks_nothing() {
         let settings = |node: usize| &site.cluster.servers[node % 3].settings;
         let hide_service = |node| {
             let group = settings(node).peer_port;
-            call("iptables", &format!("-A OUTPUT -p tcp --syn -m owner --gid-owner {group} --dport 80 -j DROP"));
+            call(
+                "iptables",
+                &format!("-A OUTPUT -p tcp --syn -m owner --gid-owner {group} --dport 80 -j DROP"),
+            );
         };
 
         // 1. The checking node loses the cluster and the services, and gets only the cluster back.

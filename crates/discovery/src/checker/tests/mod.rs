@@ -122,7 +122,10 @@ fn simulate(seed: u64) {
         world.store.delete(&layout::node(&number.to_string()));
     }
     world.run(3);
-    assert!(world.store.keys.is_empty() && world.store.leases.is_empty(), "the key outlives the checks");
+    assert!(
+        world.store.keys.is_empty() && world.store.leases.is_empty(),
+        "the key outlives the checks"
+    );
 }
 
 #[test]
@@ -205,5 +208,8 @@ fn scattered_successes_do_not_end_a_failure() {
 #[test]
 fn keyspaces_share_a_node_equally() {
     let limits = Limits { running_checks_max: 100, ..Limits::default() };
-    assert_eq!([1, 2, 10, 1000].map(|count| Share::among(count, &limits).running_max), [50, 50, 10, 1]);
+    assert_eq!(
+        [1, 2, 10, 1000].map(|count| Share::among(count, &limits).running_max),
+        [50, 50, 10, 1]
+    );
 }

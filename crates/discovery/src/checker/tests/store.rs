@@ -31,7 +31,8 @@ impl Store {
 
     pub(super) fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
         let mod_revision = self.revision() + 1;
-        let stored = KeyValue { key: key.clone(), value, lease, mod_revision, ..KeyValue::default() };
+        let stored =
+            KeyValue { key: key.clone(), value, lease, mod_revision, ..KeyValue::default() };
         self.events.push(Event { kv: Some(stored.clone()), ..Event::default() });
         self.keys.insert(key, stored);
     }

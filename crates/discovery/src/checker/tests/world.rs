@@ -8,7 +8,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64;
 
 use super::store::Store;
-use crate::checker::{Checker, Done, Job, LEASE_TTL, Outcome, POLL_INTERVAL, Reach, Share, Task, Verdict};
+use crate::checker::{
+    Checker, Done, Job, LEASE_TTL, Outcome, POLL_INTERVAL, Reach, Share, Task, Verdict,
+};
 use crate::records::{Check, CheckKind, Node, Probe, Record, Status, to_json};
 use crate::{ErrorKind, Limits, State, layout};
 
@@ -99,7 +101,11 @@ impl World {
             output: "registered".into(),
             ..Check::default()
         };
-        let record = Record { node: Node::implied(&number.to_string()), checks: vec![check], ..Record::default() };
+        let record = Record {
+            node: Node::implied(&number.to_string()),
+            checks: vec![check],
+            ..Record::default()
+        };
         self.store.put(record.key(), to_json(&record), 0);
     }
 
@@ -114,7 +120,9 @@ impl World {
     }
 
     pub(super) fn checking(&self) -> Vec<usize> {
-        (0..self.members.len()).filter(|&number| self.members[number].checker.is_checking()).collect()
+        (0..self.members.len())
+            .filter(|&number| self.members[number].checker.is_checking())
+            .collect()
     }
 
     pub(super) fn run(&mut self, seconds: u64) {
@@ -153,15 +161,18 @@ impl World {
         for task in member.checker.poll(now, &member.state, Share::among(1, &self.limits)) {
             self.start(number, task);
         }
-        let runs = self.members[number].runs.iter().filter(|(_, done)| matches!(done, Done::Run(..)));
+        let runs =
+            self.members[number].runs.iter().filter(|(_, done)| matches!(done, Done::Run(..)));
         assert!(runs.count() <= self.limits.running_checks_max / 2, "too many checks run at once");
     }
 
     fn start(&mut self, number: usize, task: Task) {
         let member = &mut self.members[number];
-        let health = |job: &Job| if member.reaches_hosts { self.hosts[host_of(job.probe())] } else { DEAD };
+        let health =
+            |job: &Job| if member.reaches_hosts { self.hosts[host_of(job.probe())] } else { DEAD };
         let soon = self.now + Duration::from_millis(self.rng.random_range(0..300));
-        let end = |job: &Job| if health(job) == DEAD { self.now + job.connect_timeout } else { soon };
+        let end =
+            |job: &Job| if health(job) == DEAD { self.now + job.connect_timeout } else { soon };
         match task {
             Task::Run(job) => {
                 self.requests += 1;
@@ -169,10 +180,14 @@ impl World {
                 *count += 1;
                 let verdict = match health(&job) {
                     Health::Steady(verdict) => verdict,
-                    Health::Flaky => Verdict::Found([Status::Passing, Status::Critical][*count % 2]),
+                    Health::Flaky => {
+                        Verdict::Found([Status::Passing, Status::Critical][*count % 2])
+                    }
                 };
                 let output = format!("{} at {:?}", job.probe().target, self.now);
-                member.runs.push((end(&job), Done::Run(job, Outcome { verdict, output, redirects: 0 })));
+                member
+                    .runs
+                    .push((end(&job), Done::Run(job, Outcome { verdict, output, redirects: 0 })));
             }
             Task::Survey(jobs) => {
                 let reached = jobs.iter().filter(|job| health(job) != DEAD).count();
@@ -227,7 +242,8 @@ impl World {
     /// The rules for each result that is written.
     fn judge(&self, number: usize, put: &pb::PutRequest) {
         let name = format!(r#"{{"Node":"{number}""#);
-        let holds_key = self.store.claim().is_some_and(|claim| claim.value.starts_with(name.as_bytes()));
+        let holds_key =
+            self.store.claim().is_some_and(|claim| claim.value.starts_with(name.as_bytes()));
         assert!(holds_key, "a node without the key has written a result");
         let old = self.store.keys.get(&put.key).expect("a result has revived a deregistered check");
         let check_in = |value| serde_json::from_slice::<Record>(value).unwrap().checks.remove(0);
@@ -235,7 +251,10 @@ impl World {
         let new = check_in(&put.value);
         assert!(old.kind == new.kind, "a result has undone a registration");
         let host = host_of(new.probe().unwrap());
-        assert!(new.output.starts_with(&format!("{host} ")), "the result is that of another target");
+        assert!(
+            new.output.starts_with(&format!("{host} ")),
+            "the result is that of another target"
+        );
         let has_failed = new.status == Status::Critical && old.status != Status::Critical;
         assert!(!has_failed || self.failed.contains(&host), "a healthy host has become critical");
     }
