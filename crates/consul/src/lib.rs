@@ -16,6 +16,7 @@
 //! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
 //! - `dns` answers from the mirrors of published keyspaces, without a login.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
+//! - `checks` sends the requests of active health checks.
 //! - `pace` shares the thread between keyspaces.
 //!
 //! # Architecture invariants
@@ -26,6 +27,7 @@
 mod answers;
 mod caller;
 mod calls;
+mod checks;
 mod datacenter;
 mod datacenters;
 mod dns;
@@ -44,6 +46,7 @@ use net::Url;
 
 use crate::answers::Answers;
 pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS};
+use crate::checks::Checks;
 use crate::datacenters::Datacenters;
 pub use crate::dns::DnsPort;
 #[cfg(feature = "fuzzing")]
@@ -92,6 +95,7 @@ pub struct Consul {
     drain: Drain,
     datacenters: Datacenters,
     answers: Answers,
+    checks: Checks,
     tokens: Tokens,
 }
 
@@ -100,6 +104,7 @@ impl Consul {
     pub fn start(api: Rc<Api>, config: ConsulConfig, metrics: Metrics, drain: Drain) -> Rc<Self> {
         let consul = Rc::new(Self {
             datacenters: Datacenters::default(),
+            checks: Checks::new(config.limits),
             answers: Answers::new(config.limits.answer_cache_bytes),
             tokens: Tokens::new(config.limits.token_cache_bytes),
             api,
