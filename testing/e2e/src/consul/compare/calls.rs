@@ -326,9 +326,10 @@ impl Generator {
     }
 
     /// Consul runs an active check at a random time, so these are all TTL checks.
+    /// They have one definition, because only Quorate has its changes in an index.
     fn check(&mut self) -> Value {
-        let optional = json!({"Status": STATES, "Notes": ["a note"], "DeregisterCriticalServiceAfter": ["2h"]});
-        self.fields(json!({"TTL": "1h"}), optional)
+        let definition = json!({"TTL": "1h", "DeregisterCriticalServiceAfter": "2h"});
+        self.fields(definition, json!({"Status": STATES, "Notes": ["a note"]}))
     }
 
     fn register_instance(&mut self) -> Call {

@@ -36,6 +36,12 @@ pub(super) fn normalize(path: &str, answer: &Answer, sessions: &[String]) -> Val
         Value::Array(list) if endpoint.starts_with("session/") => {
             list.sort_by_key(|session| session["ID"].to_string())
         }
+        // This filter of Consul changes the order.
+        Value::Array(list)
+            if endpoint.starts_with("health/service/") && path.contains("passing") =>
+        {
+            list.sort_by_key(|one| format!("{}{}", one["Node"]["Node"], one["Service"]["ID"]));
+        }
         // Without an agent, the caller's node exists only while something is registered for it.
         Value::Array(nodes) if endpoint == "catalog/nodes" => {
             nodes.retain(|node| node["Node"] != AGENT)
