@@ -11,6 +11,15 @@ use super::{Client, Site, free_address, spawn};
 use crate::server::{Server, http_get, wait_for};
 use crate::shell::{Running, TIMEOUT};
 
+/// As in the guide, HAProxy repeats a read whose node has died. `consul lock` would give up.
+const RETRIES: &str = "
+ mode http
+ option redispatch 1
+ retries 10
+ retry-on conn-failure empty-response
+ http-request disable-l7-retry unless METH_GET
+";
+
 /// A cluster that publishes DNS and may check loopback, with HAProxy in front of its HTTP API.
 pub struct Balanced {
     /// The address of the HTTP API.
@@ -31,7 +40,7 @@ impl Balanced {
         let preferred =
             wait_for("a leader", TIMEOUT, || site.cluster.servers.iter().position(is_leader))?;
         let address = free_address()?;
-        let mut settings = format!("listen api\n bind {address}\n option redispatch 1\n");
+        let mut settings = format!("listen api\n bind {address}{RETRIES}");
         for (node, listeners) in site.listeners.iter().enumerate() {
             let role = if node == preferred { "" } else { "backup" };
             writeln!(settings, " server n{node} {} check inter 200 fall 1 {role}", listeners.http)?;
