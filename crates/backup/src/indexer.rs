@@ -1,7 +1,7 @@
 //! Keeps the index of an archive, and removes what has expired. The leader of the catalog runs one [`Round`] in each interval.
 //!
 //! The leaders of the keyspaces send [`Report`]s, which may be lost, late or repeated. A report only says what is in the store, so it
-//! stays true. The time of the index advances when *each* keyspace has confirmed it (B3).
+//! stays true until its timeline expires. The time of the index advances when *each* keyspace has confirmed it (B3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::index::{Entry, Index, Tip};
+use crate::names::Directory;
 use crate::{ArchiveId, Author, BackupError, Io, TimelineId, expiry};
 
 /// Even an idle cluster reads its index again after a quarter of the retention time, but not before this time. So it notices a clone
@@ -122,7 +123,9 @@ impl Indexer {
 
         // 1. Update the entries. A timeline that is no longer current must not share the new time of the index.
         for tip in round.reports.iter().flat_map(|report| &report.tips) {
-            add_tip(index, tip);
+            if !is_erased(io, archive, index, &round.roster, tip).await? {
+                add_tip(index, tip);
+            }
         }
         confirm_idle(index, &round.reports);
         classify(index, archive, &round);
@@ -155,6 +158,30 @@ impl Indexer {
         )
         .await
     }
+}
+
+/// Whether a tip is so late that expiry has erased its timeline. A new entry would make readers report the base as missing.
+///
+/// The index forgets an erased timeline, so only the store can tell it from one whose first report is late.
+#[cfg_attr(feature = "broken", broken::variants)]
+async fn is_erased(
+    io: &Io,
+    archive: ArchiveId,
+    index: &Index,
+    roster: &Roster,
+    tip: &Tip,
+) -> Result<bool, BackupError> {
+    // broken IndexesErasedTimeline: return Ok(false);
+    let id = tip.timeline;
+    let adds_first_base =
+        tip.base.is_some() && index.entries().get(&id).is_none_or(|known| known.tip.base.is_none());
+    let next = index.entries().range(id..).find(|(other, _)| **other != id);
+    let may_have_ended =
+        roster.is_deleted(id.range) || next.is_some_and(|(next, _)| next.range == id.range);
+    if !adds_first_base || !may_have_ended {
+        return Ok(false);
+    }
+    Ok(Directory::new(archive, &tip.keyspace, id).list_bases(io).await?.is_empty())
 }
 
 fn add_tip(index: &mut Index, tip: &Tip) {

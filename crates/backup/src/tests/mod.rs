@@ -247,6 +247,22 @@ fn a_timeline_remains_until_the_next_one_has_a_base() {
 }
 
 #[test]
+fn a_late_report_brings_no_erased_timeline_back() {
+    let mut world = with_short_retention();
+    world.epoch += 1;
+    world.assign();
+    world.idle(30);
+    world.repeat_reports();
+    assert_eq!(world.verify(), Ok(1), "after a new timeline");
+
+    world.streams.remove(Duration::ZERO, RANGE);
+    world.roster.archives.clear();
+    world.idle(30);
+    world.repeat_reports();
+    assert_eq!(world.verify(), Ok(0), "after the deletion of the keyspace");
+}
+
+#[test]
 fn a_deleted_keyspace_can_be_restored_until_it_expires_or_is_forgotten() {
     for is_forgotten in [false, true] {
         let mut world = with_short_retention();
@@ -306,7 +322,8 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 
 #[test]
 fn every_variant_is_caught() {
-    let variants: [(_, fn(u64)); 10] = [
+    let variants: [(_, fn(u64)); 11] = [
+        ("IndexesErasedTimeline", |_| a_late_report_brings_no_erased_timeline_back()),
         ("SharesIndexWithClone", |_| a_cluster_leaves_the_index_that_a_clone_has_taken_over()),
         ("BacksUpOnlyKeys", failures_lose_no_moment),
         ("RestoresWholeSegments", failures_lose_no_moment),

@@ -65,6 +65,8 @@ pub(super) struct World {
     pub(super) refused: Option<&'static str>,
     /// Failed requests that take effect later.
     late: Vec<StoreRequest>,
+    /// All reports so far.
+    sent: Vec<Report>,
     pub(super) by_revision: BTreeMap<i64, Contents>,
     pub(super) by_time: BTreeMap<u64, Contents>,
 }
@@ -111,6 +113,7 @@ impl World {
             failures: 0.0,
             refused: None,
             late: Vec::new(),
+            sent: Vec::new(),
             by_revision: BTreeMap::new(),
             by_time: BTreeMap::new(),
         };
@@ -283,7 +286,17 @@ impl World {
 
     fn index(&mut self) {
         let mut reports: Vec<_> = self.streams.take_reports().collect();
+        self.sent.extend(reports.clone());
         reports.retain(|_| !self.rng.random_bool(self.failures));
+        self.run_round(reports);
+    }
+
+    /// The network delivers all reports again.
+    pub(super) fn repeat_reports(&mut self) {
+        self.run_round(self.sent.clone());
+    }
+
+    fn run_round(&mut self, reports: Vec<Report>) {
         let round = Round {
             reports,
             roster: self.roster.clone().into(),
