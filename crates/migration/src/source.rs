@@ -68,7 +68,7 @@ impl From<Error> for CallError {
     }
 }
 
-/// As whom the source serves a call.
+/// Identifies the user whose permissions the source applies to a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
     /// The user of this token.

@@ -61,6 +61,11 @@ the command only ends the warning about its source.")]
 }
 
 #[derive(Debug, Clone, clap::Args)]
+// The copy has the users and revisions of its source. The nodes refuse these options, and explain why.
+#[command(
+    mut_arg("root_password", |arg| arg.hide(true)),
+    mut_arg("bump_revision", |arg| arg.hide(true))
+)]
 pub(crate) struct FollowArgs {
     /// The new keyspace, or default if that has no keys
     name: String,

@@ -99,13 +99,7 @@ impl ControlPlane {
 fn move_under_load(migration: &mut Migration, files: Arc<Files>) -> Result<()> {
     let start = |has_cache| ApiServer::start(&files, &migration.source.urls(), has_cache);
     let servers = [start(true)?, start(false)?];
-    for namespace in NAMESPACES {
-        servers[0].send(
-            "POST",
-            "/api/v1/namespaces",
-            &json!({ "metadata": { "name": namespace } }),
-        )?;
-    }
+    servers[0].create_namespaces()?;
     let (first, _) = servers[0].list(0)?;
     let mut watches = Vec::new();
     for server in &servers {

@@ -86,6 +86,13 @@ impl ApiServer {
         Ok(metrics.lines().filter(is_wanted).map(str::to_owned).collect())
     }
 
+    pub(super) fn create_namespaces(&self) -> Result<()> {
+        for name in NAMESPACES {
+            self.send("POST", "/api/v1/namespaces", &json!({ "metadata": { "name": name } }))?;
+        }
+        Ok(())
+    }
+
     pub(super) fn caches_rebuilt_since(&self, initializations: &[String]) -> Result<Vec<String>> {
         let mut rebuilt = self.cache_initializations()?;
         // A cache may be slow to begin, and service accounts have two.
@@ -411,13 +418,7 @@ fn run_clients(splits: bool) -> Result<()> {
     let mut store = Store::start(&options)?;
     let start = |has_cache| ApiServer::start(&store.files, &store.endpoints, has_cache);
     let servers = [start(true)?, start(false)?];
-    for namespace in NAMESPACES {
-        servers[0].send(
-            "POST",
-            "/api/v1/namespaces",
-            &json!({ "metadata": { "name": namespace } }),
-        )?;
-    }
+    servers[0].create_namespaces()?;
     let caches = servers[0].cache_initializations()?;
     let (first, _) = servers[0].list(0)?;
     let watches = [Watch::start(&servers[0], first)?, Watch::start(&servers[1], first)?];
