@@ -6,12 +6,13 @@
 //!
 //! [`members`] starts and stops the processes. [`watcher`] sends the writes and status requests. [`view`] formats the
 //! results, without I/O. [`screen`] controls the terminal. [`growth`] fills a keyspace whose ranges split.
-//! [`console`] shows the cluster in a browser.
+//! [`console`] shows the cluster in a browser. [`services`] runs and registers a few services.
 
 mod console;
 mod growth;
 mod members;
 mod screen;
+mod services;
 mod view;
 mod watcher;
 
@@ -83,6 +84,7 @@ impl DemoArgs {
         let mut members = Members::start(&program, self.nodes)?;
         let mut watcher = Watcher::start(&members.endpoints(), self.writers)?;
         let console = Console::start().await.map_err(Exit::io)?;
+        services::start(watcher.client()).await.map_err(Exit::io)?;
         let deadline = self.limit.map(|limit| Instant::now() + limit);
         let add_at = self.add_after.map(|after| Instant::now() + after);
         let plain = self.plain || !std::io::stdout().is_terminal();
@@ -117,7 +119,7 @@ async fn show(
     let (history, address) =
         (&mut History::new(Instant::now()), format!("console: {}", console.url));
     if plain {
-        eprintln!("{address}");
+        eprintln!("{address}\n{}", members.discovery_hints().join("\n"));
     }
     let mut screen = if plain { None } else { Some(Screen::open().map_err(Exit::io)?) };
     let every = if plain { PLAIN_EVERY } else { REDRAW };

@@ -149,6 +149,12 @@ impl From<server::ConvertError> for Exit {
     }
 }
 
+impl From<discovery::Error> for Exit {
+    fn from(error: discovery::Error) -> Self {
+        Self::failed(error)
+    }
+}
+
 impl From<node::RestoreError> for Exit {
     fn from(error: node::RestoreError) -> Self {
         Self::failed(error)

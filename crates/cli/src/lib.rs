@@ -46,6 +46,7 @@ use commands::placement::PlacementCommand;
 use commands::range::RangeCommand;
 use commands::recover::{RecoverArgs, UpgradeCommand};
 use commands::replace::RepairArgs;
+use commands::service::ServiceCommand;
 use commands::snapshot::SnapshotCommand;
 use commands::status::{DebugCommand, EventsArgs, StatusArgs};
 use commands::top::TopArgs;
@@ -118,6 +119,8 @@ Example for a further node, with a token from `quorate node token`:
     Compact(CompactArgs),
     #[command(subcommand)]
     Keyspace(KeyspaceCommand),
+    #[command(subcommand)]
+    Service(ServiceCommand),
     #[command(subcommand)]
     Backup(BackupCommand),
     #[command(subcommand)]
@@ -288,7 +291,7 @@ fn run(cli: Cli) -> Result<()> {
                 .map_err(Exit::io)?;
             runtime.block_on(async {
                 match command {
-                    Command::Demo(demo) => demo.run().await,
+                    Command::Demo(demo) => tokio::task::LocalSet::new().run_until(demo.run()).await,
                     #[cfg(feature = "lab")]
                     Command::Lab(lab) => lab.run(&global).await,
                     command => run_on_cluster(&global, command).await,
@@ -310,6 +313,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Lease(lease) => lease.run(cluster).await,
         Command::Compact(compact) => compact.run(cluster).await,
         Command::Keyspace(keyspace) => keyspace.run(&cluster).await,
+        Command::Service(service) => service.run(&cluster).await,
         Command::Backup(backup) => backup.run(&cluster).await,
         Command::Job(job) => job.run(&cluster).await,
         Command::Node(node) => node.run(&cluster).await,

@@ -52,20 +52,33 @@ async function post(keyspace, path, body, signal) {
   throw new CallError(failure.error ?? failure);
 }
 
-async function callOnce(keyspace, path, request, signal) {
+/** Ends the transfer as soon as it exceeds `bytesMax`. */
+async function readJson(response, bytesMax) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let text = ''; text.length <= bytesMax; ) {
+    const { value, done } = await reader.read().catch(lost);
+    if (done) return JSON.parse(text);
+    text += value;
+  }
+  reader.cancel().catch(() => {});
+  throw Object.assign(new Error('an answer is too large for this page'), { isTooLarge: true });
+}
+
+async function callOnce(keyspace, path, request, signal, bytesMax) {
   const signals = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), signal].filter(Boolean));
-  return (await post(keyspace, path, JSON.stringify(request), signals)).json().catch(lost);
+  const response = await post(keyspace, path, JSON.stringify(request), signals);
+  return bytesMax ? readJson(response, bytesMax) : response.json().catch(lost);
 }
 
 /** Makes a call. It is only repeated if its token had expired. */
-export async function call(keyspace, path, request = {}, signal = null) {
+export async function call(keyspace, path, request = {}, signal = null, bytesMax = null) {
   try {
-    return await callOnce(keyspace, path, request, signal);
+    return await callOnce(keyspace, path, request, signal, bytesMax);
   } catch (error) {
     if (!error.needsLogin || !passwords.has(keyspace)) throw error;
     if (!renewals.has(keyspace)) renewals.set(keyspace, renew(keyspace).finally(() => renewals.delete(keyspace)));
     await renewals.get(keyspace);
-    return callOnce(keyspace, path, request, signal);
+    return callOnce(keyspace, path, request, signal, bytesMax);
   }
 }
 

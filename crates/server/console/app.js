@@ -13,6 +13,7 @@ import { LeasesPage } from './pages/leases.js';
 import { Login } from './pages/login.js';
 import { NodePage } from './pages/node.js';
 import { OverviewPage } from './pages/overview.js';
+import { ServicesPage } from './pages/services.js';
 import { Failure, Pending, html, link, render, useErrorBoundary, useEvent, usePoll, useState } from './ui.js';
 
 const POLL_MS = 1000;
@@ -20,7 +21,7 @@ const POLL_MS = 1000;
 const OUTDATED_MS = 5000;
 
 const CLUSTER_PAGES = [['overview', 'Overview', OverviewPage], ['cluster', 'Map', ClusterPage], ['keyspaces', 'Keyspaces', KeyspacesPage]];
-const KEY_PAGES = [['keys', 'Keys', KeysPage], ['leases', 'Leases', LeasesPage]];
+const KEY_PAGES = [['keys', 'Keys', KeysPage], ['leases', 'Leases', LeasesPage], ['services', 'Services', ServicesPage]];
 const KEYSPACE_PAGE = ['keyspace', 'Keyspace', KeyspacePage];
 const CLIENTS_PAGE = ['clients', 'Clients', ClientsPage];
 const NODE_PAGE = ['node', 'Node', NodePage];

@@ -29,6 +29,7 @@ pub(crate) mod refill;
 pub(crate) mod replace;
 pub(crate) mod restore;
 mod rules;
+pub(crate) mod service;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod status;

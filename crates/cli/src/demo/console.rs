@@ -102,7 +102,7 @@ impl Proxy {
 }
 
 /// Returns all bytes so far, the path, the origin, and the size of the head.
-async fn read_head(visitor: &mut TcpStream) -> Result<(Vec<u8>, String, String, usize)> {
+pub(super) async fn read_head(visitor: &mut TcpStream) -> Result<(Vec<u8>, String, String, usize)> {
     let mut input = Vec::with_capacity(HEAD_BYTES_MAX);
     while input.len() < HEAD_BYTES_MAX && visitor.read_buf(&mut input).await? > 0 {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -127,7 +127,7 @@ fn keys_of(action: &str) -> Option<Vec<Key>> {
     }
 }
 
-async fn respond(mut visitor: TcpStream, status: &str, json: &str) -> Result<()> {
+pub(super) async fn respond(mut visitor: TcpStream, status: &str, json: &str) -> Result<()> {
     let headers = format!(
         "connection: close\r\ncontent-type: application/json\r\ncontent-length: {}",
         json.len()

@@ -40,10 +40,29 @@ pub(crate) struct Members {
     dir: TempDir,
 }
 
+#[derive(Clone, Copy)]
+struct Ports {
+    client: u16,
+    peer: u16,
+    consul: u16,
+    dns: u16,
+}
+
+impl Ports {
+    /// Finds the ports for this number of members.
+    fn free(members: usize) -> Result<Vec<Self>> {
+        let all = free_ports(4 * members)?;
+        let (groups, _) = all.as_chunks();
+        Ok(groups
+            .iter()
+            .map(|&[client, peer, consul, dns]| Self { client, peer, consul, dns })
+            .collect())
+    }
+}
+
 struct Member {
     name: String,
-    client_port: u16,
-    peer_port: u16,
+    ports: Ports,
     /// The token with which it joins, unless it is an initial member.
     token: Option<String>,
     child: Child,
@@ -57,23 +76,22 @@ impl Members {
     /// If there is no free port, or if the temporary directory or a process cannot be created.
     pub(crate) fn start(program: &Path, count: u8) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-demo-").tempdir().map_err(Exit::io)?;
-        let ports = free_ports(2 * usize::from(count))?;
         let named: Vec<_> = (1..=count)
-            .zip(ports.chunks(2))
-            .map(|(number, ports)| (format!("n{number}"), ports[0], ports[1]))
+            .zip(Ports::free(count.into())?)
+            .map(|(number, ports)| (format!("n{number}"), ports))
             .collect();
         let urls: Vec<_> =
-            named.iter().map(|(name, _, peer)| format!("{name}={}", url(*peer))).collect();
+            named.iter().map(|(name, ports)| format!("{name}={}", url(ports.peer))).collect();
         let mut this = Self {
             members: Vec::new(),
             program: program.to_owned(),
             initial_cluster: urls.join(","),
             dir,
         };
-        for (name, client_port, peer_port) in named {
-            let child = this.spawn(&name, client_port, peer_port, None)?;
+        for (name, ports) in named {
+            let child = this.spawn(&name, ports, None)?;
             let process = Process::Running;
-            this.members.push(Member { name, client_port, peer_port, token: None, child, process });
+            this.members.push(Member { name, ports, token: None, child, process });
         }
         Ok(this)
     }
@@ -84,32 +102,27 @@ impl Members {
     /// If there is no free port, or the process cannot be created.
     pub(crate) fn add(&mut self, token: &str) -> Result<()> {
         if self.len() < MEMBERS_MAX {
-            let (name, ports) = (format!("n{}", self.len() + 1), free_ports(2)?);
-            let (client_port, peer_port) = (ports[0], ports[1]);
-            let child = self.spawn(&name, client_port, peer_port, Some(token))?;
+            let name = format!("n{}", self.len() + 1);
+            let ports = Ports::free(1)?[0];
+            let child = self.spawn(&name, ports, Some(token))?;
             let (token, process) = (Some(token.to_owned()), Process::Running);
-            self.members.push(Member { name, client_port, peer_port, token, child, process });
+            self.members.push(Member { name, ports, token, child, process });
         }
         Ok(())
     }
 
-    fn spawn(
-        &self,
-        name: &str,
-        client_port: u16,
-        peer_port: u16,
-        token: Option<&str>,
-    ) -> Result<Child> {
+    fn spawn(&self, name: &str, ports: Ports, token: Option<&str>) -> Result<Child> {
         let failed = |e: std::io::Error| Exit::failed(format!("{}: {e}", self.program.display()));
         let log = File::options().create(true).append(true).open(self.log(name)).map_err(failed)?;
         let mut command = Command::new(&self.program);
         if self.program.file_name().is_none_or(|file| file != "etcd") {
-            command.arg("start");
+            command.args(["start", "--listen-consul-urls", &url(ports.consul)]);
+            command.args(["--listen-dns", &format!("127.0.0.1:{}", ports.dns)]);
         }
         let index = self.members.iter().take_while(|member| member.name != name).count();
         command.env("QUORATE_LOCALITY", ["zone=a", "zone=b", "zone=c"][index % 3]);
         let others = self.members.iter().filter(|member| member.name != name);
-        let others: Vec<_> = others.map(|member| url(member.peer_port)).collect();
+        let others: Vec<_> = others.map(|member| url(member.ports.peer)).collect();
         match token {
             Some(token) => command.args(["--join", &others.join(",")]).env("QUORATE_TOKEN", token),
             None => command.args(["--initial-cluster", &self.initial_cluster]),
@@ -118,10 +131,10 @@ impl Members {
             .args(["--name", name])
             .arg("--data-dir")
             .arg(self.dir.path().join(name))
-            .args(["--listen-client-urls", &url(client_port)])
-            .args(["--advertise-client-urls", &url(client_port)])
-            .args(["--listen-peer-urls", &url(peer_port)])
-            .args(["--initial-advertise-peer-urls", &url(peer_port)])
+            .args(["--listen-client-urls", &url(ports.client)])
+            .args(["--advertise-client-urls", &url(ports.client)])
+            .args(["--listen-peer-urls", &url(ports.peer)])
+            .args(["--initial-advertise-peer-urls", &url(ports.peer)])
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(failed)?)
@@ -141,7 +154,7 @@ impl Members {
 
     /// The client addresses of the members, in order.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        self.members.iter().map(|member| format!("127.0.0.1:{}", member.client_port)).collect()
+        self.members.iter().map(|member| format!("127.0.0.1:{}", member.ports.client)).collect()
     }
 
     /// The client addresses of the members that run.
@@ -150,6 +163,16 @@ impl Members {
         all.filter(|(_, member)| member.process == Process::Running)
             .map(|(address, _)| address)
             .collect()
+    }
+
+    /// Commands that ask a running member for the service `web`.
+    pub(crate) fn discovery_hints(&self) -> Vec<String> {
+        let running = self.members.iter().find(|member| member.process == Process::Running);
+        let Some(Member { ports, .. }) = running else { return Vec::new() };
+        vec![
+            format!("curl '{}/v1/health/service/web?passing'", url(ports.consul)),
+            format!("dig @127.0.0.1 -p {} +short web.service.consul SRV", ports.dns),
+        ]
     }
 
     /// The names and process states of the members, in order.
@@ -207,8 +230,8 @@ impl Members {
     /// If the process cannot be created.
     pub(crate) fn restart(&mut self, index: usize) -> Result<()> {
         self.kill(index);
-        let Member { name, client_port, peer_port, token, .. } = &self.members[index];
-        let child = self.spawn(name, *client_port, *peer_port, token.as_deref())?;
+        let Member { name, ports, token, .. } = &self.members[index];
+        let child = self.spawn(name, *ports, token.as_deref())?;
         let member = &mut self.members[index];
         (member.child, member.process) = (child, Process::Running);
         Ok(())

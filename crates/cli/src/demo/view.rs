@@ -36,6 +36,8 @@ pub(crate) struct Sample {
     pub(crate) selected: usize,
     pub(crate) rows: Vec<Row>,
     pub(crate) endpoints: Vec<String>,
+    /// Further commands to try.
+    pub(crate) hints: Vec<String>,
     pub(crate) map: Map,
     pub(crate) written: u64,
     pub(crate) rejected: u64,
@@ -215,6 +217,7 @@ pub(crate) fn lines(sample: &Sample, history: &History) -> Vec<Line> {
         (LineKind::Title, keys),
         (LineKind::Dimmed, hint),
     ]);
+    lines.extend(sample.hints.iter().map(|hint| (LineKind::Dimmed, format!("   {hint}"))));
     // A small terminal cuts off the oldest ones.
     lines.extend(
         history.changes.iter().rev().map(|change| (LineKind::Plain, format!("  {change}"))),
@@ -334,6 +337,7 @@ mod tests {
             at,
             running_for: Duration::from_secs(65),
             selected: 1,
+            hints: Vec::new(),
             endpoints: (0..rows.len()).map(|index| format!("127.0.0.1:{index}")).collect(),
             rows: rows
                 .into_iter()

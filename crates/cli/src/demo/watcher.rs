@@ -84,6 +84,11 @@ impl Watcher {
         Ok(())
     }
 
+    /// A new client of the initial members.
+    pub(crate) fn client(&self) -> Client {
+        Client::new(Config { request_timeout: WRITE_TIMEOUT, ..self.config.clone() })
+    }
+
     /// The token with which members join, once the cluster has created it.
     pub(crate) fn token(&self) -> Option<&String> {
         self.token.get()
@@ -113,6 +118,7 @@ impl Watcher {
             selected,
             rows,
             endpoints: members.endpoints(),
+            hints: members.discovery_hints(),
             map: self.map.borrow().clone(),
             written: self.counts.written.load(Ordering::Relaxed),
             rejected: self.counts.rejected.load(Ordering::Relaxed),

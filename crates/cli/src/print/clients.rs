@@ -19,11 +19,11 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    fn new(name: &'static str, headings: &'static [&'static str]) -> Self {
+    pub(super) fn new(name: &'static str, headings: &'static [&'static str]) -> Self {
         Self { name, headings, rows: Vec::new(), objects: Vec::new() }
     }
 
-    fn push(&mut self, cells: &[&[String]], object: Object) {
+    pub(super) fn push(&mut self, cells: &[&[String]], object: Object) {
         self.rows.push(cells.concat().into_iter().map(or_dash).collect());
         self.objects.push(object);
     }

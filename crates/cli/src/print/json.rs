@@ -7,6 +7,7 @@
 //!   below define this.
 //! - Go escapes other characters in strings ([`GoFormatter`]).
 
+use std::collections::BTreeMap;
 use std::io;
 
 use proto::{etcdserverpb as pb, mvccpb};
@@ -25,6 +26,8 @@ pub(crate) enum Json {
     Text(String),
     List(Vec<Json>),
     Object(Object),
+    /// An object whose names a user has chosen.
+    Labels(BTreeMap<String, String>),
 }
 
 /// A JSON object, built field by field.
@@ -72,6 +75,7 @@ impl Json {
             Self::Number(number) => *number == 0,
             Self::Text(text) => text.is_empty(),
             Self::List(list) => list.is_empty(),
+            Self::Labels(labels) => labels.is_empty(),
             // The Go field is a pointer, and Go prints an empty message if the pointer is set.
             Self::Object(_) => false,
         }

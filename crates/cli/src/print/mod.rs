@@ -14,6 +14,7 @@ pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod node;
+pub(crate) mod service;
 mod shards;
 pub(crate) mod snapshot;
 pub(crate) mod status;

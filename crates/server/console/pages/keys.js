@@ -20,7 +20,7 @@ const OPENED_DEPTH_MAX = 4;
 export const entrySize = (entry) => `${entry.is_estimate ? '≈ ' : ''}${size(entry.size_bytes)}`;
 
 /** The spans that the visitor may read, as sorted pairs without overlaps. The node checks each read anyway. */
-async function readableSpans(keyspace, signal) {
+export async function readableSpans(keyspace, signal) {
   const everything = [['', '']];
   const denial = await call(keyspace, 'monitor/prefixes', {}, signal).then(() => null, (error) => error);
   if (!denial) return everything;
@@ -40,7 +40,7 @@ async function readableSpans(keyspace, signal) {
 }
 
 /** The parts of the spans that have a prefix, and do not precede `from`. */
-function within(spans, prefix, from = '') {
+export function within(spans, prefix, from = '') {
   const clip = ([start, end]) => [[start, prefix, from].sort().at(-1), [end, prefixEnd(prefix)].filter(Boolean).sort()[0] ?? ''];
   return spans.map(clip).filter(([start, end]) => !end || start < end);
 }
@@ -70,7 +70,7 @@ export function KeysPage({ cluster, keyspace, prefix = '', selected }) {
 }
 
 /** Serializable reads and watches do not notice that their replica is cut off. These calls also renew the token of the watch. */
-function Staleness({ keyspace }) {
+export function Staleness({ keyspace }) {
   const poll = usePoll((signal) => call(keyspace, 'maintenance/status', {}, signal), []);
   if (poll.error) return html`<${Pending} poll=${poll} />`;
   return poll.data && !poll.data.leader && html`<p class="notice warn">This keyspace has no leader. Its keys may be outdated, and edits fail.</p>`;
@@ -103,7 +103,7 @@ function useChanges(keyspace, spans) {
 }
 
 /** Why the list of changes may lack some, if it does. */
-function delayOf(feed) {
+export function delayOf(feed) {
   if (feed.unavailable?.length) return 'Changes may wait for the ranges that do not answer. Those under another prefix do not.';
   const isOverdue = !feed.error && feed.waitsSince && Date.now() - feed.waitsSince > WATCH_OVERDUE_MS;
   return isOverdue && 'The stream of changes does not arrive. If a proxy is in between, turn off its buffering.';

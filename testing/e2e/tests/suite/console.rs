@@ -16,8 +16,17 @@ use e2e::shell::{Running, TIMEOUT, check, command, json, output, refused, run};
 use e2e::tools::quorate;
 use serde_json::{Value, json};
 
-const PAGES: [&str; 8] =
-    ["overview", "cluster", "keyspaces", "keyspace", "clients", "keys", "leases", "events"];
+const PAGES: [&str; 9] = [
+    "overview",
+    "cluster",
+    "keyspaces",
+    "keyspace",
+    "clients",
+    "keys",
+    "leases",
+    "services",
+    "events",
+];
 const SCRIPT: &str = "<img/src/onerror=window.isHacked=1><script>window.isHacked=1</script>";
 
 /// A cluster with the keyspaces `shop` and `bank`. The password of each user `root` is the name of its keyspace.
@@ -375,6 +384,95 @@ fn keys_are_text_and_an_edit_overwrites_no_other() {
     })());
 }
 
+/// Stores 50 services with 100 instances each. Among them are invalid values that do not fit into one answer.
+const MANY_INSTANCES: &str = "import('/console/api.js').then(async ({ call }) => {
+    const put = (key, value) => ({ key: btoa(`/consul/services/${key}`), value: btoa(value) });
+    for (let service = 0; service < 50; service++) {
+        const success = Array.from({ length: 100 }, (_, host) => {
+            const Node = { Name: `10.0.${service}.${host}` };
+            const Checks = [{ ID: 'c', Status: host === 99 ? 'warning' : 'passing', Output: 'slow' }];
+            const record = { Node, Service: { ID: 'i', Name: `s${service}`, Port: 80 }, Checks };
+            return { request_put: put(`s${service}/${Node.Name}/i`, JSON.stringify(record)) };
+        });
+        await call('shop', 'kv/txn', { success });
+    }
+    for (let id = 0; id < 10; id++) await call('shop', 'kv/put', put(`s3/large/${id}`, '['.repeat(1.4e6)));
+})";
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn thousands_of_instances_are_live_and_a_user_sees_its_own() {
+    check((|| {
+        let site = Site::start(1)?;
+        let visitor = site.visit("root", "shop", "shop")?;
+        visitor.0.eval(&format!("void {MANY_INSTANCES}.then(() => window.isFilled = true)"))?;
+        visitor.waits("window.isFilled === true")?;
+        visitor.presses("Services")?;
+        visitor.sees(".figures", "Services50Passing4,950Warning50Critical0")?;
+        visitor.sees(".notice", "10 invalid records")?;
+        visitor.sees(".instances .pager", "1 to 25 of 5,000")?;
+        site.run("shop", "service register s7 --address=10.1.1.1 --ttl=1h --status=passing")?;
+        visitor.sees(".figures", "Passing4,951")?;
+        site.run("shop", "del /consul/services/s7/10.1.1.1/s7/service:s7")?;
+        visitor.sees(".instances tr:first-child pre", "TTL expired")?;
+        visitor.takes_picture("services-many")?;
+        visitor.presses("s7").and_then(|()| visitor.sees(".instances .pager", "of 101"))?;
+        visitor.presses("Failing")?;
+        visitor.waits("document.querySelectorAll('.instances tbody tr').length === 2")?;
+        visitor.types(".instances input", "", "10.1.1")?;
+        site.run("shop", "service deregister s7 --id=s7")?;
+        visitor.sees(".instances", "No instance matches")?;
+
+        site.run("shop", "user add ann:pw; role add r; user grant-role ann r")?;
+        for prefix in ["nodes", "services/s7"] {
+            site.run("shop", &format!("role grant-permission r read /consul/{prefix}/ --prefix"))?;
+        }
+        let ann = site.visit("ann", "pw", "shop")?;
+        ann.presses("Services").and_then(|()| ann.sees(".figures", "Services1Passing99"))?;
+        visitor.has_no_errors().and_then(|()| ann.has_no_errors())
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn the_records_of_services_are_checked_and_shown_as_text() {
+    check((|| {
+        let site = Site::start(1)?;
+        let visitor = site.visit("root", "shop", "shop")?;
+        visitor.presses("Services").and_then(|()| visitor.sees("main", "No services yet"))?;
+        let name = format!("{SCRIPT}É%\u{202e}{}", "x".repeat(300));
+        let options = format!("--address=::1 --port=1 --node=box --tag={name} --tcp");
+        site.run("shop", &format!("service register {name} {options}"))?;
+        visitor.sees(".notice", "No node runs")?;
+        let node = json!({ "Node": { "Name": "box" }, "Checks": [{ "ID": name, "Output": name }] });
+        site.run("shop", &format!("put /consul/nodes/box {node}"))?;
+        visitor.sees("pre", &format!("{SCRIPT}É%\\xe2\\x80\\xae"))?;
+
+        let element = json!({ "type": "img", "props": {} });
+        let mistakes = [
+            ("/Service/Name", json!("other")),
+            ("/Service/Tags", json!([element])),
+            ("/Service/Port", element.clone()),
+            ("/Checks", json!([{ "ID": "c", "Output": element }])),
+            ("/Checks", json!([{ "ID": "c", "Status": "constructor" }])),
+            ("", Value::Null),
+        ];
+        for (id, (path, wrong)) in mistakes.into_iter().enumerate() {
+            let service = json!({ "Name": "web", "ID": id.to_string(), "Tags": [], "Port": 1 });
+            let mut record = json!({ "Node": { "Name": "n" }, "Service": service, "Checks": [] });
+            *record.pointer_mut(path).context(path)? = wrong;
+            site.run("shop", &format!("put /consul/services/web/n/{id} {record}"))?;
+        }
+        visitor.sees(".notice", "6 invalid records")?;
+        visitor.sees(".figures", "Services1Passing0Warning0Critical1")?;
+        visitor.0.resize(390, 1400)?;
+        visitor.waits("document.documentElement.scrollWidth <= 390")?;
+        visitor.takes_picture("services-hostile")?;
+        visitor.waits("!window.isHacked && !document.querySelector('main :is(img, script)')")?;
+        visitor.has_no_errors()
+    })());
+}
+
 #[test]
 #[ignore = "ci: needs a browser"]
 fn a_tenant_reaches_only_what_it_may_read() {
@@ -622,10 +720,16 @@ fn the_visitor_of_the_demo_stops_starts_and_adds_nodes() {
                 .stderr(Stdio::piped())
                 .spawn()?,
         );
-        let line = BufReader::new(demo.0.stderr.as_mut().context("no pipe")?)
-            .lines()
-            .next()
-            .context("no address")??;
+        let mut lines = BufReader::new(demo.0.stderr.as_mut().context("no pipe")?).lines();
+        let line = lines.next().context("no address")??;
+        // The suggested commands find the two healthy instances.
+        for of_instance in ["200 OK", ".addr."] {
+            let hint = lines.next().context("no hint")??;
+            wait_for(&hint, TIMEOUT, || {
+                let printed = output(Command::new("sh").args(["-c", &hint])).ok()?;
+                (printed.matches(of_instance).count() == 2).then_some(())
+            })?;
+        }
         let url = line.trim_start_matches("console: ");
         wait_for("a node", TIMEOUT, || {
             post(&format!("{url}api/monitor/overview"), &[], &json!({})).ok()
@@ -636,6 +740,10 @@ fn the_visitor_of_the_demo_stops_starts_and_adds_nodes() {
         )?;
         let visitor = Visitor::open(url)?;
         visitor.waits("parseFloat(document.querySelector('.chart b')?.textContent) > 0")?;
+        visitor.goes_to("services")?;
+        visitor.sees("pre", "the cache is not loaded")?;
+        visitor.sees(".figures", "Services3Passing5Warning0Critical1")?;
+        visitor.takes_picture("services")?;
         visitor.goes_to("cluster")?;
         visitor.sees(".tile[title*='of grow, root']", "")?;
         for action in ["Stop", "Start"] {

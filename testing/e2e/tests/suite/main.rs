@@ -59,6 +59,7 @@ mod ranges;
 mod resizes;
 mod restarts;
 mod scale;
+mod service_commands;
 mod shards;
 mod slow_range;
 mod snapshot_files;
