@@ -17,7 +17,8 @@ export const STATUSES = ['passing', 'warning', 'critical'];
 const COPY_BYTES_MAX = 64e6;
 const KEY_OVERHEAD_BYTES = 500;
 const PAGE_KEYS_MAX = 1024;
-const PAGE_BYTES_MAX = 16 << 20;
+/** A larger page is read again, beginning with a single key, whose size the node limits. */
+const PAGE_BYTES_MAX = 4 << 20;
 /** After this much data, the watch ends, and the page pauses. */
 const WATCH_BYTES_MAX = 16 << 20;
 /** The default limits of a node keep a record below these. */
@@ -98,9 +99,9 @@ export class Registry {
     for (;;) {
       let page;
       try {
-        page = await call(this.#keyspace, 'kv/range', { ...spanRequest(from, end), limit, serializable: true }, signal, PAGE_BYTES_MAX);
+        page = await call(this.#keyspace, 'kv/range', { ...spanRequest(from, end), limit, serializable: true }, signal, limit > 1 && PAGE_BYTES_MAX);
       } catch (error) {
-        if (!error.isTooLarge || limit === 1) throw error;
+        if (!error.isTooLarge) throw error;
         limit = 1;
         continue;
       }

@@ -396,7 +396,7 @@ const MANY_INSTANCES: &str = "import('/console/api.js').then(async ({ call }) =>
         });
         await call('shop', 'kv/txn', { success });
     }
-    for (let id = 0; id < 10; id++) await call('shop', 'kv/put', put(`s3/large/${id}`, '['.repeat(1.4e6)));
+    for (let id = 0; id < 3; id++) await call('shop', 'kv/put', put(`s3/large/${id}`, '['.repeat(1.4e6)));
 })";
 
 #[test]
@@ -409,7 +409,7 @@ fn thousands_of_instances_are_live_and_a_user_sees_its_own() {
         visitor.waits("window.isFilled === true")?;
         visitor.presses("Services")?;
         visitor.sees(".figures", "Services50Passing4,950Warning50Critical0")?;
-        visitor.sees(".notice", "10 invalid records")?;
+        visitor.sees(".notice", "3 invalid records")?;
         visitor.sees(".instances .pager", "1 to 25 of 5,000")?;
         site.run("shop", "service register s7 --address=10.1.1.1 --ttl=1h --status=passing")?;
         visitor.sees(".figures", "Passing4,951")?;
