@@ -20,9 +20,9 @@ use crate::exit::{Exit, Result};
 use crate::print::service::{InstanceList, ShownInstance, printable, services};
 use crate::print::{Format, Style, print, print_text};
 
-/// How long, and how often, `register` looks for the node that runs the checks. It may only begin with the first check.
-const CHECKER_PATIENCE: Duration = Duration::from_secs(3);
-const CHECKER_POLL: Duration = Duration::from_millis(100);
+/// How long, and how often, `register` looks for the first results of new checks.
+const RESULT_PATIENCE: Duration = Duration::from_secs(3);
+const RESULT_POLL: Duration = Duration::from_millis(100);
 
 /// Register services, and see which of their instances are healthy
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -109,12 +109,14 @@ impl ServiceCommand {
     /// # Errors
     /// If a request fails. `deregister --all` may have removed some instances.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        let mut patience = Duration::ZERO;
         let shown = match self {
             Self::Register(args) => {
-                let registered = vec![args.register(client).await?];
+                let registered =
+                    vec![with_first_results(client, args.register(client).await?).await];
                 print_changed("Registered", &registered, *style)?;
-                patience = CHECKER_PATIENCE;
+                if style.format == Format::Simple {
+                    print_text(&registered[0].failures())?;
+                }
                 registered
             }
             Self::List => {
@@ -133,7 +135,7 @@ impl ServiceCommand {
                 return print_changed("Deregistered", &removed, *style);
             }
         };
-        if let Some(advice) = advice_on_checks(client, &shown, patience).await {
+        if let Some(advice) = advice_on_checks(client, &shown).await {
             eprintln!("{advice}");
         }
         Ok(())
@@ -160,6 +162,21 @@ fn print_changed(verb: &str, instances: &[ShownInstance], style: Style) -> Resul
     instances.iter().try_for_each(|one| print_text(&format!("{verb} {}\n", one.title())))
 }
 
+/// Waits briefly, so that the user sees a wrong or forbidden target at once.
+async fn with_first_results(client: &Client, mut instance: ShownInstance) -> ShownInstance {
+    let deadline = Instant::now() + RESULT_PATIENCE;
+    while instance.lacks_result() && Instant::now() < deadline {
+        tokio::time::sleep(RESULT_POLL).await;
+        let ShownInstance { node, service, .. } = &instance;
+        if let Ok(host) = RemoteHost::of_instance(client, &service.name, node, &service.id).await
+            && let Some(later) = ShownInstance::all(&host.state()).pop()
+        {
+            instance = later;
+        }
+    }
+    instance
+}
+
 async fn deregister(
     client: &Client,
     selection: &Selection,
@@ -184,19 +201,18 @@ async fn deregister(
 }
 
 /// Says why the active checks of these instances do not run, as far as the user may find that out.
-async fn advice_on_checks(
-    client: &Client,
-    instances: &[ShownInstance],
-    patience: Duration,
-) -> Option<String> {
+async fn advice_on_checks(client: &Client, instances: &[ShownInstance]) -> Option<String> {
     const NEEDS: &str = "They need a node with --listen-consul-urls or --listen-dns";
-    let has_checker =
-        async || client.get(Get::key(layout::CHECKER)).await.map(|found| found.count > 0);
-    if !instances.iter().any(ShownInstance::has_active_check)
-        || has_checker().await.unwrap_or(false)
-    {
+    if !instances.iter().any(ShownInstance::has_active_check) {
         return None;
     }
+    let finding = match client.get(Get::key(layout::CHECKER)).await {
+        Ok(found) if found.count == 0 => "no node runs the HTTP, TCP and gRPC checks now",
+        Err(_) if instances.iter().any(ShownInstance::lacks_result) => {
+            "some checks have not run yet"
+        }
+        _ => return None,
+    };
     let networks = match own_keyspace(client).await {
         Some(pb::Keyspace { name, settings, .. }) => {
             if settings.unwrap_or_default().check_networks().is_empty() {
@@ -209,22 +225,7 @@ async fn advice_on_checks(
         }
         None => ", and a keyspace with --check-networks",
     };
-    let deadline = Instant::now() + patience;
-    loop {
-        match has_checker().await {
-            Ok(true) => return None,
-            Ok(false) if Instant::now() < deadline => tokio::time::sleep(CHECKER_POLL).await,
-            Ok(false) => {
-                return Some(format!(
-                    "Warning: no node runs the HTTP, TCP and gRPC checks now, so their results do not change. {NEEDS}{networks}"
-                ));
-            }
-            Err(_) => {
-                let note = format!("Note: some checks have no result yet. {NEEDS}{networks}");
-                return instances.iter().any(ShownInstance::lacks_result).then_some(note);
-            }
-        }
-    }
+    Some(format!("Warning: {finding}. {NEEDS}{networks}"))
 }
 
 /// The address may select the keyspace, so only the node knows its name. The call needs the keyspace's role root.

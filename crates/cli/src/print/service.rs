@@ -13,7 +13,7 @@ use super::{Show, Style, text};
 const HEADINGS: &[&str] = &["NODE", "ID", "ADDRESS", "STATUS", "CHECKS", "TAGS"];
 
 /// One long text would widen all rows. JSON has the whole texts.
-const TEXT_CHARS_MAX: usize = 200;
+const TEXT_CHARS_MAX: usize = 300;
 const OUTPUT_LINES_MAX: usize = 10;
 
 /// An instance, with all that it inherits from its node.
@@ -57,6 +57,23 @@ impl ShownInstance {
     /// Whether an active check has never run.
     pub(crate) fn lacks_result(&self) -> bool {
         self.checks.iter().any(lacks_result)
+    }
+
+    /// A paragraph for each check that does not pass.
+    pub(crate) fn failures(&self) -> String {
+        let mut out = String::new();
+        for check in self.checks.iter().filter(|check| check.status != Status::Passing) {
+            let id = printable(&check.id);
+            out += &format!("\n{}: check {id} is {}\n", self.title(), check.status.name());
+            let mut lines = reason(check).lines();
+            for line in lines.by_ref().take(OUTPUT_LINES_MAX) {
+                out += &format!("  {}\n", printable(line));
+            }
+            if lines.next().is_some() {
+                out += "  …\n";
+            }
+        }
+        out
     }
 
     fn status(&self) -> Status {
@@ -183,17 +200,7 @@ impl Show for InstanceList<'_> {
     fn simple(&self, _: Style, out: &mut String) {
         *out += &text::columns(HEADINGS, self.0.iter().map(ShownInstance::row).collect());
         for instance in self.0 {
-            for check in instance.checks.iter().filter(|check| check.status != Status::Passing) {
-                let id = printable(&check.id);
-                *out += &format!("\n{}: check {id} is {}\n", instance.title(), check.status.name());
-                let mut lines = reason(check).lines();
-                for line in lines.by_ref().take(OUTPUT_LINES_MAX) {
-                    *out += &format!("  {}\n", printable(line));
-                }
-                if lines.next().is_some() {
-                    *out += "  …\n";
-                }
-            }
+            *out += &instance.failures();
         }
     }
 

@@ -80,11 +80,13 @@ fn a_user_of_one_service_manages_it_and_sees_its_checks_run() {
         ensure!(!site.run("service list")?.contains("Warning:"));
         drop(listener);
         prints(|| service("show web"), "refused")?;
+        let outside = || service("register web --address=10.0.0.1 --port=1 --tcp");
+        prints(outside, "quorate keyspace update")?;
 
         refused(service("list"), "`quorate service show NAME` needs only")?;
         refused(service("register db --address=10.0.0.1"), "/consul/services/db/")?;
         refused(service("register web --address=box"), "pass --node with an IP address")?;
-        service("deregister web")?;
+        service("deregister web --all")?;
         ensure!(site.run("get /consul/services/ --prefix")?.is_empty());
         Ok(())
     })());

@@ -22,7 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 #[command(after_help = "\
 An instance without checks always passes. A new check is critical until its first result, and a check that
 exists keeps its result. The nodes of Quorate run the HTTP, TCP and gRPC checks, but only within the
---check-networks of the keyspace. For a TTL check, the instance repeats this command with --status.
+--check-networks of the keyspace. The command waits up to 3 s for their first results, and shows those that fail.
+For a TTL check, the instance repeats this command with --status.
 
 Examples:
   quorate service register web --address 10.0.0.5 --port 8080 --tag v2 --http /health
