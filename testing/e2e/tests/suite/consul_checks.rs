@@ -28,7 +28,7 @@ fn allow(site: &Site, networks: &str) -> Result<()> {
 fn register(client: &mut Client, name: &str, check: &Value) -> Result<String> {
     let mut check = check.clone();
     check["Interval"] = "200ms".into();
-    Ok(client.write("agent/service/register", json!({"Name": name, "Check": check}))?.to_string())
+    Ok(client.put("agent/service/register", json!({"Name": name, "Check": check}))?.success()?.to_string())
 }
 
 /// Waits for a result with this status, whose output contains `text`. Returns the check.
