@@ -17,6 +17,7 @@ mod cluster;
 mod console;
 mod consul_answers;
 mod consul_checks;
+mod consul_frontend;
 mod consul_programs;
 mod continuous_backup;
 mod corrupt_check;
