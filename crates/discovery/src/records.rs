@@ -431,6 +431,7 @@ impl Record {
     /// # Errors
     /// If it is malformed, exceeds a limit, or belongs under another key.
     pub fn decode(stored: &KeyValue, limits: &Limits) -> Result<Self, Error> {
+        check_structure(&stored.value, limits)?;
         let mut record: Self = from_json(&stored.value)?;
         record.bytes = stored.value.len();
         record.check_limits(RESULT_BYTES * (record.checks.len() + 1), limits)?;
@@ -489,6 +490,30 @@ pub(crate) fn check_name(name: &str, limits: &Limits) -> Result<(), Error> {
     }
 }
 
+/// Refuses a value with too much outside of its texts, before it is parsed. A check of three bytes takes two hundred in memory.
+fn check_structure(json: &[u8], limits: &Limits) -> Result<(), Error> {
+    let max = limits.record_bytes_max;
+    let allowed_bytes = max + RESULT_BYTES * (limits.checks_max + 1);
+    if json.len() <= allowed_bytes {
+        return Ok(());
+    }
+    let mut structure_bytes = 0;
+    let mut is_in_text = false;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        structure_bytes += usize::from(!is_in_text);
+        if structure_bytes > allowed_bytes {
+            return Err(Error::over_limit("the size of the record", "record_bytes_max", max));
+        }
+        if *byte == b'"' {
+            is_in_text = !is_in_text;
+        } else if *byte == b'\\' {
+            bytes.next();
+        }
+    }
+    Ok(())
+}
+
 /// The error quotes nothing from the value, because the administrator who reads it may not read the keyspace.
 pub(crate) fn from_json<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, Error> {
     serde_json::from_slice(value).map_err(|error| {
@@ -542,6 +567,7 @@ pub struct Session {
 impl Session {
     pub(crate) fn decode(id: &str, stored: &KeyValue, limits: &Limits) -> Result<Self, Error> {
         crate::sessions::check_id(id)?;
+        check_structure(&stored.value, limits)?;
         let mut session: Self = from_json(&stored.value)?;
         session.check_limits(limits)?;
         id.clone_into(&mut session.id);
@@ -576,4 +602,16 @@ pub enum Lock {
     /// The holder has ended. No session may acquire the entry for this time.
     #[serde(with = "duration")]
     Delay(Duration),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_texts_may_make_a_value_large() {
+        let limits = Limits::default();
+        assert!(check_structure(&to_json(&"\"[],[],\\".repeat(50_000)), &limits).is_ok());
+        assert!(check_structure(&to_json(&vec!["\\"; 50_000]), &limits).is_err());
+    }
 }

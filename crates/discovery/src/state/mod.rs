@@ -42,6 +42,8 @@ pub(crate) struct SeenLock {
 struct Affected {
     topics: BTreeSet<Topic>,
     records: BTreeSet<Bytes>,
+    /// Through etcd's API, thousands of records can have the same check. Its sessions must be visited only once.
+    dependencies: BTreeSet<String>,
     sessions: BTreeSet<String>,
     locks: BTreeSet<String>,
 }
@@ -353,12 +355,11 @@ impl State {
             let has_failed = changed.is_none_or(|check| check.status == Status::Critical);
             // broken SessionOutlivesRemovedCheck: let has_failed = has_failed && changed.is_some();
             if has_failed {
-                let sessions = self.dependents.get(&dependency(&old.node.name, &check.id));
-                affected.sessions.extend(sessions.cloned());
+                affected.dependencies.insert(dependency(&old.node.name, &check.id));
             }
         }
         if old.service.is_none() && new.is_none() {
-            affected.sessions.extend(self.dependents.get(&dependency(&old.node.name, "")).cloned());
+            affected.dependencies.insert(dependency(&old.node.name, ""));
         }
     }
 
@@ -405,8 +406,10 @@ impl State {
             });
             self.agenda.set(key, time);
         }
+        let dependents = affected.dependencies.iter().flat_map(|name| self.dependents.get(name));
+        let ids: BTreeSet<_> = dependents.chain(&affected.sessions).collect();
         // A session stays on the agenda if its check recovers, because a short failure must end it, too.
-        for session in affected.sessions.iter().filter_map(|id| self.sessions.get(id)) {
+        for session in ids.into_iter().filter_map(|id| self.sessions.get(id)) {
             let key = layout::session(&session.id);
             if sessions::check_health(session, &self.directory).is_err() {
                 self.agenda.set(&key, Some(now));
