@@ -16,6 +16,7 @@ mod clients;
 mod cluster;
 mod console;
 mod consul_answers;
+mod consul_checks;
 mod consul_dns;
 mod consul_frontend;
 mod consul_programs;
