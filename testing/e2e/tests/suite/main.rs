@@ -17,6 +17,7 @@ mod cluster;
 mod console;
 mod consul_answers;
 mod consul_dns;
+mod consul_frontend;
 mod consul_programs;
 mod consul_targets;
 mod continuous_backup;
