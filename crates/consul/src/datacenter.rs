@@ -59,6 +59,8 @@ pub(crate) struct Datacenter {
     reports: RefCell<BTreeMap<&'static str, Report>>,
     /// The number of blocking queries.
     pub(crate) waiters: Cell<usize>,
+    /// The lease with which this node runs the checks. It outlives the mirror, which ends when the node drains.
+    pub(crate) checker_lease: Cell<Option<i64>>,
     /// For the encoding of answers.
     pub(crate) pace: Pace,
     /// Writes take turns after a conflict. Otherwise n writers of one key would need n² attempts.
@@ -77,6 +79,7 @@ impl Datacenter {
             replaced: Notify::new(),
             reports: RefCell::default(),
             waiters: Cell::new(0),
+            checker_lease: Cell::new(None),
             pace: Pace::default(),
             contended_writes: Arc::default(),
         }

@@ -107,7 +107,7 @@ impl Datacenters {
         Ok(datacenter)
     }
 
-    fn all(&self) -> Vec<Rc<Datacenter>> {
+    pub(crate) fn all(&self) -> Vec<Rc<Datacenter>> {
         self.open.borrow().values().map(|open| Rc::clone(&open.datacenter)).collect()
     }
 

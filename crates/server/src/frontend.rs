@@ -198,7 +198,7 @@ impl Frontend {
             }
         };
         if let Some(consul) = &self.consul {
-            consul.resigned().await;
+            consul.resign().await;
         }
         if tokio::time::timeout(self.config.drain_timeout, idle).await.is_err() {
             let connections = self.connections.get();

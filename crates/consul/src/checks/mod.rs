@@ -29,7 +29,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use proto::etcdserverpb as pb;
-use tokio::sync::{RwLock, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::dial::{Dialer, Failure, TlsClients};
@@ -58,8 +58,6 @@ pub(crate) struct Checks {
     survey_connections: Semaphore,
     lookups: Arc<Semaphore>,
     tls: TlsClients,
-    /// Each keyspace reads it until it has given up its lease.
-    active: RwLock<()>,
 }
 
 impl Checks {
@@ -74,16 +72,24 @@ impl Checks {
             survey_connections: Semaphore::new(limits.running_checks_max.div_ceil(2)),
             lookups: Arc::new(Semaphore::new(limits.check_lookups_max)),
             tls: TlsClients::default(),
-            active: RwLock::new(()),
         }
     }
 }
 
 impl Consul {
-    /// Once the node drains, waits until other nodes can take over its checks.
-    pub async fn resigned(&self) {
-        let _or_the_leases_expire = timeout(RESIGN_TIME_MAX, self.checks.active.write()).await;
+    /// Once the node drains, lets other nodes take over its checks.
+    pub async fn resign(&self) {
+        let datacenters = self.datacenters.all();
+        let revocations =
+            datacenters.iter().filter_map(|one| Some(revoke(self, one, one.checker_lease.take()?)));
+        let _or_the_leases_expire = timeout(RESIGN_TIME_MAX, join_all(revocations)).await;
     }
+}
+
+async fn revoke(consul: &Consul, datacenter: &Datacenter, id: i64) {
+    let keyspace = Dispatcher::of_node(&consul.api, &datacenter.name);
+    let _it_expires_otherwise =
+        Box::pin(keyspace.lease_revoke(&pb::LeaseRevokeRequest { id })).await;
 }
 
 fn allowance_of(datacenter: &Datacenter) -> Allowance {
@@ -121,27 +127,25 @@ pub(crate) async fn admit(caller: &Caller<'_>, change: &Change) -> Result<(), Er
     Ok(())
 }
 
-/// Takes part in the checks of a keyspace. If the future is dropped, the lease of this node expires.
+/// Takes part in the checks of a keyspace.
 pub(crate) async fn run(
     consul: &Rc<Consul>,
     datacenter: &Datacenter,
     mirror: &Rc<Mirror>,
 ) -> Infallible {
     let checks = &consul.checks;
-    let active = checks.active.read().await;
+    // The checker of an earlier mirror may have left its key.
+    if let Some(lease) = datacenter.checker_lease.take() {
+        revoke(consul, datacenter, lease).await;
+    }
     let lookups = Lookups::new(Arc::clone(&checks.lookups), checks.limits.check_lookups_max);
     let runner = Runner { consul, datacenter, mirror, lookups };
     let mut checker = Checker::new(consul.node().label(), checks.limits);
     tokio::select! {
         biased;
-        () = consul.draining() => {}
-        never = runner.drive(&mut checker) => return never,
+        () = consul.draining() => std::future::pending().await,
+        never = runner.drive(&mut checker) => never,
     }
-    if let Some(lease) = checker.lease() {
-        runner.revoke(lease).await;
-    }
-    drop(active);
-    std::future::pending().await
 }
 
 /// Executes the tasks of one keyspace.
@@ -165,6 +169,7 @@ impl Runner<'_> {
             for task in pace.run(|| checker.poll(now(), &self.mirror.state(), share)).await {
                 tasks.push(self.execute(task));
             }
+            self.datacenter.checker_lease.set(checker.lease());
             // An ended mirror reports a change at once, so waiting for one would spin.
             let is_idle = checker.is_idle(&self.mirror.state()) && self.mirror.check().is_ok();
             reporter.update(checker, is_idle);
@@ -187,7 +192,7 @@ impl Runner<'_> {
             }
             Task::Renew(lease) => Done::Renew(self.caller().renew(lease).await),
             Task::Revoke(lease) => {
-                self.revoke(lease).await;
+                revoke(self.consul, self.datacenter, lease).await;
                 Done::Revoke
             }
             Task::Claim(txn) => Done::Claim(self.write(txn).await),
@@ -207,12 +212,6 @@ impl Runner<'_> {
                 Done::Survey(Reach { tried: jobs.len(), reached })
             }
         }
-    }
-
-    async fn revoke(&self, id: i64) {
-        let keyspace = Dispatcher::of_node(&self.consul.api, &self.datacenter.name);
-        let _it_expires_otherwise =
-            Box::pin(keyspace.lease_revoke(&pb::LeaseRevokeRequest { id })).await;
     }
 
     async fn write(&self, txn: pb::TxnRequest) -> Result<i64, Error> {

@@ -9,6 +9,8 @@
 //!    The first one would not do, because the network may have returned just before the survey.
 //!
 //! No step waits for another node. So a real failure of all hosts is written, also in a cluster of one node.
+//!
+//! Caveat: While no node reaches any host of the sample, a node that is cut off keeps the key. Other critical checks stay so.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -20,7 +22,7 @@ use super::tenure::Seat;
 use crate::records::Status;
 use crate::{Limits, State};
 
-const SAMPLE_CHECKS: usize = 16;
+pub(super) const SAMPLE_CHECKS: usize = 16;
 
 /// The time in which another node can end an earlier survey, make a new one, and take the key.
 const APPEAL_TIME: Duration = Duration::from_secs(6);

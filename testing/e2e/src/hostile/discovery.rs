@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 use super::plan::{Action, LARGE_BYTES};
+use super::tenant::Outcomes;
 use super::{PASSWORD, requests};
 use crate::rpc::Client;
 
@@ -45,6 +46,10 @@ pub enum Abuse {
     RawChecks,
     /// Writes records that are malformed, or that need much more memory than bytes.
     RawRecords,
+    /// Writes instances that all have the same check, and sessions that depend on it.
+    Duplicates,
+    /// Deletes all instances in one revision.
+    Wipe,
     /// Overwrites or deletes the key of the checking node.
     CheckerKey,
 }
@@ -97,24 +102,24 @@ impl Agent {
         self.call(&format!("PUT agent/service/deregister/{name}"), "").await.map(drop)
     }
 
-    /// Executes call `number` of an action.
+    /// Executes call `number` of an action. It goes on after a refusal, and counts the outcome of each operation.
     pub(super) async fn abuse(
         &self,
         root: &Client,
         abuse: Abuse,
         action: Action,
         number: usize,
-    ) -> Result<()> {
+        outcomes: &Outcomes,
+    ) {
         let bytes = LARGE_BYTES.min(ACTION_BYTES / action.calls);
-        let mut result = Ok(());
-        // The tenant goes on after a refusal.
         for serial in (number..).step_by(action.calls).take(action.operations) {
-            result = self.operate(root, abuse, serial, bytes).await;
+            let result = self.operate(root, abuse, serial, bytes).await;
+            outcomes
+                .add(&result.map_or_else(|error| error.to_string(), |()| format!("{abuse:?}")), 1);
         }
         if matches!(abuse, Abuse::Checks | Abuse::RawChecks) {
             tokio::time::sleep(LINGER_TIME).await;
         }
-        result
     }
 
     async fn operate(
@@ -161,7 +166,12 @@ impl Agent {
             Abuse::Instances | Abuse::Checks => {
                 ("PUT agent/service/register".into(), self.registration(abuse, serial))
             }
-            Abuse::Entries | Abuse::RawChecks | Abuse::RawRecords | Abuse::CheckerKey => {
+            Abuse::Entries
+            | Abuse::RawChecks
+            | Abuse::RawRecords
+            | Abuse::CheckerKey
+            | Abuse::Duplicates
+            | Abuse::Wipe => {
                 let txn = requests::txn(self.raw_writes(abuse, serial, bytes));
                 return Ok(root.call(method::kv::TXN, &txn).await?);
             }
@@ -230,6 +240,15 @@ impl Agent {
                 .collect(),
             Abuse::CheckerKey if serial.is_multiple_of(2) => delete("/consul/checker", ""),
             Abuse::CheckerKey => vec![put("checker".into(), "[".repeat(bytes / 100))],
+            Abuse::Wipe => delete("/consul/services/", "/consul/services0"),
+            Abuse::Duplicates => {
+                let pair = |serial| {
+                    let (key, value) = instance(serial, "[]", r#"[{"ID":"a","Status":"passing"}]"#);
+                    let session = r#"{"Node":"127.0.0.1","NodeChecks":["a"]}"#;
+                    [put(key, value), put(session_key(serial), session.into())]
+                };
+                (8 * serial..).take(8).flat_map(pair).collect()
+            }
             Abuse::RawChecks => {
                 let check = |number: usize| {
                     let time = ["1ns", "1ns", "2562047h"][number % 3];
@@ -261,8 +280,12 @@ fn instance(serial: usize, tags: &str, checks: &str) -> (String, String) {
     (format!("services/web/127.0.0.1/{serial}"), value)
 }
 
+fn session_key(serial: usize) -> String {
+    format!("sessions/ids/00000000-0000-0000-0000-{serial:012}")
+}
+
 fn raw_record(serial: usize, bytes: usize) -> (String, String) {
-    let session = format!("sessions/ids/00000000-0000-0000-0000-{serial:012}");
+    let session = session_key(serial);
     match serial % 10 {
         0 => instance(serial, "[]", &list("[]", bytes)),
         1 => instance(serial, &list("\"\"", 60_000), r#"[{"ID":"a","Kind":{"TTL":"1ns"}}]"#),

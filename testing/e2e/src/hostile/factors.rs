@@ -276,8 +276,8 @@ pub const FACTORS: &[Factor] = &[
         name: "sessions",
         limits: &["session_ttl_s_min", "token_cache_bytes"],
         raise: |plan, rng| {
-            abuse(plan, rng, &[Abuse::Sessions]);
-            abuse(plan, rng, &[Abuse::Tokens]);
+            abuse(plan, rng, &[Abuse::Sessions, Abuse::Duplicates]);
+            abuse(plan, rng, &[Abuse::Tokens, Abuse::Wipe]);
         },
     },
 ];

@@ -187,7 +187,7 @@ impl Call {
             Self::DeleteAll { .. }
                 | Self::DeleteSome
                 | Self::Revoke
-                | Self::Discovery(Abuse::Entries)
+                | Self::Discovery(Abuse::Entries | Abuse::Wipe)
         )
     }
 }
@@ -264,7 +264,8 @@ impl Plan {
             action.operations = action.operations.min(RESPONSE_BYTES / range_bytes).max(1);
         }
         // The other calls need the keys, and an alarm refuses writes.
-        let order = |call: Call| (call == Call::Alarms, call == Call::Compact, call.deletes());
+        let is_late = |call: Call| call.deletes() && call != Call::Discovery(Abuse::Entries);
+        let order = |call: Call| (call == Call::Alarms, call == Call::Compact, is_late(call));
         plan.actions.sort_by_key(|action| order(action.call));
         plan
     }

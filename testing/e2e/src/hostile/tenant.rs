@@ -1,7 +1,7 @@
 //! The clients of the hostile tenant.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -30,6 +30,17 @@ const STREAM_TIME: Duration = Duration::from_secs(5);
 
 /// The length up to which the texts of errors are counted separately.
 const ERROR_CHARS: usize = 50;
+
+/// How often each outcome has occurred.
+#[derive(Clone, Default)]
+pub(super) struct Outcomes(Arc<Mutex<BTreeMap<String, usize>>>);
+
+impl Outcomes {
+    pub(super) fn add(&self, text: &str, count: usize) {
+        let mut counts = self.0.lock().expect("no count panics");
+        *counts.entry(text.chars().take(ERROR_CHARS).collect()).or_default() += count;
+    }
+}
 
 /// A keyspace with its data, and the tokens of its users.
 pub(super) struct Tenant {
@@ -96,7 +107,7 @@ impl Tenant {
         }
         drop(created);
         let _late = tokio::time::timeout(4 * STREAM_TIME, all_created.recv()).await;
-        let mut outcomes = BTreeMap::<String, usize>::new();
+        let outcomes = Outcomes::default();
         for action in &plan.actions {
             let (mut calls, clients) = (JoinSet::new(), self.connect(action.is_root)?);
             let roots = Arc::new(self.connect(true)?);
@@ -115,13 +126,12 @@ impl Tenant {
                 let peer_port = self.nodes.peer_port;
                 if let Call::Discovery(abuse) = action.call {
                     let agent = self.nodes.agent(number, &self.name);
+                    let outcomes = outcomes.clone();
                     calls.spawn(async move {
-                        let result =
-                            agent.abuse(&roots[number % roots.len()], abuse, action, number).await;
-                        result.map_err(|error| RpcError {
-                            code: tonic::Code::Unknown,
-                            message: error.to_string(),
-                        })
+                        agent
+                            .abuse(&roots[number % roots.len()], abuse, action, number, &outcomes)
+                            .await;
+                        Ok(())
                     });
                     continue;
                 }
@@ -142,11 +152,11 @@ impl Tenant {
             let end = tokio::time::Instant::now() + action.patience;
             while let Ok(Some(outcome)) = tokio::time::timeout_at(end, calls.join_next()).await {
                 let text = outcome?.map_or_else(|error| error.message, |()| "OK".into());
-                *outcomes.entry(text.chars().take(ERROR_CHARS).collect()).or_default() += 1;
+                outcomes.add(&text, 1);
             }
-            *outcomes.entry("abandoned".into()).or_default() += calls.len();
+            outcomes.add("abandoned", calls.len());
         }
-        Ok(format!("{outcomes:?}"))
+        Ok(format!("{:?}", outcomes.0.lock().expect("no count panics")))
     }
 }
 

@@ -165,6 +165,7 @@ fn service_discovery_is_abused() {
         [Values, Lists, Trees],
         [Instances, Sessions, Lists],
         [Entries, Trees, Waits],
+        [Duplicates, Wipe, Sessions],
     ];
     let action = |abuse| Action {
         calls: if matches!(abuse, Lists | Trees | Waits | Tokens) { 600 } else { 16 },
@@ -173,8 +174,8 @@ fn service_discovery_is_abused() {
         ..Action::once(Call::Discovery(abuse))
     };
     let plan = |seed: u64| {
-        let abuses = plans[(seed % 5) as usize];
+        let abuses = plans[(seed % 6) as usize];
         (format!("{abuses:?}"), example(Data::default(), &abuses.map(action)))
     };
-    check(rounds(5).and_then(|seeds| run(seeds.map(plan))));
+    check(rounds(6).and_then(|seeds| run(seeds.map(plan))));
 }

@@ -6,6 +6,7 @@ mod world;
 use rand::RngExt as _;
 
 use self::world::{DEAD, FAILING, Health, Member, UP, World, host_of};
+use super::survey::SAMPLE_CHECKS;
 use super::{Share, Verdict};
 use crate::records::Status;
 use crate::{Limits, layout};
@@ -89,7 +90,12 @@ fn inject_fault(world: &mut World) {
             for offset in 0..world.rng.random_range(1..count) {
                 world.members[(checking + offset) % count].reaches_hosts = false;
             }
-            change_host(world);
+            // No survey finds a single host that returns among more dead ones than its sample has.
+            if world.hosts.len() <= SAMPLE_CHECKS {
+                change_host(world);
+            } else {
+                world.set_health(0, DEAD);
+            }
             // If all checks are critical, only a repeated survey finds a host that has returned.
             world.run(30);
         }
