@@ -14,6 +14,7 @@
 //!
 //! - `calls` serves a request. `caller` makes the calls of its user, whom `tokens` logs in.
 //! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
+//! - `dns` answers from the mirrors of published keyspaces, without a login.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
 //! - `checks` sends the requests of active health checks.
 //! - `pace` shares the thread between keyspaces.
@@ -29,6 +30,7 @@ mod calls;
 mod checks;
 mod datacenter;
 mod datacenters;
+mod dns;
 mod metrics;
 mod mirror;
 mod pace;
@@ -46,6 +48,10 @@ use crate::answers::Answers;
 pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS};
 use crate::checks::Checks;
 use crate::datacenters::Datacenters;
+pub use crate::dns::DnsPort;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use crate::dns::fuzzing;
 pub use crate::metrics::Metrics;
 use crate::tokens::Tokens;
 

@@ -7,11 +7,13 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use crate::checks::CheckMetrics;
+use crate::dns::DnsMetrics;
 
 /// The metrics of the frontend.
 #[derive(Clone, Default)]
 pub struct Metrics {
     pub(crate) requests: Family<[(&'static str, u16); 1], Counter>,
+    pub(crate) dns: DnsMetrics,
     pub(crate) checks: CheckMetrics,
     pub(crate) blocking_queries: Gauge,
     pub(crate) encoded_answers: Counter,
@@ -31,6 +33,7 @@ impl Metrics {
         let registry = registry.sub_registry_with_prefix("quorate_discovery");
         let help = "Requests to the API for Consul's clients, by the status of their responses";
         registry.register("requests", help, all.requests.clone());
+        all.dns.register(registry);
         all.checks.register(registry);
         let help = "Instances in the open keyspaces, by the worst status of their checks";
         registry.register("instances", help, all.instances.clone());
