@@ -156,10 +156,12 @@ impl Checker {
         self.set_role(self.tenure.holds(now, seat));
         let mut tasks = Vec::new();
         let unfinished = &mut self.unfinished;
-        let begins_survey;
+        let mut sample = None;
         let wish = match &mut self.role {
             Role::Standby(challenger) => {
-                begins_survey = !unfinished.has_survey && challenger.begin_survey(now, seat);
+                if !unfinished.has_survey {
+                    sample = challenger.begin_survey(now, seat);
+                }
                 if challenger.reaches_more(seat) { Wish::Take } else { Wish::Hold(None) }
             }
             Role::Checking(checking) => {
@@ -168,8 +170,9 @@ impl Checker {
                 if let Some(time) = appellant.take_clearance(now, seat) {
                     schedule.confirm_suspects(time);
                 }
-                begins_survey =
-                    !unfinished.has_survey && appellant.begin_survey(now, schedule.has_suspects());
+                if !unfinished.has_survey {
+                    sample = appellant.begin_survey(now, state, schedule.has_suspects());
+                }
                 while unfinished.runs < share.running_max
                     && !results.is_full()
                     && let Some(job) = schedule.start(now, share.spacing)
@@ -183,12 +186,12 @@ impl Checker {
                     unfinished.has_write = true;
                     tasks.push(Task::Write(txn));
                 }
-                Wish::Hold(appellant.appeal())
+                Wish::Hold(appellant.appeal().cloned())
             }
         };
-        if begins_survey {
+        if let Some(sample) = sample {
             unfinished.has_survey = true;
-            tasks.push(Task::Survey(survey::sample(state, &self.limits)));
+            tasks.push(Task::Survey(survey::jobs(&sample, state, &self.limits)));
         }
         let wish = if state.directory().active_checks() == 0 { Wish::Leave } else { wish };
         tasks.extend(self.tenure.poll(now, state, wish));

@@ -12,12 +12,13 @@
 //!
 //! Caveat: While no node reaches any host of the sample, a node that is cut off keeps the key. Other critical checks stay so.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::job::{Job, SHORT_CONNECT_TIMEOUT, active_checks};
+use super::job::{CheckKey, Job, SHORT_CONNECT_TIMEOUT, active_checks};
 use super::tenure::Seat;
 use crate::records::Status;
 use crate::{Limits, State};
@@ -44,26 +45,39 @@ pub struct Reach {
 }
 
 /// Asks the other nodes whether they reach more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Appeal {
     pub(super) reach: Reach,
+    /// The hashes of the checks. A later sample would lack those that have become critical, and so make any node look better.
+    sample: Vec<u64>,
     /// Makes the value change for new suspects, so that the other nodes survey again.
     round: u64,
 }
 
-/// The checks of a survey. All nodes choose the same ones. Critical checks come last, because their hosts may be long gone.
-pub(super) fn sample(state: &State, limits: &Limits) -> Vec<Job> {
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let checks = active_checks(state).take(limits.active_checks_max);
-    let mut ranked: Vec<_> = checks
-        .map(|(key, check)| {
-            (check.status == Status::Critical, hasher.hash_one((&key.record, &key.id)), key)
-        })
-        .collect();
-    ranked.sort_unstable();
+/// A short name for a check, which is the same on all nodes.
+fn hash_of(key: &CheckKey) -> u64 {
+    xxh3_64_with_seed(key.id.as_bytes(), xxh3_64(&key.record))
+}
+
+/// Critical checks come last, because their hosts may be long gone.
+fn choose_sample(state: &State) -> Vec<u64> {
+    let mut best = BTreeSet::new();
+    for (key, check) in active_checks(state) {
+        best.insert((check.status == Status::Critical, hash_of(&key)));
+        if best.len() > SAMPLE_CHECKS {
+            best.pop_last();
+        }
+    }
+    best.into_iter().map(|(_, hash)| hash).collect()
+}
+
+/// The jobs of a survey. A tenant may have forged the sample.
+pub(super) fn jobs(sample: &[u64], state: &State, limits: &Limits) -> Vec<Job> {
+    let sample = &sample[..sample.len().min(SAMPLE_CHECKS)];
+    let chosen = active_checks(state).filter(|(key, _)| sample.contains(&hash_of(key)));
     let mut jobs = Vec::new();
-    for (_, _, key) in ranked.into_iter().take(SAMPLE_CHECKS) {
+    for (key, _) in chosen.take(SAMPLE_CHECKS) {
         let mut job = Job::new(key, state, limits).expect("the state has this check");
         job.connect_timeout = SHORT_CONNECT_TIMEOUT;
         jobs.push(job);
@@ -91,31 +105,38 @@ pub(super) struct Appellant {
     /// Whether a host has been silent since then.
     has_silence: bool,
     round: u64,
+    sample: Vec<u64>,
     appeal: Option<Appeal>,
 }
 
 impl Appellant {
-    pub(super) fn appeal(&self) -> Option<Appeal> {
-        self.appeal
+    pub(super) fn appeal(&self) -> Option<&Appeal> {
+        self.appeal.as_ref()
     }
 
     pub(super) fn note_silence(&mut self) {
         self.has_silence = true;
     }
 
-    /// Returns whether a survey begins now.
-    pub(super) fn begin_survey(&mut self, now: Duration, has_suspects: bool) -> bool {
+    /// Returns the sample if a survey begins now.
+    pub(super) fn begin_survey(
+        &mut self,
+        now: Duration,
+        state: &State,
+        has_suspects: bool,
+    ) -> Option<Vec<u64>> {
         let pause = if has_suspects { SURVEY_SPACING } else { SURVEY_INTERVAL };
         let has_reason = has_suspects || self.has_silence || self.appeal.is_some();
         let is_early = self.began.is_some_and(|began| now < began + pause);
         if self.step != AppealStep::Idle || !has_reason || is_early {
-            return false;
+            return None;
         }
         self.step = AppealStep::Surveying;
         self.began = Some(now);
         self.has_silence = false;
         self.round += u64::from(has_suspects);
-        true
+        self.sample = choose_sample(state);
+        Some(self.sample.clone())
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
@@ -125,14 +146,15 @@ impl Appellant {
         }
         let is_poor = 4 * reach.reached <= 3 * reach.tried;
         // broken NeverAppeals: let is_poor = false;
-        self.appeal = is_poor.then_some(Appeal { reach, round: self.round });
+        self.appeal =
+            is_poor.then(|| Appeal { reach, sample: self.sample.clone(), round: self.round });
         self.step = if is_poor { AppealStep::Publishing } else { AppealStep::Cleared };
     }
 
     /// Once the network of this node is cleared, returns the time up to which that covers suspects.
     pub(super) fn take_clearance(&mut self, now: Duration, seat: &Seat) -> Option<Duration> {
         match self.step {
-            AppealStep::Publishing if seat.appeal() == self.appeal => {
+            AppealStep::Publishing if seat.appeal() == self.appeal() => {
                 self.step = AppealStep::WaitingUntil(now + APPEAL_TIME);
                 None
             }
@@ -156,14 +178,15 @@ pub(super) struct Challenger {
 }
 
 impl Challenger {
-    /// Returns whether a survey begins now.
-    pub(super) fn begin_survey(&mut self, now: Duration, seat: &Seat) -> bool {
+    /// Returns the sample if a survey begins now.
+    pub(super) fn begin_survey(&mut self, now: Duration, seat: &Seat) -> Option<Vec<u64>> {
+        let appeal = seat.appeal()?;
         let pause = if self.revision == seat.revision { SURVEY_INTERVAL } else { SURVEY_SPACING };
-        if seat.appeal().is_none() || self.began.is_some_and(|began| now < began + pause) {
-            return false;
+        if self.began.is_some_and(|began| now < began + pause) {
+            return None;
         }
         *self = Self { began: Some(now), revision: seat.revision, reached: 0 };
-        true
+        Some(appeal.sample.clone())
     }
 
     pub(super) fn surveyed(&mut self, reach: Reach) {

@@ -50,8 +50,8 @@ impl Seat {
         Self { revision: Some(stored.mod_revision), claim }
     }
 
-    pub(super) fn appeal(&self) -> Option<Appeal> {
-        self.claim.as_ref()?.appeal
+    pub(super) fn appeal(&self) -> Option<&Appeal> {
+        self.claim.as_ref()?.appeal.as_ref()
     }
 
     pub(super) fn unchanged(&self) -> pb::Compare {
@@ -60,7 +60,7 @@ impl Seat {
 }
 
 /// What a node wants to do with the key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum Wish {
     /// There is nothing to check.
     Leave,

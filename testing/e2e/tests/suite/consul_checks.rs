@@ -123,10 +123,7 @@ fn results_are_those_of_consul() -> Result<()> {
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn a_server_cannot_make_a_check_endless() -> Result<()> {
-    let site = Site::start(
-        1,
-        &["--consul-limit=check_timeout_s_max=2", "--consul-limit=active_checks_max=4"],
-    )?;
+    let site = Site::start(1, &["--consul-limit=check_timeout_s_max=2,active_checks_max=4"])?;
     allow(&site, "127.0.0.1")?;
     let client = &mut site.client(0);
     let service = Service::start("127.0.0.1:0")?;

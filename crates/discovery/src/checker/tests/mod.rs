@@ -211,6 +211,20 @@ fn scattered_successes_do_not_end_a_failure() {
     assert_eq!(world.store.revision(), revision);
 }
 
+/// The first failures are written while the next appeal is under way, which changes what a new sample would be.
+#[test]
+fn real_failures_cause_no_takeover() {
+    for seed in 0..8 {
+        let mut world = started(seed, 3, 40, Limits::default());
+        let lease = world.store.claim().unwrap().lease;
+        for host in 0..24 {
+            world.set_health(host, DEAD);
+        }
+        settle(&mut world, SETTLE_S);
+        assert_eq!(world.store.claim().unwrap().lease, lease, "seed {seed}");
+    }
+}
+
 #[test]
 fn keyspaces_share_a_node_equally() {
     let limits = Limits { running_checks_max: 100, ..Limits::default() };
