@@ -6,6 +6,7 @@ mod world;
 use rand::RngExt as _;
 
 use self::world::{DEAD, FAILING, Health, Member, UP, World, host_of};
+use super::survey::SAMPLE_CHECKS;
 use super::{Share, Verdict};
 use crate::records::Status;
 use crate::{Limits, layout};
@@ -89,7 +90,12 @@ fn inject_fault(world: &mut World) {
             for offset in 0..world.rng.random_range(1..count) {
                 world.members[(checking + offset) % count].reaches_hosts = false;
             }
-            change_host(world);
+            // No survey finds a single host that returns among more dead ones than its sample has.
+            if world.hosts.len() <= SAMPLE_CHECKS {
+                change_host(world);
+            } else {
+                world.set_health(0, DEAD);
+            }
             // If all checks are critical, only a repeated survey finds a host that has returned.
             world.run(30);
         }
@@ -203,6 +209,20 @@ fn scattered_successes_do_not_end_a_failure() {
     world.set_health(0, Health::Flaky);
     world.run(SETTLE_S);
     assert_eq!(world.store.revision(), revision);
+}
+
+/// The first failures are written while the next appeal is under way, which changes what a new sample would be.
+#[test]
+fn real_failures_cause_no_takeover() {
+    for seed in 0..8 {
+        let mut world = started(seed, 3, 40, Limits::default());
+        let lease = world.store.claim().unwrap().lease;
+        for host in 0..24 {
+            world.set_health(host, DEAD);
+        }
+        settle(&mut world, SETTLE_S);
+        assert_eq!(world.store.claim().unwrap().lease, lease, "seed {seed}");
+    }
 }
 
 #[test]
