@@ -113,7 +113,7 @@ fn the_answers_are_those_of_consul() -> Result<()> {
             ("Web", "10.1.0.2", 1, "failed", "critical"),
             ("Web", "fd00::1", 1, "six", "passing"),
             ("host", "db.example.com", 1, "t", "passing"),
-            ("alias", "web.service.consul", 1, "t", "passing"),
+            ("alias", "v1.web.service.consul", 1, "t", "passing"),
             ("bare", "", 1, "t", "passing"),
         ]) {
             let weights = json!({"Passing": 7, "Warning": 3});
@@ -187,6 +187,13 @@ fn each_node_serves_a_keyspace_only_while_it_is_published() -> Result<()> {
 #[ignore = "ci: needs the server's binary"]
 fn the_last_known_data_is_served_without_a_quorum() -> Result<()> {
     let mut site = Site::start(3, &[])?;
+    let last = &mut site.cluster.servers[2];
+    last.kill()?;
+    last.settings.program.extra.push("--locality=node=m3".to_owned());
+    last.restart()?;
+    wait_for("the locality", TIMEOUT, || {
+        site.run("node list").ok().filter(|list| list.contains("node=m3"))
+    })?;
     site.run("keyspace update default --publish-dns; keyspace create far --replicas=1 --constraint=node=m3 --publish-dns")?;
     let dns = site.listeners[0].dns;
     let names = ["web.service.default", "web.service.far"];
@@ -218,10 +225,8 @@ fn the_last_known_data_is_served_without_a_quorum() -> Result<()> {
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn floods_are_not_amplified_and_lock_out_no_other_client() -> Result<()> {
-    let site = Site::start(
-        1,
-        &["--consul-limit=dns_private_bytes_per_s=100", "--consul-limit=dns_connections_max=4"],
-    )?;
+    let site =
+        Site::start(1, &["--consul-limit=dns_private_bytes_per_s=100,dns_connections_max=4"])?;
     site.run("keyspace update default --publish-dns")?;
     register_many(&mut site.client(0), 10)?;
     let dns = site.listeners[0].dns;

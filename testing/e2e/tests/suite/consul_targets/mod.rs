@@ -189,13 +189,15 @@ impl Measurement<'_> {
 fn measure(servers: &Servers) -> Result<Vec<(String, f64)>> {
     let services = usize::try_from(variable("QUORATE_INSTANCES", 5000)?)? / INSTANCES_PER_SERVICE;
     let waiters = usize::try_from(variable("QUORATE_WAITERS", 10_000)?)?;
-    let mut measurement = Measurement { servers, services, figures: Vec::new() };
+    let figures =
+        vec![("idle: CPU ms per second".to_owned(), servers.idle_cpu.as_secs_f64() * 1e3)];
+    let mut measurement = Measurement { servers, services, figures };
     measurement.rate("registrations", Measurement::register)?;
     measurement.rate("DNS answers (A)", |measurement| measurement.resolve(TYPE::A))?;
     measurement.rate("DNS answers (SRV)", |measurement| measurement.resolve(TYPE::SRV))?;
     measurement.rate("key writes", Measurement::write_keys)?;
     // Consul may keep the queries of closed connections until their service changes. So the service with all waiters comes last.
-    measurement.wake(waiters, services, services)?;
+    measurement.wake(waiters, services, services.min(100))?;
     measurement.wake(waiters, 1, 3)?;
     Ok(measurement.figures)
 }

@@ -17,14 +17,24 @@ const TICK: Duration = Duration::from_millis(10);
 pub(super) struct Servers {
     pub(super) listeners: Vec<Listeners>,
     pids: Vec<u32>,
+    /// The CPU time that they use in a second without clients.
+    pub(super) idle_cpu: Duration,
 }
 
 impl Servers {
+    fn new(listeners: Vec<Listeners>, pids: Vec<u32>) -> Result<Self> {
+        let mut servers = Self { listeners, pids, idle_cpu: Duration::ZERO };
+        let before = servers.cpu()?;
+        std::thread::sleep(Duration::from_secs(2));
+        servers.idle_cpu = (servers.cpu()? - before) / 2;
+        Ok(servers)
+    }
+
     pub(super) fn with_quorate<T>(run: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
         let site = Site::start(COUNT, &[])?;
         site.run("keyspace update default --publish-dns")?;
         let pids = site.cluster.servers.iter().filter_map(|server| server.pid()).collect();
-        run(&Self { listeners: site.listeners.clone(), pids })
+        run(&Self::new(site.listeners.clone(), pids)?)
     }
 
     pub(super) fn with_consul<T>(run: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
@@ -65,7 +75,7 @@ impl Servers {
                 Client::new(one.http).write("kv/ready", "").ok()
             })?;
         }
-        run(&Self { listeners, pids: processes.iter().map(|process| process.0.id()).collect() })
+        run(&Self::new(listeners, processes.iter().map(|process| process.0.id()).collect())?)
     }
 
     /// The CPU time of all servers so far.
@@ -81,7 +91,7 @@ impl Servers {
         Ok(TICK * ticks)
     }
 
-    /// Waits until the servers use less than a tenth of a core. Nothing else shows that they have read all blocking queries.
+    /// Waits until the servers use at most a tenth of a core more than at first. Nothing else shows that they have read all blocking queries.
     pub(super) fn cpu_when_idle(&self) -> Result<Duration> {
         let mut since = Instant::now();
         let mut before = self.cpu()?;
@@ -90,7 +100,7 @@ impl Servers {
                 return None;
             }
             let cpu = self.cpu().ok()?;
-            let is_idle = cpu - before < since.elapsed() / 10;
+            let is_idle = cpu - before < since.elapsed().mul_f64(self.idle_cpu.as_secs_f64() + 0.1);
             since = Instant::now();
             before = cpu;
             is_idle.then_some(cpu)
