@@ -24,6 +24,7 @@ use self::changes::Changes;
 pub use self::changes::Topic;
 pub use self::directory::{Directory, Instance};
 use self::pairs::Pairs;
+use crate::checker::Seat;
 use crate::layout::{self, Stored};
 use crate::records::{Check, Lock, Record, Session, Status, from_json};
 use crate::{Error, Limits, duration, ops, sessions};
@@ -41,6 +42,8 @@ pub(crate) struct SeenLock {
 struct Affected {
     topics: BTreeSet<Topic>,
     records: BTreeSet<Bytes>,
+    /// Through etcd's API, thousands of records can have the same check. Its sessions must be visited only once.
+    dependencies: BTreeSet<String>,
     sessions: BTreeSet<String>,
     locks: BTreeSet<String>,
 }
@@ -63,6 +66,7 @@ pub struct State {
     locks_by_session: Pairs<String>,
     changes: Changes,
     agenda: Agenda,
+    seat: Seat,
     /// The keys that are ignored, with the reasons.
     invalid: BTreeMap<Bytes, Error>,
     /// The memory of each key, and their sum.
@@ -101,6 +105,7 @@ impl State {
             locks_by_session: Pairs::default(),
             changes: Changes::new(revision),
             agenda: Agenda::default(),
+            seat: Seat::default(),
             invalid: BTreeMap::new(),
             sizes: BTreeMap::new(),
             bytes: 0,
@@ -177,6 +182,7 @@ impl State {
     #[must_use]
     pub fn has_timers(&self) -> bool {
         !self.sessions.is_empty()
+            || self.directory.active_checks() > 0
             || !self.heartbeats.is_empty()
             || self.agenda.iter().next().is_some()
     }
@@ -209,6 +215,10 @@ impl State {
 
     pub(crate) fn lock(&self, key: &str) -> Option<&SeenLock> {
         self.locks.get(key)
+    }
+
+    pub(crate) fn seat(&self) -> &Seat {
+        &self.seat
     }
 
     pub(crate) fn agenda(&self) -> &Agenda {
@@ -248,6 +258,7 @@ impl State {
         let limits = self.limits;
         match kind {
             Stored::Entry(name) => self.change_entry(now, name, new.is_none(), affected),
+            Stored::Checker => self.seat = new.map(Seat::decode).unwrap_or_default(),
             Stored::Record => {
                 let key = owned_key();
                 let record = self.admit(&key, new, |stored| Record::decode(stored, &limits));
@@ -344,12 +355,11 @@ impl State {
             let has_failed = changed.is_none_or(|check| check.status == Status::Critical);
             // broken SessionOutlivesRemovedCheck: let has_failed = has_failed && changed.is_some();
             if has_failed {
-                let sessions = self.dependents.get(&dependency(&old.node.name, &check.id));
-                affected.sessions.extend(sessions.cloned());
+                affected.dependencies.insert(dependency(&old.node.name, &check.id));
             }
         }
         if old.service.is_none() && new.is_none() {
-            affected.sessions.extend(self.dependents.get(&dependency(&old.node.name, "")).cloned());
+            affected.dependencies.insert(dependency(&old.node.name, ""));
         }
     }
 
@@ -396,8 +406,10 @@ impl State {
             });
             self.agenda.set(key, time);
         }
+        let dependents = affected.dependencies.iter().flat_map(|name| self.dependents.get(name));
+        let ids: BTreeSet<_> = dependents.chain(&affected.sessions).collect();
         // A session stays on the agenda if its check recovers, because a short failure must end it, too.
-        for session in affected.sessions.iter().filter_map(|id| self.sessions.get(id)) {
+        for session in ids.into_iter().filter_map(|id| self.sessions.get(id)) {
             let key = layout::session(&session.id);
             if sessions::check_health(session, &self.directory).is_err() {
                 self.agenda.set(&key, Some(now));

@@ -6,6 +6,7 @@
 mod balanced;
 mod client;
 pub mod compare;
+mod service;
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,6 +19,7 @@ use tempfile::TempDir;
 
 pub use self::balanced::{Balanced, start_haproxy};
 pub use self::client::{Answer, Client};
+pub use self::service::Service;
 use crate::certificates::Files;
 use crate::cluster::Cluster;
 use crate::server::wait_for;
