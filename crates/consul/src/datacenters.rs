@@ -84,6 +84,13 @@ impl Datacenters {
         self.get(name).filter(|datacenter| datacenter.settings().publish_dns())
     }
 
+    /// Applies a change of the settings at once, and not only after [`CHECK_INTERVAL`].
+    pub(crate) fn refresh_settings(&self, consul: &Consul, datacenter: &Datacenter) {
+        if self.version.get() != Some(consul.node().catalog_version()) {
+            update(consul, datacenter);
+        }
+    }
+
     /// Returns a keyspace, and opens it if necessary.
     pub(crate) fn open(&self, consul: &Rc<Consul>, name: &str) -> Result<Rc<Datacenter>, Error> {
         let mut all = self.open.borrow_mut();

@@ -223,6 +223,7 @@ impl Runner<'_> {
     }
 
     fn dialer<'a>(&'a self, job: &'a Job, time: Duration) -> Dialer<'a> {
+        self.consul.datacenters.refresh_settings(self.consul, self.datacenter);
         Dialer {
             job,
             deadline: Instant::now() + time,
