@@ -60,6 +60,8 @@ async fn register(client: Client, instances: Vec<RegisterArgs>) {
     while client.keyspace_update(&request).await.is_err() {
         tokio::time::sleep(INTERVAL).await;
     }
+    // The member that checks may learn the networks a little later, and would refuse the first runs.
+    tokio::time::sleep(INTERVAL).await;
     for instance in instances {
         while instance.register(&client).await.is_err() {
             tokio::time::sleep(INTERVAL).await;
