@@ -279,6 +279,10 @@ impl<E: Engine> Shard<E> {
         for &id in &changes.keyspaces {
             if let Some(keyspace) = catalog.keyspace(id).map_err(state_error)? {
                 changes.ranges.extend(keyspace.ranges().chain(keyspace.resizes.reserved()));
+                // DNS also answers after such a restart, so the node must still know whether the keyspace is published.
+                if keyspace.settings.publish_dns.is_some() && !changes.is_replaced {
+                    self.write_soon(SYSTEM_RANGE);
+                }
             }
         }
         if self.siblings.is_empty() {
