@@ -71,7 +71,10 @@ impl quick_cache::Weighter<CacheKey, Rc<SharedAnswer>> for AnswerBytes {
 pub(crate) struct Answers(RefCell<Cache<CacheKey, Rc<SharedAnswer>, AnswerBytes>>);
 
 /// Counts a blocking query.
-struct Waiter(Rc<Datacenter>, Gauge);
+struct Waiter {
+    datacenter: Rc<Datacenter>,
+    gauge: Gauge,
+}
 
 impl Waiter {
     fn new(caller: &Caller<'_>) -> Result<Self, Error> {
@@ -87,14 +90,17 @@ impl Waiter {
         }
         datacenter.waiters.update(|count| count + 1);
         caller.consul.metrics.blocking_queries.inc();
-        Ok(Self(Rc::clone(datacenter), caller.consul.metrics.blocking_queries.clone()))
+        Ok(Self {
+            datacenter: Rc::clone(datacenter),
+            gauge: caller.consul.metrics.blocking_queries.clone(),
+        })
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.0.waiters.update(|count| count - 1);
-        self.1.dec();
+        self.datacenter.waiters.update(|count| count - 1);
+        self.gauge.dec();
     }
 }
 
@@ -139,18 +145,20 @@ impl Answers {
                 return Ok(answer);
             }
             // The query holds neither the body nor the mirror while it waits, because both may be replaced.
-            let _waiter = Waiter::new(caller)?;
+            let waiter = Waiter::new(caller)?;
             let subscription = Rc::clone(&shared.subscription);
             drop(shared);
             caller.forget_mirror();
-            if caller.consistency == Consistency::Stale && subscription.has_changed_after(revision)
-            {
+            let is_linearizable = caller.consistency == Consistency::Linearizable;
+            if !is_linearizable && subscription.has_changed_after(revision) {
                 tokio::time::sleep(BEHIND_DELAY).await;
             }
             tokio::select! {
                 () = subscription.change_after(revision) => {}
                 () = tokio::time::sleep_until(deadline) => {}
                 () = caller.consul.draining() => {}
+                // A node that is cut off sees no change. The next read fails, so that the client does not go on believing in its lock.
+                () = waiter.datacenter.unconfirmed.notified(), if is_linearizable => {}
             }
         }
     }

@@ -34,18 +34,27 @@ pub(crate) fn error_of(failure: &Failure) -> Error {
     let message = &failure.message;
     let is_any = |errors: &[etcd::Error]| is_one_of(failure, errors);
     match failure.code {
-        _ if is_any(&[UserEmpty]) => ErrorKind::Denied.because(format!("Permission denied: {HOW_TO_LOG_IN}")),
-        _ if is_any(&[AuthFailed, NoPasswordUser, UserNotFound, InvalidAuthToken]) => unknown_token(),
-        _ if is_any(&[PermissionDenied]) => ErrorKind::Denied
-            .because("Permission denied: the roles of the user lack keys below /consul/ that this call needs"),
+        _ if is_any(&[UserEmpty]) => {
+            ErrorKind::Denied.because(format!("Permission denied: {HOW_TO_LOG_IN}"))
+        }
+        _ if is_any(&[AuthFailed, NoPasswordUser, UserNotFound, InvalidAuthToken]) => {
+            unknown_token()
+        }
+        _ if is_any(&[PermissionDenied]) => ErrorKind::Denied.because("Permission denied"),
         _ if is_any(&[TooManyOps, RequestTooLarge]) => ErrorKind::TooLarge
             .because(format!("{message}: see --max-txn-ops and --max-request-bytes")),
         _ if is_any(&[KeyspaceNameInvalid]) => no_path(message),
         _ if is_any(&[NoLeader]) => ErrorKind::Unavailable.because("No cluster leader"),
         Code::NotFound if !is_any(&[LeaseNotFound]) => no_path(message),
-        Code::PermissionDenied => ErrorKind::Denied.because(format!("Permission denied: {message}")),
-        Code::ResourceExhausted if failure.is_without_effect => ErrorKind::Exhausted.because(&**message),
-        Code::InvalidArgument if !is_any(&[AuthOldRevision]) => ErrorKind::Invalid.because(&**message),
+        Code::PermissionDenied => {
+            ErrorKind::Denied.because(format!("Permission denied: {message}"))
+        }
+        Code::ResourceExhausted if failure.is_without_effect => {
+            ErrorKind::Exhausted.because(&**message)
+        }
+        Code::InvalidArgument if !is_any(&[AuthOldRevision]) => {
+            ErrorKind::Invalid.because(&**message)
+        }
         _ => ErrorKind::Unavailable.because(&**message),
     }
 }

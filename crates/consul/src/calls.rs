@@ -13,7 +13,7 @@ use discovery::query::{self, Query, QueryKind};
 use discovery::records::{Node, Session};
 use discovery::registry::{self, Change};
 use discovery::wire::{self, Call, RawRequest, ReadOptions};
-use discovery::{Consistency, Error, ErrorKind, Host as _, sessions};
+use discovery::{Consistency, Error, ErrorKind, Host as _, Topic, sessions};
 use http::header::{
     AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, X_CONTENT_TYPE_OPTIONS,
 };
@@ -129,33 +129,51 @@ impl Consul {
         }
         let secret = request.token.or_else(|| secret_in(head));
         let mut caller = Caller::of_client(self, &keyspace, client, secret.as_deref());
-        match request.call {
-            Call::Query(query) => Box::pin(read(&mut caller, client, &query, request.read)).await,
+        let needs = needed_permission(&request.call);
+        self.run(&mut caller, client, request.call, request.read).await.map_err(|error| match error
+            .kind
+        {
+            ErrorKind::Denied => error
+                .kind
+                .because(format!("{error}. In keyspace {keyspace}, this call needs {needs}")),
+            _ => error,
+        })
+    }
+
+    async fn run(
+        &self,
+        caller: &mut Caller<'_>,
+        client: &Client,
+        call: Call,
+        options: ReadOptions,
+    ) -> Result<Response<Bytes>, Error> {
+        let keyspace = caller.keyspace;
+        match call {
+            Call::Query(query) => Box::pin(read(caller, client, &query, options)).await,
             Call::Write(operation) => {
-                let is_written = Box::pin(kv::write(&caller, operation)).await?;
+                let is_written = Box::pin(kv::write(caller, operation)).await?;
                 Ok(json_response(if is_written { "true" } else { "false" }))
             }
             Call::Txn { operations, refusals } => {
-                Box::pin(transact(&mut caller, client, &operations, refusals, request.read)).await
+                Box::pin(transact(caller, client, &operations, refusals, options)).await
             }
-            Call::CreateSession(session) => Box::pin(create_session(&caller, *session)).await,
-            Call::RenewSession(id) => Box::pin(renew_session(&caller, client, &id)).await,
-            Call::DestroySession(id) => Box::pin(destroy_session(&caller, &id)).await,
+            Call::CreateSession(session) => Box::pin(create_session(caller, *session)).await,
+            Call::RenewSession(id) => Box::pin(renew_session(caller, client, &id)).await,
+            Call::DestroySession(id) => Box::pin(destroy_session(caller, &id)).await,
             Call::AgentChange(one) => {
-                Box::pin(change(&caller, &one)).await.map(|()| Response::default())
+                Box::pin(change(caller, &one)).await.map(|()| Response::default())
             }
             Call::CatalogChange(one) => {
-                Box::pin(change(&caller, &one)).await.map(|()| json_response("true"))
+                Box::pin(change(caller, &one)).await.map(|()| json_response("true"))
             }
-            Call::Agent(node) => describe(&caller, &agent(&keyspace, &node)),
+            Call::Agent(node) => describe(caller, &agent(keyspace, &node)),
             // The names of other keyspaces are those of other tenants.
-            Call::Datacenters => describe(&caller, &json!([keyspace])),
-            Call::Leader => describe(
-                &caller,
-                &json!(Box::pin(self.leader(&keyspace)).await.unwrap_or_default()),
-            ),
+            Call::Datacenters => describe(caller, &json!([keyspace])),
+            Call::Leader => {
+                describe(caller, &json!(Box::pin(self.leader(keyspace)).await.unwrap_or_default()))
+            }
             Call::Peers => {
-                describe(&caller, &self.addresses().map(|(_, address)| address).collect())
+                describe(caller, &self.addresses().map(|(_, address)| address).collect())
             }
         }
     }
@@ -199,6 +217,30 @@ impl Consul {
     }
 }
 
+fn needed_permission(call: &Call) -> &'static str {
+    match call {
+        Call::Query(query) => match query.topic() {
+            Topic::Key(_) | Topic::Prefix(_) => "read on /consul/kv/KEY",
+            Topic::Session(_) | Topic::Sessions => "read on /consul/sessions/",
+            Topic::Nodes => "read on /consul/nodes/",
+            Topic::Service(_) | Topic::Health(_) => {
+                "read on /consul/nodes/ and /consul/services/SERVICE/"
+            }
+            _ => "read on /consul/nodes/ and /consul/services/",
+        },
+        Call::Write(_) | Call::Txn { .. } => {
+            "readwrite on /consul/kv/KEY, and for a lock on /consul/sessions/"
+        }
+        Call::CreateSession(_) | Call::RenewSession(_) | Call::DestroySession(_) => {
+            "readwrite on /consul/sessions/"
+        }
+        Call::AgentChange(_) | Call::CatalogChange(_) => {
+            "read on /consul/nodes/, and readwrite on /consul/services/SERVICE/ or /consul/nodes/NODE"
+        }
+        Call::Agent(_) | Call::Datacenters | Call::Leader | Call::Peers => "no permission",
+    }
+}
+
 /// `NAME:PASSWORD` from the headers. Some clients can only send it as basic authentication.
 fn secret_in(head: &Parts) -> Option<String> {
     let text = |name| {
@@ -228,6 +270,7 @@ fn agent(datacenter: &str, node: &str) -> Value {
             "Server": false, "Version": CONSUL_VERSION,
         },
         "DebugConfig": {},
+        "Stats": { "build": { "quorate": api::VERSION } },
         "Member": { "Name": node, "Addr": Node::implied(node).address, "Status": 1, "Tags": { "dc": datacenter } },
         "Meta": {},
     })
@@ -304,12 +347,18 @@ async fn transact(
     let status = if outcome.is_ok() { StatusCode::OK } else { StatusCode::CONFLICT };
     let entries = || outcome.iter().flatten();
     let index = entries().filter_map(|entry| entry.indexes.modify).max().unwrap_or(1);
-    let work_bytes =
+    let work_bytes: usize =
         entries().map(|entry| size_of_val(entry) + entry.key.len() + entry.value.len()).sum();
+    // No other reader shares this answer, so its buffer counts from the start.
+    let _charge = client.account.charge(2 * work_bytes);
     let body = answers::encode(caller, client, work_bytes, move |out| {
         query::write_outcome(&outcome, is_read, out)
     });
-    let mut response = with_status(json_response(body.await?), status);
+    let is_committed = !is_read && status == StatusCode::OK;
+    let body = body.await.map_err(|error| {
+        if is_committed { error.after("the transaction has committed") } else { error }
+    })?;
+    let mut response = with_status(json_response(body), status);
     if is_read {
         add_read_headers(&mut response, caller, index).await;
     }
@@ -341,7 +390,12 @@ async fn renew_session(
 
 async fn destroy_session(caller: &Caller<'_>, id: &str) -> Result<Response<Bytes>, Error> {
     sessions::destroy(caller, id).await?;
-    caller.mirror().await?.until(PATIENCE, |state| !state.has_locks_of(id)).await?;
+    let released = caller.mirror().await?.until(PATIENCE, |state| !state.has_locks_of(id)).await;
+    released.map_err(|_| {
+        ErrorKind::Unavailable.because(
+            "the session has ended, but its locks are not released yet: see `quorate status`",
+        )
+    })?;
     Ok(json_response("true"))
 }
 

@@ -57,6 +57,8 @@ pub(crate) struct Datacenter {
     /// Notified when a mirror is complete or has failed.
     replaced: Notify,
     reports: RefCell<BTreeMap<&'static str, Report>>,
+    /// Notified when the mirror has failed to confirm that it is current.
+    pub(crate) unconfirmed: Notify,
     /// The number of blocking queries.
     pub(crate) waiters: Cell<usize>,
     /// The lease with which this node runs the checks. It outlives the mirror, which ends when the node drains.
@@ -78,6 +80,7 @@ impl Datacenter {
             failure: RefCell::default(),
             replaced: Notify::new(),
             reports: RefCell::default(),
+            unconfirmed: Notify::new(),
             waiters: Cell::new(0),
             checker_lease: Cell::new(None),
             pace: Pace::default(),
@@ -127,7 +130,13 @@ impl Datacenter {
         }
     }
 
-    /// Ends the mirrors. After a limit, it also frees the last known one.
+    /// Ends the mirrors, and frees their memory.
+    pub(crate) fn evict(&self, error: &Error) {
+        self.fail(error);
+        self.complete.take();
+    }
+
+    /// Ends the mirrors. DNS and stale reads continue with the last known one.
     pub(crate) fn fail(&self, error: &Error) {
         for mirror in self.mirrors() {
             if mirror.check().is_ok() || error.kind != ErrorKind::Unavailable {
@@ -135,9 +144,6 @@ impl Datacenter {
             }
         }
         self.loading.take();
-        if error.kind == ErrorKind::Exhausted {
-            self.complete.take();
-        }
         self.failure.replace(Some(error.clone()));
         self.replaced.notify_waiters();
     }
@@ -260,6 +266,8 @@ impl Datacenter {
                 && mirror.catch_up(revision, PATIENCE).await.is_ok()
             {
                 mirror.confirm(asked);
+            } else {
+                self.unconfirmed.notify_waiters();
             }
             self.report("invalid", invalid_keys(mirror));
             tokio::time::sleep(CONFIRM_INTERVAL).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use catalog::{Catalog as _, Keyspace, KeyspaceId};
 use discovery::records::Status;
 use discovery::{Error, ErrorKind};
-use node::ProblemKind;
+use node::{Problem, ProblemKind};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         self.task.abort();
-        self.datacenter.fail(&no_path("the keyspace was deleted or replaced"));
+        self.datacenter.evict(&no_path("the keyspace was deleted or replaced"));
     }
 }
 
@@ -130,8 +130,9 @@ impl Datacenters {
                 .retain(|name, open| own.always_open.borrow().contains(name) || !open.is_idle());
             own.limit_memory(&consul);
             let node = consul.node().label();
-            let problems: Vec<_> =
+            let mut problems: Vec<_> =
                 own.all().iter().flat_map(|one| one.problems(&node)).take(PROBLEMS_MAX).collect();
+            problems.extend(missing_keyspace(&consul, &node));
             if problems != reported {
                 consul.node().set_problems(ProblemKind::Discovery, problems.clone());
                 reported = problems;
@@ -165,9 +166,27 @@ impl Datacenters {
             bytes -= largest.bytes();
             let what =
                 "this keyspace has the most services, and the memory for those of all keyspaces";
-            largest.fail(&Error::over_limit(what, "all_states_bytes_max", max).exhausted());
+            largest.evict(&Error::over_limit(what, "all_states_bytes_max", max).exhausted());
         }
     }
+}
+
+/// DNS gives no reason for a missing name, so only the status can show a mistake in `--consul-keyspace`.
+fn missing_keyspace(consul: &Consul, node: &str) -> Option<Problem> {
+    let name = &consul.config.keyspace;
+    if name == catalog::DEFAULT_KEYSPACE || consul.datacenters.get(name).is_some() {
+        return None;
+    }
+    let text = format!(
+        "node {node} cannot serve its --consul-keyspace: {}",
+        keyspace_named(consul, name).err()?
+    );
+    Some(Problem::new(
+        ProblemKind::Discovery,
+        node,
+        text,
+        "create the keyspace, or correct the option",
+    ))
 }
 
 /// Copies the settings from the catalog. Returns whether the keyspace still exists.

@@ -102,6 +102,9 @@ pub struct Consul {
 impl Consul {
     /// Starts the frontend on the local runtime of the thread of `api`. It runs until that runtime ends.
     pub fn start(api: Rc<Api>, config: ConsulConfig, metrics: Metrics, drain: Drain) -> Rc<Self> {
+        let urls: Vec<_> = config.listen_urls.iter().map(Url::to_string).collect();
+        tracing::info!(urls = urls.join(","), dns = ?config.listen_dns, keyspace = config.keyspace,
+            "serving the clients of Consul. DNS only has the keyspaces with --publish-dns");
         let consul = Rc::new(Self {
             datacenters: Datacenters::default(),
             checks: Checks::new(config.limits),

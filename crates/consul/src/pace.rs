@@ -23,6 +23,16 @@ impl Pace {
         if let Some(until) = self.busy_until.get().filter(|until| *until > Instant::now() + BURST) {
             tokio::time::sleep_until(until).await;
         }
+        self.count(work)
+    }
+
+    /// Counts the time in which a future runs. The next call of [`Pace::run`] pauses for it.
+    pub(crate) async fn measure<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        std::future::poll_fn(|context| self.count(|| future.as_mut().poll(context))).await
+    }
+
+    fn count<T>(&self, work: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let result = work();
         let from = self.busy_until.get().map_or(began, |until| until.max(began));

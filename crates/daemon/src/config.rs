@@ -189,6 +189,7 @@ impl StartConfig {
             node_options::read(flags, data_dir.into(), &advertise_peer_urls, &mut warnings)?;
         node.set = node_set;
         let mut server = server_options::read(flags, &node.data_dir, &mut warnings)?;
+        server.consul = consul_options::read(flags, node.memory.client_bytes, &mut warnings)?;
         let advertise_client_urls =
             advertised_client_urls(flags, &server.listen_client_urls, defaults, &mut warnings)?;
         console::read(flags, &advertise_client_urls, &mut server)?;

@@ -105,7 +105,7 @@ flags! {
             listen_dns: "listen-dns" "QUORATE_LISTEN_DNS" "ADDRESS:PORT,...";
             /// Keyspace for clients of Consul and names in DNS that select no datacenter [default: default]
             consul_keyspace: "consul-keyspace" "QUORATE_CONSUL_KEYSPACE" "NAME";
-            /// Limits of service discovery, such as checks_max=8. `--consul-limit help` lists them
+            /// Limits of service discovery, in one list such as checks_max=8,wait_s_max=60. `--consul-limit help` lists them
             consul_limit: "consul-limit" "QUORATE_CONSUL_LIMIT" "NAME=NUMBER,...";
             /// All initial members with their peer URLs, such as a=http://host:2380,b=... [default: only this member]
             initial_cluster: "initial-cluster" "ETCD_INITIAL_CLUSTER" "NAME=URL,...";

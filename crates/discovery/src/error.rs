@@ -69,6 +69,12 @@ impl Error {
         Self { kind: ErrorKind::Exhausted, ..self }
     }
 
+    /// The error of a call that has already had this effect.
+    #[must_use]
+    pub fn after(self, effect: &str) -> Self {
+        ErrorKind::Unavailable.because(format!("{effect}, but {self}"))
+    }
+
     pub(crate) fn unsupported(what: &str) -> Self {
         ErrorKind::Unsupported.because(format!("Quorate does not support {what}"))
     }

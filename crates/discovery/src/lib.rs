@@ -30,6 +30,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod host;
+mod json;
 pub mod kv;
 pub mod layout;
 mod limits;

@@ -11,6 +11,7 @@ use proto::etcdserverpb as pb;
 use proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
+use crate::json::{RESULT_BYTES, check_structure};
 use crate::{Error, ErrorKind, Limits, duration, layout, ops};
 
 /// Labels of a node or an instance.
@@ -18,9 +19,6 @@ pub type Meta = BTreeMap<String, String>;
 
 /// Consul's check for the agent of a node. Sessions name it by default. There are no agents, so it never fails.
 pub const AGENT_CHECK: &str = "serfHealth";
-
-/// The size of the status and the indexes of a check, which change without a registration.
-const RESULT_BYTES: usize = 128;
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -358,8 +356,8 @@ impl Check {
     }
 
     /// Sets a new result. It cuts off a long output.
-    pub fn set_result(&mut self, status: Status, output: &str, limits: &Limits) {
-        let mut end = output.len().min(limits.output_bytes_max);
+    pub fn set_result(&mut self, status: Status, output: &str, bytes_max: usize) {
+        let mut end = output.len().min(bytes_max);
         while !output.is_char_boundary(end) {
             end -= 1;
         }
@@ -377,7 +375,7 @@ impl Check {
             "" => "TTL expired".to_owned(),
             last => format!("TTL expired (last output before timeout follows): {last}"),
         };
-        self.set_result(Status::Critical, &output, limits);
+        self.set_result(Status::Critical, &output, limits.output_bytes_max);
         self.is_expired = true;
     }
 }
@@ -490,30 +488,6 @@ pub(crate) fn check_name(name: &str, limits: &Limits) -> Result<(), Error> {
     }
 }
 
-/// Refuses a value with too much outside of its texts, before it is parsed. A check of three bytes takes two hundred in memory.
-fn check_structure(json: &[u8], limits: &Limits) -> Result<(), Error> {
-    let max = limits.record_bytes_max;
-    let allowed_bytes = max + RESULT_BYTES * (limits.checks_max + 1);
-    if json.len() <= allowed_bytes {
-        return Ok(());
-    }
-    let mut structure_bytes = 0;
-    let mut is_in_text = false;
-    let mut bytes = json.iter();
-    while let Some(byte) = bytes.next() {
-        structure_bytes += usize::from(!is_in_text);
-        if structure_bytes > allowed_bytes {
-            return Err(Error::over_limit("the size of the record", "record_bytes_max", max));
-        }
-        if *byte == b'"' {
-            is_in_text = !is_in_text;
-        } else if *byte == b'\\' {
-            bytes.next();
-        }
-    }
-    Ok(())
-}
-
 /// The error quotes nothing from the value, because the administrator who reads it may not read the keyspace.
 pub(crate) fn from_json<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, Error> {
     serde_json::from_slice(value).map_err(|error| {
@@ -559,6 +533,9 @@ pub struct Session {
     /// The list that older clients send.
     #[serde(skip_serializing_if = "is_default")]
     pub checks: Vec<String>,
+    /// The key of the record that had each check at the creation. Another service may later claim the same id through etcd's API.
+    #[serde(skip_serializing_if = "is_default")]
+    pub check_records: BTreeMap<String, String>,
     /// The revisions of the key.
     #[serde(skip)]
     pub indexes: Indexes,
@@ -602,16 +579,4 @@ pub enum Lock {
     /// The holder has ended. No session may acquire the entry for this time.
     #[serde(with = "duration")]
     Delay(Duration),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_texts_may_make_a_value_large() {
-        let limits = Limits::default();
-        assert!(check_structure(&to_json(&"\"[],[],\\".repeat(50_000)), &limits).is_ok());
-        assert!(check_structure(&to_json(&vec!["\\"; 50_000]), &limits).is_err());
-    }
 }

@@ -42,7 +42,10 @@ pub(crate) fn check_health(session: &Session, directory: &Directory) -> Result<(
         return Err(Rejected.because("Missing node registration"));
     }
     for id in session.vital_checks() {
-        let check = directory.with_check(&session.node, id).find_map(|record| record.check(id));
+        let original =
+            session.check_records.get(id).and_then(|key| directory.record(key.as_bytes()));
+        let mut records = original.into_iter().chain(directory.with_check(&session.node, id));
+        let check = records.find_map(|record| record.check(id));
         let missing = || Rejected.because(format!("Missing check '{id}' registration"));
         if check.ok_or_else(missing)?.status == Status::Critical {
             return Err(Rejected.because(format!("Check '{id}' is in critical state")));
@@ -79,6 +82,14 @@ pub async fn create(host: &impl Host, session: &Session) -> Result<(), Error> {
     // If a check fails from here on, the upkeep ends the session.
     check_health(session, host.state().directory())?;
     host.state().check_space()?;
+    let record_of = |id: &String| {
+        let key = host.state().directory().with_check(&session.node, id).next()?.key();
+        Some((id.clone(), String::from_utf8_lossy(&key).into_owned()))
+    };
+    let session = &Session {
+        check_records: session.vital_checks().filter_map(record_of).collect(),
+        ..session.clone()
+    };
     let lease = match ttl {
         Some(ttl) => Some(host.grant(duration::lease_ttl_s(ttl * TTL_FACTOR)).await?),
         None => None,
@@ -123,5 +134,5 @@ pub async fn destroy(host: &impl Host, id: &str) -> Result<(), Error> {
     if let Some(lease) = ops::found(response).flatten().find_map(|stored| ops::lease_of(&stored)) {
         host.revoke(lease).await;
     }
-    host.catch_up(revision).await
+    host.catch_up(revision).await.map_err(|error| error.after("the session has ended"))
 }

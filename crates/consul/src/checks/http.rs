@@ -95,6 +95,7 @@ impl Request {
         }
         let missing = || Failure::critical(format!("{code} response missing Location header"));
         let location = response.headers().get(header::LOCATION).ok_or_else(missing)?;
+        super::target::check_url_length(location.as_bytes()).map_err(Failure::critical)?;
         let url = self
             .url
             .join(&String::from_utf8_lossy(location.as_bytes()))

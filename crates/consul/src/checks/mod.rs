@@ -111,13 +111,15 @@ pub(crate) async fn admit(caller: &Caller<'_>, change: &Change) -> Result<(), Er
         .catch_up(authorize(caller, vec![Span::key(key.clone())], Consistency::Linearizable).await?)
         .await?;
     let allowance = allowance_of(caller.datacenter()?);
+    // As in Consul, a malformed target is accepted. The output of its check has the reason.
+    let targets: Vec<_> =
+        caller.datacenter()?.pace.run(|| probes.into_iter().flat_map(Target::of).collect()).await;
     let state = caller.state();
     let stored = state.directory().record(&key).map(|record| &record.node);
     let given = registration.node.as_ref();
     let implied = Node::implied(&change.node);
     let node = if registration.keeps_node { stored.or(given) } else { given.or(stored) };
-    // As in Consul, a malformed target is accepted. The output of its check has the reason.
-    for target in probes.into_iter().flat_map(Target::of) {
+    for target in targets {
         if let Ok(host) = target.host_from(&node.unwrap_or(&implied).address) {
             allowance
                 .check_host(host)
@@ -174,7 +176,7 @@ impl Runner<'_> {
             let is_idle = checker.is_idle(&self.mirror.state()) && self.mirror.check().is_ok();
             reporter.update(checker, is_idle);
             tokio::select! {
-                Some(done) = tasks.next() => checker.finish(now(), &self.mirror.state(), done),
+                Some(done) = pace.measure(tasks.next()) => checker.finish(now(), &self.mirror.state(), done),
                 () = changes.change_after(self.mirror.revision()), if is_idle => {}
                 () = sleep(POLL_INTERVAL), if !is_idle => {}
             }

@@ -17,7 +17,17 @@ pub(super) struct Target {
     pub(super) port: u16,
 }
 
+/// Parsing a host name takes much time for each byte, and a run parses its URL again.
+pub(super) fn check_url_length(text: &[u8]) -> Result<(), String> {
+    const URL_BYTES_MAX: usize = 2048;
+    if text.len() > URL_BYTES_MAX {
+        return Err(format!("the URL of a check has at most {URL_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
 pub(super) fn parse_url(text: &str) -> Result<Url, String> {
+    check_url_length(text.as_bytes())?;
     Url::parse(text)
         .map_err(|error| format!("the check needs a URL like http://HOST:PORT/PATH: {error}"))
 }
@@ -136,6 +146,7 @@ mod tests {
 
     #[test]
     fn malformed_targets_are_errors() {
+        assert!(parse_url(&format!("http://{}/", "a.".repeat(2000))).is_err());
         for url in ["file:///etc/passwd", "ftp://a/", "a:80", "", "http://localhost/"] {
             assert!(host(Protocol::Http, url, "").is_err(), "{url}");
         }

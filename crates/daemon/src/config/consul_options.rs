@@ -14,7 +14,12 @@ fn items(list: &Option<String>) -> impl Iterator<Item = &str> {
     list.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty())
 }
 
-pub(super) fn read(flags: &Flags, warnings: &mut Vec<String>) -> Result<ConsulConfig, String> {
+/// `client_bytes` is the memory for clients, which lowers some defaults on a small node.
+pub(super) fn read(
+    flags: &Flags,
+    client_bytes: usize,
+    warnings: &mut Vec<String>,
+) -> Result<ConsulConfig, String> {
     let mut config = ConsulConfig {
         listen_urls: optional_urls("listen-consul-urls", &flags.listen_consul_urls)?,
         listen_dns: items(&flags.listen_dns).map(dns_address).collect::<Result<_, _>>()?,
@@ -25,6 +30,10 @@ pub(super) fn read(flags: &Flags, warnings: &mut Vec<String>) -> Result<ConsulCo
             .map_err(|error| format!("--consul-keyspace: {error}"))?;
         name.clone_into(&mut config.keyspace);
     }
+    let limits = &mut config.limits;
+    limits.all_states_bytes_max = limits.all_states_bytes_max.min(client_bytes / 2);
+    limits.state_bytes_max = limits.state_bytes_max.min(client_bytes / 8);
+    limits.answer_cache_bytes = limits.answer_cache_bytes.min(client_bytes / 8);
     for item in items(&flags.consul_limit) {
         set_limit(&mut config.limits, item)?;
     }

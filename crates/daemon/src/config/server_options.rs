@@ -26,7 +26,6 @@ pub(super) fn read(
         optional_urls("listen-client-http-urls", &flags.listen_client_http_urls)?;
     server.listen_metrics_urls = optional_urls("listen-metrics-urls", &flags.listen_metrics_urls)?;
     server.listen_keyspace_urls = keyspace_urls(flags)?;
-    server.consul = super::consul_options::read(flags, warnings)?;
     set(&mut server.metrics_on_client_urls, flags.metrics_on_client_urls);
     if !server.metrics_on_client_urls && server.listen_metrics_urls.is_empty() {
         return Err("--metrics-on-client-urls=false requires --listen-metrics-urls".to_owned());

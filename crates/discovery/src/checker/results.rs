@@ -26,9 +26,6 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 const PAUSE: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The length of an output in a keyspace that has reached `state_bytes_max`.
-const SHORT_OUTPUT_BYTES: usize = 128;
-
 /// An outcome that has reached its threshold.
 #[derive(Debug)]
 pub(super) struct Finding {
@@ -92,10 +89,7 @@ impl Results {
         if !is_new {
             return;
         }
-        let mut end = finding.output.len().min(self.limits.output_bytes_max);
-        if state.check_space().is_err() {
-            end = end.min(SHORT_OUTPUT_BYTES);
-        }
+        let mut end = finding.output.len().min(state.output_bytes_max());
         while !finding.output.is_char_boundary(end) {
             end -= 1;
         }
@@ -130,7 +124,7 @@ impl Results {
                 Record::clone(state.directory().record(key).expect("it needs a write"));
             for check in &mut record.checks {
                 if let Some(finding) = findings.get(check.id.as_str()) {
-                    check.set_result(finding.status, &finding.output, &self.limits);
+                    check.set_result(finding.status, &finding.output, self.limits.output_bytes_max);
                 }
             }
             let value = to_json(&record);

@@ -16,6 +16,8 @@ pub(super) struct Inputs {
     pub(super) sessions: BTreeMap<String, Session>,
     /// The entries whose lock-delay is running.
     pub(super) delayed: BTreeSet<String>,
+    /// The entries whose lock names a session.
+    pub(super) locked: BTreeSet<String>,
 }
 
 /// The entries after some operations.

@@ -19,7 +19,7 @@ pub use self::entry::{Entry, Holder};
 use crate::host::ATTEMPTS_MAX;
 use crate::layout::{self, Stored};
 use crate::ops::{self, Span};
-use crate::records::{Lock, Session, from_json};
+use crate::records::{Lock, Session, from_json, to_json};
 use crate::{Consistency, Error, ErrorKind, Host};
 
 /// What an operation does.
@@ -216,6 +216,7 @@ async fn attempt(host: &impl Host, operations: &[Operation]) -> Result<Option<Ou
     let permission = ops::permission_for(unwritten.map(|one| ops::delete(one.span())).collect());
     if outcome.is_err() {
         host.txn(permission).await?;
+        ensure_upkeep(host, operations, &inputs, compare).await?;
         return Ok(Some(outcome));
     }
     if draft.adds_lock() {
@@ -226,7 +227,7 @@ async fn attempt(host: &impl Host, operations: &[Operation]) -> Result<Option<Ou
     // 3. No comparison notices a deletion in a tree. So the transaction that writes also reads the trees, before its writes.
     let trees = operations.iter().filter(|operation| operation.verb == Verb::GetTree);
     let mut success: Vec<_> = trees.map(|operation| ops::get(operation.span().range())).collect();
-    check_trees(host, operations).await?;
+    check_answer(host, operations, outcome.as_deref().unwrap_or_default()).await?;
     success.extend(draft.writes());
     if !permission.failure.is_empty() {
         success.push(ops::nested(permission));
@@ -240,19 +241,57 @@ async fn attempt(host: &impl Host, operations: &[Operation]) -> Result<Option<Ou
     Ok(Some(evaluate(&mut Draft::new(&inputs), operations, trees, revision)))
 }
 
+/// A session has failed to acquire an entry. This makes sure that the upkeep releases it if its holder has ended.
+async fn ensure_upkeep(
+    host: &impl Host,
+    operations: &[Operation],
+    inputs: &Inputs,
+    compare: Vec<pb::Compare>,
+) -> Result<(), Error> {
+    let wanted = operations.iter().filter(|operation| operation.verb == Verb::Lock);
+    let holders: BTreeMap<_, _> = wanted
+        .filter_map(|one| Some((&one.key, inputs.entries.get(&one.key)?.session()?)))
+        .collect();
+    if holders.is_empty() {
+        return Ok(());
+    }
+    // After a restart, no node may have the state of this keyspace.
+    host.catch_up(0).await?;
+    // The upkeep only finds an entry by its lock, which is missing after a restore of the entry alone.
+    let lost = holders.into_iter().filter(|(key, _)| !inputs.locked.contains(*key));
+    let puts: Vec<_> = lost
+        .map(|(key, id)| ops::put(layout::lock(key), to_json(&Lock::Session(id.into())), None))
+        .collect();
+    if !puts.is_empty() {
+        host.txn(ops::txn(compare, puts)).await?;
+    }
+    Ok(())
+}
+
+/// The most that an entry adds to an answer. JSON escapes a byte of the key with up to six.
+fn answer_bytes(key: &[u8], value: &[u8]) -> usize {
+    256 + 6 * key.len() + value.len().div_ceil(3) * 4
+}
+
 /// Refuses a write whose answer would be too large, before it has an effect.
-async fn check_trees(host: &impl Host, operations: &[Operation]) -> Result<(), Error> {
-    let mut bytes = 0;
+async fn check_answer(
+    host: &impl Host,
+    operations: &[Operation],
+    results: &[Entry],
+) -> Result<(), Error> {
+    let max = host.limits().answer_bytes_max;
+    let take = |left: usize, bytes| {
+        left.checked_sub(bytes)
+            .ok_or_else(|| Error::over_limit("the size of the answer", "answer_bytes_max", max))
+    };
+    let mut left =
+        take(max, results.iter().map(|one| answer_bytes(one.key.as_bytes(), &one.value)).sum())?;
     for operation in operations.iter().filter(|operation| operation.verb == Verb::GetTree) {
         let read = read(host, operations, operation, Consistency::Linearizable);
         let response = host.txn(ops::txn(Vec::new(), vec![read])).await?;
         let stored = ops::found(response).next().unwrap_or_default();
         check_tree_len(host, operations, stored.len())?;
-        bytes += stored.iter().map(|one| one.key.len() + one.value.len()).sum::<usize>();
-        let max = host.limits().answer_bytes_max;
-        if bytes > max {
-            return Err(Error::over_limit("the size of the answer", "answer_bytes_max", max));
-        }
+        left = take(left, stored.iter().map(|one| answer_bytes(&one.key, &one.value)).sum())?;
     }
     Ok(())
 }
@@ -285,6 +324,9 @@ async fn read_inputs(
                 if let Ok(session) = Session::decode(id, &stored, host.limits()) {
                     inputs.sessions.insert(id.to_owned(), session);
                 }
+            }
+            Some(Stored::Lock(key)) if matches!(from_json(&stored.value), Ok(Lock::Session(_))) => {
+                inputs.locked.insert(key.to_owned());
             }
             Some(Stored::Lock(key)) if is_delayed(host, key, &stored).await? => {
                 inputs.delayed.insert(key.to_owned());

@@ -13,7 +13,7 @@ use proto::mvccpb::KeyValue;
 pub use self::views::{write_outcome, write_sessions};
 use crate::ops::{self, Span};
 use crate::records::{Meta, Record, Session};
-use crate::{Consistency, Directory, Error, Host, State, Topic, layout};
+use crate::{Consistency, Directory, Error, Host, State, Topic, kv, layout};
 
 /// The size of the names and numbers that an answer adds to each entry, session, node, instance or check.
 const ITEM_BYTES: usize = 256;
@@ -196,6 +196,9 @@ impl Query {
             index = index.max(host.state().index(&topic).min(revision));
             // A stale read does not wait for the state, so its index may lack a deletion.
             revision = revision.min(host.state().revision());
+        } else if entries.iter().filter_map(kv::Entry::decode).any(|entry| entry.holder.is_some()) {
+            // The client may wait for the release, which needs a node with the state.
+            let _the_entry_is_valid_anyway = host.catch_up(0).await;
         }
         let query = self.clone();
         Ok(Selection { revision, index, query, entries, sessions: Vec::new(), rows: Vec::new() })

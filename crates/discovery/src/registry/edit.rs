@@ -1,11 +1,13 @@
 //! Turns a change into a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 
+use super::foreign::Foreign;
 use super::{Action, Registration};
 use crate::ErrorKind::{NotFound, Rejected};
 use crate::ops::{self, Span};
@@ -43,6 +45,7 @@ pub(super) struct Edit<'a> {
     state: &'a State,
     node: &'a str,
     limits: &'a Limits,
+    foreign: &'a Foreign,
     /// `None` is a removal.
     records: BTreeMap<Bytes, Option<Record>>,
     /// The ids of the checks whose TTL begins again.
@@ -60,9 +63,22 @@ fn replace<T: PartialEq>(part: &mut T, mut new: T, indexes: fn(&mut T) -> &mut I
 }
 
 impl<'a> Edit<'a> {
-    pub(super) fn new(state: &'a State, node: &'a str, limits: &'a Limits) -> Self {
+    pub(super) fn new(
+        state: &'a State,
+        node: &'a str,
+        limits: &'a Limits,
+        foreign: &'a Foreign,
+    ) -> Self {
         let plan = Plan { is_last: true, ..Plan::default() };
-        Self { state, node, limits, records: BTreeMap::new(), restarted: BTreeSet::new(), plan }
+        Self {
+            state,
+            node,
+            limits,
+            foreign,
+            records: BTreeMap::new(),
+            restarted: BTreeSet::new(),
+            plan,
+        }
     }
 
     pub(super) fn plan(mut self, action: &Action) -> Result<Plan, Error> {
@@ -74,7 +90,7 @@ impl<'a> Edit<'a> {
                 self.remove(directory.instances_on(self.node).chain(own).map(|one| one.key()));
             }
             Action::RemoveInstance(id) => {
-                self.remove(directory.with_instance(self.node, id).map(|one| one.key()));
+                self.remove(self.with_instance(id).map(|one| one.key()));
             }
             Action::RemoveCheck(id) => drop(self.take_check(id)),
             Action::Heartbeat { check, status, output } => {
@@ -111,6 +127,14 @@ impl<'a> Edit<'a> {
         self.plan.is_last = keys.next().is_none();
     }
 
+    fn with_instance(&self, id: &str) -> impl Iterator<Item = &'a Arc<Record>> + use<'a> {
+        self.foreign.hide(self.state.directory().with_instance(self.node, id))
+    }
+
+    fn with_check(&self, id: &str) -> impl Iterator<Item = &'a Arc<Record>> + use<'a> {
+        self.foreign.hide(self.state.directory().with_check(self.node, id))
+    }
+
     /// The copy of the record with this key.
     fn copy(&mut self, key: Bytes) -> &mut Option<Record> {
         let directory = self.state.directory();
@@ -124,7 +148,7 @@ impl<'a> Edit<'a> {
             let implied = Record { node: Node::implied(self.node), ..Record::default() };
             return Some(self.copy(implied.key()).get_or_insert(implied));
         };
-        if let Some(stored) = self.state.directory().with_instance(self.node, id).next() {
+        if let Some(stored) = self.with_instance(id).next() {
             self.copy(stored.key());
         }
         let mut copies = self.records.values_mut().flatten();
@@ -134,7 +158,7 @@ impl<'a> Edit<'a> {
     /// Removes a check from whichever record has it.
     fn take_check(&mut self, id: &str) -> Option<Check> {
         // More than one duplicate needs etcd's API, and must not multiply the work.
-        for stored in self.state.directory().with_check(self.node, id).take(2) {
+        for stored in self.with_check(id).take(2) {
             self.copy(stored.key());
         }
         let mut taken = None;
@@ -184,10 +208,9 @@ impl<'a> Edit<'a> {
 
     /// An instance that gets another service moves to another key, together with its checks.
     fn set_instance(&mut self, service: &Service) -> &mut Record {
-        let directory = self.state.directory();
         let key = layout::instance(&service.name, self.node, &service.id);
         let mut record = Record::default();
-        for stored in directory.with_instance(self.node, &service.id).take(REMOVALS_MAX) {
+        for stored in self.with_instance(&service.id).take(REMOVALS_MAX) {
             self.records.insert(stored.key(), None);
             record = Record::clone(stored);
         }
@@ -204,10 +227,14 @@ impl<'a> Edit<'a> {
     ) -> Result<(), Error> {
         let old = self.take_check(&new.id);
         let result = match &old {
+            // The output of another request would mislead. Without one, the first result of the new request is written.
+            Some(old) if !sets_result && new.probe().is_some() && old.kind != new.kind => {
+                Check { output: String::new(), ..old.clone() }
+            }
             Some(old) if !sets_result => old.clone(),
             _ => new.clone(),
         };
-        new.set_result(result.status, &result.output, self.limits);
+        new.set_result(result.status, &result.output, self.limits.output_bytes_max);
         new.is_expired = result.is_expired;
         let mut check = old.unwrap_or_default();
         replace(&mut check, new, |one| &mut one.indexes);
@@ -220,12 +247,16 @@ impl<'a> Edit<'a> {
     }
 
     fn heartbeat(&mut self, id: &str, status: Status, output: &str) -> Result<(), Error> {
-        let no_ttl = || Rejected.because(format!("CheckID {id:?} does not have associated TTL"));
-        let limits = self.limits;
-        let stored = self.state.directory().with_check(self.node, id).next().ok_or_else(no_ttl)?;
+        let node = self.node;
+        // Clients register again if the text ends like this.
+        let no_ttl = || {
+            Rejected.because(format!("on node {node} (?node= selects another), CheckID {id:?} does not have associated TTL"))
+        };
+        let bytes_max = self.state.output_bytes_max();
+        let stored = self.with_check(id).next().ok_or_else(no_ttl)?;
         let mut checks = self.copy(stored.key()).iter_mut().flat_map(|record| &mut record.checks);
         let check = checks.find(|check| check.id == id && matches!(check.kind, CheckKind::Ttl(_)));
-        check.ok_or_else(no_ttl)?.set_result(status, output, limits);
+        check.ok_or_else(no_ttl)?.set_result(status, output, bytes_max);
         self.restarted.insert(id.to_owned());
         Ok(())
     }

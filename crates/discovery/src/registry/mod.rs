@@ -7,11 +7,13 @@
 //! registrations with one id and different services both succeed. The next change of this id removes the duplicate.
 
 mod edit;
+mod foreign;
 
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 
 use self::edit::{Edit, Heartbeat, Plan};
+use self::foreign::Foreign;
 use crate::host::ATTEMPTS_MAX;
 use crate::ops::{self, Span};
 use crate::records::{Check, Node, Service, Status};
@@ -80,9 +82,11 @@ pub async fn change(host: &impl Host, change: &Change) -> Result<(), Error> {
     // Errors tell what exists on the node, so the caller is checked first.
     let node = Span::key(layout::node(&change.node));
     host.catch_up(authorize(host, vec![node], Consistency::Linearizable).await?).await?;
+    let foreign = Foreign::find(host, change).await?;
     let mut conflicts = 0;
     while conflicts < ATTEMPTS_MAX {
-        let plan = Edit::new(&host.state(), &change.node, host.limits()).plan(&change.action)?;
+        let plan =
+            Edit::new(&host.state(), &change.node, host.limits(), &foreign).plan(&change.action)?;
         let is_last = plan.is_last;
         if !execute(host, plan).await? {
             conflicts += 1;

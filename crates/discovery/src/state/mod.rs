@@ -27,7 +27,16 @@ use self::pairs::Pairs;
 use crate::checker::Seat;
 use crate::layout::{self, Stored};
 use crate::records::{Check, Lock, Record, Session, Status, from_json};
-use crate::{Error, Limits, duration, ops, sessions};
+use crate::{Error, Limits, duration, json, ops, sessions};
+
+/// The memory of a key in all maps, apart from the copies of its bytes.
+const KEY_BYTES: usize = 512;
+
+/// What each tag counts in addition. DNS sorts all tags of a service at once, so this also bounds its time and its cache.
+const TAG_BYTES: usize = 256;
+
+/// A full keyspace still accepts results, but keeps only this much of their outputs.
+const SHORT_OUTPUT_BYTES: usize = 128;
 
 /// A lock, and what this state knows about it.
 #[derive(Clone, Debug)]
@@ -79,14 +88,14 @@ fn dependency(node: &str, check: &str) -> String {
     format!("{}/{check}", node.to_ascii_lowercase())
 }
 
-/// An estimate of the memory for a key in all maps. Each text and each object of the JSON is an allocation.
-fn memory_of(stored: &KeyValue) -> usize {
-    let cost = |byte: &u8| match byte {
-        b'"' => 24,
+/// An estimate of the memory for a valid value. Each text and each object is an allocation.
+fn memory_of(json: &[u8]) -> usize {
+    let cost = |byte| match byte {
+        b'"' => 48,
         b'{' => 128,
-        _ => 2,
+        _ => 0,
     };
-    512 + 4 * stored.key.len() + stored.value.iter().map(cost).sum::<usize>()
+    2 * json.len() + json::structure(json).map(cost).sum::<usize>()
 }
 
 impl State {
@@ -235,6 +244,12 @@ impl State {
         Err(Error::over_limit(what, "state_bytes_max", max).exhausted())
     }
 
+    /// The length at which a new output is cut off.
+    pub(crate) fn output_bytes_max(&self) -> usize {
+        let max = self.limits.output_bytes_max;
+        if self.bytes < self.limits.state_bytes_max { max } else { max.min(SHORT_OUTPUT_BYTES) }
+    }
+
     /// When an instance will have been critical for too long.
     pub(crate) fn deregistration_time(&self, key: &Bytes, record: &Record) -> Option<Duration> {
         let least = duration::of_seconds(self.limits.deregister_s_min);
@@ -262,6 +277,9 @@ impl State {
             Stored::Record => {
                 let key = owned_key();
                 let record = self.admit(&key, new, |stored| Record::decode(stored, &limits));
+                if let Some(service) = record.as_ref().and_then(|record| record.service.as_ref()) {
+                    self.count(&key, TAG_BYTES * service.tags.len());
+                }
                 self.change_record(now, &key, record.map(Arc::new), affected);
             }
             Stored::Heartbeat { record } => {
@@ -298,16 +316,22 @@ impl State {
         self.bytes -= self.sizes.remove(key).unwrap_or(0);
         self.invalid.remove(key);
         let stored = new?;
-        let bytes = memory_of(stored);
-        self.sizes.insert(key.clone(), bytes);
-        self.bytes += bytes;
+        self.count(key, KEY_BYTES + 4 * key.len());
         match decode(stored) {
-            Ok(value) => Some(value),
+            Ok(value) => {
+                self.count(key, memory_of(&stored.value));
+                Some(value)
+            }
             Err(error) => {
                 self.invalid.insert(key.clone(), error);
                 None
             }
         }
+    }
+
+    fn count(&mut self, key: &Bytes, bytes: usize) {
+        *self.sizes.entry(key.clone()).or_default() += bytes;
+        self.bytes += bytes;
     }
 
     fn change_entry(

@@ -73,9 +73,10 @@ pub(super) fn txn(body: &[u8], limits: &Limits) -> Result<Call, Error> {
     let mut refusals = Vec::new();
     for (position, item) in items.into_iter().enumerate() {
         let mut outer = Fields::of(item)?;
-        let (Some(mut fields), true) = (outer.object("kv")?, outer.is_unused()) else {
+        let mut fields = outer.object("kv")?.unwrap_or_default();
+        if !outer.is_unused() {
             return Err(Error::unsupported("other operations than KV in a transaction"));
-        };
+        }
         let name: String = fields.take("verb")?;
         let verb = serde_json::from_value(name.as_str().into()).ok();
         let operation = Operation {

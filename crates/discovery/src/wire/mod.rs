@@ -16,7 +16,7 @@ use crate::kv::{Operation, Refusal, Verb};
 use crate::query::{Query, QueryKind};
 use crate::records::{Session, Status, check_name};
 use crate::registry::{Action, Change, Registration};
-use crate::{Consistency, Error, Limits, duration, sessions};
+use crate::{Consistency, Error, Limits, duration, json, sessions};
 
 /// How long a blocking query waits if it names no time.
 const WAIT: Duration = Duration::from_secs(300);
@@ -109,8 +109,9 @@ pub fn body_bytes_max(limits: &Limits) -> usize {
 pub fn parse(raw: RawRequest<'_>, limits: &Limits) -> Result<Request, Error> {
     let path = percent_decode_str(raw.path).decode_utf8();
     let path = path.map_err(|_| Invalid.because("the path is not UTF-8"))?;
-    let outside =
-        || NotFound.because("This port of Quorate serves the API for Consul's clients below /v1/");
+    let outside = || {
+        NotFound.because("This port of Quorate serves the API for Consul's clients below /v1/. The console is at /console/ on the port for clients of etcd")
+    };
     let path = path.strip_prefix("/v1/").ok_or_else(outside)?;
     let options = Options::parse(raw.query, limits)?;
     let datacenter = options.text("dc");
@@ -162,6 +163,7 @@ impl Parser<'_> {
         if group == "kv" {
             return self.kv(rest);
         }
+        json::check_structure(self.raw.body, self.limits)?;
         let (name, subject) = split(rest);
         let (method, call) = match self.read(group, name, subject).transpose() {
             Some(call) => ("GET", Some(call)),

@@ -140,3 +140,41 @@ fn a_full_keyspace_refuses_additions_but_its_instances_go_on() {
         call(world, line);
     }
 }
+
+#[test]
+fn neither_outputs_nor_invalid_values_multiply_the_memory() {
+    let state_bytes_max = 40_000;
+    let world = &World::new(Limits { state_bytes_max, ..Limits::default() });
+    let checks = ["{'TTL':'1h'}"; 30].join(",");
+    call(world, &format!("PUT agent/service/register {{'Name':'s','Checks':[{checks}]}}"));
+    let braces = "{".repeat(100_000);
+    put(world, "/consul/nodes/n", &braces);
+    for number in 1..=30 {
+        call(world, &format!("PUT agent/check/pass/service:s:{number}?note={}", &braces[..4096]));
+    }
+    assert!(world.states[0].borrow().bytes() < 2 * state_bytes_max);
+}
+
+#[test]
+fn an_entry_whose_lock_is_lost_is_released_for_the_next_session() {
+    let world = &World::new(Limits::default());
+    call(world, &format!("PUT kv/a?acquire={}", call(world, "PUT session/create {'LockDelay':0}")));
+    let host = world.host(0, Author::Client);
+    complete(host.txn(ops::txn(Vec::new(), vec![ops::delete(Span::prefix("/consul/sessions/"))])))
+        .unwrap();
+    let acquire =
+        format!("PUT kv/a?acquire={}", complete(host.call("PUT session/create")).unwrap());
+    assert_eq!([call(world, &acquire), call(world, &acquire)], ["false", "true"]);
+}
+
+#[test]
+fn a_transaction_whose_answer_would_be_too_large_has_no_effect() {
+    let world = &World::new(Limits { answer_bytes_max: 10_000, ..Limits::default() });
+    put(world, "/consul/kv/a", &"v".repeat(9000));
+    for verb in ["get", "get-tree"] {
+        let line = "PUT txn [{'KV':{'Verb':'set','Key':'b'}},{'KV':{'Verb':'%','Key':'a'}}]"
+            .replace('%', verb);
+        assert_eq!(try_call(world, &line).unwrap_err().kind, ErrorKind::TooLarge);
+    }
+    assert_eq!(world.revision(), 2);
+}

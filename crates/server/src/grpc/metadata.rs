@@ -72,6 +72,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     JSON_KEYSPACE,
     consul::REQUEST_HEADER,
 ];
+const _: () = assert!(KNOWN_HEADERS.len() <= http2::KNOWN_HEADERS_MAX);
 const CONTENT_TYPE: usize = 0;
 const TIMEOUT: usize = 1;
 const ENCODING: usize = 2;

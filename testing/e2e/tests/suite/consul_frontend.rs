@@ -242,7 +242,11 @@ fn other_nodes_end_what_a_killed_node_has_begun_and_stale_reads_need_no_quorum()
         })?;
         until(&mut other, "health/checks/web", |checks| checks[0]["Output"] == "TTL expired")?;
 
+        let mut holder = site.client(1);
+        block(&mut holder, "kv/lock?consistent")?;
+        wait_for_waiters(&site, 1, 1)?;
         site.cluster.servers[2].kill()?;
+        refused(holder.receive(), 500, "")?;
         wait_for("the answer shows its age", TIMEOUT, || {
             let answer = other.get("catalog/services?stale").ok()?;
             (answer.json == json!({"web": []}) && answer.headers["x-consul-knownleader"] == "false")
@@ -297,5 +301,39 @@ fn an_invalid_record_shows_in_the_status_the_metrics_and_the_log() {
         })?;
         site.run("del /consul/nodes/n")?;
         wait_for("its end", TIMEOUT, || (metric(&site, 0, "invalid_keys")? == 0).then_some(()))
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn another_service_cannot_take_over_the_ids_of_an_instance() {
+    check((|| {
+        let mut site = Site::start(1, &[])?;
+        site.enable_users()?;
+        let own = [
+            "read /consul/nodes/",
+            "readwrite /consul/services/db/",
+            "readwrite /consul/sessions/",
+        ];
+        let mut db = site.client(0).with_token(&site.add_user("db", &own)?);
+        let instance = json!({"Name": "db", "Check": {"TTL": "1h", "Status": "passing"}});
+        db.write(REGISTER, &instance)?;
+        session(&mut db, &json!({"Checks": ["service:db"]}))?;
+        let forged = json!({
+            "Node": {"Name": "127.0.0.1"},
+            "Service": {"ID": "db", "Name": "aaa"},
+            "Checks": [{"ID": "service:db", "Status": "passing"}],
+        });
+        let put = format!("--user={ROOT_TOKEN} put /consul/services/aaa/127.0.0.1/db");
+        shell::output(shell::command(&site.cluster.endpoints(), &put)?.arg(forged.to_string()))?;
+
+        db.write(REGISTER, &instance)?;
+        db.write("agent/check/fail/service:db", "")?;
+        until(&mut db, "session/list", |all| *all == json!([]))?;
+        db.write("agent/service/deregister/db", "")?;
+        ensure!(
+            site.client(0).with_token(ROOT_TOKEN).read("catalog/services")? == json!({"aaa": []})
+        );
+        Ok(())
     })());
 }

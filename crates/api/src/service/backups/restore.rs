@@ -204,6 +204,7 @@ impl Restore {
         let mut change = self.change(name, &resolved)?;
         if name != old_name {
             change.settings.port = None;
+            change.settings.publish_dns = None;
         }
 
         let replaces_again =

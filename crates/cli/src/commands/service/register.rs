@@ -115,6 +115,11 @@ impl RegisterArgs {
     /// If the options are invalid, or a request fails.
     pub(crate) async fn register(&self, client: &Client) -> Result<ShownInstance> {
         let change = self.change()?;
+        if !self.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
+            eprintln!(
+                "Warning: only a name of letters, digits, - and _ can be resolved as NAME.service.consul"
+            );
+        }
         let key = layout::instance(&self.name, self.node(), &self.id());
         let host = RemoteHost::of_instance(client, &self.name, self.node(), &self.id()).await?;
         if host.state().directory().record(&key).is_none() {

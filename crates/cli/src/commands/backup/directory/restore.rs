@@ -104,6 +104,7 @@ impl DirectoryRestore<'_> {
         if let Some(name) = &self.args.new_name {
             entry.name.clone_from(name);
             entry.settings.port = None;
+            entry.settings.publish_dns = None;
         }
     }
 
