@@ -299,6 +299,12 @@ mod tests {
         "possible issuers in a chain",
         "names times name constraints",
         "warnings about expiring certificates",
+        // These need the port for DNS, which knows no tenants, and which this harness does not open.
+        "dns_cache_bytes",
+        "dns_udp_bytes_max",
+        "dns_private_bytes_per_s",
+        "dns_public_bytes_per_s",
+        "dns_connections_max",
         // This needs a source. The tests of the crate `migration` have one.
         "a token that a node passes on",
         // These need a forged snapshot. The fuzzer and the tests of restores have them.
