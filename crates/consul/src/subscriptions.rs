@@ -63,9 +63,9 @@ impl Subscriptions {
         }
     }
 
-    /// The mirror has ended, so nothing is known to be unchanged.
+    /// The mirror has ended, so nothing is known to be unchanged. Stale readers may subscribe again, and then wait for the next call.
     pub(crate) fn end(&self) {
-        for subscription in self.0.borrow().values() {
+        for subscription in self.0.take().values() {
             notify(subscription, i64::MAX);
         }
     }
@@ -92,13 +92,29 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.all.0.borrow_mut().remove(&self.topic);
+        let mut all = self.all.0.borrow_mut();
+        // After an end, the topic may have a new subscription.
+        if all.get(&self.topic).is_some_and(|listed| listed.strong_count() == 0) {
+            all.remove(&self.topic);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reader_of_an_ended_mirror_can_wait_again() {
+        let all = Subscriptions::default();
+        let old = all.subscribe(Topic::Nodes, 1);
+        all.end();
+        let new = all.subscribe(Topic::Nodes, 1);
+        assert!(old.has_changed_after(1) && !new.has_changed_after(1));
+        drop(old);
+        all.end();
+        assert!(new.has_changed_after(1));
+    }
 
     #[test]
     fn a_key_reaches_exactly_its_prefixes_among_any_subscriptions() {
