@@ -29,7 +29,7 @@ const SMALL_WORK_BYTES: usize = 8 << 10;
 const LARGE_WORK_BYTES: usize = 2 << 20;
 
 /// A larger answer waits for its memory. Otherwise thousands of readers that wake together would lose their connections.
-const UNRESERVED_BYTES_MAX: usize = 64 << 10;
+pub(crate) const UNRESERVED_BYTES_MAX: usize = 64 << 10;
 
 /// The memory of a cached answer and its subscription, without the body and the query.
 const ANSWER_BYTES: usize = 640;
@@ -198,6 +198,10 @@ impl Answers {
 }
 
 async fn new_answer(caller: &Caller<'_>, client: &Client, query: &Query) -> Result<Answer, Error> {
+    let _turn = match query.kind {
+        QueryKind::Entries => Some(caller.datacenter()?.large_reads.acquire().await),
+        _ => None,
+    };
     let selection = query.read(caller, caller.consistency).await?;
     let mut answer = Answer { index: selection.index, revision: selection.revision, body: None };
     if !selection.is_missing() {
@@ -254,8 +258,10 @@ pub(crate) async fn encode(
 ) -> Result<Bytes, Error> {
     caller.consul.metrics.encoded_answers.inc();
     let max = caller.limits().answer_bytes_max;
+    // A buffer that grows would leave all its smaller sizes with the allocator. Values are a third larger in base64.
+    let capacity = max.min(work_bytes / 3 * 4);
     let work = move || {
-        let mut out = Bounded { bytes: Vec::new(), max };
+        let mut out = Bounded { bytes: Vec::with_capacity(capacity), max };
         write(&mut out)
             .map_err(|_| Error::over_limit("the size of the answer", "answer_bytes_max", max))?;
         Ok(Bytes::from(out.bytes.into_boxed_slice()))

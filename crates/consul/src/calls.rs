@@ -1,5 +1,6 @@
 //! Serves a request of the HTTP API: finds its keyspace and its user, runs its call, and builds the response.
 
+use std::io::Write;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use discovery::query::{self, Query, QueryKind};
 use discovery::records::{Node, Session};
 use discovery::registry::{self, Change};
 use discovery::wire::{self, Call, RawRequest, ReadOptions};
-use discovery::{Consistency, Error, ErrorKind, Host as _, Topic, sessions};
+use discovery::{Consistency, Error, ErrorKind, Host as _, Topic, authorize, sessions};
 use http::header::{
     AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, X_CONTENT_TYPE_OPTIONS,
 };
@@ -336,11 +337,17 @@ async fn transact(
     options: ReadOptions,
 ) -> Result<Response<Bytes>, Error> {
     let is_read = operations.iter().all(|operation| !operation.verb.is_write());
+    let mut _turn = None;
     let outcome = if refusals.is_empty() {
         if is_read && !operations.is_empty() {
             choose_consistency(caller, options);
         }
-        kv::transact(caller, operations, caller.consistency).await?
+        if let Some(span) = kv::large_read(operations) {
+            // A stranger must neither open the keyspace nor take its turns.
+            authorize(&*caller, vec![span], caller.consistency).await?;
+            _turn = Some(caller.datacenter()?.large_reads.acquire().await);
+        }
+        kv::transact(&*caller, operations, caller.consistency).await?
     } else {
         Err(refusals)
     };
@@ -349,11 +356,20 @@ async fn transact(
     let index = entries().filter_map(|entry| entry.indexes.modify).max().unwrap_or(1);
     let work_bytes: usize =
         entries().map(|entry| size_of_val(entry) + entry.key.len() + entry.value.len()).sum();
-    // No other reader shares this answer, so its buffer counts from the start.
-    let _charge = client.account.charge(2 * work_bytes);
-    let body = answers::encode(caller, client, work_bytes, move |out| {
-        query::write_outcome(&outcome, is_read, out)
-    });
+    let body = async {
+        let write = move |out: &mut dyn Write| query::write_outcome(&outcome, is_read, out);
+        let body = answers::encode(caller, client, work_bytes, write).await?;
+        if body.len() <= answers::UNRESERVED_BYTES_MAX {
+            return Ok(body);
+        }
+        let _charge = client.account.charge(body.len());
+        caller
+            .consul
+            .api
+            .reserve_response(&client.account, body)
+            .await
+            .map_err(|failure| error_of(&failure))
+    };
     let is_committed = !is_read && status == StatusCode::OK;
     let body = body.await.map_err(|error| {
         if is_committed { error.after("the transaction has committed") } else { error }

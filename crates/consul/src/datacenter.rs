@@ -13,7 +13,7 @@ use discovery::ops::Span;
 use discovery::upkeep::Upkeep;
 use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
 use node::{Problem, ProblemKind};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::Consul;
@@ -39,6 +39,9 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter trouble, such as an election, is not a problem for the status.
 const PROBLEM_AGE_MIN: Duration = Duration::from_secs(3);
 
+/// The size of a read is unknown before, and its values stay in memory while they are encoded. So only this many run at once.
+const LARGE_READS_MAX: usize = 2;
+
 struct Report {
     since: Instant,
     text: String,
@@ -63,6 +66,8 @@ pub(crate) struct Datacenter {
     pub(crate) waiters: Cell<usize>,
     /// The lease with which this node runs the checks. It outlives the mirror, which ends when the node drains.
     pub(crate) checker_lease: Cell<Option<i64>>,
+    /// For reads of many values, until their answers are encoded.
+    pub(crate) large_reads: Semaphore,
     /// For the encoding of answers.
     pub(crate) pace: Pace,
     /// Writes take turns after a conflict. Otherwise n writers of one key would need n² attempts.
@@ -83,6 +88,7 @@ impl Datacenter {
             unconfirmed: Notify::new(),
             waiters: Cell::new(0),
             checker_lease: Cell::new(None),
+            large_reads: Semaphore::new(LARGE_READS_MAX),
             pace: Pace::default(),
             contended_writes: Arc::default(),
         }

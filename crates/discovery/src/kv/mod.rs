@@ -100,6 +100,14 @@ pub enum Refusal {
 /// The entries that the operations of a transaction return, or the positions and reasons of those that have prevented it.
 pub type Outcome = Result<Vec<Entry>, Vec<(usize, Refusal)>>;
 
+/// If a transaction may return more than a few values, some of the keys that it reads.
+#[must_use]
+pub fn large_read(operations: &[Operation]) -> Option<Span> {
+    const FEW: usize = 4;
+    let with = |verb| operations.iter().filter(move |operation| operation.verb == verb);
+    with(Verb::GetTree).chain(with(Verb::Get).skip(FEW)).next().map(Operation::span)
+}
+
 /// Executes one write. Returns whether its condition has held.
 ///
 /// # Errors
