@@ -338,6 +338,8 @@ impl Frontend {
         let is_consul = purpose == Purpose::Consul;
         let buffer_bytes = if is_consul { CONSUL_BUFFER_BYTES } else { HTTP1_BUFFER_BYTES };
         builder.max_buf_size(buffer_bytes);
+        // Otherwise hyper copies each body into a buffer that it never shrinks, and for which the client is not charged.
+        builder.writev(true);
         // Scripts look for `X-Consul-Index` in this spelling.
         builder.title_case_headers(is_consul);
         let _charge = client.account.charge(2 * buffer_bytes);
@@ -540,6 +542,18 @@ impl AsyncWrite for PrefixedSocket {
         bytes: &[u8],
     ) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[std::io::IoSlice<'_>],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
     }
 
     fn poll_flush(

@@ -28,10 +28,13 @@ fn session(client: &mut Client, settings: &Value) -> Result<String> {
 }
 
 fn metric(site: &Site, node: usize, name: &str) -> Option<usize> {
+    node_metric(site, node, &format!("discovery_{name}"))
+}
+
+fn node_metric(site: &Site, node: usize, name: &str) -> Option<usize> {
     let page =
         http_get(site.cluster.servers[node].settings.client_port, "/metrics", TIMEOUT).ok()?;
-    page.lines()
-        .find_map(|line| line.strip_prefix(&format!("quorate_discovery_{name} "))?.parse().ok())
+    page.lines().find_map(|line| line.strip_prefix(&format!("quorate_{name} "))?.parse().ok())
 }
 
 /// Sends a query that blocks on the current result. `path` must have a query string.
@@ -335,5 +338,26 @@ fn another_service_cannot_take_over_the_ids_of_an_instance() {
             site.client(0).with_token(ROOT_TOKEN).read("catalog/services")? == json!({"aaa": []})
         );
         Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn an_answer_counts_for_its_client_until_it_is_read() {
+    check((|| {
+        let site = Site::start(1, &[])?;
+        let mut client = site.client(0);
+        for number in 0..40 {
+            client.write(&format!("kv/{number}"), "v".repeat(500_000))?;
+        }
+        client.send("GET", "kv/?recurse", b"")?;
+        let is_answered =
+            || metric(&site, 0, r#"requests_total{code="200"}"#).filter(|count| *count == 41);
+        wait_for("the answer", TIMEOUT, is_answered)?;
+        // One thread serves both connections, so it has begun to send before it answers this.
+        site.client(0).read("agent/self")?;
+        let charged = node_metric(&site, 0, "client_memory_bytes");
+        ensure!(charged > Some(20_000_000), "{charged:?}");
+        client.receive()?.success().map(drop)
     })());
 }
