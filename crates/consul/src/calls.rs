@@ -319,7 +319,7 @@ async fn read(
     let answer = caller.consul.answers.read(caller, client, query, options).await?;
     let mut response = match (answer.body, &query.kind) {
         (None, QueryKind::AgentService(id)) => {
-            return Err(ErrorKind::NotFound.because(format!("unknown service ID: {id}")));
+            with_status(text_response(format!("unknown service ID: {id}")), StatusCode::NOT_FOUND)
         }
         (None, _) => with_status(Response::default(), StatusCode::NOT_FOUND),
         (Some(value), QueryKind::RawValue) => text_response(value),
