@@ -17,7 +17,10 @@ pub(super) fn normalize(path: &str, answer: &Answer, sessions: &[String]) -> Val
     for (number, id) in sessions.iter().enumerate() {
         text = text.replace(id, &format!("session {number}"));
     }
-    if !matches!(answer.status, 200 | 409) && (answer.status != 404 || answer.index.is_none()) {
+    // Reads of `agent/` have an index only in Quorate.
+    let is_missing_key =
+        answer.status == 404 && answer.index.is_some() && !path.starts_with("agent/");
+    if !matches!(answer.status, 200 | 409) && !is_missing_key {
         return json!({"status": answer.status, "error": matched_texts(&text)});
     }
     let mut body = serde_json::from_str(&text).unwrap_or(Value::String(text));
