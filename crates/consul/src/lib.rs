@@ -12,7 +12,7 @@
 //!                                               DNS, checks, upkeep
 //! ```
 //!
-//! - `calls` serves a request. `caller` makes the calls of its user, whom `tokens` logs in.
+//! - `calls` serves a request. `caller` calls the keyspace as the user of that request. `tokens` caches the logins.
 //! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
 //! - `dns` answers from the mirrors of published keyspaces, without a login.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
