@@ -93,6 +93,10 @@ methods! {
     }
     /// Commit times. Only Quorate has this service.
     times = "quoratepb.Times" { REVISION_AT = "RevisionAt", COMMIT_TIMES = "CommitTimes", }
+    /// Guarded prefixes. Only Quorate has this service.
+    guards = "quoratepb.Guards" {
+        ADD = "GuardAdd", REMOVE = "GuardRemove", LIST = "GuardList", CHECK = "FencingTokenCheck",
+    }
     /// What the console shows. Only Quorate has this service.
     monitor = "quoratepb.Monitor" {
         OVERVIEW = "Overview", RANGE_SEARCH = "RangeSearch", PREVIEW = "Preview",

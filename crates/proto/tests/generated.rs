@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "clients.proto",
     "cluster.proto",
     "election.proto",
+    "guards.proto",
     "header.proto",
     "health.proto",
     "keyspaces.proto",

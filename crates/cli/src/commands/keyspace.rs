@@ -196,6 +196,7 @@ impl SettingArgs {
             has_high_priority: None,
             publish_dns: self.publish_dns,
             check_networks: self.check_networks.clone(),
+            commit_wait: None,
         }
     }
 }

@@ -511,6 +511,9 @@ pub struct KeyspaceSettings {
     /// The networks or addresses that the health checks of its services may reach, separated by commas. At most 2 KiB. Empty: none.
     #[prost(string, optional, tag = "8")]
     pub check_networks: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether a write becomes visible only after its commit time. This orders the writes of all keyspaces with this setting.
+    #[prost(bool, optional, tag = "9")]
+    pub commit_wait: ::core::option::Option<bool>,
 }
 /// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1135,6 +1138,22 @@ pub struct Node {
     /// Its shards, in order. Empty if it has not reported. Of n shards, number (k - 1) mod n has the keyspace with the id k.
     #[prost(message, repeated, tag = "17")]
     pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+    /// What it knows about its wall clock. Absent if it has not reported.
+    #[prost(message, optional, tag = "18")]
+    pub clock: ::core::option::Option<NodeClock>,
+}
+/// The wall clock of a node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeClock {
+    /// The bound for its distance from the true time, in microseconds. Absent: the node knows none.
+    #[prost(uint64, optional, tag = "1")]
+    pub error_us: ::core::option::Option<u64>,
+    /// Whether an operator has declared this bound. Otherwise it comes from the kernel.
+    #[prost(bool, tag = "2")]
+    pub is_declared: bool,
+    /// Whether the clocks of its peers contradict the bound. The node then serves no keyspace with commit-wait.
+    #[prost(bool, tag = "3")]
+    pub is_refuted: bool,
 }
 /// The load of one core thread of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1736,6 +1755,62 @@ impl ClientOrder {
             _ => None,
         }
     }
+}
+/// A write to a key with the prefix needs the current fencing token of the lock. Adding the same guard again changes nothing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Guard {
+    /// Not empty. It may overlap neither the prefix of another guard, nor the keys of the lock of any guard.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The name of a lock or an election. Its keys begin with the name and a slash.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub lock: ::prost::bytes::Bytes,
+}
+/// Removes a guard. Fails with NOT_FOUND if there is none.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuardRemoveRequest {
+    /// The whole prefix of the guard.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// Lists the guards.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuardListRequest {}
+/// The guards of a keyspace after a call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuardsResponse {
+    /// The usual header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// All of them, in the order of their prefixes.
+    #[prost(message, repeated, tag = "2")]
+    pub guards: ::prost::alloc::vec::Vec<Guard>,
+}
+/// Asks whether a fencing token is current. This is a linearizable read of the lock's keys, and needs that permission. The lock needs no guard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FencingTokenCheckRequest {
+    /// The name of a lock or an election.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub lock: ::prost::bytes::Bytes,
+    /// The create revision of the key with which a client has acquired it.
+    #[prost(int64, tag = "2")]
+    pub token: i64,
+}
+/// The state of the lock at the revision of the header.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FencingTokenCheckResponse {
+    /// The usual header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// Whether the token is that of the holder.
+    #[prost(bool, tag = "2")]
+    pub is_current: bool,
+    /// The token of the holder. 0: the lock is free.
+    #[prost(int64, tag = "3")]
+    pub current_token: i64,
+    /// The key of the holder. Empty: the lock is free.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub holder_key: ::prost::bytes::Bytes,
 }
 /// Asks for the state of the cluster. Needs a cluster administrator.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

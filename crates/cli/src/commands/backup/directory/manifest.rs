@@ -205,6 +205,7 @@ impl Entry {
             has_high_priority: None,
             publish_dns: changed(wanted.publish_dns, present.publish_dns),
             check_networks: changed(wanted.check_networks.clone(), present.check_networks),
+            commit_wait: changed(wanted.commit_wait, present.commit_wait),
         };
         update.settings = changed(Some(settings), Some(pb::KeyspaceSettings::default()));
         let rules = keyspace.rules.clone().unwrap_or_default();
