@@ -1,6 +1,6 @@
 //! The audit log: who has made which administrative call, and with which result.
 //!
-//! It covers logins, changes of users, roles, members, keyspaces and alarms, compactions, snapshots, defragmentation, and transfers
+//! It covers logins, changes of users, roles, guards, members, keyspaces and alarms, compactions, snapshots, defragmentation, and transfers
 //! of leadership. It also covers refused calls. It never contains passwords, hashes, tokens or values.
 
 use std::fmt::Debug;
@@ -96,6 +96,8 @@ pub(crate) fn arguments(request: &Request) -> Option<Value> {
         Request::RoleRevokePermission(r) => {
             json!({ "role": short(&r.role), "key": key(&r.key), "range_end": key(&r.range_end) })
         }
+        Request::GuardAdd(r) => json!({ "prefix": key(&r.prefix), "lock": key(&r.lock) }),
+        Request::GuardRemove(r) => json!({ "prefix": key(&r.prefix) }),
         _ => return None,
     })
 }

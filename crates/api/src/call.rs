@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use etcd::guards::FencingTokens;
 use node::Lane;
 use proto::method::{
-    auth, backups, clients, cluster, election, health, keyspaces, kv, lease, lock, maintenance,
-    monitor, nodes, peer, peer_clients, peer_monitor, peer_sources, sources, times, watch,
+    auth, backups, clients, cluster, election, guards, health, keyspaces, kv, lease, lock,
+    maintenance, monitor, nodes, peer, peer_clients, peer_monitor, peer_sources, sources, times,
+    watch,
 };
 
 use crate::failure::Failure;
@@ -39,6 +41,8 @@ pub struct CallOptions {
     pub staleness_max: Option<Duration>,
     /// A read without a revision shows this time, and such a watch begins after it. Milliseconds since 1970.
     pub time_ms: Option<u64>,
+    /// With which the call may write guarded keys.
+    pub fencing_tokens: FencingTokens,
 }
 
 /// The type of a method: whether each side sends one message or a stream.
@@ -212,6 +216,10 @@ calls! {
     RenewalList = clients::RENEWALS, Unary;
     RevisionAt = times::REVISION_AT, Unary;
     CommitTimes = times::COMMIT_TIMES, Unary;
+    GuardAdd = guards::ADD, Unary;
+    GuardRemove = guards::REMOVE, Unary;
+    GuardList = guards::LIST, Unary;
+    FencingTokenCheck = guards::CHECK, Unary;
     HealthCheck = health::CHECK, Unary;
     HealthWatch = health::WATCH, ServerStream;
 }
@@ -262,6 +270,10 @@ impl Call {
                 self,
                 Call::Activity | Call::PrefixList | Call::RevisionAt | Call::CommitTimes
             )
+            || matches!(
+                self,
+                Call::GuardAdd | Call::GuardRemove | Call::GuardList | Call::FencingTokenCheck
+            )
     }
 
     /// Whether this call shows an administrator the clients of all keyspaces, and a tenant its own.
@@ -306,7 +318,7 @@ impl Call {
             LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
         ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
             || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples | PeerPort)
-            || matches!(self, RevisionAt | CommitTimes)
+            || matches!(self, RevisionAt | CommitTimes | GuardList | FencingTokenCheck)
             || matches!(self, PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals)
             || self.describes_clients()
     }

@@ -33,6 +33,11 @@ impl Failure {
         self.is(etcd::Error::NoReplica)
     }
 
+    /// Whether a guard has refused a write.
+    pub fn is_fenced(&self) -> bool {
+        self.message.starts_with(&etcd::Error::Fenced(String::new()).to_string())
+    }
+
     /// The failure with which a node tells another that it does not serve a call.
     pub(crate) fn of_refusal(refusal: Refusal) -> Failure {
         match refusal {

@@ -45,6 +45,7 @@ const REFUSED_WATCHES: &str = "Watches that were refused by --max-keyspace-watch
 const OVERSIZED_WATCHES: &str =
     "Watches that were cancelled because the events of one revision exceeded a response";
 const RATE_LIMITED: &str = "Calls that the rate limit of their keyspace has delayed or refused";
+const FENCED_WRITES: &str = "Writes that a guard has refused";
 const SLOW_READ_INDEXES: &str = "Requests for a read index that took more than 500 ms";
 const FAILED_READ_INDEXES: &str = "Requests for a read index that have failed";
 const STALE_READS_LOCAL: &str = "Reads with quorate-max-staleness that did not wait for the leader";
@@ -137,6 +138,7 @@ pub struct Metrics {
     pub(crate) sent_bytes: Counter,
     pub(crate) slow_requests: Counter,
     pub(crate) rate_limited_calls: Counter,
+    pub(crate) fenced_writes: Counter,
     pub(crate) slow_read_indexes: Counter,
     pub(crate) failed_read_indexes: Counter,
     pub(crate) forwarded_calls: Counter,
@@ -217,6 +219,7 @@ impl Metrics {
             refused_watches: counter(r, "quorate_server_refused_watches", REFUSED_WATCHES),
             oversized_watches: counter(r, "quorate_server_oversized_watches", OVERSIZED_WATCHES),
             rate_limited_calls: counter(r, "quorate_server_rate_limited_calls", RATE_LIMITED),
+            fenced_writes: counter(r, "quorate_server_fenced_writes", FENCED_WRITES),
             slow_read_indexes: counter(r, "etcd_server_slow_read_indexes", SLOW_READ_INDEXES),
             failed_read_indexes: counter(r, "etcd_server_read_indexes_failed", FAILED_READ_INDEXES),
             stale_reads_local: counter(r, "quorate_stale_reads_local", STALE_READS_LOCAL),

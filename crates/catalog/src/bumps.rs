@@ -11,7 +11,7 @@ use etcd::{Error, REVISION_BUMP, Transaction};
 use multiraft::RangeId;
 
 use crate::read::{record, store};
-use crate::{Catalog as _, Keyspace, Placed, keys, keyspaces, used_names};
+use crate::{Catalog as _, Keyspace, Placed, RangeDescriptor, keys, keyspaces, used_names};
 
 /// The leader of a keyspace reports its revision when that has grown by this much. So a bump from the floor skips all revisions that
 /// clients have seen, even if the keyspace was bumped outside of the cluster, or has had billions of writes since its backup.
@@ -25,6 +25,15 @@ impl Keyspace {
     #[must_use]
     pub fn owes_bump(&self) -> bool {
         self.is_split() && self.bumped_recoveries < self.recoveries
+    }
+
+    /// The number of its recoveries that may have changed one of its ranges. The catalog counts a forced range only at its end.
+    #[must_use]
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub fn recoveries_with(&self, range: &RangeDescriptor) -> u64 {
+        let is_forced = range.recovery.as_ref().is_some_and(|recovery| recovery.chosen != 0);
+        // broken CountsOnlyEndedRecoveries: let is_forced = false;
+        self.recoveries.saturating_add(is_forced.into())
     }
 }
 

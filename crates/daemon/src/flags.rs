@@ -347,6 +347,8 @@ flags! {
             max_jobs: "max-jobs" "QUORATE_MAX_JOBS" u64;
             /// Maximum number of leases in each keyspace [default: 250000]
             max_leases: "max-leases" "QUORATE_MAX_LEASES" u64;
+            /// Maximum number of guarded prefixes in each keyspace, at most 1024 [default: 128]
+            max_guards: "max-guards" "QUORATE_MAX_GUARDS" u64;
             /// Maximum size of the users, roles and permissions of each keyspace. Each counts with its names and keys, and 32
             /// bytes more [default: 4194304]
             max_user_bytes: "max-user-bytes" "QUORATE_MAX_USER_BYTES" u64;

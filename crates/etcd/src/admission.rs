@@ -140,7 +140,7 @@ fn precedes_alarms(request: &Request, refusal: &Error) -> bool {
 pub(crate) enum Class {
     /// A write of this encoded size. Limits and alarms apply.
     Write { bytes: usize },
-    /// A change of members, users, roles or alarms. An operator needs it to end an alarm, so alarms do not apply.
+    /// A change of members, users, roles, guards or alarms. An operator needs it to end an alarm, so alarms do not apply.
     Administration,
     /// A read or a keep-alive.
     Always,
@@ -156,6 +156,7 @@ impl Class {
             Request::Compact(request) => request.encoded_len(),
             Request::LeaseGrant(request) => request.encoded_len(),
             Request::LeaseRevoke(request) => request.encoded_len(),
+            Request::ClearLock(lock) => lock.len(),
             Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {
                 return Self::Always;
             }

@@ -83,6 +83,9 @@ macro_rules! errors {
             /// A change of the cluster would do harm. The text names it, and says what to do instead.
             #[error("quorate: refused: {0}")]
             Unsafe(String),
+            /// A write lacks the current fencing token. The text names the [guard](crate::guards).
+            #[error("quorate: fenced: {0}")]
+            Fenced(String),
         }
 
         impl Error {
@@ -95,7 +98,7 @@ macro_rules! errors {
                 match self {
                     $(Self::$name => Code::$code,)*
                     Self::Storage(_) => Code::Internal,
-                    Self::Unsafe(_) => Code::FailedPrecondition,
+                    Self::Unsafe(_) | Self::Fenced(_) => Code::FailedPrecondition,
                 }
             }
 
@@ -105,7 +108,7 @@ macro_rules! errors {
                 match self {
                     $(Self::$name => Retry::$retry,)*
                     Self::Storage(_) => Retry::Later,
-                    Self::Unsafe(_) => Retry::Never,
+                    Self::Unsafe(_) | Self::Fenced(_) => Retry::Never,
                 }
             }
 
@@ -114,7 +117,7 @@ macro_rules! errors {
             pub fn effect(&self) -> Effect {
                 match self {
                     $(Self::$name => Effect::$effect,)*
-                    Self::Storage(_) | Self::Unsafe(_) => Effect::NotApplied,
+                    Self::Storage(_) | Self::Unsafe(_) | Self::Fenced(_) => Effect::NotApplied,
                 }
             }
         }
@@ -304,7 +307,7 @@ errors! {
     ReplayDeposed: FailedPrecondition, Never, NotApplied, "quorate: another node has taken over the job of the keyspace";
     /// A replayed event does not fit the state of the copy. Clients never see this error.
     ReplayDiverged: FailedPrecondition, Never, NotApplied, "quorate: an event of the source does not fit the copy";
-    /// Other ranges must check permissions for this write. The node sends it to the root, so clients never see this error.
+    /// Other ranges must check permissions or fencing tokens for this write. The node sends it to the root, so clients never see this error.
     NeedsCoordinator: Unavailable, Later, NotApplied, "quorate: the request concerns several ranges";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts
     /// the call, and at the end of a stream whose replica has moved.
@@ -327,6 +330,14 @@ errors! {
     TooManyLeases: ResourceExhausted, Later, NotApplied, "quorate: the keyspace has too many leases: revoke some, let keys share them, or raise --max-leases";
     /// See [`Limits::accounts_bytes_max`](crate::Limits::accounts_bytes_max).
     TooManyAccounts: ResourceExhausted, Never, NotApplied, "quorate: the keyspace has too many users, roles and permissions: delete some, or raise --max-user-bytes";
+    /// See [`Limits::guards_max`](crate::Limits::guards_max).
+    TooManyGuards: ResourceExhausted, Never, NotApplied, "quorate: the keyspace has too many guards: remove some, or raise --max-guards";
+    /// See [`GUARD_NAME_BYTES_MAX`](crate::guards::GUARD_NAME_BYTES_MAX).
+    GuardInvalid: InvalidArgument, Never, NotApplied, "quorate: the prefix of a guard and the name of its lock must each have 1 to 256 bytes";
+    /// No guard has exactly this prefix.
+    GuardNotFound: NotFound, Never, NotApplied, "quorate: no guard has this prefix: see `quorate guard list`";
+    /// See [`FENCING_TOKENS_MAX`](crate::guards::FENCING_TOKENS_MAX).
+    FencingTokensInvalid: InvalidArgument, Never, NotApplied, "quorate: invalid fencing tokens: send at most 8 positive numbers with commas in quorate-fencing-token, and compare at most 8 create revisions of a guarded lock";
     /// Only a cluster administrator may make this call.
     ConcernsCluster: PermissionDenied, Never, NotApplied, "quorate: this call concerns the whole cluster: send it to the keyspace default";
     /// The response is too long to be forwarded from the leader.

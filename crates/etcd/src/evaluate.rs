@@ -201,6 +201,10 @@ impl<'a> Evaluation<'a> {
             {
                 return Err(Refusal::Elsewhere(Box::new(work)));
             }
+            if let Some(fence) = checks.fence(&draft, command)? {
+                let results = checks.lock_holders.examine(&draft, fence.claims())?;
+                fence.check_in(&draft, &results, &command.request)?;
+            }
             let (response, event) = execute(&mut draft, request, leases, limits)?;
             request.check_growth(&draft)?;
             Ok(self.finish(draft, Ok(response), event)?)

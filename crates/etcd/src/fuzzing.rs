@@ -319,6 +319,9 @@ kinds! {
     33 = RoleDelete,
     34 = RoleGrantPermission,
     35 = RoleRevokePermission,
+    44 = GuardAdd,
+    45 = GuardRemove,
+    46 = GuardList,
 }
 
 /// The kinds and encodings of requests for a few keys, two leases and a member.

@@ -14,6 +14,8 @@ use mvcc::{KeySpan, LeaseId, ReadError, View, shown_key};
 use prost::{Message, encoding};
 use proto::authpb;
 
+use crate::guards::Guards;
+use crate::guards::floor::TokenFloor;
 use crate::keyspace::check::Check;
 use crate::limits::Limits;
 use crate::meta::{self, AuthRow, LeaseRow, UserRow};
@@ -182,6 +184,14 @@ impl Checker<'_> {
             if crate::protection::is_valid_row(key, value) { Ok(()) } else { Err(malformed(key)) }
         } else if key == meta::COPY && self.expected.origin == Origin::Cluster {
             decode::<u64>(key, value).map(drop)
+        } else if key == meta::GUARDS {
+            if Guards::is_valid_row(value) { Ok(()) } else { Err(malformed(key)) }
+        } else if key == meta::TOKEN_FLOOR {
+            if TokenFloor::is_valid_row(value, self.view.revision()) {
+                Ok(())
+            } else {
+                Err(malformed(key))
+            }
         } else if key == meta::CHECK {
             self.number("the number of checks", decode::<Check>(key, value)?.number)
         } else if key == meta::GENERATION {

@@ -36,6 +36,7 @@
 //! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`times`]: when each revision was written.
+//! - [`guards`]: prefixes that only the holder of a lock can write.
 //! - [`protection`]: what a keyspace keeps for its backup.
 //! - [`replay`]: the writes of a keyspace that follows another store.
 //! - [`split`]: a keyspace in many ranges.
@@ -86,6 +87,7 @@ mod evaluate;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod guards;
 mod imported;
 mod keyspace;
 mod kv;

@@ -24,6 +24,8 @@ pub struct Limits {
     /// The maximum size of all users, roles and permissions of a keyspace. Each counts with its names and keys, and about
     /// 32 bytes more.
     pub accounts_bytes_max: u64,
+    /// The maximum number of [guards](crate::guards) in a keyspace.
+    pub guards_max: usize,
     /// The minimum TTL of a lease. Shorter ones are increased.
     pub min_lease_ttl_s: i64,
     /// The maximum TTL of a lease. Longer ones are rejected.
@@ -62,6 +64,7 @@ impl Default for Limits {
             bytes_at_once: 8 << 20,
             leases_max: 250_000,
             accounts_bytes_max: 4 << 20,
+            guards_max: 128,
             min_lease_ttl_s: 2,
             max_lease_ttl_s: 9_000_000_000,
             max_expiries_at_once: 500,

@@ -28,6 +28,7 @@ use mvcc::{Inserted, LeaseId, Monitor};
 
 use crate::admission::Refusal;
 use crate::evaluate::{Evaluated, Evaluation, Outcome};
+use crate::guards::LockHolders;
 use crate::keyspace::{Checks, LeaseFacts};
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
 use crate::machine::{Applied, Machine, add_journal, batch_of};
@@ -73,6 +74,8 @@ pub struct LongDone {
     result: Result<Outcome, Refusal>,
     /// The encoding of the write batch, if there is one.
     encoded: Bytes,
+    /// The search for one of them may be what has taken long, so the leader must not lose them.
+    lock_holders: LockHolders,
 }
 
 /// A write batch that was inserted into the memtable, with the term of its entry and what it has changed.
@@ -114,7 +117,10 @@ impl<E: Engine> Machine<E> {
         let (config, size_bytes) = (self.config.clone(), self.size_bytes);
         let (term, revision) = (leading.term, leading.next_revision(&view));
         let time_ms = leading.clock.read(self.clock_origin, now);
+        let lock_holders = leading.keyspace.checks.lock_holders.clone();
         move || {
+            let mut checks = Checks::default();
+            checks.lock_holders = lock_holders;
             let (view, config, overlay, budget) = (&view, &config, None, None);
             let evaluation = Evaluation {
                 view,
@@ -129,13 +135,11 @@ impl<E: Engine> Machine<E> {
             };
             let result = match &long {
                 Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),
-                Long::Request(command) => {
-                    evaluation.request(command, &mut Checks::default(), &facts)
-                }
+                Long::Request(command) => evaluation.request(command, &mut checks, &facts),
             };
             let write_batch = result.as_ref().ok().and_then(|outcome| outcome.write_batch.as_ref());
             let encoded = write_batch.map(WriteBatch::encode).unwrap_or_default();
-            LongDone { long, term, result, encoded }
+            LongDone { long, term, result, encoded, lock_holders: checks.lock_holders }
         }
     }
 
@@ -162,6 +166,7 @@ impl<E: Engine> Machine<E> {
         if let (Long::End(id), Err(_)) = (&done.long, &done.result) {
             leading.keyspace.postpone(now, *id);
         }
+        leading.keyspace.checks.lock_holders = done.lock_holders;
         leading.conclude(now, &mut self.role, done.result, |overlay, write_batch| {
             overlay.push_alone(write_batch, done.encoded.clone());
             done.encoded

@@ -74,7 +74,7 @@ pub struct Applied {
     pub decision: Option<Decision>,
     /// In a root: the data ranges whose rows have changed.
     pub ranges: Vec<split::RangeId>,
-    /// In a root: whether users or alarms have changed, which concerns all data ranges.
+    /// In a root: whether users, guards or alarms have changed, which concerns all data ranges.
     pub ends_epochs: bool,
     /// In a root: the new layout.
     layout: Option<Arc<split::Layout>>,
@@ -195,6 +195,8 @@ pub struct Expired {
     pub long: Option<Long>,
     /// In a root: the revocations that need data ranges. A later call returns them again if they fail.
     pub coordinated: Vec<DistributedTxn>,
+    /// The guarded locks whose old keys these operations delete, after a restore or a recovery.
+    pub cleared_locks: Vec<Bytes>,
 }
 
 /// The state machine.
@@ -205,6 +207,7 @@ pub struct Machine<E: Engine> {
     pub(crate) work_bytes: u64,
     pub(crate) leading: Option<Leading>,
     pub(crate) role: Role,
+    pub(crate) recoveries: u64,
     pub(crate) clock_origin: Option<Duration>,
     times: Recorder,
 }
@@ -229,6 +232,7 @@ impl<E: Engine> Machine<E> {
             work_bytes: 0,
             leading: None,
             role: Role::Whole,
+            recoveries: 0,
             clock_origin: None,
             times: Recorder::default(),
         }
@@ -291,6 +295,12 @@ impl<E: Engine> Machine<E> {
     /// one, a leader repeats the latest commit time, if there is any.
     pub fn set_clock(&mut self, origin: Option<Duration>) {
         self.clock_origin = origin;
+    }
+
+    /// Sets how many recoveries the keyspace has had, including one that forces this range now. A data range accepts no fencing token
+    /// until its root has bumped the revision for all of them.
+    pub fn set_recoveries(&mut self, count: u64) {
+        self.recoveries = count;
     }
 
     /// Replaces [`Limits::quota_bytes`].
@@ -454,7 +464,7 @@ impl<E: Engine> Machine<E> {
         self.state.apply(Batch { index, term, ..Batch::default() });
     }
 
-    /// The time at which [`Machine::expire`] must be called next. `None` if there are no leases, or if the maximum
+    /// The time at which [`Machine::expire`] must be called next. `None` if nothing can expire, or if the maximum
     /// number of proposals is in flight, so that an entry must be applied first.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
@@ -462,10 +472,15 @@ impl<E: Engine> Machine<E> {
         if leading.overlay.len() >= self.config.limits.max_proposals_in_flight {
             return None;
         }
-        leading.keyspace.next_deadline()
+        leading
+            .keyspace
+            .next_deadline()
+            .into_iter()
+            .chain(leading.keyspace.clearing.next_deadline())
+            .min()
     }
 
-    /// Returns write batches that revoke expired leases.
+    /// Returns write batches that revoke expired leases, or that delete the keys of locks with invalid [tokens](crate::guards::token_floor).
     ///
     /// One call revokes at most [`Limits::max_expiries_at_once`] leases, and stops earlier when its write batches reach
     /// [`Limits::write_batch_bytes_max`] or when it has used the budget of a request. Call it again while
@@ -474,7 +489,10 @@ impl<E: Engine> Machine<E> {
     /// # Errors
     /// If the first lease cannot be read. An error for a later lease is returned by the next call.
     pub fn expire(&mut self, now: Duration) -> Result<Expired, Error> {
-        let mut expired = Expired::default();
+        let mut expired = self.clear_locks(now)?;
+        if !expired.cleared_locks.is_empty() {
+            return Ok(expired);
+        }
         let limits = &self.config.limits;
         let view = self.state.view();
         let Some(leading) = &mut self.leading else { return Ok(expired) };
@@ -538,13 +556,15 @@ impl<E: Engine> Machine<E> {
         Ok(expired)
     }
 
-    /// Whether the keyspace has any lease.
+    /// Whether the keyspace has any lease or any lock to clear, so that it needs a leader even without requests.
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn has_leases(&self) -> Result<bool, Error> {
+    pub fn has_expiries(&self) -> Result<bool, Error> {
         let view = self.state.view();
-        Ok(Draft::new(&view, None).meta_rows(meta::LEASES)?.next().transpose()?.is_some())
+        let state = Draft::new(&view, None);
+        let has_leases = state.meta_rows(meta::LEASES)?.next().transpose()?.is_some();
+        Ok(has_leases || !crate::guards::floor::uncleared_locks(&state)?.is_empty())
     }
 }
 

@@ -10,6 +10,8 @@
 //! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
 //! | `copy` | a `UInt64Value`: the epoch of the last [`Replay`](crate::replay::Replay); absent unless the keyspace follows a source |
+//! | `floor` | the [token floor](crate::guards::token_floor); absent unless the keyspace has gone back in time |
+//! | `guards` | the [`Guards`](crate::guards::Guards); absent if there are none |
 //! | `kept/journal/` index | the changes of leases, users and roles in this log entry |
 //! | `kept/protection` | the [`Protection`](crate::protection::Protection) |
 //! | `kept/trimmed` | how far the journal is removed |
@@ -34,6 +36,8 @@ pub(crate) const USERS: &[u8] = b"auth/user/";
 pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
 pub(crate) const COPY: &[u8] = b"copy";
+pub(crate) const TOKEN_FLOOR: &[u8] = b"floor";
+pub(crate) const GUARDS: &[u8] = b"guards";
 pub(crate) const GENERATION: &[u8] = b"replicas";
 pub(crate) const JOURNAL: &[u8] = b"kept/journal/";
 pub(crate) const PROTECTION: &[u8] = b"kept/protection";
@@ -102,9 +106,9 @@ fn key(prefix: &[u8], parts: &[&[u8]]) -> Bytes {
     key.freeze()
 }
 
-/// Whether a row belongs to the users or the alarms, which decide whether a write is admitted.
+/// Whether a row belongs to the users, the guards or the alarms, which decide whether a write is admitted.
 pub(crate) fn governs_writes(key: &[u8]) -> bool {
-    key == AUTH || key.starts_with(ALARMS)
+    key == AUTH || key == GUARDS || key == TOKEN_FLOOR || key.starts_with(ALARMS)
 }
 
 fn ordered(id: LeaseId) -> [u8; 8] {

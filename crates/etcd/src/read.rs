@@ -43,6 +43,7 @@ impl Request {
             | Self::UserGet(_)
             | Self::UserList(_)
             | Self::RoleGet(_)
+            | Self::GuardList(_)
             | Self::RoleList(_) => Route::ReadIndex,
             Self::Hash(_) | Self::HashKv(_) => Route::Here,
             _ => Route::Leader,

@@ -49,7 +49,8 @@ impl<E: Engine> Machine<E> {
     /// A write batch that separates the state from the replicas that it had, and removes the results of their checks.
     /// Only the single replica of a range may apply it. `term` is the term of its entry.
     ///
-    /// A new keyspace also loses the alarms about the quota, the key for simple tokens, and its source. If it gets a password for
+    /// A new keyspace also loses the alarms about the quota, the key for simple tokens, and its source. Its guards refuse the
+    /// fencing tokens of the original. If it gets a password for
     /// `root`, authentication is enabled, and a new user replaces the old one.
     ///
     /// # Errors
@@ -61,6 +62,10 @@ impl<E: Engine> Machine<E> {
         draft.set(Bytes::from_static(meta::GENERATION), None);
         if let Detached::NewKeyspace { root } = to {
             auth::forget_token_key(&mut draft)?;
+            if draft.meta_get(meta::GUARDS)?.is_some() {
+                let (key, row) = crate::guards::floor::raised_row(view.revision());
+                draft.set(key, Some(row));
+            }
             if draft.meta_get(meta::COPY)?.is_some() {
                 draft.set(meta::COPY.into(), None);
             }

@@ -6,9 +6,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use proto::{etcdserverpb as pb, wire};
+use proto::{etcdserverpb as pb, quoratepb, wire};
 
 use crate::error::Error;
+use crate::guards::FencingTokens;
 use crate::keyspace::auth::Caller;
 use crate::keyspace::check::HashReport;
 use crate::keyspace::quota;
@@ -21,12 +22,22 @@ pub struct Command {
     pub caller: Caller,
     /// What to do.
     pub request: Request,
+    /// With which it may write [guarded](crate::guards) keys.
+    pub fencing_tokens: FencingTokens,
+}
+
+impl Command {
+    /// A command without fencing tokens.
+    #[must_use]
+    pub fn new(caller: Caller, request: Request) -> Self {
+        Self { caller, request, fencing_tokens: FencingTokens::default() }
+    }
 }
 
 impl From<Request> for Command {
     /// The request of a client without credentials.
     fn from(request: Request) -> Self {
-        Self { caller: Caller::Anonymous, request }
+        Self::new(Caller::Anonymous, request)
     }
 }
 
@@ -101,6 +112,14 @@ pub enum Request {
     RoleGrantPermission(pb::AuthRoleGrantPermissionRequest),
     /// Auth.RoleRevokePermission
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
+    /// Guards.GuardAdd
+    GuardAdd(quoratepb::Guard),
+    /// Guards.GuardRemove
+    GuardRemove(quoratepb::GuardRemoveRequest),
+    /// Guards.GuardList
+    GuardList(quoratepb::GuardListRequest),
+    /// Deletes the keys of the lock with this name, if one precedes the [token floor](crate::guards::token_floor).
+    ClearLock(Bytes),
     /// Stores a random key for signing simple tokens, unless there is one.
     SetTokenKey(Bytes),
     /// Begins a corruption [`Check`](crate::Check) at this time, in seconds since 1970.
@@ -147,6 +166,10 @@ impl Request {
             | Request::LeaseKeepAlive(_)
             | Request::LeaseTimeToLive(_)
             | Request::LeaseLeases(_)
+            | Request::GuardAdd(_)
+            | Request::GuardRemove(_)
+            | Request::GuardList(_)
+            | Request::ClearLock(_)
             | Request::BeginCheck(_)
             | Request::ReportHash(_)
             | Request::Protect(_)
@@ -214,6 +237,8 @@ impl Request {
             | Request::UserList(_)
             | Request::RoleGet(_)
             | Request::RoleList(_)
+            | Request::GuardList(_)
+            | Request::ClearLock(_)
             | Request::SetTokenKey(_)
             | Request::BeginCheck(_)
             | Request::TrimJournal
@@ -239,6 +264,8 @@ impl Request {
             | Request::RoleDelete(_)
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
+            | Request::GuardAdd(_)
+            | Request::GuardRemove(_)
             | Request::Catalog(_)
             | Request::Replay(_)
             | Request::Protect(_)
@@ -270,6 +297,7 @@ impl Request {
             Request::UserChangePassword(request) => of_users(request.encoded_len()),
             Request::UserGrantRole(request) => of_users(request.encoded_len()),
             Request::RoleAdd(request) => of_users(request.encoded_len()),
+            Request::GuardAdd(guard) => guard.encoded_len() as u64,
             Request::RoleGrantPermission(request) => of_users(request.encoded_len()),
             _ => 0,
         }
@@ -297,6 +325,7 @@ impl Request {
                 | Request::Txn(_)
                 | Request::LeaseRevoke(_)
                 | Request::Subrequest(_)
+                | Request::GuardRemove(_)
                 | Request::UserRevokeRole(_)
                 | Request::RoleRevokePermission(_)
                 | Request::RoleDelete(_)
@@ -378,6 +407,12 @@ pub enum Response {
     RoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
     /// To [`Request::RoleRevokePermission`]
     RoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
+    /// To [`Request::GuardAdd`]
+    GuardAdd(quoratepb::GuardsResponse),
+    /// To [`Request::GuardRemove`]
+    GuardRemove(quoratepb::GuardsResponse),
+    /// To [`Request::GuardList`]
+    GuardList(quoratepb::GuardsResponse),
     /// To [`Request::Catalog`], and to the requests that only nodes send
     Stored,
     /// To a [`Request::Catalog`] that has created a record with this id
@@ -425,6 +460,9 @@ impl Response {
             Self::RoleDelete(response) => &mut response.header,
             Self::RoleGrantPermission(response) => &mut response.header,
             Self::RoleRevokePermission(response) => &mut response.header,
+            Self::GuardAdd(response) | Self::GuardRemove(response) | Self::GuardList(response) => {
+                &mut response.header
+            }
             Self::Subrequest(response) => &mut response.header,
             Self::Stored | Self::Created(_) => return None,
         };

@@ -133,7 +133,7 @@ impl Handle {
     /// it may have had an effect.
     pub async fn execute(&self, request: Request) -> Result<Response, Error> {
         match if request.concerns_cluster() { Route::Leader } else { request.route() } {
-            Route::Leader => self.execute_as(Command { caller: Caller::Node, request }).await,
+            Route::Leader => self.execute_as(Command::new(Caller::Node, request)).await,
             Route::ReadIndex => {
                 let view = self.read_index().await?;
                 self.read(view, &request).await

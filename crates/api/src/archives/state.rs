@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use backup::{BackupError, Io, Limits, Resolved, RestorePoint, StateReader};
+use etcd::guards::Guards;
 use etcd::split::history::{Builder, HistoryPage, HistoryVersion};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Record, View};
@@ -79,17 +80,27 @@ pub async fn export(
 ) -> Result<pb::BackupRestored, Failure> {
     let resolved = open.resolve(selection.keyspace(), selection).await?;
     let exported = restored(selection.keyspace(), &resolved);
-    open.store.on_thread(move |store| write_file(&store, resolved, &path, &events)).await?;
+    let progress = events.clone();
+    let guards =
+        open.store.on_thread(move |store| write_file(&store, resolved, &path, &progress)).await?;
+    for guard in guards.list() {
+        let text = format!(
+            "a snapshot for etcd cannot contain the guard of {} with the lock {}",
+            mvcc::shown_key(&guard.prefix),
+            mvcc::shown_key(&guard.lock)
+        );
+        events.send(pb::backup_event::Kind::Warning(text)).await;
+    }
     Ok(exported)
 }
 
-/// Blocks.
+/// Returns the guards of the state. Blocks.
 fn write_file(
     store: &Store,
     Resolved { point, .. }: Resolved,
     path: &Path,
     events: &Events,
-) -> Result<(), Failure> {
+) -> Result<Guards, Failure> {
     let (reader, rows) = store.run_here(async move |io| CheckedReader::open(&io, &point).await)?;
     let mut unfinished = Some(reader);
     let next_page = || {
@@ -119,7 +130,8 @@ fn write_file(
         file.persist(&path)?;
         File::open(dir)?.sync_all()
     };
-    write().map_err(|error| refusal(format!("{} was not written: {error}", path.display())))
+    write().map_err(|error| refusal(format!("{} was not written: {error}", path.display())))?;
+    Ok(Guards::of(&rows)?)
 }
 
 fn history_page(records: Vec<Record>) -> HistoryPage {

@@ -326,7 +326,7 @@ async fn token_key(keyspace: &Keyspace) -> Result<Bytes, Failure> {
     } else {
         keyspace.node.clone()
     };
-    owner.execute_as(Command { caller: Caller::Node, request }).await?;
+    owner.execute_as(Command::new(Caller::Node, request)).await?;
     // A node with a full disk receives the response without applying the entry.
     Ok(stored()?.ok_or(Error::TimeoutWaitAppliedIndex)?)
 }

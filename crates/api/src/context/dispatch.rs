@@ -16,9 +16,9 @@ use crate::follow::service as sources;
 use crate::message::{ReadRequest, decode, state_request_of};
 use crate::protocol::{LocalFuture, RequestStream};
 use crate::service::{
-    activity, auth, backups, bundle, clients, election, health, import, jobs, keyspaces, lease,
-    lock, maintenance, members, nodes, overview, peer, prefixes, preview, range_stream, ranges,
-    recovery, requests, status, times, watch_route,
+    activity, auth, backups, bundle, clients, election, guards, health, import, jobs, keyspaces,
+    lease, lock, maintenance, members, nodes, overview, peer, prefixes, preview, range_stream,
+    ranges, recovery, requests, status, times, watch_route,
 };
 
 /// Runs a call with one request message and one response message.
@@ -172,6 +172,7 @@ async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failur
         Call::PeerPort => unary(cx, message, crate::ports::report).await,
         Call::PeerFinalize => unary(cx, message, peer::finalize).await,
         Call::RevisionAt => unary(cx, message, times::revision_at).await,
+        Call::FencingTokenCheck => unary(cx, message, guards::check_token).await,
         Call::CommitTimes => unary(cx, message, times::commit_times).await,
         Call::HealthCheck => unary(cx, message, health::check).await,
         Call::Authenticate => unary(cx, message, auth::authenticate).await,

@@ -250,9 +250,7 @@ impl Followed {
     async fn change(&self, action: JobAction, follow: Option<Action>) -> Result<pb::Job, Failure> {
         let change =
             JobChange { follow: follow.map(Into::into), ..JobChange::new(action, self.job) };
-        self.handle
-            .execute_as(Command { caller: self.caller.clone(), request: change.into() })
-            .await?;
+        self.handle.execute_as(Command::new(self.caller.clone(), change.into())).await?;
         jobs::find(&self.handle, self.job)
     }
 

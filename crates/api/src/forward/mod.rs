@@ -86,8 +86,15 @@ impl<'a> Outgoing<'a> {
     }
 
     fn head(&self, attempt: Attempt) -> Head {
-        let CallOptions { token, timeout, require_leader, wants_version, staleness_max, time_ms } =
-            &self.options;
+        let CallOptions {
+            token,
+            timeout,
+            require_leader,
+            wants_version,
+            staleness_max,
+            time_ms,
+            fencing_tokens,
+        } = &self.options;
         Head {
             client: self.client.description(),
             path: Bytes::from_static(self.call.path().as_bytes()),
@@ -97,6 +104,7 @@ impl<'a> Outgoing<'a> {
             timeout_us: timeout.map(micros),
             staleness_max_us: staleness_max.map(micros),
             time_ms: *time_ms,
+            fencing_tokens: fencing_tokens.as_slice().to_vec(),
             require_leader: *require_leader,
             wants_version: *wants_version,
             wants_tenant: self.client.account.tenant().is_none(),

@@ -137,6 +137,9 @@ impl Served {
             token: head.token.take().map(Vec::into_boxed_slice),
             timeout: head.timeout_us.map(Duration::from_micros),
             time_ms: head.time_ms,
+            fencing_tokens: etcd::guards::FencingTokens::new(std::mem::take(
+                &mut head.fencing_tokens,
+            ))?,
             require_leader: head.require_leader,
             wants_version: head.wants_version,
             staleness_max: head.staleness_max_us.map(Duration::from_micros),

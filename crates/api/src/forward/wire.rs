@@ -54,6 +54,8 @@ pub(super) struct Head {
     pub(super) attempt: Attempt,
     #[prost(uint64, optional, tag = "12")]
     pub(super) time_ms: Option<u64>,
+    #[prost(int64, repeated, tag = "13")]
+    pub(super) fencing_tokens: Vec<i64>,
 }
 
 /// What the forwarding node adds to a call.

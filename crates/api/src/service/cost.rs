@@ -71,7 +71,7 @@ pub(crate) fn charge_ranges(context: &Context, command: &Command) -> Result<(), 
         let ranges = match &command.request {
             // Each range follows the root with an entry of its own.
             Request::Compact(_) => layout.ranges().len(),
-            request => layout.visits(&root, request, as_root.is_err())?,
+            _ => layout.visits(&root, command, as_root.is_err())?,
         };
         context.charge_rate(|| Cost::of_ranges(ranges));
     }

@@ -44,7 +44,7 @@ pub(crate) async fn cancel(
         return Err(etcd::Error::Unsafe(text).into());
     }
     let request = JobChange::new(JobAction::Cancel, id).into();
-    handle.execute_as(Command { caller, request }).await?;
+    handle.execute_as(Command::new(caller, request)).await?;
     Ok(pb::Done {})
 }
 

@@ -313,7 +313,7 @@ pub(crate) async fn defaults(
     let (handle, caller) = administer(&context, arguments).await?;
     if new.is_some() {
         let change = catalog::SettingsChange { default_quota: new, ..Default::default() };
-        handle.execute_as(etcd::Command { caller, request: change.into() }).await?;
+        handle.execute_as(etcd::Command::new(caller, change.into())).await?;
     }
     let settings = handle.view().settings()?;
     Ok(pb::KeyspaceDefaultsResponse {

@@ -9,6 +9,7 @@ pub(crate) mod clients;
 mod cost;
 pub(crate) mod election;
 mod gaps;
+pub(crate) mod guards;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod jobs;

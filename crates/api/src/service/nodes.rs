@@ -205,7 +205,7 @@ pub(crate) async fn drain(
 ) -> Result<pb::Done, Failure> {
     let arguments = json!({ "member": audit::member(id), "resume": resume, "force": force });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    handle.execute_as(Command { caller, request: drain_change(request).into() }).await?;
+    handle.execute_as(Command::new(caller, drain_change(request).into())).await?;
     Ok(pb::Done {})
 }
 
@@ -216,7 +216,7 @@ pub(crate) async fn decommission(
     let arguments = json!({ "member": audit::member(id), "force": force });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let change = NodeChange { force, ..NodeChange::new(NodeAction::Decommission, id) };
-    handle.execute_as(Command { caller, request: change.into() }).await?;
+    handle.execute_as(Command::new(caller, change.into())).await?;
     Ok(pb::Done {})
 }
 
@@ -254,7 +254,7 @@ pub(crate) async fn placement(
             stalled_after_ms,
             default_quota: None,
         };
-        handle.execute_as(Command { caller, request: change.into() }).await?;
+        handle.execute_as(Command::new(caller, change.into())).await?;
     }
     let handle = administer_locally(&context, None).await?;
     let settings = handle.view().settings()?;
@@ -282,7 +282,7 @@ pub(crate) async fn token(
         (NodeAction::AddToken, format!("{:032x}", u128::from_le_bytes(secret)))
     };
     let change = NodeChange { token: token.clone(), ttl_s, ..NodeChange::new(action, 0) };
-    handle.execute_as(Command { caller, request: change.into() }).await?;
+    handle.execute_as(Command::new(caller, change.into())).await?;
     Ok(pb::NodeTokenResponse { token })
 }
 

@@ -57,7 +57,7 @@ pub(crate) async fn begin_move(
 ) -> Result<pb::Keyspace, Failure> {
     let arguments = json!({ "range": range, "from": audit::member(from), "to": audit::member(to) });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    handle.execute_as(Command { caller, request: RangeMove { range, from, to }.into() }).await?;
+    handle.execute_as(Command::new(caller, RangeMove { range, from, to }.into())).await?;
     let placed = handle.view().placed(RangeId(range))?.ok_or(Error::KeyspaceNotFound)?;
     Ok(describe(&context.api, &handle, vec![placed]).await.remove(0))
 }
@@ -84,7 +84,7 @@ pub(crate) async fn resize<const IS_MERGE: bool>(
     let keyspace = find(&handle, &name)?.keyspace.id().0;
     let request =
         catalog::ResizeRequest { keyspace, key, is_merge: IS_MERGE, ..Default::default() };
-    handle.execute_as(Command { caller, request: request.into() }).await?;
+    handle.execute_as(Command::new(caller, request.into())).await?;
     describe_boundaries(&context.api, &handle, &name).await
 }
 

@@ -78,7 +78,10 @@ async fn run<T: Send + 'static>(
                 Meter::default()
             };
             context.enter(Phase::Commit);
-            let response = keyspace.node.execute_as(command).await?;
+            let response = match keyspace.node.execute_as(command).await {
+                Ok(response) => response,
+                Err(error) => return Err(super::guards::count_refusal(context, error)),
+            };
             context.record.note_lease(&context.api.attribution, &response);
             cost::refund_release(context, &response);
             if matches!(response, Response::AuthEnable(_)) {
@@ -141,7 +144,9 @@ async fn screen(keyspace: &Rc<Keyspace>, command: &Command) -> Result<(), Failur
 async fn command(context: &Context, request: Request) -> Result<Command, Failure> {
     context.audit(|| crate::audit::arguments(&request));
     match context.caller().await {
-        Ok(caller) => Ok(Command { caller, request }),
+        Ok(caller) => {
+            Ok(Command { caller, request, fencing_tokens: context.options.fencing_tokens.clone() })
+        }
         Err(failure) => Err(request
             .check_syntax(&context.keyspace.config.limits)
             .map_or_else(Failure::from, |()| failure)),
@@ -213,7 +218,10 @@ fn encode_response(response: Response) -> Result<Bytes, Failure> {
         RoleList,
         RoleDelete,
         RoleGrantPermission,
-        RoleRevokePermission
+        RoleRevokePermission,
+        GuardAdd,
+        GuardRemove,
+        GuardList
     )
 }
 

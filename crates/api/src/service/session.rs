@@ -261,7 +261,7 @@ pub(crate) async fn withdraw(
     if context.is_handed_over() {
         return Ok(());
     }
-    let command = Command { caller: Caller::Node, request: Request::Txn(removal(key, revision)) };
+    let command = Command::new(Caller::Node, Request::Txn(removal(key, revision)));
     Ok(context.keyspace.node.execute_as(command).await.map(drop)?)
 }
 

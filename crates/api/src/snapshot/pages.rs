@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bolt::etcd::Chunk;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use etcd::Error;
+use etcd::guards::Guards;
 use etcd::split::history::{Cut, keyspace_rows};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{AppliedMark, Load, Revision, View};
@@ -123,7 +124,8 @@ fn read_message<M: Message + Default>(stream: &mut impl Read) -> io::Result<Opti
 }
 
 /// Converts the response to `KeyspaceSnapshot` with `as_pages` to a snapshot in etcd's format. The caller has verified its checksum.
-/// This needs twice the size of the snapshot in `scratch_dir`, and memory for its leases, users and roles.
+/// This needs twice the size of the snapshot in `scratch_dir`, and memory for its leases, users and roles. It returns the guards,
+/// for which that format has no place.
 ///
 /// # Errors
 /// If the pages are invalid, or a file cannot be read or written.
@@ -131,7 +133,7 @@ pub fn snapshot_from_pages(
     pages: impl Read,
     snapshot: &mut impl Write,
     scratch_dir: &Path,
-) -> io::Result<()> {
+) -> io::Result<Guards> {
     let mut stream = BufReader::new(pages);
     let Head { description, cut, index, term } = read_message(&mut stream)?.unwrap_or_default();
     let engine = Arc::new(MemEngine::new());
@@ -155,7 +157,8 @@ pub fn snapshot_from_pages(
         description,
         snapshot,
         scratch_dir,
-    )
+    )?;
+    Guards::of(&view).map_err(io::Error::other)
 }
 
 /// Writes the rows of a view and a history in etcd's format, in a process that is no node. Blocks.

@@ -156,7 +156,7 @@ impl World {
 
     fn execute(&mut self, request: Request) {
         if let Evaluated::Propose { write_batch, .. } =
-            self.machine.evaluate(self.now, Command { caller: Caller::Node, request })
+            self.machine.evaluate(self.now, Command::new(Caller::Node, request))
         {
             self.machine
                 .apply(self.now, self.machine.applied().index + 1, self.term, &write_batch)

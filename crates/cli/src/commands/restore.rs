@@ -92,6 +92,7 @@ impl RestoreArgs {
         let revisions = backup.revisions(self.bump_revision)?;
         let mut report = Report::default();
         let identity = node::restore(&node_config(&config), revisions, |restore| {
+            fill_guards(&self.file, restore, revisions)?;
             backup.fill_accounts(restore)?;
             backup.fill(restore, revisions, &mut report)
         })?;
@@ -130,6 +131,21 @@ impl RestoreArgs {
     }
 }
 
+/// Adds the guards that a backup has for one of its snapshots.
+fn fill_guards(file: &Path, restore: &mut Restore, revisions: RestoredRevisions) -> Result<()> {
+    let guards = super::backup::guards_of(file)?;
+    if !guards.list().is_empty() {
+        eprintln!(
+            "The backup has {} guards for this snapshot. Their locks will be free",
+            guards.list().len()
+        );
+    }
+    for row in guards.restored_rows(revisions.revision) {
+        restore.row(row)?;
+    }
+    Ok(())
+}
+
 /// Converts a snapshot to a state in the empty directory `dir`, for a keyspace.
 ///
 /// # Errors
@@ -138,6 +154,7 @@ pub(super) fn temporarily(file: &Path, skip_hash_check: bool, dir: &Path) -> Res
     let backup = Backup::open(file, skip_hash_check)?;
     let revisions = backup.revisions(0)?;
     node::restore_temporarily(dir, revisions, |restore| {
+        fill_guards(file, restore, revisions)?;
         backup.fill_accounts(restore)?;
         backup.fill(restore, revisions, &mut Report::default())
     })

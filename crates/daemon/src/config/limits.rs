@@ -68,6 +68,10 @@ fn read_for_requests(
     set(&mut limits.max_txn_ops, size("max-txn-ops", flags.max_txn_ops)?);
     set(&mut limits.leases_max, size("max-leases", flags.max_leases)?);
     set(&mut limits.accounts_bytes_max, flags.max_user_bytes.map(accounts_bytes).transpose()?);
+    set(&mut limits.guards_max, size("max-guards", flags.max_guards)?);
+    if limits.guards_max > etcd::guards::GUARDS_MAX {
+        return Err(format!("--max-guards must be at most {}", etcd::guards::GUARDS_MAX));
+    }
     set(&mut limits.name_bytes_max, name_bytes_max(flags)?);
     set(&mut limits.rows_at_once, size("short-write-rows", flags.short_write_rows)?);
     set(&mut limits.bytes_at_once, size("short-write-bytes", flags.short_write_bytes)?);

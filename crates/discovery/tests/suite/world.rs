@@ -111,7 +111,7 @@ impl World {
         if request.route() != etcd::Route::Leader {
             return etcd::read(&self.machine.borrow().view(), &request, &etcd::Limits::default());
         }
-        let command = Command { caller: Caller::Node, request };
+        let command = Command::new(Caller::Node, request);
         let evaluated = self.machine.borrow_mut().evaluate(self.now.get(), command);
         match evaluated {
             Evaluated::Propose { write_batch, outcome } => {

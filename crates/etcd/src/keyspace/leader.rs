@@ -1,6 +1,7 @@
-//! What only the leader knows about a keyspace: the deadlines of its leases, and caches of its alarms and permissions.
+//! What only the leader knows about a keyspace: the deadlines of its leases, and caches of its alarms, permissions and guards.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mvcc::LeaseId;
@@ -9,6 +10,8 @@ use super::alarm::{self, Alarms};
 use super::auth::Permissions;
 use super::lease;
 use crate::error::Error;
+use crate::guards::floor::ClearingRounds;
+use crate::guards::{Fence, FenceRules, LockHolders};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
 use crate::limits::Limits;
@@ -110,6 +113,7 @@ pub(crate) struct Leader {
     /// The number of grants in flight.
     granting: usize,
     pub(crate) checks: Checks,
+    pub(crate) clearing: ClearingRounds,
 }
 
 /// Caches what the admission of a request needs from the state.
@@ -121,9 +125,25 @@ pub(crate) struct Checks {
     is_original: bool,
     /// The users and roles, including proposals in flight. Idle ranges have none.
     permissions: Option<Box<Permissions>>,
+    /// The guards, including proposals in flight; `None` if they must be read from the state.
+    fence_rules: Option<Arc<FenceRules>>,
+    pub(crate) lock_holders: LockHolders,
 }
 
 impl Checks {
+    /// The guards that a request must pass, if there are any.
+    pub(crate) fn fence(
+        &mut self,
+        state: &Draft<'_>,
+        command: &Command,
+    ) -> Result<Option<Fence>, Error> {
+        let rules = match &self.fence_rules {
+            Some(rules) => rules,
+            None => self.fence_rules.insert(FenceRules::read(state)?),
+        };
+        Fence::of(rules, command)
+    }
+
     /// Rejects a write if an active alarm forbids it.
     pub(crate) fn check_alarms(&mut self, state: &Draft<'_>, grows: bool) -> Result<(), Error> {
         let alarms = self.alarms.map_or_else(|| alarm::active(state), Ok)?;
@@ -194,6 +214,7 @@ impl Leader {
             grants: 0,
             granting: 0,
             checks: Checks::default(),
+            clearing: ClearingRounds::new(state)?,
         })
     }
 
@@ -275,6 +296,12 @@ impl Leader {
             && write_batch.rows.iter().any(|(key, _)| key.starts_with(meta::ALARMS))
         {
             self.checks.alarms = None;
+        }
+        let changes_guards = write_batch.changes_guards_or_floor();
+        // broken KeepsOldGuards: let changes_guards = false;
+        if changes_guards {
+            self.checks = Checks::default();
+            self.clearing.restart();
         }
         let removed = match event {
             Some(LeaseEvent::Revoked(id)) => self.deadlines.remove(id),

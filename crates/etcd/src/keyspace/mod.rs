@@ -23,7 +23,7 @@ use crate::kv::draft::Draft;
 use crate::kv::txn::lease_id;
 use crate::limits::Limits;
 use crate::request::{Request, Response, header};
-use crate::{meta, protection};
+use crate::{guards, meta, protection};
 
 /// A response, and how the request changes the deadline of a lease.
 pub(crate) type Executed = Result<(Response, Option<LeaseEvent>), Error>;
@@ -46,6 +46,12 @@ pub(crate) fn evaluate(
         Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
         Request::Compact(request) => Response::Compact(compact(draft, request.revision)?),
         Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
+        Request::GuardAdd(guard) => Response::GuardAdd(guards::add(draft, guard, limits)?),
+        Request::GuardRemove(request) => {
+            Response::GuardRemove(guards::remove(draft, &request.prefix)?)
+        }
+        Request::GuardList(_) => Response::GuardList(guards::list(draft)?),
+        Request::ClearLock(lock) => guards::floor::clear(draft, lock).map(|()| Response::Stored)?,
         Request::BeginCheck(now_s) => check::begin(draft, *now_s).map(|()| Response::Stored)?,
         Request::ReportHash(report) => check::report(draft, report).map(|()| Response::Stored)?,
         Request::Protect(request) => {

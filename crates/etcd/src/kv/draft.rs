@@ -155,7 +155,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Compares the revision of a record with one that the request names.
-    pub(super) fn compare_revision(&self, stored: Revision, named: i64) -> std::cmp::Ordering {
+    pub(crate) fn compare_revision(&self, stored: Revision, named: i64) -> std::cmp::Ordering {
         let basis = self.basis.filter(|_| stored > super::basis::REAL_MAX);
         stored.0.cmp(&basis.map_or(named, |basis| basis.operand(named)))
     }

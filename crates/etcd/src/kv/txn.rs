@@ -119,6 +119,22 @@ pub(crate) fn txn(
     Ok(response)
 }
 
+/// The operations that a transaction would execute, at any depth and in any order.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(crate) fn running_operations<'r>(
+    draft: &Draft<'_>,
+    request: &'r pb::TxnRequest,
+) -> Result<Vec<&'r Op>, Error> {
+    let mut operations = Vec::new();
+    let mut branches = vec![Branch::choose(draft, request)?];
+    while let Some(Branch { ops, inner, .. }) = branches.pop() {
+        operations.extend(ops.iter().filter_map(|op| op.request.as_ref()));
+        // broken GuardsOnlyOuterTransaction: let inner = Vec::new();
+        branches.extend(inner);
+    }
+    Ok(operations)
+}
+
 /// The branch that a transaction takes, with the branches of its inner transactions.
 struct Branch<'r> {
     succeeded: bool,

@@ -158,6 +158,7 @@ const KEEP_FROM_TAG: u32 = 11;
 pub const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// A write batch that raises the revision by `amount`, and compacts the whole history. Running watches then end, and clients list again.
+/// All earlier [fencing tokens](crate::guards) become invalid.
 ///
 /// It needs no evaluation, so it has an effect at any position of the log. That makes it fit for an entry that is forced.
 #[must_use]
@@ -271,10 +272,11 @@ impl WriteBatch {
         let Some(revision) = bumped.filter(|&bumped| bumped > newest.0).map(Revision) else {
             return Err(MalformedWriteBatch::Encoding("invalid bump of the revision".to_owned()));
         };
-        let (key, row) = crate::restore::compacted_row(revision);
+        let rows =
+            [crate::restore::compacted_row(revision), crate::guards::floor::raised_row(revision)];
         Ok(Some(Self {
             commit: Some(Arc::new(Commit::new(revision, Vec::new()))),
-            rows: vec![(key, Some(row))],
+            rows: rows.into_iter().map(|(key, row)| (key, Some(row))).collect(),
             compact: Some(revision),
             ..Self::default()
         }))
@@ -297,6 +299,12 @@ impl WriteBatch {
     /// The revision up to which the compaction removes history from the disk.
     pub(crate) fn kept(&self) -> Option<Revision> {
         self.compact.map(|to| self.keep_from.map_or(to, |from| from.min(to)))
+    }
+
+    /// Whether it changes the guards, or raises the token floor. Only a bump does that, which also compacts.
+    pub(crate) fn changes_guards_or_floor(&self) -> bool {
+        let is_raised_floor = |key| key == meta::TOKEN_FLOOR && self.compact.is_some();
+        self.rows.iter().any(|(key, _)| key == meta::GUARDS || is_raised_floor(key))
     }
 
     /// The new [`AuthRow`], if the write batch changes users or roles.

@@ -1,4 +1,4 @@
-//! The journal: the changes of leases, users and roles, by the index of their log entry.
+//! The journal: the changes of leases, users, roles and guards, by the index of their log entry.
 //!
 //! Each replica derives the record of an entry when it applies the entry, so the log does not grow. It removes obsolete records in
 //! the same way: up to [`TRIM_RECORDS_MAX`] with each entry that writes the [`Protection`], and with one of [`TRIM_EVERY`] entries.
@@ -17,14 +17,14 @@ use crate::machine::Applied;
 use crate::meta::{self, AuthRow};
 
 /// The prefixes of the journaled rows, in key order.
-const PREFIXES: [&[u8]; 2] = [b"auth/", meta::LEASES];
+const PREFIXES: [&[u8]; 3] = [b"auth/", meta::GUARDS, meta::LEASES];
 
 const TRIM_EVERY: u64 = 128;
 const TRIM_RECORDS_MAX: usize = 1024;
 /// A step also ends with the record at which it has read this much.
 const TRIM_BYTES_MAX: usize = 4 << 20;
 
-/// A change of a lease, a user, a role or the state of authentication.
+/// A change of a lease, a user, a role, the guards or the state of authentication.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RowChange {
     /// The revision of the keyspace directly after this change.

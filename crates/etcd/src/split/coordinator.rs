@@ -416,10 +416,8 @@ impl<C> Coordinator<C> {
         for (range, subrequest) in running.subrequests(&self.limits) {
             let id = SubrequestId { range, transaction: id, round: running.round };
             let request = Request::Subrequest(Box::new(subrequest));
-            self.actions.push(CoordinatorAction::Send(
-                id,
-                Command { caller: running.txn.caller(), request },
-            ));
+            self.actions
+                .push(CoordinatorAction::Send(id, Command::new(running.txn.caller(), request)));
         }
     }
 

@@ -47,6 +47,7 @@ pub struct DataRange {
     root_applied: AppliedMark,
     row: RangeRow,
     totals: Totals,
+
     unapplied: Unapplied,
     provisional: Provisional,
     leader: DataLeader,
@@ -146,6 +147,7 @@ impl DataRange {
             root_applied: AppliedMark::default(),
             row: RangeRow::default(),
             totals: Totals::default(),
+
             unapplied: Unapplied::after(applied.into()),
             provisional: Provisional::default(),
             leader: DataLeader::default(),
@@ -280,6 +282,7 @@ impl DataRange {
         request: &Request,
         in_flight: usize,
         checks: &mut Checks,
+        recoveries: u64,
     ) -> Result<WriteContext, Error> {
         let root = self.read_root()?.ok_or(Error::LeaderChanged)?;
         if in_flight == 0 {
@@ -287,7 +290,7 @@ impl DataRange {
         }
         let epoch = self.epoch();
         if self.leader.epoch != epoch {
-            // The cached permissions and alarms may be the reason for the new epoch (W2).
+            // The cached permissions, guards and alarms may be the reason for the new epoch (W2).
             self.leader.epoch = epoch;
             *checks = Checks::default();
         }
@@ -306,6 +309,7 @@ impl DataRange {
                 .saturating_add(self.totals.holders_bytes),
             next_attempt: self.leader.next_attempt,
             note: self.next_note(),
+            awaits_bump: self.totals.bumped_recoveries() < recoveries,
         })
     }
 

@@ -13,6 +13,7 @@ use super::resize::Resize;
 use super::shares::PartSize;
 use super::{CheckResults, Decisions, Piece, WriteId};
 use crate::error::Error;
+use crate::guards::{Claim, ClaimResults};
 use crate::kv::basis::Assumptions;
 
 /// Numbers an attempt to commit a transaction in several ranges. Later attempts have greater ids (T2).
@@ -206,6 +207,8 @@ pub(super) struct Verdict {
     /// Present in the step of a merge.
     #[prost(message, optional, boxed, tag = "3")]
     pub(super) merge: Option<Box<MergeVerdict>>,
+    #[prost(message, required, tag = "4")]
+    pub(super) claims: ClaimResults,
 }
 
 impl Verdict {
@@ -213,8 +216,9 @@ impl Verdict {
         checked: CheckResults,
         denial: Option<Denial>,
         merge: Option<MergeVerdict>,
+        claims: ClaimResults,
     ) -> Self {
-        Self { checked, denial: denial.map(i32::from), merge: merge.map(Box::new) }
+        Self { checked, denial: denial.map(i32::from), merge: merge.map(Box::new), claims }
     }
 
     /// Fails if the caller lacks a permission in this range.
@@ -323,6 +327,9 @@ pub struct Subrequest {
     /// After a recovery: a span with a later version than this is from a running split, and remains.
     #[prost(uint64, tag = "9")]
     pub(super) last_change: u64,
+    /// The claims about locks that have keys in this range, by their positions (G3).
+    #[prost(btree_map = "uint32, message", tag = "10")]
+    pub(super) claims: BTreeMap<u32, Claim>,
 }
 
 impl Subrequest {

@@ -66,6 +66,7 @@ pub use messages::{Report, Subrequest, Subresponse};
 pub use multiraft::RangeId;
 pub use pages::{CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
 pub use plan::{Branches, CheckResults, Piece, Plan};
+pub(crate) use plan::{Item, visit};
 pub use query::{Answer, AnswerKind, Query, QueryKind, ROW_BYTES, SMALL_QUERY_BYTES};
 pub use read::{Keep, Read, ReadKind, ReadStep};
 pub use reports::Reports;

@@ -136,7 +136,7 @@ pub struct Plan {
 
 /// A compare, or an operation that is no transaction.
 #[derive(Clone, Copy)]
-pub(super) enum Item<'a> {
+pub(crate) enum Item<'a> {
     Compare(&'a pb::Compare),
     Operation(&'a Op),
 }
@@ -177,7 +177,7 @@ impl crate::Request {
 }
 
 /// Visits the items of all branches, in the order of their positions.
-pub(super) fn visit<'a>(txn: &'a pb::TxnRequest, visitor: &mut impl FnMut(Item<'a>)) {
+pub(crate) fn visit<'a>(txn: &'a pb::TxnRequest, visitor: &mut impl FnMut(Item<'a>)) {
     for compare in &txn.compare {
         visitor(Item::Compare(compare));
     }
@@ -264,6 +264,15 @@ impl Plan {
         &self,
         checked: impl IntoIterator<Item = &'a CheckResults>,
     ) -> Result<Branches, Error> {
+        self.choose_permitted(checked, |_| Ok(()))
+    }
+
+    /// Like [`Plan::choose`]. But `permit` may refuse the branches, which precedes the errors of their operations.
+    pub(super) fn choose_permitted<'a>(
+        &self,
+        checked: impl IntoIterator<Item = &'a CheckResults>,
+        permit: impl FnOnce(&Branches) -> Result<(), Error>,
+    ) -> Result<Branches, Error> {
         // A compare holds if it does in each range that has some of its keys.
         let mut holds = BTreeMap::new();
         let mut failures = BTreeMap::<u32, i32>::new();
@@ -276,12 +285,24 @@ impl Plan {
         let mut branches = Branches::default();
         branches.follow(&self.txn, true, &holds, &mut Cursor::default());
         assert!(branches.operations.is_sorted(), "T6: positions are in the order of execution");
+        permit(&branches)?;
         match branches.operations.iter().find_map(|position| failures.get(position)) {
             Some(&failure) => {
                 Err(Failure::try_from(failure).map_or_else(|_| mismatch(), Error::from))
             }
             None => Ok(branches),
         }
+    }
+
+    /// The operations of these branches.
+    pub(super) fn running(&self, branches: &Branches) -> Vec<&Op> {
+        let mut all = Vec::new();
+        visit(&self.txn, &mut |item| {
+            if let Item::Operation(operation) = item {
+                all.push(operation);
+            }
+        });
+        branches.operations.iter().map(|&position| all[position as usize]).collect()
     }
 
     /// Builds the response to a transaction that has run after the revision `base`. `responses` are those of all ranges in key

@@ -70,6 +70,7 @@ impl<E: Engine> Machine<E> {
                     request,
                     leading.overlay.len(),
                     &mut leading.keyspace.checks,
+                    self.recoveries,
                 ))
             }
             _ => Scope::Local,

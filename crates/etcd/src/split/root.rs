@@ -36,11 +36,12 @@ use super::{
     rows,
 };
 use crate::error::Error;
+use crate::guards::floor;
 use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
 use crate::machine::Machine;
-use crate::{meta, protection, restore, times};
+use crate::{Command, Request, meta, protection, restore, times};
 
 /// An entry ends when it has this many decisions and checks of leases.
 const WORK_MAX: usize = 4096;
@@ -158,7 +159,7 @@ impl<E: Engine> Machine<E> {
     }
 }
 
-/// Ends the epochs of all ranges if a request changes users or alarms (W2).
+/// Ends the epochs of all ranges if a request changes users, guards or alarms (W2).
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(crate) fn end_epochs(draft: &mut Draft<'_>) -> Result<(), Error> {
     // broken KeepsEpochAfterChangeOfUsers: return Ok(());
@@ -190,7 +191,7 @@ impl<C> EntryBuilder<'_, C> {
             self.totals.last_change = restored.last_change;
         }
         if let Some(count) = self.reports.take_announcement()
-            && count > self.totals.announced_recoveries.max(self.totals.recoveries)
+            && count > self.totals.bumped_recoveries()
         {
             self.totals.announced_recoveries = count;
             self.bump_revision();
@@ -272,7 +273,7 @@ impl<C> EntryBuilder<'_, C> {
         };
         // broken TrustsAssumedHistory: let has_history = true;
 
-        // The epoch stands for all else: users, alarms, the span, and the earlier writes that this one has seen.
+        // The epoch stands for all else: users, guards, alarms, the span, and the earlier writes that this one has seen.
         let is_current = *epoch == self.epoch(range)? && !write.follows_void;
         Ok(is_current && has_leases && is_only_holder && is_early && has_history)
     }
@@ -454,6 +455,11 @@ impl<C> EntryBuilder<'_, C> {
                     self.set_layout(Layout::clone(after))?;
                 }
             }
+            Purpose::Request(Command { request: Request::ClearLock(lock), .. }) if succeeds => {
+                floor::mark_cleared(&mut self.draft, lock)?;
+                // The row may be large, and each write of it counts.
+                self.work += WORK_MAX;
+            }
             Purpose::Request(_) | Purpose::Permission(_) | Purpose::Expiry(_) => {}
         }
         self.coordinator.accept(attempt, accepted);
@@ -464,6 +470,9 @@ impl<C> EntryBuilder<'_, C> {
     fn bump_revision(&mut self) {
         self.revision = Revision(self.revision.0.saturating_add_unsigned(crate::REVISION_BUMP));
         self.compact = Some(self.revision);
+        // Writes in flight were checked against the old token floor (G4).
+        set(&mut self.draft, floor::raised_row(self.revision));
+        self.totals.epoch += 1;
     }
 
     /// The row of a range after the decisions so far.

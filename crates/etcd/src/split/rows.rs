@@ -149,6 +149,12 @@ impl RangeRow {
 }
 
 impl Totals {
+    /// The number of recoveries after which the root has bumped its revision, alone or with all ranges.
+    #[must_use]
+    pub fn bumped_recoveries(&self) -> u64 {
+        self.recoveries.max(self.announced_recoveries)
+    }
+
     /// The totals in the view of a root. All are 0 in other ranges.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! | request | ranges |
 //! |---|---|
 //! | Put, DeleteRange, Txn | those of its keys, in all branches |
+//! | such a write of guarded keys, with a fencing token | also those with the keys of the lock |
 //! | the revocation or expiry of a lease; the list of its keys | the *holders* of the lease: all that have attached a key to it |
 //! | a put with a lease, or a keep-alive, by a user without the role `root` | also the holders, which check the permissions |
 //! | the list of all leases, by such a user | all |
@@ -23,7 +24,9 @@ use super::plan::{Item, check_copies, visit};
 use super::{Branches, Layout, Plan, Totals, holders, rows};
 use super::{DataSpan, LayoutChange, Resize};
 use crate::error::Error;
+use crate::guards::{self, Claim, ClaimResults, Fence, FenceRules};
 use crate::keyspace::{Checks, LeaseFacts, lease};
+use crate::kv::budget::spend_bytes;
 use crate::kv::draft::Draft;
 use crate::request::{Command, Request, Response, header};
 use crate::{Caller, Limits};
@@ -63,9 +66,10 @@ impl Layout {
     pub fn visits(
         &self,
         root: &View,
-        request: &Request,
+        command: &Command,
         is_restricted: bool,
     ) -> Result<usize, Error> {
+        let request = &command.request;
         let leases = match request {
             Request::LeaseLeases(_) if is_restricted => return Ok(self.ranges().len()),
             Request::LeaseTimeToLive(get) if get.keys => BTreeSet::from([get.id]),
@@ -76,6 +80,9 @@ impl Layout {
         let held = holders::held(&Draft::new(root, None), leases.iter().take(LEASES_MAX))?;
         let mut places: Vec<_> = held.iter().map(|span| self.places_of(span)).collect();
         request.visit_keys(|key, range_end| places.push(self.places(key, range_end)));
+        if let Some(fence) = Fence::of(&FenceRules::read(&Draft::new(root, None))?, command)? {
+            places.extend(fence.claims().map(|(_, claim)| self.places_of(&claim.keys())));
+        }
         // The intervals may overlap, and each range counts once.
         places.sort_by_key(|places| places.start);
         let mut count = 0;
@@ -128,7 +135,7 @@ fn named_leases(request: &Request) -> BTreeSet<i64> {
 }
 
 /// The leases that a request names, if its caller needs write permission for all their keys.
-pub(super) fn guarded_leases(
+pub(super) fn checked_leases(
     state: &Draft<'_>,
     command: &Command,
     checks: &mut Checks,
@@ -138,8 +145,8 @@ pub(super) fn guarded_leases(
     if leases.len() > limits.max_txn_ops.saturating_mul(LEASES_PER_OPERATION).clamp(1, LEASES_MAX) {
         return Err(Error::TooManyOps);
     }
-    let is_guarded = !leases.is_empty() && checks.is_restricted(state, &command.caller)?;
-    Ok(if is_guarded { leases.into_iter().collect() } else { Vec::new() })
+    let is_checked = !leases.is_empty() && checks.is_restricted(state, &command.caller)?;
+    Ok(if is_checked { leases.into_iter().collect() } else { Vec::new() })
 }
 
 /// Why a transaction runs.
@@ -161,6 +168,9 @@ pub(super) enum Purpose {
 pub struct DistributedTxn {
     pub(super) purpose: Purpose,
     plan: Option<Plan>,
+    fence: Option<Fence>,
+    /// The claims of the fence that each range examines, by their positions.
+    claims: BTreeMap<RangeId, BTreeMap<u32, Claim>>,
     pub(super) leases: LeaseWork,
     /// The ids of the ranges, each with the position of its piece in the plan.
     pub(super) ranges: BTreeMap<RangeId, Option<usize>>,
@@ -201,7 +211,7 @@ impl DistributedTxn {
         limits: &Limits,
     ) -> Result<Option<Self>, Error> {
         let mut leases = LeaseWork {
-            writes: guarded_leases(root, command, checks, limits)?,
+            writes: checked_leases(root, command, checks, limits)?,
             ..LeaseWork::default()
         };
         // A request for keys runs as a transaction with one operation.
@@ -222,6 +232,7 @@ impl DistributedTxn {
                 txn = Some(single(Op::RequestDeleteRange(delete.clone())))
             }
             Request::Txn(request) => txn = Some(request.clone()),
+            Request::ClearLock(lock) => txn = Some(guards::floor::clearing(root, lock)?),
             Request::LeaseRevoke(revoke) => leases.revokes = Some(revoke.id),
             Request::LeaseKeepAlive(renewal) => {
                 // A late keep-alive may report the expiry only when that is decided (T5).
@@ -240,10 +251,32 @@ impl DistributedTxn {
             None if plan.is_none() => Purpose::Permission(command.clone()),
             _ => Purpose::Request(command.clone()),
         };
-        let Some(txn) = Self::new(root, layout, purpose, plan, leases)? else { return Ok(None) };
+        let Some(mut txn) = Self::new(root, layout, purpose, plan, leases)? else {
+            return Ok(None);
+        };
+        if let Some(fence) = checks.fence(root, command)? {
+            txn.add_fence(fence, limits)?;
+        }
         // Each further range gets a copy of the list of leases.
         check_copies(txn.leases.writes.len() * (txn.ranges.len() - 1), limits)?;
         Ok(Some(txn))
+    }
+
+    /// Lets the ranges of the locks take part (G3).
+    fn add_fence(&mut self, fence: Fence, limits: &Limits) -> Result<(), Error> {
+        let mut copies = 0;
+        for (position, claim) in fence.claims() {
+            let places = self.layout.places_of(&claim.keys());
+            copies += places.len();
+            check_copies(copies, limits)?;
+            spend_bytes(ITEM_BYTES * places.len())?;
+            for range in &self.layout.ranges()[places] {
+                self.ranges.entry(range.id()).or_default();
+                self.claims.entry(range.id()).or_default().insert(position, claim.clone());
+            }
+        }
+        self.fence = Some(fence);
+        Ok(())
     }
 
     /// Returns `None` if no range has keys of the lease.
@@ -293,6 +326,8 @@ impl DistributedTxn {
         Ok(Some(Self {
             purpose,
             plan,
+            fence: None,
+            claims: BTreeMap::new(),
             leases,
             ranges,
             epoch,
@@ -320,8 +355,9 @@ impl DistributedTxn {
         let pieces = self.plan.iter().flat_map(Plan::pieces);
         let items: usize =
             pieces.map(|(_, piece)| piece.compares.len() + piece.operations.len()).sum();
+        let claims: usize = self.claims.values().map(BTreeMap::len).sum();
         let subrequest_bytes = SUBREQUEST_BYTES + size_of_val(&self.leases.writes[..]);
-        self.ranges.len() * subrequest_bytes + items * ITEM_BYTES
+        self.ranges.len() * subrequest_bytes + (items + claims) * ITEM_BYTES
     }
 
     pub(super) fn caller(&self) -> Caller {
@@ -356,6 +392,7 @@ impl DistributedTxn {
             leases: self.leases.clone(),
             epoch: self.epoch,
             span_version: Some(own.version),
+            claims: self.claims.get(&range).cloned().unwrap_or_default(),
             ..Subrequest::default()
         };
         if let Some(plan) = &self.plan
@@ -405,13 +442,17 @@ impl DistributedTxn {
             return Err(Error::RangeChanged);
         }
         let verdicts = responses.map(|response| &response.verdict);
+        let mut claims = ClaimResults::default();
         for verdict in verdicts.clone() {
             verdict.check_permission()?;
+            claims.add_all(&verdict.claims);
         }
-        match &self.plan {
-            Some(plan) => plan.choose(verdicts.map(|verdict| &verdict.checked)),
-            None => Ok(Branches::default()),
-        }
+        let Some(plan) = &self.plan else { return Ok(Branches::default()) };
+        let permit = |branches: &Branches| match &self.fence {
+            Some(fence) => fence.check(&claims, plan.running(branches)),
+            None => Ok(()),
+        };
+        plan.choose_permitted(verdicts.map(|verdict| &verdict.checked), permit)
     }
 
     /// The response to the client. `None` if the results do not belong to the request.
@@ -426,6 +467,7 @@ impl DistributedTxn {
         };
         let header = header(accepted.revision);
         Some(match (request, accepted.lease) {
+            (Request::ClearLock(_), _) => Response::Stored,
             (Request::LeaseRevoke(_), _) => {
                 Response::LeaseRevoke(pb::LeaseRevokeResponse { header })
             }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mvcc::{LeaseId, View};
+use mvcc::{KeySpan, LeaseId, View};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::{self, Response as OpResponse};
@@ -21,6 +21,7 @@ use super::{DataSpan, Decisions, holders, transaction};
 use crate::admission::{Admitted, Refusal};
 use crate::error::Error;
 use crate::evaluate::{Evaluation, Outcome, execute};
+use crate::guards::{Claim, ClaimResults};
 use crate::keyspace::{Checks, LeaseFacts, lease};
 use crate::kv::basis::Basis;
 use crate::kv::draft::Draft;
@@ -42,6 +43,8 @@ pub(crate) struct WriteContext {
     pub(super) next_attempt: AttemptId,
     /// The decisions that no proposal contains yet.
     pub(super) note: Decisions,
+    /// Whether the keyspace has had a recovery whose bump the local root lacks.
+    pub(super) awaits_bump: bool,
 }
 
 impl WriteContext {
@@ -79,6 +82,7 @@ impl WriteContext {
     }
 
     /// Admits a request, and writes its changes into `draft`.
+    #[cfg_attr(feature = "broken", broken::variants)]
     fn execute(
         &self,
         on: &Evaluation<'_>,
@@ -93,15 +97,45 @@ impl WriteContext {
         let request = Admitted::new(command, draft, checks, usage, limits)?;
 
         // The admission has checked the permission only for those keys of a lease that are in this range (T6).
-        summary.checked_leases = transaction::guarded_leases(draft, command, checks, limits)?;
+        summary.checked_leases = transaction::checked_leases(draft, command, checks, limits)?;
         let held = holders::held(draft, &summary.checked_leases)?;
-        if !held.iter().all(|keys| self.span.covers(&keys.start, keys.end.as_deref())) {
+        if !held.iter().all(|keys| self.has_all(keys)) {
             return Err(Refusal::Invalid(Error::NeedsCoordinator));
+        }
+
+        if let Some(fence) = checks.fence(draft, command)? {
+            let has_locks = fence.claims().all(|(_, claim)| self.has_all(&claim.keys()));
+            // broken ChecksTokenInOwnRange: let has_locks = true;
+            if !has_locks {
+                return Err(Refusal::Invalid(Error::NeedsCoordinator));
+            }
+            let results = self.examine_claims(draft, fence.claims(), checks)?;
+            fence.check_in(draft, &results, &command.request)?;
         }
 
         let (response, _) = execute(draft, request, &LeaseFacts::default(), limits)?;
         request.check_growth(draft)?;
         Ok(response)
+    }
+
+    fn has_all(&self, keys: &KeySpan) -> bool {
+        self.span.covers(&keys.start, keys.end.as_deref())
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn examine_claims<'a>(
+        &self,
+        draft: &Draft<'_>,
+        claims: impl Iterator<Item = (u32, &'a Claim)>,
+        checks: &mut Checks,
+    ) -> Result<ClaimResults, Error> {
+        // This range may have gone back to a former holder. The bump will make all present tokens invalid anyway (G4).
+        let awaits_bump = self.awaits_bump;
+        // broken TrustsTokensBeforeBump: let awaits_bump = false;
+        if awaits_bump {
+            return Ok(ClaimResults::default());
+        }
+        checks.lock_holders.examine(draft, claims)
     }
 
     fn draft<'a>(&'a self, on: &Evaluation<'a>) -> Draft<'a> {
@@ -157,7 +191,7 @@ impl WriteContext {
             |result| Ok(Outcome::new(Ok(Response::Subrequest(Box::new(result))), None));
 
         // 1. Each subrequest needs the verdict. One without a part asks for nothing else, except for the page of a merge.
-        let verdict = verdict(on, &self.span, &draft, command, subrequest, checks)?;
+        let verdict = verdict(on, self, &draft, command, subrequest, checks)?;
         let merge = subrequest.merge.as_deref().zip(verdict.merge.as_deref());
         let (Some(part), Some(attempt)) = (&subrequest.part, subrequest.attempt) else {
             let page = match merge {
@@ -246,7 +280,7 @@ impl WriteContext {
 /// Everything in this range that determines what a transaction does (T1).
 fn verdict(
     on: &Evaluation<'_>,
-    span: &DataSpan,
+    context: &WriteContext,
     draft: &Draft<'_>,
     command: &Command,
     subrequest: &Subrequest,
@@ -256,8 +290,10 @@ fn verdict(
     let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
     let checked = subrequest.piece.examine(draft, &lease_exists)?;
     let denial = denial(draft, command, &subrequest.leases, checks)?;
-    let merge = subrequest.merge.as_ref().map(|step| step.verdict(span, on)).transpose()?;
-    Ok(Verdict::new(checked, denial, merge))
+    let merge =
+        subrequest.merge.as_ref().map(|step| step.verdict(&context.span, on)).transpose()?;
+    let claims = subrequest.claims.iter().map(|(&position, claim)| (position, claim));
+    Ok(Verdict::new(checked, denial, merge, context.examine_claims(draft, claims, checks)?))
 }
 
 /// Checks the permissions for the keys that leases have in this range (T6). The coordinator has checked all others.
@@ -279,7 +315,7 @@ fn denial(
         requests.push(Request::LeaseLeases(pb::LeaseLeasesRequest {}));
     }
     for request in requests {
-        let command = Command { caller: command.caller.clone(), request };
+        let command = Command::new(command.caller.clone(), request);
         if let Err(error) = checks.authorize(draft, &command) {
             return match Denial::of(&error) {
                 Some(denial) => Ok(Some(denial)),

@@ -139,7 +139,8 @@ impl CommitClock {
 
 /// Gives a write batch its time, if it needs one.
 pub(crate) fn stamp(write_batch: &mut WriteBatch, time_ms: u64) {
-    let is_timed = |key: &[u8]| key == meta::AUTH || key.starts_with(meta::LEASES);
+    let is_timed =
+        |key: &[u8]| key == meta::AUTH || key == meta::GUARDS || key.starts_with(meta::LEASES);
     if write_batch.commit.is_some() || write_batch.rows.iter().any(|(key, _)| is_timed(key)) {
         write_batch.time_ms = time_ms;
     }

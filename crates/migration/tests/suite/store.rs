@@ -77,7 +77,7 @@ impl Store {
     }
 
     pub(crate) fn execute(&mut self, request: Request) -> Result<Response, Error> {
-        match self.machine.evaluate(self.now, Command { caller: Caller::Node, request }) {
+        match self.machine.evaluate(self.now, Command::new(Caller::Node, request)) {
             Evaluated::Refused(error) => Err(error),
             Evaluated::Read(outcome) => *outcome,
             Evaluated::Propose { write_batch, outcome } => {

@@ -561,11 +561,7 @@ impl<E: Engine> Shard<E> {
     /// Makes a request as the node itself, if the range is awake. The request may be lost, and its response is ignored.
     fn ask(&mut self, now: Duration, range: RangeId, request: impl Into<etcd::Request>) {
         if let Some(mut turn) = self.turn(range) {
-            turn.request(
-                now,
-                Origin::None,
-                Command { caller: etcd::Caller::Node, request: request.into() },
-            );
+            turn.request(now, Origin::None, Command::new(etcd::Caller::Node, request.into()));
         }
     }
 

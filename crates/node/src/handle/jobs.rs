@@ -41,7 +41,7 @@ impl Handle {
         caller: Caller,
         change: impl Into<Request>,
     ) -> Result<u64, Error> {
-        match self.catalog().submit(Command { caller, request: change.into() }).await? {
+        match self.catalog().submit(Command::new(caller, change.into())).await? {
             Response::Created(id) => Ok(id),
             _ => Err(Error::NotCapable),
         }

@@ -120,7 +120,7 @@ impl Handle {
         caller: Caller,
         change: KeyspaceChange,
     ) -> Result<(), Error> {
-        self.catalog().submit(Command { caller, request: change.into() }).await.map(drop)
+        self.catalog().submit(Command::new(caller, change.into())).await.map(drop)
     }
 
     /// Changes where keyspaces are backed up.
@@ -132,7 +132,7 @@ impl Handle {
         caller: Caller,
         change: catalog::BackupChange,
     ) -> Result<(), Error> {
-        self.catalog().submit(Command { caller, request: change.into() }).await.map(drop)
+        self.catalog().submit(Command::new(caller, change.into())).await.map(drop)
     }
 
     /// The clients with which this node reaches object stores.

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use catalog::{Catalog as _, Placed, SYSTEM_RANGE};
 use env::RealDisk;
 use etcd::Detached;
+use etcd::guards::Guards;
 use etcd::split::WriteId;
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
@@ -141,6 +142,14 @@ pub(super) fn keyspaces_alone(
             let mut position = replay(log, range.group(), &restored, &mut machine, heir)?;
             if keyspace.is_split() || keyspace.resizes.running.is_some() {
                 position.term.0 += u64::from(SKIPPED_TERMS.get());
+            }
+            // Otherwise the tokens of lost holders would be given out again (G4).
+            if !Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
+                let bump = etcd::revision_bump(etcd::REVISION_BUMP);
+                machine
+                    .apply(Duration::ZERO, position.index.0, position.term.0, &bump)
+                    .map_err(damaged)?;
+                position.index = position.index.next();
             }
             let write_batch =
                 machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;

@@ -103,7 +103,7 @@ impl Inbound for FromPeers {
     }
 
     fn join(&self, change: NodeChange) -> oneshot::Receiver<Result<Response, Error>> {
-        let command = Command { caller: Caller::Node, request: change.into() };
+        let command = Command::new(Caller::Node, change.into());
         self.inbox.ask(Reply::Response, |token| Input::Client(SYSTEM_RANGE.into(), token, command))
     }
 

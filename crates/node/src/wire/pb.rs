@@ -183,6 +183,8 @@ pub(crate) struct Forward {
     /// The last term in which the request may be evaluated.
     #[prost(uint64, tag = "8")]
     pub(crate) term: u64,
+    #[prost(int64, repeated, tag = "9")]
+    pub(crate) fencing_tokens: Vec<i64>,
 }
 
 impl Forward {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd::{Caller, Error, Identity, Proof, Request, Response};
+use etcd::guards::FencingTokens;
+use etcd::{Caller, Command, Error, Identity, Proof, Request, Response};
 use prost::Message as _;
 use proto::wire::TxnResponse;
 
@@ -16,6 +17,7 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => ($number, message.encode_to_vec().into()),)*
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
+                Request::ClearLock(lock) => (CLEAR_LOCK, lock.clone()),
                 Request::BeginCheck(time) => (BEGIN_CHECK, time.encode_to_vec().into()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
                 Request::Protect(request) => (PROTECT, request.encode_to_vec().into()),
@@ -30,6 +32,7 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => message.encoded_len(),)*
                 Request::SetTokenKey(key) => key.len(),
+                Request::ClearLock(lock) => lock.len(),
                 Request::BeginCheck(time) => time.encoded_len(),
                 Request::ReportHash(report) => report.encoded_len(),
                 Request::Protect(request) => request.encoded_len(),
@@ -44,6 +47,7 @@ macro_rules! kinds {
             Ok(match kind {
                 $($number => Request::$name(decode(bytes)?),)*
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
+                CLEAR_LOCK => Request::ClearLock(bytes),
                 BEGIN_CHECK => Request::BeginCheck(decode(bytes)?),
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 PROTECT => Request::Protect(decode(bytes)?),
@@ -96,6 +100,7 @@ const CATALOG: u32 = 39;
 const PROTECT: u32 = 41;
 const TRIM_JOURNAL: u32 = 42;
 const REPLAY: u32 = 43;
+const CLEAR_LOCK: u32 = 47;
 
 kinds! {
     1 = Range,
@@ -133,6 +138,9 @@ kinds! {
     34 = RoleGrantPermission,
     35 = RoleRevokePermission,
     40 = Subrequest,
+    44 = GuardAdd,
+    45 = GuardRemove,
+    46 = GuardList,
 }
 
 fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Malformed> {
@@ -158,6 +166,17 @@ struct TxnLevel {
     succeeded: bool,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     responses: Vec<Bytes>,
+}
+
+/// Decodes the command of a forwarded request.
+pub(crate) fn decode_command(forward: pb::Forward) -> Result<Command, Malformed> {
+    Ok(Command {
+        // A request that waits must not keep its whole frame in memory.
+        request: decode_request(forward.kind, Bytes::copy_from_slice(&forward.request))?,
+        caller: decode_caller(forward.caller),
+        fencing_tokens: FencingTokens::new(forward.fencing_tokens)
+            .map_err(|_| Malformed("invalid fencing tokens"))?,
+    })
 }
 
 /// Encodes who has sent a request; `None` for a client without credentials.
@@ -204,7 +223,10 @@ pub(crate) fn decode_error(error: pb::RemoteError) -> Error {
         Some(kind(error.message.strip_prefix(&kind(String::new()).to_string())?.to_owned()))
     };
     // Other errors are those of a newer version, and may mean that the request was executed.
-    with_text(Error::Storage).or_else(|| with_text(Error::Unsafe)).unwrap_or(Error::Timeout)
+    [Error::Storage, Error::Unsafe, Error::Fenced]
+        .into_iter()
+        .find_map(with_text)
+        .unwrap_or(Error::Timeout)
 }
 
 #[cfg(test)]

@@ -52,6 +52,10 @@ const PATHS: &[(&str, &str)] = &[
     ("kv/compaction", kv::COMPACT),
     ("times/revision", proto::method::times::REVISION_AT),
     ("times/commits", proto::method::times::COMMIT_TIMES),
+    ("guard/add", proto::method::guards::ADD),
+    ("guard/remove", proto::method::guards::REMOVE),
+    ("guard/list", proto::method::guards::LIST),
+    ("guard/check", proto::method::guards::CHECK),
     ("watch", watch::WATCH),
     ("lease/grant", lease::GRANT),
     ("lease/revoke", lease::REVOKE),
@@ -323,13 +327,15 @@ fn check_timeout(headers: &HeaderMap) -> Result<(), Failure> {
     }
 }
 
-/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, the token, the keyspace and the time.
+/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, both kinds of tokens, the keyspace and the time.
 fn head(call: Call, headers: &HeaderMap) -> CallHead<'_> {
     let header = |index: usize| {
         let name = KNOWN_HEADERS[index];
         let plain = match name {
             "grpc-timeout" => headers.get(name).filter(|value| !value.is_empty()),
-            "authorization" | "token" | KEYSPACE | metadata::TIME => headers.get(name),
+            "authorization" | "token" | KEYSPACE | metadata::FENCING_TOKEN | metadata::TIME => {
+                headers.get(name)
+            }
             _ => None,
         };
         let has_name = |(other, _): &(&HeaderName, _)| {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::{Call, CallHead, CallOptions, Failure};
 use bytes::Bytes;
+use etcd::guards::FencingTokens;
 use etcd::{Code, Error};
 use http2::Head;
 
@@ -30,6 +31,9 @@ pub(crate) const JSON_KEYSPACE: &str = "grpc-metadata-quorate-keyspace";
 
 /// The header with the time of a read or a watch.
 pub(crate) const TIME: &str = "quorate-time";
+
+/// The header with the fencing tokens of a write.
+pub(crate) const FENCING_TOKEN: &str = "quorate-fencing-token";
 
 /// The value of [`STALENESS`].
 pub(crate) fn staleness_value(staleness: Duration) -> Bytes {
@@ -68,6 +72,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "user-agent",
     TIME,
     "grpcgateway-accept",
+    FENCING_TOKEN,
     // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
     consul::REQUEST_HEADER,
@@ -88,6 +93,7 @@ const FETCH_SITE: usize = 11;
 const USER_AGENT: usize = 12;
 const TIME_MS: usize = 13;
 const GATEWAY: usize = 14;
+const FENCING_TOKENS: usize = 15;
 
 /// Whether a proxy sends the call for another client. As in etcd, its certificate then names no user.
 pub(crate) fn is_of_proxy(head: &Head) -> bool {
@@ -132,7 +138,7 @@ impl<'a> Metadata<'a> {
     /// Parses the headers.
     ///
     /// # Errors
-    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout, staleness or time
+    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout, staleness, time or fencing token
     /// is malformed.
     pub(crate) fn from_headers(
         header: impl Fn(usize) -> Option<&'a [u8]>,
@@ -165,6 +171,10 @@ impl<'a> Metadata<'a> {
             wants_version: header(SHOW_VERSION).is_some(),
             staleness_max: header(MAX_STALENESS).map(parse_staleness_max).transpose()?,
             time_ms: header(TIME_MS).map(parse_time_ms).transpose()?,
+            fencing_tokens: header(FENCING_TOKENS)
+                .map(FencingTokens::parse)
+                .transpose()?
+                .unwrap_or_default(),
         };
         Ok(Metadata { options, encoding, client_version })
     }
@@ -238,6 +248,7 @@ mod tests {
             (CLIENT_API_VERSION, "client-api-version"),
             (KEYSPACE_NAME, "quorate-keyspace"),
             (TIME_MS, "quorate-time"),
+            (FENCING_TOKENS, "quorate-fencing-token"),
             (MAX_STALENESS, "quorate-max-staleness"),
         ] {
             assert_eq!(KNOWN_HEADERS[index], name);

@@ -40,10 +40,7 @@ async fn start_filled() -> (TestServer, Handle) {
 async fn split(team: &Handle) {
     let request =
         ResizeRequest { keyspace: team.keyspace_id().0, key: "k55".into(), ..Default::default() };
-    team.catalog()
-        .execute_as(Command { caller: Caller::Node, request: request.into() })
-        .await
-        .unwrap();
+    team.catalog().execute_as(Command::new(Caller::Node, request.into())).await.unwrap();
     until("the keyspace has two data ranges", async || {
         team.layout(&team.view()).is_ok_and(|layout| layout.ranges().len() == 2)
     })

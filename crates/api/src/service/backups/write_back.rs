@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 
 use super::{audited_selection, open};
 use crate::archives::{Events, restored};
+use crate::call::CallOptions;
 use crate::context::Context;
 use crate::dispatcher::Dispatcher;
 use crate::failure::Failure;
@@ -71,12 +72,15 @@ async fn write(
     events: &Events,
 ) -> Result<(), Failure> {
     let name = &keyspace.name;
+    // Guards apply to a node, too.
+    let fencing_tokens = context.options.fencing_tokens.clone();
+    let options = CallOptions { fencing_tokens, ..CallOptions::default() };
     loop {
         // A later keyspace with this name may have another owner.
         if find(&context.keyspace.node, name)?.keyspace.id() != keyspace.id() {
             return Err(with_name(Error::KeyspaceNotFound, name));
         }
-        let dispatcher = Dispatcher::of_node(&context.api, name);
+        let dispatcher = Dispatcher::of_node(&context.api, name).with_options(options.clone());
         match work.step() {
             WriteBackStep::ReadOld => match pages.recv().await {
                 Some(page) => work.add_old(page),

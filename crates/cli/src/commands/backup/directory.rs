@@ -11,12 +11,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use client::{Client, Code};
+use etcd::guards::Guards;
 use proto::quoratepb::{self as pb, backup_event::Kind};
 
 use self::manifest::{Content, Entry, Manifest, snapshot_file};
+use crate::commands::Cluster;
 use crate::commands::keyspace::for_each;
 use crate::commands::restore::verified_revision;
-use crate::commands::{Cluster, snapshot};
 use crate::exit::{Exit, Result};
 use crate::print::backup::Report;
 use crate::print::json::{Object, list};
@@ -84,6 +85,7 @@ pub(super) fn inspect(dir: &Path, only: Option<&str>, verifies: bool, style: Sty
         let file = snapshot_file(dir, &entry.name);
         let check = || {
             let revision = entry.revision()?;
+            entry.guards()?;
             if verifies {
                 eprintln!("Reading {}", file.display());
                 check_revision(&file, verified_revision(&file)?, revision)?;
@@ -163,6 +165,21 @@ pub(crate) fn keyspace_of(file: &Path) -> Option<String> {
     names.find(|name| snapshot_file(dir, name) == file)
 }
 
+/// The guards of a snapshot. It has none unless it is part of a backup.
+///
+/// # Errors
+/// If its directory has a damaged manifest.
+pub(crate) fn guards_of(file: &Path) -> Result<Guards> {
+    let Some(dir) = file.parent().filter(|dir| dir.join(manifest::FILE).exists()) else {
+        return Ok(Guards::default());
+    };
+    let entry = Manifest::read(dir)?
+        .keyspaces
+        .into_iter()
+        .find(|entry| snapshot_file(dir, &entry.name) == file);
+    entry.map_or(Ok(Guards::default()), |entry| entry.guards())
+}
+
 /// Returns `None` if the keyspace was deleted meanwhile.
 async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Entry> {
     let name = &keyspace.name;
@@ -174,7 +191,7 @@ async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Ent
     }
     for _ in 0..if is_readable { ATTEMPTS } else { 0 } {
         match attempt(client, name, dir).await {
-            Ok((saved, revision)) => return Some(Entry::new(saved, Content::Saved { revision })),
+            Ok(entry) => return Some(entry),
             Err(error) => reason = error.to_string(),
         }
     }
@@ -185,27 +202,25 @@ async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Ent
     Some(Entry::new(keyspace, Content::LeftOut { reason }))
 }
 
-/// Saves a snapshot, reads it again, and returns its keyspace and its revision.
-async fn attempt(client: &Client, name: &str, dir: &Path) -> Result<(pb::Keyspace, i64)> {
+/// Saves a snapshot, and reads it again.
+async fn attempt(client: &Client, name: &str, dir: &Path) -> Result<Entry> {
     // The list of keyspaces has no boundaries.
     let keyspace = client.keyspace(name).await?;
     let path = snapshot_file(dir, &keyspace.name);
-    if keyspace.data_ranges == 0 {
-        snapshot::write(client.keyspace_snapshot(&keyspace.name).await?, &path).await?;
-    } else {
-        write_from_pages(client.keyspace_pages(&keyspace.name).await?, dir, &path).await?;
-    }
+    let guards = write_from_pages(client.keyspace_pages(&keyspace.name).await?, dir, &path).await?;
     // The other snapshots must continue meanwhile.
     let verified = tokio::task::spawn_blocking(move || verified_revision(&path));
-    Ok((keyspace, verified.await.map_err(Exit::failed)??))
+    let revision = verified.await.map_err(Exit::failed)??;
+    Ok(Entry::new(keyspace, Content::Saved { revision }).with_guards(&guards))
 }
 
-/// A split keyspace may not fit on any node, so this command writes the database. It appears only when it is complete.
+/// This command writes the database itself, because a split keyspace may not fit on any node, and only the pages have the guards. The
+/// file appears when it is complete.
 async fn write_from_pages(
     mut stream: client::maintenance::Snapshot,
     dir: &Path,
     path: &Path,
-) -> Result<()> {
+) -> Result<Guards> {
     let failed = |error: std::io::Error| Exit::io(format!("{}: {error}", path.display()));
     let mut pages = tempfile::tempfile_in(dir).map_err(failed)?;
     while let Some(chunk) = stream.chunk().await? {
@@ -216,10 +231,11 @@ async fn write_from_pages(
     let convert = move || {
         let mut file = tempfile::NamedTempFile::new_in(&dir)?;
         pages.rewind()?;
-        server::snapshot_from_pages(pages, &mut file, &dir)?;
+        let guards = server::snapshot_from_pages(pages, &mut file, &dir)?;
         file.as_file().sync_all()?;
         file.persist(path)?;
-        std::fs::File::open(dir)?.sync_all()
+        std::fs::File::open(dir)?.sync_all()?;
+        Ok(guards)
     };
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?.map_err(failed)
 }

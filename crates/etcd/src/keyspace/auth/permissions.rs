@@ -7,7 +7,7 @@
 //! | a put with a lease; renewing or revoking a lease | write permission for all keys of the lease |
 //! | listing the keys of a lease; listing all leases | read permission for all keys of these leases |
 //! | a transaction | all this for both branches, including inner transactions |
-//! | granting a lease; listing members or alarms | any user; to change a lease, a certificate must name one that exists |
+//! | granting a lease; listing members, guards or alarms | any user; to change a lease, a certificate must name one that exists |
 //! | reading a user or a role | to be this user, or to have this role |
 //! | `AuthStatus` | nothing |
 //! | all others | the role `root` |
@@ -288,9 +288,10 @@ impl Rights<'_> {
             Request::LeaseKeepAlive(renewal) => self.lease(Access::Write, LeaseId(renewal.id)),
             Request::LeaseTimeToLive(get) if get.keys => self.lease(Access::Read, LeaseId(get.id)),
             Request::LeaseLeases(_) => self.all_leases(),
-            Request::LeaseGrant(_) | Request::LeaseTimeToLive(_) | Request::MemberList(_) => {
-                self.identity().map(drop)
-            }
+            Request::LeaseGrant(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::GuardList(_)
+            | Request::MemberList(_) => self.identity().map(drop),
             Request::Alarm(alarm) if alarm.action == AlarmAction::Get as i32 => {
                 self.identity().map(drop)
             }

@@ -199,13 +199,20 @@ impl<E: Engine> Builder<E> {
     }
 }
 
-/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision and leases.
+/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision, guards and leases.
 ///
 /// # Errors
 /// If the state cannot be read. The iterator returns such errors, too.
 pub fn keyspace_rows(view: &View) -> Result<impl Iterator<Item = Result<Row, Error>>, Error> {
-    let prefixes =
-        [meta::ALARMS, meta::ROLES, meta::AUTH, meta::USERS, meta::COMPACTED, meta::LEASES];
+    let prefixes = [
+        meta::ALARMS,
+        meta::ROLES,
+        meta::AUTH,
+        meta::USERS,
+        meta::COMPACTED,
+        meta::GUARDS,
+        meta::LEASES,
+    ];
     let scans: Result<Vec<_>, _> = prefixes.iter().map(|prefix| view.meta_scan(prefix)).collect();
     Ok(scans?.into_iter().flatten().map(|row| Ok(row?)))
 }

@@ -200,8 +200,7 @@ impl Keyspace {
 
     /// Sends a request of the node itself to one range.
     pub(crate) fn send_to(&mut self, at: usize, request: etcd::Request) -> usize {
-        let (command, number) =
-            (Command { caller: etcd::Caller::Node, request }, self.answers.len());
+        let (command, number) = (Command::new(etcd::Caller::Node, request), self.answers.len());
         self.ranges[at].waiting.push_back((Client::Test(number), command));
         self.answers.push(None);
         number
@@ -469,8 +468,10 @@ impl Keyspace {
     }
 
     pub(crate) fn expire(&mut self) {
-        let expired = self.ranges[ROOT].machine.expire(self.lease_time).unwrap();
-        assert!(expired.write_batches.is_empty());
+        let root = &mut self.ranges[ROOT];
+        let expired = root.machine.expire(self.lease_time).unwrap();
+        assert!(expired.write_batches.is_empty() || root.machine.layout().is_none());
+        root.log.extend(expired.write_batches.into_iter().map(|batch| (root.term, batch)));
         expired
             .coordinated
             .into_iter()
@@ -488,7 +489,9 @@ impl Keyspace {
         range.waiting.extend(lost.into_values().map(|(client, command, _)| (client, command)));
         if at == ROOT {
             self.coordinator.follow();
-            self.reports = Reports::new(&self.layout());
+            if let Some(layout) = self.ranges[ROOT].machine.layout() {
+                self.reports = Reports::new(layout);
+            }
         }
     }
 

@@ -135,7 +135,9 @@ fn a_request_visits_the_ranges_of_its_keys_and_leases() {
     }
     let (layout, root) = (keyspace.layout(), keyspace.local_root.view());
     let visits = |request: Request| {
-        [false, true].map(|is_restricted| layout.visits(&root, &request, is_restricted).unwrap())
+        [false, true].map(|is_restricted| {
+            layout.visits(&root, &Request::clone(&request).into(), is_restricted).unwrap()
+        })
     };
     assert_eq!(visits(put("a", "")), [1, 1]);
     assert_eq!(visits(delete_all()), [3, 3]);

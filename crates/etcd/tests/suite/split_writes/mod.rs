@@ -1,5 +1,6 @@
 //! Writes to a split keyspace: random schedules against the model of etcd, the known traps, and the broken variants.
 
+mod guards;
 mod keyspace;
 mod limits;
 mod merges;
@@ -12,29 +13,42 @@ use crate::support;
 use crate::support::model::{ApiResponse, Model};
 use crate::support::random::{self, Random};
 use broken::Search;
-use etcd::{Error, Limits, Request};
+use etcd::{Command, Error, Limits, Request};
 use keyspace::{A, C, Keyspace, PATIENCE, ROOT, replica};
 
 /// The boundaries that random splits and merges add and remove. No request uses the keys from `x` on.
-const BOUNDARIES: [&str; 6] = ["b", "b\0", "c", "c4", "d", "x"];
+const BOUNDARIES: [&str; 7] = ["b", "b\0", "c", "c/2", "c4", "d", "x"];
 
-type Call = (Request, Result<ApiResponse, Error>);
+type Call = (Command, Result<ApiResponse, Error>);
 
 /// The model after these calls, in an order in which it gives the same answers, and then answers `last`.
 fn linearize(model: &Model, calls: &mut [Call], last: &Call) -> Option<Model> {
     if calls.is_empty() {
-        return (model.clone().request(&last.0) == last.1).then(|| model.clone());
+        return (model.clone().command(&last.0) == last.1).then(|| model.clone());
     }
     (0..calls.len()).find_map(|_| {
         calls.rotate_left(1);
         let mut next = model.clone();
-        (next.request(&calls[0].0) == calls[0].1)
+        (next.command(&calls[0].0) == calls[0].1)
             .then(|| linearize(&next, &mut calls[1..], last))?
     })
 }
 
-/// Sends groups of concurrent requests. Returns the numbers of void writes and of parts.
-fn run(seed: u64) -> (usize, usize) {
+fn any_command(random: &mut Random, model: &Model) -> Command {
+    random::request(random, model.revision() + 1).into()
+}
+
+/// How often some things have happened in runs.
+#[derive(Debug, Default)]
+struct Counts {
+    void_writes: usize,
+    parts: usize,
+    fenced: usize,
+    writes_by_holders: usize,
+}
+
+/// Sends groups of concurrent requests.
+fn run(seed: u64, draw: fn(&mut Random, &Model) -> Command, counts: &mut Counts) {
     let mut limits =
         Limits { rows_at_once: if seed.is_multiple_of(4) { 2 } else { 256 }, ..Limits::default() };
     if seed.is_multiple_of(5) {
@@ -52,7 +66,7 @@ fn run(seed: u64) -> (usize, usize) {
             keyspace.toggle_boundary(random.pick(&BOUNDARIES));
         }
         for _ in 0..6 {
-            let request = random::request(random, model.revision() + 1);
+            let request = draw(random, &model);
             sent.push((keyspace.send(request.clone()), request));
             (0..random.below(40)).for_each(|_| keyspace.take_random_step(random));
         }
@@ -60,12 +74,15 @@ fn run(seed: u64) -> (usize, usize) {
         // Holds of forgotten attempts end only with time.
         keyspace.settle();
         keyspace.now += PATIENCE;
-        let call = |(number, request)| (request, keyspace.finish(number).map(ApiResponse::from));
+        let call =
+            |(number, request)| (request, support::model::comparable(keyspace.finish(number)));
         let mut calls: Vec<Call> = sent.into_iter().map(call).collect();
         let list = Request::Range(support::span("\0", "\0"));
-        let last = (list.clone(), keyspace.request(list).map(ApiResponse::from));
+        let last = (list.clone().into(), keyspace.request(list).map(ApiResponse::from));
         model = linearize(&model, &mut calls, &last)
             .unwrap_or_else(|| panic!("seed {seed}: no order explains {calls:?}, then {last:?}"));
+        counts.fenced +=
+            calls.iter().filter(|(_, answer)| matches!(answer, Err(Error::Fenced(_)))).count();
         if let Some(backup) = &mut backup
             && random.one_in(4)
         {
@@ -75,15 +92,32 @@ fn run(seed: u64) -> (usize, usize) {
     (A..=C).for_each(|range| keyspace.assert_catches_up(range, replica(range, &limits)));
     let totals = etcd::split::Totals::of(&keyspace.ranges[ROOT].machine.view()).unwrap();
     assert_eq!(totals.keys, model.live() as u64);
-    (keyspace.void_writes, keyspace.parts_sent)
+    counts.void_writes += keyspace.void_writes;
+    counts.parts += keyspace.parts_sent;
+    counts.writes_by_holders += model.writes_by_holders;
+}
+
+fn run_seeds(draw: fn(&mut Random, &Model) -> Command) -> Counts {
+    let seeds = std::env::var("QUORATE_SEEDS").map_or(100, |text| text.parse().unwrap());
+    let mut counts = Counts::default();
+    for seed in 0..seeds {
+        run(seed, draw, &mut counts);
+    }
+    counts
 }
 
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn concurrent_requests_get_the_answers_of_one_etcd() {
-    let seeds = std::env::var("QUORATE_SEEDS").map_or(100, |text| text.parse().unwrap());
-    let (void, parts) = (0..seeds).map(run).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
-    assert!(void > 250 && parts > 2500, "{void} void writes, {parts} parts");
+    let counts = run_seeds(any_command);
+    assert!(counts.void_writes > 250 && counts.parts > 2500, "{counts:?}");
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn guards_refuse_exactly_the_writes_without_the_current_token() {
+    let counts = run_seeds(guards::random_command);
+    assert!(counts.fenced > 500 && counts.writes_by_holders > 500, "{counts:?}");
 }
 
 #[test]
@@ -94,7 +128,13 @@ fn every_variant_is_caught() {
         ["IgnoresNotes", "SkipsUnreportedWrites", "ForgetsUnnotedDecisions", "GivesRunOneRevision"]
     {
         search.variant(name, None, 0..400, |seed| {
-            run(seed);
+            run(seed, any_command, &mut Counts::default());
+            Ok(())
+        });
+    }
+    for name in guards::RANDOM_VARIANTS {
+        search.variant(name, None, 0..400, |seed| {
+            run(seed, guards::random_command, &mut Counts::default());
             Ok(())
         });
     }
@@ -104,6 +144,7 @@ fn every_variant_is_caught() {
         merges::VARIANTS,
         limits::VARIANTS,
         protection::VARIANTS,
+        guards::VARIANTS,
     ];
     for (name, trap) in traps.concat() {
         search.variant(name, None, [0], |_| {

@@ -427,10 +427,10 @@ fn the_quota_counts_all_ranges() {
 }
 
 fn by(name: &str, request: Request) -> Command {
-    Command {
-        caller: Caller::User(Arc::new(Identity { name: name.into(), proof: Proof::Certificate })),
+    Command::new(
+        Caller::User(Arc::new(Identity { name: name.into(), proof: Proof::Certificate })),
         request,
-    }
+    )
 }
 
 /// Lease 1 exists, and `alice` may use the keys before `d`.

@@ -239,6 +239,16 @@ pub fn del_op(key: &str, end: &str) -> pb::RequestOp {
     op(Op::RequestDeleteRange(pb::DeleteRangeRequest { prev_kv: true, ..del(key, end) }))
 }
 
+/// The compare of etcd's `Mutex.IsOwner`.
+pub fn created_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
+    pb::Compare {
+        key: key.into(),
+        target: pb::compare::CompareTarget::Create.into(),
+        target_union: Some(pb::compare::TargetUnion::CreateRevision(revision)),
+        ..Default::default()
+    }
+}
+
 pub fn then(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { compare: vec![], success, failure: vec![] }
 }

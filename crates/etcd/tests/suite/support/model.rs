@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use etcd::{Error, Request, Response};
+use etcd::{Command, Error, Request, Response};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::compare::TargetUnion;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::response_op::Response as Answer;
 use proto::mvccpb::KeyValue;
+use proto::quoratepb::{Guard, GuardsResponse};
 
 use super::transcode;
 
@@ -37,11 +38,23 @@ impl From<Response> for ApiResponse {
     }
 }
 
+/// An answer as [`Model::command`] gives it.
+pub fn comparable(answer: Result<Response, Error>) -> Result<ApiResponse, Error> {
+    match answer {
+        Err(Error::Fenced(_)) => Err(Error::Fenced(String::new())),
+        other => other.map(ApiResponse::from),
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Model {
     maps: BTreeMap<i64, Map>,
     compacted: i64,
     leases: BTreeMap<i64, i64>,
+    /// The lock of each guarded prefix.
+    guards: BTreeMap<Bytes, Bytes>,
+    /// How often a guard has permitted a request.
+    pub writes_by_holders: usize,
 }
 
 /// A transaction during its execution. `begin` is the revision before it, and `now` the current map.
@@ -67,7 +80,13 @@ fn select(map: &Map, start: &[u8], end: &[u8]) -> Vec<KeyValue> {
 impl Model {
     pub fn new() -> Self {
         let maps = BTreeMap::from([(1, Map::new())]);
-        Self { maps, compacted: -1, leases: BTreeMap::new() }
+        Self {
+            maps,
+            compacted: -1,
+            leases: BTreeMap::new(),
+            guards: BTreeMap::new(),
+            writes_by_holders: 0,
+        }
     }
 
     pub fn revision(&self) -> i64 {
@@ -82,6 +101,54 @@ impl Model {
     fn begin(&self) -> Transaction<'_> {
         let (begin, now) = self.maps.last_key_value().unwrap();
         Transaction { model: self, begin: *begin, now: now.clone(), written: false }
+    }
+
+    /// The keys of a lock, the oldest first.
+    pub fn queue(&self, lock: &[u8]) -> Vec<KeyValue> {
+        let mut keys = select(&self.begin().now, &[lock, b"/"].concat(), &[lock, b"0"].concat());
+        keys.sort_by_key(|kv| kv.create_revision);
+        keys
+    }
+
+    /// Like [`Model::request`], with guards. They must not overlap.
+    pub fn command(&mut self, command: &Command) -> Result<ApiResponse, Error> {
+        let single = |op| super::then(vec![super::op(op)]);
+        let txn = match &command.request {
+            Request::GuardAdd(guard) => {
+                self.guards.insert(guard.prefix.clone(), guard.lock.clone());
+                return Ok(ApiResponse::Other(Response::GuardAdd(self.guard_list())));
+            }
+            Request::GuardRemove(request) => {
+                self.guards.remove(&request.prefix).ok_or(Error::GuardNotFound)?;
+                return Ok(ApiResponse::Other(Response::GuardRemove(self.guard_list())));
+            }
+            Request::Put(put) => single(Op::RequestPut(put.clone())),
+            Request::DeleteRange(delete) => single(Op::RequestDeleteRange(delete.clone())),
+            Request::Txn(txn) => txn.clone(),
+            other => return self.request(other),
+        };
+        check_txn(&txn, 128)?;
+        check_keys(&txn.success)?;
+        check_keys(&txn.failure)?;
+        for (prefix, lock) in &self.guards {
+            if !self.begin().writes_below(&txn, prefix) {
+                continue;
+            }
+            let is_named = |holder: &KeyValue| {
+                command.fencing_tokens.as_slice().contains(&holder.create_revision)
+                    || compares_token(&txn, lock, holder.create_revision)
+            };
+            if !self.queue(lock).first().is_some_and(is_named) {
+                return Err(Error::Fenced(String::new()));
+            }
+            self.writes_by_holders += 1;
+        }
+        self.request(&command.request)
+    }
+
+    fn guard_list(&self) -> GuardsResponse {
+        let guards = self.guards.clone().into_iter().map(|(prefix, lock)| Guard { prefix, lock });
+        GuardsResponse { header: header(self.revision()), guards: guards.collect() }
     }
 
     pub fn request(&mut self, request: &Request) -> Result<ApiResponse, Error> {
@@ -195,7 +262,30 @@ impl Model {
     }
 }
 
+fn compares_token(txn: &pb::TxnRequest, lock: &[u8], token: i64) -> bool {
+    let names_it = |compare: &pb::Compare| {
+        compare.key.starts_with(&[lock, b"/"].concat())
+            && *compare == super::created_at(compare.key.clone(), token)
+    };
+    let inner_does = |op: &pb::RequestOp| matches!(&op.request, Some(Op::RequestTxn(inner)) if compares_token(inner, lock, token));
+    txn.compare.iter().any(names_it) || txn.success.iter().chain(&txn.failure).any(inner_does)
+}
+
 impl Transaction<'_> {
+    /// Whether an operation that would run could change a key with this prefix.
+    fn writes_below(&self, txn: &pb::TxnRequest, prefix: &Bytes) -> bool {
+        let branch = if self.branches(txn)[0] { &txn.success } else { &txn.failure };
+        branch.iter().any(|op| match &op.request {
+            Some(Op::RequestPut(put)) => put.key.starts_with(prefix),
+            Some(Op::RequestDeleteRange(delete)) => {
+                let first = prefix.max(&delete.key);
+                first.starts_with(prefix) && within(first, &delete.key, &delete.range_end)
+            }
+            Some(Op::RequestTxn(inner)) => self.writes_below(inner, prefix),
+            _ => false,
+        })
+    }
+
     fn revision(&self) -> i64 {
         self.begin + i64::from(self.written)
     }

@@ -11,13 +11,13 @@ use proto::etcdserverpb::request_op::Request as Op;
 use super::{Leader, op, put, put_op, then};
 
 fn by_member(request: Request) -> Command {
-    Command { caller: Caller::Node, request }
+    Command::new(Caller::Node, request)
 }
 
 /// A request with a simple token of `alice` that was issued at this auth revision.
 pub fn by_alice(issued: u64, request: Request) -> Command {
     let identity = Identity { name: "alice".into(), proof: Proof::SimpleToken(issued) };
-    Command { caller: Caller::User(Arc::new(identity)), request }
+    Command::new(Caller::User(Arc::new(identity)), request)
 }
 
 /// Returns a leader on which `alice` may use the key `a`, and the auth revision.

@@ -176,6 +176,7 @@ impl<E: Engine> Group<E> {
     pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
+        self.machine.set_recoveries(placed.keyspace.recoveries_with(&placed.range));
         self.planned_span = crate::core::split::resize::PlannedSpan::of(placed);
         self.split_policy.follow(placed);
         self.keyspace.clone_from(&placed.keyspace.name);

@@ -168,6 +168,7 @@ impl Forwarder {
             range: to.range.0,
             process: forward.process.unwrap_or_default(),
             caller: wire::request::encode_caller(&forward.command.caller),
+            fencing_tokens: forward.command.fencing_tokens.as_slice().to_vec(),
             generation: forward.generation.unwrap_or(pb::Forward::ANY),
             term: forward.after.map_or(pb::Forward::ANY, |after| after.term.0),
         };

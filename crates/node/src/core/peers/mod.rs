@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Command, Error};
+use etcd::Error;
 use multiraft::{Envelope, NodeId, RangeId};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
@@ -308,14 +308,9 @@ impl<E: Engine> Shard<E> {
             self.shared.answer(range, 0, origin, Err(Error::NotLeader));
             return Ok(());
         }
-        // A request that waits must not keep its whole frame in memory.
-        let encoded = bytes::Bytes::copy_from_slice(&forward.request);
-        match wire::request::decode_request(forward.kind, encoded) {
-            Ok(request) => {
-                let caller = wire::request::decode_caller(forward.caller);
-                let range = catalog::RangeRef { id: range, generation: Some(forward.generation) };
-                self.request(now, range, origin, Command { caller, request })?;
-            }
+        let known = catalog::RangeRef { id: range, generation: Some(forward.generation) };
+        match wire::request::decode_command(forward) {
+            Ok(command) => self.request(now, known, origin, command)?,
             Err(error) => {
                 tracing::warn!(peer = format_args!("{:x}", from.0), %error, "invalid forwarded request");
                 let answer = Err(Error::Storage(error.to_string()));

@@ -171,6 +171,13 @@ impl<E: Engine> Turn<'_, E> {
         }
         let expired =
             self.group.machine.expire(now).map_err(|error| Fatal::State(error.to_string()))?;
+        for lock in &expired.cleared_locks {
+            tracing::info!(
+                keyspace = self.group.keyspace,
+                lock = mvcc::shown_key(lock),
+                "freeing a guarded lock from holders before a restore, a copy or a recovery"
+            );
+        }
         self.propose(now, expired.write_batches.into_iter().map(Payload::Data).collect(), None);
         for work in expired.coordinated {
             self.coordinate(now, work, Origin::None, None);

@@ -221,9 +221,9 @@ impl<E: Engine> Shard<E> {
         for range in idle.map(|(range, _)| range).collect::<Vec<_>>() {
             let group = self.groups.get_mut(range).expect("the range is awake");
             group.used_at = now;
-            let has_leases = group.machine.has_leases().map_err(state_error)?;
-            // broken SleepsWithLeases: let has_leases = false;
-            if !has_leases {
+            let has_expiries = group.machine.has_expiries().map_err(state_error)?;
+            // broken SleepsWithLeases: let has_expiries = false;
+            if !has_expiries {
                 self.ranges.contents.insert(range, Contents::of(group).map_err(state_error)?);
                 self.drop_group(range);
                 self.shared.store.raft_mut(range).into_iter().for_each(raft::Raft::free_memory);

@@ -5,12 +5,13 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use etcd::guards::Guards;
 use proto::quoratepb as pb;
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Result};
 
-const FILE: &str = "backup.json";
+pub(super) const FILE: &str = "backup.json";
 
 /// The version of the file. It increases if older versions of Quorate would restore something else.
 const FORMAT: u32 = 1;
@@ -40,6 +41,15 @@ pub(super) struct Entry {
     automatic_boundaries: Vec<Key>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     prefix_rules: Vec<PrefixRules>,
+    /// A snapshot has no place for them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    guards: Vec<Guard>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Guard {
+    prefix: Key,
+    lock: Key,
 }
 
 /// A key is text if it can be, and otherwise a list of bytes.
@@ -152,7 +162,19 @@ impl Entry {
             automatic_boundaries: automatic_boundaries.into_iter().map(Key::from).collect(),
             settings,
             prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),
+            guards: Vec::new(),
         }
+    }
+
+    pub(super) fn with_guards(self, guards: &Guards) -> Self {
+        let save = |pb::Guard { prefix, lock }| Guard { prefix: prefix.into(), lock: lock.into() };
+        Self { guards: guards.list().iter().cloned().map(save).collect(), ..self }
+    }
+
+    pub(super) fn guards(&self) -> Result<Guards> {
+        let load = |Guard { prefix, lock }| pb::Guard { prefix: prefix.into(), lock: lock.into() };
+        Guards::new(self.guards.iter().cloned().map(load))
+            .map_err(|error| Exit::failed(format!("{FILE}: the guards of {}: {error}", self.name)))
     }
 
     /// The revision of its snapshot. Fails if it has none.

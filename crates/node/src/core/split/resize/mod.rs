@@ -318,8 +318,7 @@ impl<E: Engine> Turn<'_, E> {
         };
         // The job of a recovery waits for this report. It must come first, because a change may wait for a refill, and that for the job.
         let totals = Totals::of(&self.group.machine.view())?;
-        let recoveries =
-            totals.recoveries.max(totals.announced_recoveries).min(keyspace.recoveries);
+        let recoveries = totals.bumped_recoveries().min(keyspace.recoveries);
         if recoveries > keyspace.bumped_recoveries {
             return Ok(Progress::Bumped { recoveries });
         }
@@ -399,7 +398,7 @@ impl<E: Engine> Turn<'_, E> {
         // broken BumpWaitsForAllRanges: return Ok(());
         let Some(root) = self.group.range_role.root_mut() else { return Ok(()) };
         let totals = Totals::of(&self.group.machine.view())?;
-        if keyspace.recoveries <= totals.recoveries.max(totals.announced_recoveries) {
+        if keyspace.recoveries <= totals.bumped_recoveries() {
             return Ok(());
         }
         let nodes = &self.shared.node.nodes.all;
