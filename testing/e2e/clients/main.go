@@ -1,6 +1,7 @@
 // Uses etcd's official client.
 //
 //	main use ENDPOINT CA CERTIFICATE KEY   executes the common requests over TLS, as a user
+//	main count ENDPOINTS CA CERTIFICATE KEY   increments counters under locks: see counter.go
 //	main errors ENDPOINT                   sends requests that fail, and prints the client's errors
 //	main faults ...                        causes further errors: see faults.go
 //	main keyspace ENDPOINT NAME            keeps a lease alive in a keyspace that a header selects: see keyspace.go
@@ -41,7 +42,7 @@ func main() {
 		keepLease(os.Args[2], os.Args[3])
 		return
 	}
-	config := clientv3.Config{Endpoints: os.Args[2:3], DialTimeout: 30 * time.Second}
+	config := clientv3.Config{Endpoints: strings.Split(os.Args[2], ","), DialTimeout: 30 * time.Second}
 	if len(os.Args) > 3 {
 		files := transport.TLSInfo{TrustedCAFile: os.Args[3], CertFile: os.Args[4], KeyFile: os.Args[5]}
 		tls, err := files.ClientConfig()
@@ -55,6 +56,8 @@ func main() {
 	defer cancel()
 	if os.Args[1] == "errors" {
 		fail(ctx, client)
+	} else if os.Args[1] == "count" {
+		count(client)
 	} else {
 		use(ctx, client)
 	}

@@ -53,6 +53,7 @@ pub struct Client {
     keyspace: Option<AsciiMetadataValue>,
     requires_leader: bool,
     time_ms: Option<u64>,
+    fencing_tokens: Option<AsciiMetadataValue>,
 }
 
 impl Client {
@@ -65,6 +66,7 @@ impl Client {
             keyspace: None,
             requires_leader: false,
             time_ms: None,
+            fencing_tokens: None,
         })
     }
 
@@ -82,6 +84,7 @@ impl Client {
             keyspace: None,
             requires_leader: false,
             time_ms: None,
+            fencing_tokens: None,
         })
     }
 
@@ -117,6 +120,12 @@ impl Client {
         Self { requires_leader: true, ..self.clone() }
     }
 
+    /// The same connection, whose calls have this text in the header for fencing tokens.
+    #[must_use]
+    pub fn with_fencing_tokens(&self, tokens: &str) -> Self {
+        Self { fencing_tokens: Some(tokens.parse().expect("tokens are printable")), ..self.clone() }
+    }
+
     /// The same connection, whose reads and watches name this time.
     #[must_use]
     pub fn at_time(&self, time_ms: u64) -> Self {
@@ -127,6 +136,9 @@ impl Client {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
+        }
+        if let Some(tokens) = &self.fencing_tokens {
+            request.metadata_mut().insert("quorate-fencing-token", tokens.clone());
         }
         if let Some(time_ms) = self.time_ms {
             request.metadata_mut().insert("quorate-time", time_ms.into());

@@ -117,6 +117,9 @@ pub struct Profile {
     /// Whether the operator splits `default`, which most clients then use. This needs `boundaries`.
     #[serde(default)]
     pub splits_default: bool,
+    /// Whether clients lose guarded locks just before a disaster.
+    #[serde(default)]
+    pub has_former_holders: bool,
     /// The size of a step of a merge, unless it is the default.
     #[serde(default)]
     pub merge_step_bytes: Option<usize>,
@@ -566,6 +569,7 @@ impl Profile {
             boundaries: 0,
             resizes: false,
             splits_default: false,
+            has_former_holders: true,
             merge_step_bytes: None,
             shards_max: 4,
             applying_bytes_max: None,

@@ -245,6 +245,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "HidesFullDisks", mistake: None, prepare: with_heartbeats },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },
     Variant { name: "BumpWaitsForAllRanges", mistake: None, prepare: with_splits },
+    Variant { name: "CountsOnlyEndedRecoveries", mistake: None, prepare: with_splits },
     Variant { name: "RecoversFromAnyReplica", mistake: None, prepare: with_moves },
     // the simulated frontends
     Variant { name: "SkipsReadIndexOutsideDefault", mistake: None, prepare: with_keyspaces },

@@ -180,6 +180,11 @@ pub const FACTORS: &[Factor] = &[
         raise: |plan, rng| call(plan, rng, &[Call::Roles]),
     },
     Factor {
+        name: "guards",
+        limits: &["[guards]", "length of a guarded prefix", "fencing tokens of a call"],
+        raise: |plan, rng| call(plan, rng, &[Call::Guards]),
+    },
+    Factor {
         name: "logins",
         limits: &["passwords that are hashed", "bcrypt cost", "memory for verified tokens"],
         raise: |plan, rng| call(plan, rng, &[Call::Logins, Call::Tokens]),

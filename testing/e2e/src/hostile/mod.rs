@@ -5,7 +5,7 @@
 //!
 //! 1. no node stops;
 //! 2. each call of a second tenant and of the administrator succeeds within [`CALL_TIMEOUT`] (`bystanders`);
-//! 3. the keyspace stays within its quota;
+//! 3. the keyspace stays within its quota, and no write bypasses a guard;
 //! 4. all nodes start again after they were killed, and then serve reads and writes of the hostile tenant's keyspace.
 //!
 //! The tenant connects either to nodes with a replica, or only to nodes without one. The second tenant then shares their
@@ -14,6 +14,7 @@
 mod bystanders;
 mod discovery;
 mod factors;
+mod guards;
 mod plan;
 mod requests;
 mod tenant;

@@ -176,6 +176,8 @@ pub enum Call {
     MoveLeader,
     /// Activates an alarm for a member that does not exist.
     Alarms,
+    /// Adds guards with long queues for their locks, and tries to write their keys without the current token.
+    Guards,
     /// Uses service discovery.
     Discovery(Abuse),
 }

@@ -311,6 +311,7 @@ async fn several(
             send(root, method::auth::USER_ADD, add.encode_to_vec()).await?;
             return client.authenticate(&name, PASSWORD).await.map(drop);
         }
+        Call::Guards => return super::guards::attack(client, root, action, number).await,
         Call::Connect => {
             send(client, method::kv::RANGE, requests::get("none").encode_to_vec()).await?;
             return std::future::pending().await;

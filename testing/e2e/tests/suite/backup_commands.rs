@@ -42,25 +42,25 @@ fn start<'a>(files: &'a Files, members: usize, flags: &str) -> Result<Secure<'a>
 }
 
 impl Secure<'_> {
-    fn shop(&self, lines: &str) -> Result<String> {
+    pub(crate) fn shop(&self, lines: &str) -> Result<String> {
         lines.split("; ").try_fold(String::new(), |_, line| self.run(&format!("{line} {SHOP}")))
     }
 
     /// The progress follows the result.
-    fn json(&self, line: &str) -> Result<Value> {
+    pub(crate) fn json(&self, line: &str) -> Result<Value> {
         Ok(serde_json::from_str(
             self.run(&format!("{line} -w json"))?.lines().next().unwrap_or_default(),
         )?)
     }
 
-    fn prints(&self, line: &str, expected: &str) -> Result<()> {
+    pub(crate) fn prints(&self, line: &str, expected: &str) -> Result<()> {
         let text = self.run(line)?;
         ensure!(text.contains(expected), "{line}: expected {expected:?}, found {text}");
         Ok(())
     }
 
     /// Waits until the backup has the current revision of a keyspace, and returns that revision.
-    fn uploaded(&self, name: &str) -> Result<i64> {
+    pub(crate) fn uploaded(&self, name: &str) -> Result<i64> {
         wait_for("the upload", TIMEOUT, || {
             let shown = self.json(&format!("keyspace show {name}")).ok()?;
             shown["revision"]

@@ -179,3 +179,11 @@ fn service_discovery_is_abused() {
     };
     check(rounds(6).and_then(|seeds| run(seeds.map(plan))));
 }
+
+#[test]
+#[ignore = "ci, alone: needs the server's binary"]
+fn no_call_bypasses_the_most_guards_with_long_queues() {
+    let attack = Action { calls: 170, operations: 120, ..Action::once(Call::Guards) };
+    let plan = |ranges| example(Data { keys: 100, ranges, ..Data::default() }, &[attack]);
+    check(run([("one range".into(), plan(0)), ("split".into(), plan(24))]));
+}

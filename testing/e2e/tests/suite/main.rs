@@ -35,6 +35,7 @@ mod follow_kubernetes;
 mod follow_standby;
 mod follow_targets;
 mod gateway;
+mod guards;
 mod health;
 mod helm;
 mod hostile;

@@ -168,7 +168,7 @@ fn lease_id(lease: u64) -> i64 {
     100 + lease.cast_signed()
 }
 
-fn op(request: pb::request_op::Request) -> pb::RequestOp {
+pub(super) fn op(request: pb::request_op::Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
@@ -416,7 +416,7 @@ impl Cluster {
     }
 
     /// Sends a request to a member.
-    fn invoke(
+    pub(super) fn invoke(
         &mut self,
         client: u64,
         at: NodeId,

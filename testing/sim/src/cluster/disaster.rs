@@ -35,6 +35,7 @@ impl Cluster {
         if lost.len() >= 3 {
             remaining.push(lost.swap_remove(self.pick(lost.len())));
         }
+        self.acquire_guarded_locks(&catalog.keyspaces()?)?;
         // One remaining node misses the last writes.
         let behind = remaining[self.pick(remaining.len())];
         self.crash(behind, false, None);
@@ -43,6 +44,7 @@ impl Cluster {
             self.probe(keyspace, PROBES[0])?;
         }
         self.run_for(self.plan.profile.election())?;
+        self.release_guarded_locks()?;
         self.delay_backups();
         if self.plan.profile.boundaries > 0 {
             self.write_until_disaster(&catalog.keyspaces()?, &remaining)?;
@@ -58,7 +60,9 @@ impl Cluster {
         self.jobs.forget_sources();
         let applied = self.revisions(&remaining)?;
         self.post(self.now + Duration::from_secs(1), Action::Restart(behind));
+        self.use_old_tokens()?;
         self.recover(&lost, &remaining)?;
+        self.check_former_holders()?;
         self.converge()?;
         self.check_bumps(&remaining)?;
         let recovered = self.revisions(&remaining)?;
@@ -99,7 +103,7 @@ impl Cluster {
             return Ok(false);
         }
         let totals = etcd::split::Totals::of(&root).map_err(unreadable)?;
-        Ok(totals.recoveries.max(totals.announced_recoveries) < lost.keyspace.recoveries)
+        Ok(totals.bumped_recoveries() < lost.keyspace.recoveries)
     }
 
     /// Keeps writes in flight, so that ranges and their roots lose different parts of them.
@@ -131,7 +135,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn run_for(&mut self, time: Duration) -> Result<(), Finding> {
+    pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Finding> {
         let end = self.now + time;
         while self.now < end {
             self.next_event()?;

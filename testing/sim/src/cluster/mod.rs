@@ -6,6 +6,7 @@ mod clients;
 mod disaster;
 mod disks;
 mod faults;
+mod fencing;
 mod frontends;
 pub mod growth;
 pub(crate) mod host;
@@ -81,6 +82,8 @@ const PROBES: [ClientRequest; 2] = [
 
 /// A scheduled action.
 pub(crate) enum Action {
+    /// The former holders of locks try their tokens again.
+    UseOldTokens,
     /// Executes an event of the plan.
     Planned(usize),
     /// Delivers a frame.
@@ -195,6 +198,7 @@ pub(crate) struct Cluster {
     backups: backups::Backups,
     processors: growth::Processors,
     roots: BTreeMap<RangeId, split::Root>,
+    former_holders: fencing::FormerHolders,
     /// The last event of the catalog that the tally has counted.
     last_event: u64,
     /// The terms and indexes at which the records of the catalog have been checked.
@@ -234,6 +238,7 @@ impl Cluster {
             backups: backups::Backups::new(&plan),
             processors: growth::Processors::default(),
             roots: BTreeMap::new(),
+            former_holders: fencing::FormerHolders::default(),
             last_event: 0,
             checked_catalogs: BTreeSet::new(),
             deaf_until: BTreeMap::new(),
@@ -432,6 +437,7 @@ impl Cluster {
                 Event::Fault(fault) => self.inject(fault),
             },
             Action::UseKeyspace => self.use_keyspace(),
+            Action::UseOldTokens => self.use_old_tokens(),
             Action::OperateBackups => self.operate_backups(),
             Action::VisitStore(visit) => self.visit_store(*visit),
             Action::ConnectWatch(number) => self.connect_watch(number),
