@@ -187,6 +187,8 @@ pub enum Reason {
     LearnerNotReady,
     /// The database has reached its size quota.
     NoSpace,
+    /// A guard has refused the write, because it lacks the current fencing token ([`crate::guards`]).
+    Fenced,
     /// Any other reason.
     Other,
 }
@@ -203,6 +205,7 @@ impl Reason {
                 Self::LearnerNotReady
             }
             NO_SPACE => Self::NoSpace,
+            _ if message.starts_with("quorate: fenced:") => Self::Fenced,
             _ => Self::Other,
         }
     }

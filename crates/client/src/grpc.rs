@@ -329,6 +329,9 @@ impl Connection {
             headers
                 .insert("quorate-max-staleness", value.expect("digits and a unit are printable"));
         }
+        if let Some(tokens) = options.fencing_tokens {
+            headers.insert("quorate-fencing-token", tokens);
+        }
         if options.ignores_certificate {
             headers.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
         }
@@ -368,6 +371,8 @@ pub struct CallOptions {
     pub ignores_certificate: bool,
     /// A read may lack the writes of this time.
     pub staleness_max: Option<Duration>,
+    /// The fencing tokens of a write, separated by commas.
+    pub fencing_tokens: Option<HeaderValue>,
 }
 
 /// Formats the header `grpc-timeout`, which has at most eight digits and a unit.

@@ -38,6 +38,7 @@ pub mod config;
 pub mod election;
 pub mod error;
 pub mod grpc;
+pub mod guards;
 pub mod keyspaces;
 pub mod kv;
 pub mod lease;

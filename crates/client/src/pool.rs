@@ -41,6 +41,8 @@ pub struct Client {
     keyspace: Option<HeaderValue>,
     token: Arc<Token>,
     staleness_max: Option<Duration>,
+    /// The fencing tokens, separated by commas.
+    fencing_tokens: Option<HeaderValue>,
 }
 
 #[derive(Debug)]
@@ -108,7 +110,8 @@ impl Client {
         };
         let keyspace = pool.config.keyspace.clone();
         let (pool, token) = (Arc::new(pool), Arc::default());
-        let client = Self { pool, keyspace: None, token, staleness_max: None };
+        let client =
+            Self { pool, keyspace: None, token, staleness_max: None, fencing_tokens: None };
         keyspace.map_or_else(|| client.clone(), |name| client.in_keyspace(&name))
     }
 
@@ -122,20 +125,38 @@ impl Client {
     pub fn only(&self, endpoint: &Endpoint) -> Self {
         let mut config = self.pool.config.clone();
         config.endpoints = vec![endpoint.clone()];
-        Self { keyspace: self.keyspace.clone(), ..Self::new(config) }
+        Self {
+            keyspace: self.keyspace.clone(),
+            fencing_tokens: self.fencing_tokens.clone(),
+            ..Self::new(config)
+        }
     }
 
     /// Returns a client for another keyspace that uses the existing connections. See [`Config::keyspace`].
+    /// A fencing token is a revision of one keyspace, so the new client has none.
     #[must_use]
     pub fn in_keyspace(&self, name: &str) -> Self {
         // The server explains which names are valid.
         let keyspace = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static("?"));
-        let mut client = Self { keyspace: Some(keyspace), ..self.clone() };
+        let mut client = Self { keyspace: Some(keyspace), fencing_tokens: None, ..self.clone() };
         if self.pool.config.user.is_some() {
             let mut tokens = self.pool.tokens.lock().unwrap_or_else(PoisonError::into_inner);
             client.token = Arc::clone(tokens.entry(name.to_owned()).or_default());
         }
         client
+    }
+
+    /// Returns a client whose writes carry this fencing token, in addition to those of `self`. It uses the existing
+    /// connections. A server accepts at most 8 tokens. They matter only for guarded keys ([`crate::guards`]), and etcd
+    /// ignores them.
+    #[must_use]
+    pub fn with_fencing_token(&self, token: i64) -> Self {
+        let list = match self.fencing_tokens.as_ref().and_then(|list| list.to_str().ok()) {
+            Some(earlier) => format!("{earlier},{token}"),
+            None => token.to_string(),
+        };
+        let list = HeaderValue::try_from(list).expect("digits and commas are printable");
+        Self { fencing_tokens: Some(list), ..self.clone() }
     }
 
     /// The endpoint that would receive the next request.
@@ -218,6 +239,7 @@ impl Client {
             keyspace: self.keyspace.clone(),
             token: token.clone(),
             staleness_max: self.staleness_max,
+            fencing_tokens: self.fencing_tokens.clone(),
         };
         let result = tokio::time::timeout(timeout, connection.unary(method, request, options))
             .await
@@ -268,7 +290,9 @@ impl Client {
         // A tenant makes these calls in its own keyspace.
         let is_of_tenant = path.starts_with("/quoratepb.Clients/")
             && self.keyspace.as_ref().is_some_and(|name| name != "default");
-        let is_in_keyspace = is_of_tenant || path.starts_with("/quoratepb.Times/");
+        let is_in_keyspace = is_of_tenant
+            || path.starts_with("/quoratepb.Times/")
+            || path.starts_with("/quoratepb.Guards/");
         if config.user.is_some() && path.starts_with("/quoratepb.") && !is_in_keyspace {
             let catalog = self.in_keyspace(CATALOG);
             match catalog.token.get(config, catalog.keyspace.as_ref(), connection).await {
