@@ -37,6 +37,11 @@ const DETERMINISTIC: &[&str] = &[
 /// Paths whose code has no compressed idioms. Add each module that is new or rewritten.
 const PLAIN: &[&str] = &[
     "crates/api/",
+    "crates/cli/src/commands/guard.rs",
+    "crates/cli/src/commands/inherited.rs",
+    "crates/cli/src/commands/lock.rs",
+    "crates/client/src/ephemeral.rs",
+    "crates/client/src/lock.rs",
     "crates/control/",
     "crates/daemon/src/unattended.rs",
     "crates/node/src/node_set.rs",

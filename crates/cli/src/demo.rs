@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use self::console::Console;
-use crate::commands::session::stop_signal;
+use crate::commands::signals::stop_signal;
 use crate::exit::{Exit, Result};
 use crate::print::print_text;
 use crate::print::text::parse_duration;

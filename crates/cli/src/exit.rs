@@ -57,6 +57,11 @@ impl Exit {
         Self { is_printed: true, ..Self::failed("negative result") }
     }
 
+    /// A fencing token is not current, which the output already states. A script can tell this from a failed request.
+    pub(crate) fn stale_fencing_token() -> Self {
+        Self { code: 7, ..Self::negative_result() }
+    }
+
     /// Whether an error message must be printed.
     pub(crate) fn has_message(&self) -> bool {
         !self.is_printed
@@ -167,11 +172,23 @@ impl From<client::WatchError> for Exit {
     }
 }
 
-impl From<client::lock::LockError> for Exit {
-    fn from(error: client::lock::LockError) -> Self {
+impl From<client::AcquireError> for Exit {
+    fn from(error: client::AcquireError) -> Self {
         match error {
-            client::lock::LockError::Store(error) => error.into(),
-            other => Self::failed(other),
+            client::AcquireError::Store(error) => error.into(),
+            client::AcquireError::Watch(error) => Self::failed(error),
+            client::AcquireError::Lost(loss) => {
+                Self::interrupted(format!("the place in the queue is lost: {loss}"))
+            }
+        }
+    }
+}
+
+impl From<client::election::ObserveError> for Exit {
+    fn from(error: client::election::ObserveError) -> Self {
+        match error {
+            client::election::ObserveError::Store(error) => error.into(),
+            client::election::ObserveError::Watch(error) => Self::failed(error),
         }
     }
 }

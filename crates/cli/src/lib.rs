@@ -29,6 +29,7 @@ use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
 use commands::clients::ClientCommand;
 use commands::endpoint::EndpointArgs;
+use commands::guard::GuardCommand;
 use commands::inspect::InspectArgs;
 use commands::job::JobCommand;
 use commands::keyspace::KeyspaceCommand;
@@ -160,6 +161,8 @@ Example for a further node, with a token from `quorate node token`:
     Role(RoleCommand),
     Lock(LockArgs),
     Elect(ElectArgs),
+    #[command(subcommand)]
+    Guard(GuardCommand),
     #[cfg(feature = "bench")]
     Bench(BenchArgs),
     /// Measure the throughput and latency of a cluster (this binary was built without it)
@@ -189,7 +192,7 @@ fn version() -> &'static str {
 /// Builds the command line. The help of `lab` and `inspect` hides the options that concern a cluster, because they need
 /// none.
 fn command_line() -> clap::Command {
-    let command = Cli::command();
+    let command = commands::inherited::with_fallbacks(Cli::command());
     let global: Vec<clap::Arg> =
         command.get_arguments().filter(|arg| arg.is_global_set()).cloned().collect();
     let without_cluster = |command: clap::Command| {
@@ -335,8 +338,9 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Auth(auth) => auth.run(cluster).await,
         Command::User(user) => user.run(cluster).await,
         Command::Role(role) => role.run(cluster).await,
-        Command::Lock(lock) => lock.run(cluster).await,
-        Command::Elect(elect) => elect.run(cluster).await,
+        Command::Lock(lock) => lock.run(cluster, global).await,
+        Command::Elect(elect) => elect.run(cluster, global).await,
+        Command::Guard(guard) => guard.run(&cluster, global).await,
         Command::Start(_)
         | Command::Inspect(_)
         | Command::Repair(_)

@@ -5,50 +5,50 @@
 
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
-use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::mvccpb::KeyValue;
 
-use crate::kv::{Delete, Get, Put, Txn};
-use crate::lock::{Held, LockError};
+use crate::ephemeral::AcquireError;
+use crate::error::Error;
+use crate::kv::{Get, Put, Txn};
+use crate::lock::Lock;
 use crate::pool::Client;
 use crate::watch::{Watch, WatchError, Watcher};
 
-impl Client {
-    /// Waits until this client leads the election `name`, and publishes `value`. The leadership ends with `lease`.
+/// Why an [`Observer`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ObserveError {
+    /// A read failed.
+    #[error(transparent)]
+    Store(#[from] Error),
+    /// The server ended the watch.
+    #[error(transparent)]
+    Watch(#[from] WatchError),
+}
+
+impl Lock {
+    /// Replaces the value that the leader publishes. Returns false, and changes nothing, if the leader's key is gone.
     ///
     /// # Errors
-    /// [`LockError`].
+    /// The errors of a write.
+    pub async fn proclaim(&self, value: impl Into<Bytes>) -> crate::Result<bool> {
+        let put = Put::new(self.key().clone(), value).lease(self.lease());
+        Ok(self.client().txn(Txn::new().when([self.is_owner()]).then([put])).await?.succeeded)
+    }
+}
+
+impl Client {
+    /// Waits until this client leads the election `name`, and publishes `value`. If this process fails, the next candidate
+    /// leads after `ttl` seconds. Dropping the future withdraws the candidate.
+    ///
+    /// # Errors
+    /// The errors of [`Client::lock`].
     pub async fn campaign(
         &self,
         name: &str,
-        lease: i64,
         value: impl Into<Bytes>,
-    ) -> Result<Held, LockError> {
-        self.acquire(name, lease, value.into()).await
-    }
-
-    /// Replaces the value that the leader publishes.
-    ///
-    /// # Errors
-    /// [`LockError::LeaseEnded`] if this client is no longer the leader.
-    pub async fn proclaim(
-        &self,
-        held: &Held,
-        lease: i64,
-        value: impl Into<Bytes>,
-    ) -> Result<pb::TxnResponse, LockError> {
-        let put = Put::new(held.key.clone(), value.into()).lease(lease);
-        let response = self.txn(Txn::new().when([held.is_held()]).then([put])).await?;
-        if response.succeeded { Ok(response) } else { Err(LockError::LeaseEnded) }
-    }
-
-    /// Gives up the leadership.
-    ///
-    /// # Errors
-    /// [`crate::Error`]. Calling this function again is harmless.
-    pub async fn resign(&self, held: &Held) -> crate::Result<pb::TxnResponse> {
-        let delete = Delete::key(held.key.clone());
-        self.txn(Txn::new().when([held.is_held()]).then([delete])).await
+        ttl: i64,
+    ) -> Result<Lock, AcquireError> {
+        self.contend(name, value, ttl).await?.acquire().await
     }
 
     /// Returns the leader's key and value, or `None` if there is no leader.
@@ -63,8 +63,7 @@ impl Client {
         &self,
         name: &str,
     ) -> crate::Result<(pb::ResponseHeader, Option<KeyValue>)> {
-        let first =
-            Get::prefix(format!("{name}/")).sorted(SortTarget::Create, SortOrder::Ascend).limit(1);
+        let first = Get::prefix(format!("{name}/")).oldest_first().limit(1);
         let found = self.get(first).await?;
         Ok((found.header.unwrap_or_default(), found.kvs.into_iter().next()))
     }
@@ -72,8 +71,8 @@ impl Client {
     /// Observes the election `name`: returns each new leader and each value that a leader publishes.
     ///
     /// # Errors
-    /// [`LockError`].
-    pub async fn observe(&self, name: &str) -> Result<Observer, LockError> {
+    /// [`ObserveError`].
+    pub async fn observe(&self, name: &str) -> Result<Observer, ObserveError> {
         let watcher = self.watch(Watch::prefix(format!("{name}/"))).await?;
         Ok(Observer { client: self.clone(), name: name.to_owned(), watcher, reported: None })
     }
@@ -93,8 +92,8 @@ impl Observer {
     /// them.
     ///
     /// # Errors
-    /// [`LockError`].
-    pub async fn next(&mut self) -> Result<(pb::ResponseHeader, KeyValue), LockError> {
+    /// [`ObserveError`].
+    pub async fn next(&mut self) -> Result<(pb::ResponseHeader, KeyValue), ObserveError> {
         loop {
             let (header, leader) = self.client.read_leader(&self.name).await?;
             if let Some(leader) = leader

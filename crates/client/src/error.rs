@@ -154,6 +154,15 @@ impl Error {
         matches!(self, Self::Unavailable { .. })
     }
 
+    /// Whether the cause may be temporary. In contrast to [`Error::is_retryable`], the call may have had an effect, so repeat
+    /// it only if it is idempotent.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Self::Unknown(failure) => classify(failure) == FailureClass::Ambiguous,
+            _ => self.is_retryable(),
+        }
+    }
+
     /// The error that the server returned, if the last attempt got a response.
     pub fn status(&self) -> Option<&Status> {
         match self {
@@ -370,5 +379,7 @@ mod tests {
         let unavailable = Error::Unavailable { attempts: 3, last: Failure::NotSent("no".into()) };
         assert_eq!(unavailable.effect(), Effect::NotApplied);
         assert!(unavailable.is_retryable());
+        assert!(unavailable.is_temporary() && Error::Unknown(lost).is_temporary());
+        assert!(!Error::Unknown(status(Code::ResourceExhausted, NO_SPACE)).is_temporary());
     }
 }

@@ -142,6 +142,12 @@ impl Get {
         self
     }
 
+    /// Sorts the keys in the order of their creation.
+    #[must_use]
+    pub fn oldest_first(self) -> Self {
+        self.sorted(pb::range_request::SortTarget::Create, pb::range_request::SortOrder::Ascend)
+    }
+
     /// Sorts the result by `target`.
     #[must_use]
     pub fn sorted(

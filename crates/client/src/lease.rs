@@ -4,7 +4,7 @@
 //! server measures the time to live from the moment when it *receives* a renewal. The client cannot observe this
 //! moment, but it can use an earlier one: when it *sent* the renewal. [`KeepAlive`] therefore treats the lease as alive
 //! until the last acknowledged renewal was sent, plus the time to live. This is safe with any network delay, if both
-//! clocks run at the same rate.
+//! clocks run at the same rate. The client's clock may stand still while its machine is suspended.
 //!
 //! The task renews the lease after each third of its time to live. If a member does not respond, it uses another one.
 
@@ -96,9 +96,10 @@ impl Client {
         let Some(alive) = Alive::acknowledged(&first, sent, 1) else {
             return Ok(None);
         };
-        let (state, watched) = watch::channel(Some(alive));
-        let task = tokio::spawn(run(self.clone(), id, alive, state));
-        Ok(Some(KeepAlive { id, watched, task }))
+        let (state, watched) = watch::channel(Ok(alive));
+        let state = LeaseState(state);
+        let task = tokio::spawn(run(self.clone(), id, alive, state.clone()));
+        Ok(Some(KeepAlive { id, state, watched, task }))
     }
 }
 
@@ -129,11 +130,49 @@ impl Alive {
     }
 }
 
+/// Why a client can no longer rely on a lease, or on the ephemeral key or the lock that has this lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Loss {
+    /// The cluster has reported it: the lease has ended, the key was deleted, or a restore has undone the acquisition.
+    #[error("the lease has ended, the key was deleted, or the keyspace was restored")]
+    Ended,
+    /// The deadline has passed without a renewal, because the cluster was unreachable or this process was paused. Or the
+    /// client may no longer read its key.
+    #[error("the cluster has not confirmed the lease in time, so it may have expired")]
+    Unconfirmed,
+}
+
+/// The state that a handle shares with its task. A loss is final, also if a late renewal succeeds.
+#[derive(Debug, Clone)]
+struct LeaseState(watch::Sender<Result<Alive, Loss>>);
+
+impl LeaseState {
+    fn update(&self, new: Result<Alive, Loss>) {
+        self.0.send_if_modified(|state| {
+            let was_alive = state.is_ok();
+            if was_alive {
+                *state = new;
+            }
+            was_alive
+        });
+    }
+
+    /// Checks the deadline itself, because the task may not have run since a pause of the process.
+    fn at(&self, now: Instant) -> Result<Alive, Loss> {
+        let alive = (*self.0.borrow())?;
+        if now >= alive.deadline {
+            self.update(Err(Loss::Unconfirmed));
+        }
+        *self.0.borrow()
+    }
+}
+
 /// Keeps a lease alive. If this handle is dropped, the renewals stop and the lease expires.
 #[derive(Debug)]
 pub struct KeepAlive {
     id: i64,
-    watched: watch::Receiver<Option<Alive>>,
+    state: LeaseState,
+    watched: watch::Receiver<Result<Alive, Loss>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -143,24 +182,39 @@ impl KeepAlive {
         self.id
     }
 
-    /// The current state of the lease, or `None` if it may have ended. All work that relies on the lease must end
-    /// before the deadline.
-    pub fn alive(&self) -> Option<Alive> {
-        let alive = *self.watched.borrow();
-        alive.filter(|alive| Instant::now() < alive.deadline)
+    /// The current state of the lease. All work that relies on the lease must end before the deadline.
+    ///
+    /// # Errors
+    /// If the lease may have ended. This is final.
+    pub fn alive(&self) -> Result<Alive, Loss> {
+        self.state.at(Instant::now())
     }
 
-    /// Waits for the next renewal. Returns `None` if the lease may have ended.
-    pub async fn renewed(&mut self) -> Option<Alive> {
-        match self.watched.changed().await {
-            Ok(()) => *self.watched.borrow_and_update(),
-            Err(_) => None,
-        }
+    /// Waits for the next renewal.
+    ///
+    /// # Errors
+    /// If the lease may have ended.
+    pub async fn renewed(&mut self) -> Result<Alive, Loss> {
+        self.alive()?;
+        self.watched.changed().await.expect("the handle has a sender");
+        self.alive()
     }
 
     /// Waits until the lease may have ended.
-    pub async fn lost(&mut self) {
-        while self.renewed().await.is_some() {}
+    pub async fn lost(&self) -> Loss {
+        let mut watched = self.watched.clone();
+        loop {
+            match self.alive() {
+                Ok(alive) => drop(tokio::time::timeout_at(alive.deadline, watched.changed()).await),
+                Err(loss) => return loss,
+            }
+        }
+    }
+
+    /// Reports a loss, and stops the renewals.
+    pub(crate) fn give_up(&self, loss: Loss) {
+        self.state.update(Err(loss));
+        self.task.abort();
     }
 }
 
@@ -204,13 +258,17 @@ impl Renewals {
 }
 
 /// Renews the lease until it is lost, and then reports the loss.
-async fn run(client: Client, id: i64, first: Alive, state: watch::Sender<Option<Alive>>) {
+async fn run(client: Client, id: i64, first: Alive, state: LeaseState) {
     let mut alive = first;
     let mut stream: Option<Renewals> = None;
     let mut failures = 0;
     tokio::time::sleep_until(alive.renew_at()).await;
-    while Instant::now() < alive.deadline {
+    let mut endpoint = client.preferred();
+    while state.at(Instant::now()).is_ok() {
         let sent = Instant::now();
+        if stream.is_none() {
+            endpoint = client.preferred();
+        }
         let renewal = async {
             match stream.take() {
                 Some(mut open) => open.renew(id).await.map(|response| (open, response)),
@@ -221,20 +279,24 @@ async fn run(client: Client, id: i64, first: Alive, state: watch::Sender<Option<
             Err(_) => break,
             Ok(Ok((open, response))) => {
                 let Some(renewed) = Alive::acknowledged(&response, sent, alive.renewals + 1) else {
-                    break;
+                    return state.update(Err(Loss::Ended));
                 };
                 (alive, stream, failures) = (renewed, Some(open), 0);
-                state.send_replace(Some(alive));
+                state.update(Ok(alive));
                 tokio::time::sleep_until(alive.renew_at()).await;
             }
             Ok(Err(failure)) => {
                 client.stream_failed(&failure).await;
+                // A second attempt on a member that hangs could use up the rest of the time to live.
+                if client.preferred() == endpoint {
+                    client.avoid_failed_endpoint(&failure);
+                }
                 failures += 1;
                 tokio::time::sleep(client.config().backoff(failures)).await;
             }
         }
     }
-    state.send_replace(None);
+    state.update(Err(Loss::Unconfirmed));
 }
 
 #[cfg(test)]
@@ -248,6 +310,18 @@ mod tests {
         let alive = Alive::acknowledged(&response, sent, 1).unwrap();
         assert_eq!(alive.deadline, sent + Duration::from_secs(9));
         assert_eq!(alive.renew_at(), sent + Duration::from_secs(3));
+    }
+
+    #[test]
+    fn a_late_renewal_does_not_undo_a_loss() {
+        let ttl = Duration::from_secs(9);
+        let deadline = Instant::now() + ttl;
+        let alive = Alive { ttl, deadline, renewals: 1 };
+        let state = LeaseState(watch::Sender::new(Ok(alive)));
+        assert_eq!(state.at(deadline - Duration::from_millis(1)), Ok(alive));
+        assert_eq!(state.at(deadline), Err(Loss::Unconfirmed));
+        state.update(Ok(Alive { deadline: deadline + ttl, ..alive }));
+        assert_eq!(state.at(deadline), Err(Loss::Unconfirmed));
     }
 
     #[test]

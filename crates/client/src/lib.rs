@@ -11,6 +11,7 @@
 //!   ([`watch`]).
 //! - A lease that the client keeps alive has a deadline until which it certainly exists. The deadline counts from the
 //!   time at which the client *sent* the last acknowledged renewal ([`lease`]).
+//! - A [`Lock`] tells its holder when it is lost, and gives it a client whose writes carry its fencing token ([`lock`]).
 //!
 //! # Implementation
 //!
@@ -36,6 +37,7 @@ pub mod backups;
 pub mod cluster;
 pub mod config;
 pub mod election;
+pub mod ephemeral;
 pub mod error;
 pub mod grpc;
 pub mod guards;
@@ -52,8 +54,11 @@ mod user;
 pub mod watch;
 
 pub use config::{Config, ConfigError, Endpoint, Prefer};
+pub use ephemeral::{AcquireError, Ephemeral};
 pub use error::{Code, Effect, Error, Reason};
 pub use kv::{Delete, Get, Put, Stale, Txn};
+pub use lease::Loss;
+pub use lock::Lock;
 pub use pool::{Client, Safety};
 pub use user::User;
 pub use watch::{Batch, Watch, WatchError, Watcher};

@@ -1,158 +1,189 @@
-//! Distributed locks, compatible with the `concurrency` packages of the etcd clients.
+//! Distributed locks with fencing tokens, compatible with the `concurrency` packages of the etcd clients.
 //!
-//! To acquire the lock, a client creates the key `name/LEASE` (the lease id in hexadecimal) and attaches it to its
-//! lease. The client with the oldest key owns the lock. Each of the others waits until the next older key is deleted,
-//! so a release wakes only one client. If a client fails, its lease ends, which deletes its key and releases the lock.
-//! This is the algorithm of etcd's `clientv3/concurrency`.
+//! ```no_run
+//! # use quorate_client::{Client, Put};
+//! # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+//! let lock = client.lock("/locks/jobs", 10).await?;
+//! tokio::select! {
+//!     written = lock.client().put(Put::new("/jobs/a", "1")) => drop(written?),
+//!     loss = lock.lost() => return Err(loss.into()),
+//! }
+//! lock.release().await?;
+//! # Ok(()) }
+//! ```
 //!
-//! Caveat: the lease can end while a client still assumes that it owns the lock. Transactions that rely on the lock
-//! should therefore contain the condition [`Held::is_held`]; they fail if the lock has been lost (see M. Kleppmann,
-//! "How to do distributed locking").
+//! To acquire the lock, a client creates the [ephemeral](crate::ephemeral) key `name/LEASE`. The client with the oldest key
+//! holds the lock. Each of the others waits until the next older key is deleted, so a release wakes only one client. This
+//! is the algorithm of etcd's `clientv3/concurrency`.
+//!
+//! Caveat: a holder can pause, lose the lock, and write before it learns of the loss (M. Kleppmann, "How to do distributed
+//! locking"). Only the receiver of a write can prevent that. In Quorate, [guard](crate::guards) the keys and write with
+//! [`Lock::client`]. etcd has no guards, so there each write must be a transaction with the condition [`Lock::is_owner`].
 
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use proto::etcdserverpb::response_op::Response;
 
-use crate::error::Error;
-use crate::kv::{Delete, Get, Put, Txn, create_revision};
+use crate::ephemeral::{AcquireError, Ephemeral};
+use crate::kv::{Get, create_revision};
+use crate::lease::Loss;
 use crate::pool::Client;
-use crate::watch::{Watch, WatchError};
+use crate::watch::Watch;
 
-/// Why a client could not acquire a lock or win an election.
-#[derive(Debug, thiserror::Error)]
-pub enum LockError {
-    /// A read or a write failed.
-    #[error(transparent)]
-    Store(#[from] Error),
-    /// The watch on the next older key ended.
-    #[error(transparent)]
-    Watch(#[from] WatchError),
-    /// The client's key no longer exists: its lease has ended, or another client has deleted the key.
-    #[error("the lease has ended, or the key of the lock was deleted")]
-    LeaseEnded,
+/// A lock that this client has acquired, or its leadership of an election. Tasks on the runtime keep its lease alive.
+///
+/// Dropping it releases the lock in the background. If the runtime ends before that, the next holder must wait until the
+/// lease expires, so call [`Lock::release`] before the program exits.
+#[derive(Debug)]
+#[must_use = "dropping it releases the lock"]
+pub struct Lock {
+    entry: Ephemeral,
+    client: Client,
 }
 
-/// The ownership of a lock, or the leadership of an election.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
-    /// The client's key.
-    pub key: Bytes,
-    /// The revision at which the key was created. It increases with each owner, so it can serve as a fencing token.
-    pub revision: i64,
-    /// The header of the last response that the client received while it waited.
-    pub header: pb::ResponseHeader,
-}
-
-impl Held {
-    /// A condition that holds only while the client owns the lock, for [`Txn::when`].
-    pub fn is_held(&self) -> pb::Compare {
-        create_revision(self.key.clone()).equals(self.revision)
+impl Lock {
+    /// The revision at which the holder's key was created. Each later holder has a higher one.
+    pub fn fencing_token(&self) -> i64 {
+        self.entry.revision()
     }
+
+    /// A client whose writes carry the fencing token. A lock that is acquired with this client has both tokens.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The holder's key.
+    pub fn key(&self) -> &Bytes {
+        self.entry.key()
+    }
+
+    /// The id of the lease. Other keys that are attached to it are deleted at the release.
+    pub fn lease(&self) -> i64 {
+        self.entry.lease()
+    }
+
+    /// A condition for [`crate::Txn::when`], which holds while the holder's key exists. It needs no guard.
+    pub fn is_owner(&self) -> pb::Compare {
+        create_revision(self.key().clone()).equals(self.fencing_token())
+    }
+
+    /// Why the lock is lost, or `None` if the client knows of no loss. This sends no request. A loss is final.
+    ///
+    /// The holder knows of an expiry before the next holder begins. It learns of a deletion, a revocation or a restore only
+    /// afterwards.
+    pub fn loss(&self) -> Option<Loss> {
+        self.entry.loss()
+    }
+
+    /// Waits until there is a [`Lock::loss`]. Cancel safe.
+    pub async fn lost(&self) -> Loss {
+        self.entry.lost().await
+    }
+
+    /// Releases the lock, or gives up the leadership. It is no error if it was lost before.
+    ///
+    /// # Errors
+    /// The errors of a write. The lease then expires by itself.
+    pub async fn release(self) -> crate::Result<()> {
+        self.entry.release().await
+    }
+}
+
+/// A place in the queue of a lock or an election. Dropping it leaves the queue in the background.
+#[derive(Debug)]
+#[must_use = "dropping it leaves the queue"]
+pub struct Contender {
+    entry: Ephemeral,
+    client: Client,
+    prefix: Bytes,
 }
 
 impl Client {
-    /// Waits until the client owns the lock `name`. The caller should keep `lease` alive in the meantime.
-    ///
-    /// If the future is dropped, the client's key remains until the lease ends. [`Client::leave`] deletes it earlier.
-    ///
-    /// # Errors
-    /// [`LockError`].
-    pub async fn lock(&self, name: &str, lease: i64) -> Result<Held, LockError> {
-        self.acquire(name, lease, Bytes::new()).await
-    }
-
-    /// Releases the lock.
+    /// Waits until the client holds the lock `name`. If this process fails, the lock is released after `ttl` seconds.
+    /// Dropping the future leaves the queue.
     ///
     /// # Errors
-    /// [`Error`]. Calling this function again is harmless.
-    pub async fn unlock(&self, held: &Held) -> crate::Result<pb::DeleteRangeResponse> {
-        self.delete(Delete::key(held.key.clone())).await
+    /// [`AcquireError`]. A client keeps its place during an outage, unless it loses its lease.
+    pub async fn lock(&self, name: &str, ttl: i64) -> Result<Lock, AcquireError> {
+        self.contend(name, Bytes::new(), ttl).await?.acquire().await
     }
 
-    /// Deletes the key that [`Client::lock`] has created for `name` and `lease`, whether or not the client owns the
-    /// lock.
+    /// Enters the queue of a lock or an election, without waiting for its turn.
     ///
     /// # Errors
-    /// [`Error`]. Calling this function again is harmless.
-    pub async fn leave(&self, name: &str, lease: i64) -> crate::Result<pb::DeleteRangeResponse> {
-        self.delete(Delete::key(lease_key(name, lease))).await
-    }
-
-    /// Creates the client's key with `value`, and waits until it is the oldest key under `name/`.
-    pub(crate) async fn acquire(
+    /// [`AcquireError`].
+    pub async fn contend(
         &self,
         name: &str,
-        lease: i64,
-        value: Bytes,
-    ) -> Result<Held, LockError> {
-        let key = lease_key(name, lease);
-        let create = Txn::new()
-            .when([create_revision(key.clone()).equals(0)])
-            .then([Put::new(key.clone(), value.clone()).lease(lease)])
-            .otherwise([Get::key(key.clone())]);
-        let created = loop {
-            // The transaction is idempotent, so it is safe to repeat it if its outcome is unknown.
-            match self.txn(create.clone()).await {
-                Err(Error::Unknown(_)) => {}
-                other => break other?,
-            }
-        };
-        let mut header = created.header.unwrap_or_default();
-        let existing = match created.responses.into_iter().next().and_then(|op| op.response) {
-            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        };
-        let revision = existing.as_ref().map_or(header.revision, |kv| kv.create_revision);
-        if let Some(kv) = existing.filter(|kv| kv.value != value) {
-            // An earlier call has created this key with another value.
-            let again = Txn::new()
-                .when([create_revision(kv.key.clone()).equals(kv.create_revision)])
-                .then([Put::new(kv.key, value).lease(lease)]);
-            if !self.txn(again).await?.succeeded {
-                return Err(LockError::LeaseEnded);
-            }
-        }
-        let prefix = format!("{name}/");
-        while let Some((before, at)) = self.next_older_key(&prefix, revision).await? {
-            match self.wait_for_deletion(before, at).await {
-                // After a compaction or a recovery, the next list shows whether the key is gone.
-                Ok(()) | Err(WatchError::Compacted { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let confirmed = self.get(Get::key(key.clone())).await?;
-        header = confirmed.header.unwrap_or(header);
-        if confirmed.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
-            return Err(LockError::LeaseEnded);
-        }
-        Ok(Held { key, revision, header })
-    }
-
-    /// Returns the next older key under `prefix`, and the revision at which it was read.
-    async fn next_older_key(
-        &self,
-        prefix: &str,
-        revision: i64,
-    ) -> crate::Result<Option<(Bytes, i64)>> {
-        let mut get =
-            Get::prefix(prefix.to_owned()).sorted(SortTarget::Create, SortOrder::Descend).limit(1);
-        get.0.max_create_revision = revision - 1;
-        let found = self.get(get).await?;
-        let at = found.header.map_or(0, |header| header.revision);
-        Ok(found.kvs.into_iter().next().map(|kv| (kv.key, at)))
-    }
-
-    async fn wait_for_deletion(&self, key: Bytes, at: i64) -> Result<(), WatchError> {
-        let watch = Watch::key(key).from_revision(at + 1).without_puts();
-        let mut watcher = self.watch(watch).await?;
-        while watcher.next().await?.events.is_empty() {}
-        Ok(())
+        value: impl Into<Bytes>,
+        ttl: i64,
+    ) -> Result<Contender, AcquireError> {
+        let entry = self.ephemeral(name, value, ttl).await?;
+        Ok(Contender { entry, client: self.clone(), prefix: format!("{name}/").into() })
     }
 }
 
-/// The client's key: `name/LEASE`, with the lease id in hexadecimal.
-fn lease_key(name: &str, lease: i64) -> Bytes {
-    let sign = if lease < 0 { "-" } else { "" };
-    format!("{name}/{sign}{:x}", lease.unsigned_abs()).into()
+impl Contender {
+    /// Waits until the client holds the lock.
+    ///
+    /// # Errors
+    /// [`AcquireError`].
+    pub async fn acquire(self) -> Result<Lock, AcquireError> {
+        self.wait_for_turn().await?;
+        Ok(self.into_lock())
+    }
+
+    /// Waits until the client holds the lock. If `cancel` completes first, it leaves the queue, and then returns `None`.
+    ///
+    /// # Errors
+    /// [`AcquireError`].
+    pub async fn acquire_unless(self, cancel: impl Future) -> Result<Option<Lock>, AcquireError> {
+        let turn = tokio::select! {
+            turn = self.wait_for_turn() => Some(turn),
+            _ = cancel => None,
+        };
+        if let Some(Ok(())) = turn {
+            return Ok(Some(self.into_lock()));
+        }
+        let left = self.entry.release().await;
+        turn.transpose()?;
+        left?;
+        Ok(None)
+    }
+
+    fn into_lock(mut self) -> Lock {
+        // A restore can bring an earlier holder back, and keep this key as a waiter.
+        self.entry.require_first_of(Get::prefix(self.prefix).oldest_first());
+        Lock { client: self.client.with_fencing_token(self.entry.revision()), entry: self.entry }
+    }
+
+    async fn wait_for_turn(&self) -> Result<(), AcquireError> {
+        tokio::select! {
+            outcome = self.wait_for_older_keys() => outcome?,
+            _ = self.entry.lost() => {}
+        }
+        self.entry.loss().map_or(Ok(()), |loss| Err(loss.into()))
+    }
+
+    async fn wait_for_older_keys(&self) -> Result<(), AcquireError> {
+        // One read returns the client's own key, and the next older one.
+        let queue = Get::prefix(self.prefix.clone()).keys_only();
+        let mut get = queue.sorted(SortTarget::Create, SortOrder::Descend).limit(2);
+        get.0.max_create_revision = self.entry.revision();
+        loop {
+            let found = match self.client.get(get.clone()).await {
+                Err(error) if error.is_temporary() => {
+                    tokio::time::sleep(self.client.config().backoff_max).await;
+                    continue;
+                }
+                outcome => outcome?,
+            };
+            if found.kvs.first().is_none_or(|own| own.key != self.entry.key()) {
+                return Err(Loss::Ended.into());
+            }
+            let Some(older) = found.kvs.get(1) else { return Ok(()) };
+            let deletions = Watch::key(older.key.clone()).without_puts();
+            self.client.changed_after(deletions, found.header.unwrap_or_default().revision).await?;
+        }
+    }
 }

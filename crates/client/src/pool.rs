@@ -432,7 +432,7 @@ impl Client {
     }
 
     /// After a failure, the next call starts with another endpoint, and searches for the leader if configured.
-    fn avoid_failed_endpoint(&self, failure: &Failure) {
+    pub(crate) fn avoid_failed_endpoint(&self, failure: &Failure) {
         if classify(failure) != FailureClass::Final && self.pool.slots.len() > 1 {
             self.pool.preferred.fetch_add(1, Ordering::Relaxed);
             let leader = self.pool.config.prefer == Prefer::Leader;

@@ -193,6 +193,23 @@ impl Client {
         Ok(watcher)
     }
 
+    /// Waits until the watch has an event after `revision`, or may have missed one because of a compaction. The caller then
+    /// reads the keys again. This is like a watch of ZooKeeper, which fires once.
+    ///
+    /// # Errors
+    /// If the server rejects or cancels the watch.
+    pub async fn changed_after(&self, watch: Watch, revision: i64) -> Result<(), WatchError> {
+        let first_event = async {
+            let mut watcher = self.watch(watch.from_revision(revision + 1)).await?;
+            while watcher.next().await?.events.is_empty() {}
+            Ok(())
+        };
+        match first_event.await {
+            Err(WatchError::Compacted { .. }) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     /// Opens a stream for watches without reconnecting. The caller sends and receives the messages of the protocol. Use
     /// it for many watches on one stream, or for measurements.
     ///

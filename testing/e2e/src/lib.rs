@@ -19,6 +19,7 @@
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
+//! - [`relay`]: loses the responses to clients, or locks the clients out.
 //! - [`pods`]: runs the pods of the Helm chart without Kubernetes.
 //! - [`seaweed`]: a real S3 server.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
@@ -41,6 +42,7 @@ pub mod lab_page;
 pub mod network;
 pub mod pods;
 pub mod random;
+pub mod relay;
 pub mod rpc;
 pub mod seaweed;
 pub mod shell;

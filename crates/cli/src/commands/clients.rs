@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use client::Get;
-use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::quoratepb as pb;
 
 use super::{Cluster, hex_id};
@@ -166,7 +165,7 @@ pub(super) async fn show_lease(cluster: &Cluster, lease: i64) -> Result<()> {
 /// # Errors
 /// If a request fails.
 pub(super) async fn show_queue(cluster: &Cluster, name: &str, first: &str) -> Result<()> {
-    let oldest = Get::prefix(format!("{name}/")).sorted(SortTarget::Create, SortOrder::Ascend);
+    let oldest = Get::prefix(format!("{name}/")).oldest_first();
     // A list of only keys has no leases.
     let entries = cluster.client.get(oldest.limit(CONTENDERS_MAX)).await?.kvs;
     let mut holders = Vec::new();

@@ -102,7 +102,7 @@ async fn keep_alive(id: i64, cluster: &Cluster) -> Result<()> {
         return print_text(&expired);
     };
     let mut renewal = lease.alive();
-    while let Some(alive) = renewal {
+    while let Ok(alive) = renewal {
         let ttl = i64::try_from(alive.ttl.as_secs()).unwrap_or(i64::MAX);
         print(&pb::LeaseKeepAliveResponse { header: None, id, ttl }, cluster.style)?;
         renewal = lease.renewed().await;

@@ -8,6 +8,8 @@ pub(crate) mod cert;
 pub(crate) mod clients;
 pub(crate) mod endpoint;
 mod follow;
+pub(crate) mod guard;
+pub(crate) mod inherited;
 pub(crate) mod inspect;
 pub(crate) mod job;
 pub(crate) mod keyspace;
@@ -30,7 +32,7 @@ pub(crate) mod replace;
 pub(crate) mod restore;
 mod rules;
 pub(crate) mod service;
-pub(crate) mod session;
+pub(crate) mod signals;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod time;
@@ -79,6 +81,16 @@ pub(crate) struct Global {
         help_heading = "Global options"
     )]
     keyspace: Option<String>,
+    /// Fencing tokens for writes to guarded keys: see `quorate guard` [env: QUORATE_FENCING_TOKEN]
+    #[arg(
+        long,
+        global = true,
+        value_name = "N,...",
+        value_delimiter = ',',
+        value_parser = inherited::parse_fencing_token,
+        help_heading = "Global options"
+    )]
+    fencing_token: Vec<i64>,
     /// Output format: simple, fields, json (as printed by etcdctl) or table
     #[arg(
         short = 'w',
@@ -265,7 +277,11 @@ impl Global {
     /// # Errors
     /// If an endpoint is invalid.
     pub(crate) fn cluster(&self) -> Result<Cluster> {
-        Ok(Cluster { client: Client::new(self.config()?), style: self.style() })
+        let mut client = Client::new(self.config()?);
+        for token in self.fencing_tokens()? {
+            client = client.with_fencing_token(token);
+        }
+        Ok(Cluster { client, style: self.style() })
     }
 
     /// The output style.

@@ -7,6 +7,7 @@ pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod clients;
 pub(crate) mod cluster;
+pub(crate) mod guard;
 pub(crate) mod inspect;
 pub(crate) mod job;
 pub(crate) mod json;

@@ -1,4 +1,4 @@
-// Leases, locks and elections.
+// Leases, locks and elections, and the guards that bind prefixes to them.
 //
 // In etcd, each contender for a lock or an election has the key NAME/LEASE, and the oldest of these keys wins. In an election,
 // its value names the candidate.
@@ -6,22 +6,23 @@
 import { call } from '../api.js';
 import { fromWire, parentOf, parseKey, prefixEnd, showKey, spanRequest } from '../bytes.js';
 import { count, cut, duration, hexId, number } from '../format.js';
-import { Badge, Bar, Card, Heading, Pager, Pending, Search, Table, html, usePoll, useState } from '../ui.js';
+import { Badge, Bar, Card, Heading, Pager, Pending, Search, Table, html, link, usePoll, useState } from '../ui.js';
 import { Missing, showRequester } from './clients.js';
 import { keyLink } from './key.js';
 import { KeyspacePicker } from './keys.js';
 import { Login } from './login.js';
 
 const [PAGE_LENGTH, KEYS_SHOWN, QUEUES_SHOWN, CONTENDERS_SHOWN] = [25, 3, 10, 20];
+const GUARDS_SHOWN = 10;
 
 /** The beginnings of the values that the page has read, by keyspace, key and revision. A value may have megabytes. */
 const candidates = new Map();
 const [CANDIDATES_MAX, VALUE_BYTES_PER_POLL] = [1000, 1 << 20];
 
 /** The first contenders below a prefix, in the order in which they win. */
-async function readQueue(keyspace, prefix, signal) {
+async function readQueue(keyspace, prefix, signal, limit = CONTENDERS_SHOWN) {
   const read = (request) => call(keyspace, 'kv/range', { ...request, serializable: true }, signal);
-  const order = { sort_target: 'CREATE', sort_order: 'ASCEND', limit: CONTENDERS_SHOWN, keys_only: true };
+  const order = { sort_target: 'CREATE', sort_order: 'ASCEND', limit, keys_only: true };
   const queue = await read({ ...spanRequest(prefix, prefixEnd(prefix)), ...order });
   if (candidates.size > CANDIDATES_MAX) candidates.clear();
   let bytes = 0;
@@ -68,6 +69,44 @@ async function readLeases(keyspace, { text, skip }, signal) {
   return withRenewals(keyspace, { total: ids.length, isListed: Boolean(listed), leases, queues: queues.filter(Boolean) }, signal);
 }
 
+/** One page of the guards. Each has the head of its lock's queue, or the error of that read. */
+async function readGuards(keyspace, skip, signal) {
+  const { guards = [] } = await call(keyspace, 'guard/list', {}, signal);
+  const rows = [];
+  for (const guard of guards.slice(skip, skip + GUARDS_SHOWN)) {
+    const lock = fromWire(guard.lock);
+    const queue = await readQueue(keyspace, `${lock}/`, signal, 1).catch((error) => ({ error }));
+    rows.push({ prefix: fromWire(guard.prefix), lock, queue, holder: queue.kvs?.[0] });
+  }
+  return { rows, total: guards.length };
+}
+
+const contenderLink = (keyspace, prefix, kv) => keyLink(keyspace, fromWire(kv.key), '', kv.candidate || fromWire(kv.key).slice(prefix.length));
+
+function showHolder(keyspace, { queue, holder }) {
+  if (queue.error) return html`<small>${queue.error.isDenied ? 'you may not read this lock' : queue.error.message}</small>`;
+  if (!holder) return html`<${Badge}>free<//> <small>all writes are refused</small>`;
+  return html`<${Badge} kind="good">held<//> ${contenderLink(keyspace, queue.prefix, holder)}`;
+}
+
+function Guards({ keyspace }) {
+  const [skip, setSkip] = useState(0);
+  const poll = usePoll((signal) => readGuards(keyspace, skip, signal), [skip], 3000);
+  const { rows, total = 0 } = poll.data ?? {};
+  const empty = html`No guards. With <code>quorate guard add</code>, only the holder of a lock can write to a prefix.`;
+  return html`<${Card} title="Guards">
+    <${Pending} poll=${poll} />
+    ${rows && html`<${Table} rows=${rows} empty=${empty} columns=${[
+      ['Prefix', ({ prefix }) => html`<a class="key" href=${link('keys', { keyspace, prefix: showKey(prefix) })}>${cut(showKey(prefix))}</a>`, 'third'],
+      ['Lock or election', ({ lock }) => html`<span class="key">${cut(showKey(lock))}</span>`, 'third'],
+      ['Holder', (row) => showHolder(keyspace, row), 'third'],
+      ['Fencing token', ({ holder }) => holder?.create_revision, 'number'],
+      ['Waiters', ({ holder, queue }) => holder && count(queue.count - 1), 'number'],
+    ]} />`}
+    <${Pager} skip=${skip} length=${GUARDS_SHOWN} total=${total} onChange=${setSkip} />
+  <//>`;
+}
+
 export function LeasesPage({ cluster, keyspace, lease = '' }) {
   const [query, setQuery] = useState({ text: lease, skip: 0 });
   const [name, setName] = useState('');
@@ -80,6 +119,7 @@ export function LeasesPage({ cluster, keyspace, lease = '' }) {
   const queues = ofQueues.data?.queues;
   const { leases, renewals, total = 0, isListed } = poll.data ?? {};
   return html`${heading}
+    <${Guards} keyspace=${keyspace} />
     <${Card} title="Locks and elections" tools=${html`<${Search} label="Name of a lock" value=${name} onChange=${setName} />`}>
       ${(name || !queues) && html`<${Pending} poll=${ofQueues} />`}
       ${!name && queues?.length === 0 && html`<p class="empty">No lease on this page belongs to a lock or an election.</p>`}
@@ -115,9 +155,9 @@ function Queue({ keyspace, renewals, prefix, kvs = [], count: total }) {
     <h3>${isElection ? 'Election' : 'Lock'} <span class="key">${cut(showKey(prefix.slice(0, -1)))}</span></h3>
     <${Table} rows=${kvs} empty="It is free." columns=${[
       ['State', place, 'tight'],
-      [isElection ? 'Candidate' : 'Client, by its lease', (kv) => keyLink(keyspace, fromWire(kv.key), '', kv.candidate || fromWire(kv.key).slice(prefix.length)), 'wide'],
+      [isElection ? 'Candidate' : 'Client, by its lease', (kv) => contenderLink(keyspace, prefix, kv), 'wide'],
       ...renewerColumn(renewals, leaseOfEntry),
-      ['Since revision', (kv) => kv.create_revision, 'number'],
+      ['Fencing token', (kv) => kv.create_revision, 'number'],
     ]} />
     ${total > kvs.length && html`<small>${count(total - kvs.length)} more are waiting.</small>`}
   </div>`;

@@ -384,6 +384,38 @@ fn keys_are_text_and_an_edit_overwrites_no_other() {
     })());
 }
 
+#[test]
+#[ignore = "ci: needs a browser"]
+fn guards_show_their_locks_and_refuse_an_edit() {
+    check((|| {
+        let site = Site::start(1)?;
+        site.run("shop", "put /jobs/a 1; guard add /jobs/ --lock /locks/jobs; user add bob:pw")?;
+        site.run("shop", "guard add /plan/ --election /primary")?;
+        let visitor = site.visit("root", "shop", "shop")?;
+        visitor.presses("Leases")?;
+        visitor.sees("tr", "/jobs//locks/jobsfree")?;
+        let mut candidates = Vec::new();
+        for waiters in 0..2 {
+            let mut elect = site.command("shop", &format!("elect /primary host-{waiters}"))?;
+            candidates.push(Running(elect.stdout(Stdio::null()).spawn()?));
+            // The key of the first candidate has the revision 3.
+            visitor.sees("tr", &format!("/plan//primaryheld host-03{waiters}"))?;
+        }
+        visitor.takes_picture("guards")?;
+        visitor.0.resize(390, 900)?;
+        visitor.waits("document.documentElement.scrollWidth <= 390")?;
+        visitor.takes_picture("guards-390")?;
+        visitor.goes_to("keys?keyspace=shop&selected=/jobs/a")?;
+        visitor.presses("Edit").and_then(|()| visitor.presses("Save"))?;
+        visitor.sees("dialog .bad", "/locks/jobs")?;
+        visitor.takes_picture("guards-edit")?;
+        let bob = site.visit("bob", "pw", "shop")?;
+        bob.presses("Leases")?;
+        bob.sees("tr", "/plan//primaryyou may not read this lock")?;
+        visitor.has_no_errors()
+    })());
+}
+
 /// Stores 50 services with 100 instances each. Among them are invalid values that do not fit into one answer.
 const MANY_INSTANCES: &str = "import('/console/api.js').then(async ({ call }) => {
     const put = (key, value) => ({ key: btoa(`/consul/services/${key}`), value: btoa(value) });

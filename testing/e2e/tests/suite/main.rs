@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+// The recipes use the published name of the crate.
+extern crate client as quorate_client;
+
 mod alerts;
 mod attribution;
 mod backup_commands;
@@ -12,6 +15,7 @@ mod blackbox;
 mod browsers;
 mod catalog;
 mod catch_up;
+mod client_locks;
 mod clients;
 mod cluster;
 mod console;
@@ -35,6 +39,7 @@ mod follow_kubernetes;
 mod follow_standby;
 mod follow_targets;
 mod gateway;
+mod guard_commands;
 mod health;
 mod helm;
 mod hostile;
@@ -62,6 +67,7 @@ mod pools;
 mod proxies;
 mod quorate_commands;
 mod ranges;
+mod recipes;
 mod resizes;
 mod restarts;
 mod scale;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use lab_page::{HostNames, Trace, TraceError};
 
 use super::print_text;
-use crate::commands::session::stop_signal;
+use crate::commands::signals::stop_signal;
 use crate::exit::{Exit, Result};
 
 /// The default address. The page contains it, too (`api.js`).
