@@ -48,7 +48,10 @@ impl Trial {
         let endpoints = if actor == 0 { &self.direct } else { &self.relayed };
         let mut config = Config::new(endpoints.split(',')).unwrap();
         config.endpoints.rotate_left(actor);
+        // The actors leave a paused member sooner, which shortens the test.
         config.read_attempt_timeout = Duration::from_secs(1);
+        config.keep_alive_interval = Duration::from_secs(6);
+        config.keep_alive_timeout = Duration::from_secs(2);
         Client::new(config).in_keyspace("app")
     }
 
@@ -138,11 +141,13 @@ fn inject_faults(cluster: &mut Cluster, relay: &Relay, trials: &[Trial]) -> Resu
     relay.set(RelayMode::Open);
     all_advance(trials, "a partition and a compaction")?;
 
+    relay.set(RelayMode::Lossy);
     // These boundaries separate the keys that one transaction uses.
     for key in ["/account/lock", "/config/b", "/queue/items/"] {
         administer(cluster, &format!("range split {key}"))?;
     }
     all_advance(trials, "splits")?;
+    relay.set(RelayMode::Open);
 
     let killed = leader(cluster)?;
     cluster.servers[killed].kill()?;
