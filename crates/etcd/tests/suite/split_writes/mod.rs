@@ -22,9 +22,12 @@ const BOUNDARIES: [&str; 7] = ["b", "b\0", "c", "c/2", "c4", "d", "x"];
 type Call = (Command, Result<ApiResponse, Error>);
 
 /// The model after these calls, in an order in which it gives the same answers, and then answers `last`.
-fn linearize(model: &Model, calls: &mut [Call], last: &Call) -> Option<Model> {
+fn linearize(model: &Model, calls: &mut [Call], last: &[Call]) -> Option<Model> {
     if calls.is_empty() {
-        return (model.clone().command(&last.0) == last.1).then(|| model.clone());
+        return last
+            .iter()
+            .all(|(read, answer)| model.clone().command(read) == *answer)
+            .then(|| model.clone());
     }
     (0..calls.len()).find_map(|_| {
         calls.rotate_left(1);
@@ -78,7 +81,8 @@ fn run(seed: u64, draw: fn(&mut Random, &Model) -> Command, counts: &mut Counts)
             |(number, request)| (request, support::model::comparable(keyspace.finish(number)));
         let mut calls: Vec<Call> = sent.into_iter().map(call).collect();
         let list = Request::Range(support::span("\0", "\0"));
-        let last = (list.clone().into(), keyspace.request(list).map(ApiResponse::from));
+        let last = [list, Request::GuardList(Default::default())]
+            .map(|read| (read.clone().into(), keyspace.request(read).map(ApiResponse::from)));
         model = linearize(&model, &mut calls, &last)
             .unwrap_or_else(|| panic!("seed {seed}: no order explains {calls:?}, then {last:?}"));
         counts.fenced +=

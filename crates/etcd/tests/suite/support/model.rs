@@ -122,6 +122,9 @@ impl Model {
                 self.guards.remove(&request.prefix).ok_or(Error::GuardNotFound)?;
                 return Ok(ApiResponse::Other(Response::GuardRemove(self.guard_list())));
             }
+            Request::GuardList(_) => {
+                return Ok(ApiResponse::Other(Response::GuardList(self.guard_list())));
+            }
             Request::Put(put) => single(Op::RequestPut(put.clone())),
             Request::DeleteRange(delete) => single(Op::RequestDeleteRange(delete.clone())),
             Request::Txn(txn) => txn.clone(),

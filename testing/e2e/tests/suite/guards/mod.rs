@@ -64,8 +64,8 @@ fn copies_and_restores_keep_the_guards_and_end_the_tokens() {
             let revision = secure.uploaded(name)?;
             secure.run(&format!("backup save @{name}"))?;
             for (kind, line) in [
-                ("copy", format!("keyspace create --copy-of={name}")),
-                ("divided", format!("keyspace create --copy-of={name} --split-at=l")),
+                ("copy", format!("keyspace copy {name}")),
+                ("divided", format!("keyspace copy {name} --split-at=l")),
                 ("continuous", format!("backup restore {name} --as")),
                 ("directory", format!("backup restore {name} --from=@{name} --as")),
             ] {
