@@ -129,7 +129,7 @@ fn a_node_that_continues_alone_does_not_bring_back_a_token() {
 fn guards_apply_to_clients_of_consul_and_of_the_gateway() {
     check((|| {
         let site = Site::start(1, &[])?;
-        let consul = site.client(0);
+        let mut consul = site.client(0);
         consul.write("kv/jobs/a", "old")?;
         let session = consul.write("session/create", serde_json::json!({}))?;
         let session = session["ID"].as_str().context("no session")?;
