@@ -22,6 +22,9 @@ func count(client *clientv3.Client) {
 					}
 					fmt.Println(counter, id, outcome)
 					time.Sleep(20 * time.Millisecond)
+					if worker == 0 {
+						time.Sleep(time.Second)
+					}
 				}
 			}()
 		}
