@@ -265,6 +265,7 @@ impl Client {
             require_leader,
             keyspace: self.keyspace.clone(),
             token,
+            fencing_tokens: self.fencing_tokens.clone(),
             ..CallOptions::default()
         };
         let result = connection.streaming(Method(path), outgoing, options).await;

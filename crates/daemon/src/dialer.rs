@@ -118,6 +118,10 @@ impl RealConnection {
             ignores_certificate: head.credentials == Credentials::Anonymous,
             ..CallOptions::default()
         };
+        let tokens: Vec<_> = head.fencing_tokens.as_slice().iter().map(i64::to_string).collect();
+        if !tokens.is_empty() {
+            options.fencing_tokens = Some(tokens.join(",").parse().expect("numbers are printable"));
+        }
         Box::new(RealResponses::Opening(Box::pin(async move {
             if let Credentials::Token(token) = head.credentials {
                 options.token = Some(

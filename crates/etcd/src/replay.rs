@@ -14,6 +14,7 @@ use prost::Message;
 use proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use crate::error::Error;
+use crate::guards::{Guards, floor};
 pub use crate::keyspace::auth::Accounts;
 use crate::keyspace::{self, Executed, LeaseEvent, lease};
 use crate::kv::draft::Draft;
@@ -32,7 +33,7 @@ pub struct Replay {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// Without a change, the request only shuts out the lower epochs.
-    #[prost(oneof = "Replayed", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "Replayed", tags = "2, 3, 4, 5, 6, 7")]
     pub change: Option<Replayed>,
 }
 
@@ -54,6 +55,9 @@ pub enum Replayed {
     /// Makes the copy an ordinary keyspace. With `true`, it may lack writes that clients have seen, so its revision is bumped.
     #[prost(bool, tag = "6")]
     End(bool),
+    /// Replaces all guards.
+    #[prost(message, tag = "7")]
+    Guards(Guards),
 }
 
 /// One revision of the source.
@@ -114,6 +118,7 @@ impl Replay {
             Some(Replayed::Revision(replayed)) => replayed.write(draft)?,
             Some(Replayed::Leases(leases)) => leases.write(draft, limits)?,
             Some(Replayed::Accounts(accounts)) => accounts.write(draft, limits)?,
+            Some(Replayed::Guards(guards)) => Guards::new(guards.list().to_vec())?.write(draft),
             Some(Replayed::Compaction(revision)) => drop(keyspace::compact(draft, *revision)?),
             Some(Replayed::End(bumps)) => {
                 end(draft, *bumps)?;
@@ -134,6 +139,7 @@ fn end(draft: &mut Draft<'_>, bumps: bool) -> Result<(), Error> {
         let revision = Revision(draft.base().0.saturating_add_unsigned(REVISION_BUMP));
         draft.bump_to(revision);
         set(draft, restore::compacted_row(revision));
+        set(draft, floor::raised_row(revision));
         protection::begin_gap(draft)?;
     }
     Ok(())

@@ -92,12 +92,7 @@ impl Link {
 /// response must suffice.
 async fn greet(connection: &dyn Connection) -> Result<AnyResponse, CallError> {
     for path in [maintenance::STATUS, auth::STATUS] {
-        let head = Head {
-            path,
-            credentials: Credentials::Anonymous,
-            requires_leader: true,
-            timeout: None,
-        };
+        let head = Head::new(path, Credentials::Anonymous);
         match source::unary(connection, head, &()).await {
             Err(error) if !error.is_of_member() => {}
             outcome => return outcome,

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcd::guards::FencingTokens;
 use etcd::{Code, Effect, Error};
 pub use futures_util::future::LocalBoxFuture;
 use prost::Message;
@@ -90,6 +91,22 @@ pub struct Head {
     pub requires_leader: bool,
     /// The time that the client has left. The caller enforces it.
     pub timeout: Option<Duration>,
+    /// Those of the client, for the guards of a source that is a Quorate cluster.
+    pub fencing_tokens: FencingTokens,
+}
+
+impl Head {
+    /// A call that requires a leader, and has neither a time limit nor fencing tokens.
+    #[must_use]
+    pub fn new(path: &'static str, credentials: Credentials) -> Self {
+        Self {
+            path,
+            credentials,
+            requires_leader: true,
+            timeout: None,
+            fencing_tokens: FencingTokens::default(),
+        }
+    }
 }
 
 /// Connects to sources.

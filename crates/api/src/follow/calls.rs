@@ -66,7 +66,8 @@ impl SourceCall<'_> {
 
     /// A member without a leader must refuse the call, because the client cannot choose another one.
     pub(crate) fn head(&self, credentials: Credentials) -> Head {
-        Head { path: self.context.call.path(), credentials, requires_leader: true, timeout: None }
+        let fencing_tokens = self.context.options.fencing_tokens.clone();
+        Head { fencing_tokens, ..Head::new(self.context.call.path(), credentials) }
     }
 
     async fn begin(

@@ -31,7 +31,7 @@ pub(crate) async fn check_token(
     let catalog = node.catalog().view();
     let keyspace = catalog.keyspace(node.keyspace_id())?.unwrap_or_default();
     if keyspace.follow_job != 0 {
-        let text = "the keyspace follows a source, which decides on its locks: promote it first";
+        let text = "the keyspace follows a source, which decides on its locks: ask that, or promote it first";
         return Err(Error::Unsafe(text.to_owned()).into());
     }
     let mut response = pb::FencingTokenCheckResponse { header: found.header, ..Default::default() };

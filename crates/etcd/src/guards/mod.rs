@@ -153,7 +153,7 @@ impl Guards {
         Ok(true)
     }
 
-    fn write(&self, draft: &mut Draft<'_>) {
+    pub(crate) fn write(&self, draft: &mut Draft<'_>) {
         let row = (!self.list.is_empty()).then(|| self.encode_to_vec().into());
         draft.set(meta::GUARDS.into(), row);
     }
@@ -180,6 +180,12 @@ fn check_lock_is_open(prefix: &[u8], lock: &[u8]) -> Result<(), Error> {
     )))
 }
 
+fn check_original(state: &Draft<'_>) -> Result<(), Error> {
+    let text =
+        "the keyspace follows a source, and has its guards: change them there, or promote it first";
+    if state.meta_get(meta::COPY)?.is_some() { Err(Error::Unsafe(text.to_owned())) } else { Ok(()) }
+}
+
 /// Evaluates `GuardList`.
 pub(crate) fn list(state: &Draft<'_>) -> Result<GuardsResponse, Error> {
     Ok(GuardsResponse { header: header(state.base()), guards: Guards::read(state)?.list })
@@ -191,10 +197,7 @@ pub(crate) fn add(
     guard: &Guard,
     limits: &Limits,
 ) -> Result<GuardsResponse, Error> {
-    if draft.meta_get(meta::COPY)?.is_some() {
-        let text = "the keyspace follows a source, which decides on its writes: promote it first";
-        return Err(Error::Unsafe(text.to_owned()));
-    }
+    check_original(draft)?;
     let mut guards = Guards::read(draft)?;
     if guards.insert(guard.clone(), limits.guards_max.min(GUARDS_MAX))? {
         guards.write(draft);
@@ -204,6 +207,7 @@ pub(crate) fn add(
 
 /// Evaluates `GuardRemove`.
 pub(crate) fn remove(draft: &mut Draft<'_>, prefix: &[u8]) -> Result<GuardsResponse, Error> {
+    check_original(draft)?;
     let mut guards = Guards::read(draft)?;
     let at = guards.list.iter().position(|guard| guard.prefix == prefix);
     guards.list.remove(at.ok_or(Error::GuardNotFound)?);

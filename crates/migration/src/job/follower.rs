@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use etcd::guards::Guards;
 use etcd::replay::Replayed;
 
 use proto::etcdserverpb::alarm_request::AlarmAction;
@@ -112,6 +113,7 @@ impl<H: Host> Follower<'_, H> {
             self.copy_compaction().await?;
             leases.run(host, async { self.copy_leases().await.map(drop) }).await?;
             accounts.run(host, self.copy_accounts(Likeness::LooksEqual)).await?;
+            self.copy_guards().await?;
             reports.run(host, self.report_progress(keeps_up)).await?;
             let requested = host.record(|record| record.stage() == Stage::Comparing);
             if until(host.sleep(POLL), requested).await.is_some() && keeps_up {
@@ -165,6 +167,14 @@ impl<H: Host> Follower<'_, H> {
 
     async fn copy_leases(&mut self) -> Result<bool, Stop> {
         self.leases.copy(self.member, self.replayer).await
+    }
+
+    async fn copy_guards(&self) -> Result<(), Stop> {
+        let guards = self.member.guards().await?;
+        if guards != Guards::of(&self.replayer.replica.view())? {
+            self.replayer.write(Replayed::Guards(guards)).await?;
+        }
+        Ok(())
     }
 
     async fn compare_accounts(&self) -> Result<Likeness, Stop> {
@@ -243,6 +253,7 @@ impl<H: Host> Follower<'_, H> {
                 "the leases of the copy differ from those of the frozen source".to_owned(),
             ));
         }
+        self.copy_guards().await?;
         let has_changed = self.compare_accounts().await? == Likeness::Different;
         // broken TakesOverWithOldUsers: let has_changed = false;
         if has_changed {

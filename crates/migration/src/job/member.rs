@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::Error;
+use etcd::guards::Guards;
 use prost::Message;
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
-use proto::method::{auth, kv, maintenance, watch};
-use proto::quoratepb::Source;
+use proto::method::{auth, guards, kv, maintenance, watch};
+use proto::quoratepb::{GuardsResponse, Source};
 
 use crate::source::{
     self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses, smallest_read,
@@ -83,12 +84,7 @@ impl<'a, C: Clock> Member<'a, C> {
     }
 
     fn head(&self, path: &'static str) -> Head {
-        Head {
-            path,
-            credentials: self.credentials.borrow().clone(),
-            requires_leader: true,
-            timeout: None,
-        }
+        Head::new(path, self.credentials.borrow().clone())
     }
 
     /// Makes a call, and logs in again if necessary.
@@ -160,6 +156,15 @@ impl<'a, C: Clock> Member<'a, C> {
             Err(error) if !error.is(&Error::PermissionDenied) => Err(error),
             _ => Ok(false),
         }
+    }
+
+    /// etcd has none.
+    pub(super) async fn guards(&self) -> Result<Guards, CallError> {
+        if !self.is_quorate {
+            return Ok(Guards::default());
+        }
+        let listed: GuardsResponse = self.call(guards::LIST, &()).await?;
+        Ok(Guards::new(listed.guards)?)
     }
 
     pub(super) async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, CallError> {

@@ -67,7 +67,7 @@ impl Client {
             return serve(&mut world.source(), path, request);
         };
         let send = async |connection: &Rc<dyn Connection>, credentials| {
-            let head = Head { path, credentials, requires_leader: true, timeout: None };
+            let head = Head::new(path, credentials);
             connection.call(head, request.clone()).next().await?.ok_or_else(source::ended)
         };
         let passed = gate.pass(kind, None, send).await?;

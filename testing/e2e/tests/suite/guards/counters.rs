@@ -55,8 +55,8 @@ async fn work(nodes: Vec<Client>, counter: &str, worker: usize, lines: Sender<St
         let outcome = increment(node, counter, &id, worker == 0).await;
         let outcome = outcome.map_or_else(|error| error.to_string(), |()| "ok".to_owned());
         let _test_has_ended = lines.send(format!("{counter} {id} {outcome}"));
-// The others make progress only between two pauses.
-tokio::time::sleep(if worker == 0 { 50 * PAUSE } else { PAUSE }).await;
+        // The others make progress only between two pauses.
+        tokio::time::sleep(if worker == 0 { 50 * PAUSE } else { PAUSE }).await;
     }
 }
 

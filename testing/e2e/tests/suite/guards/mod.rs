@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::consul::Site;
+use e2e::follow::{Migration, Side, eventually};
 use e2e::server::{http_get, wait_for};
 use e2e::shell::{TIMEOUT, check, json, output, refused, run};
 use e2e::tools::quorate;
@@ -178,4 +179,32 @@ fn guards_apply_to_clients_of_consul_and_of_the_gateway() {
         ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
         Ok(())
     })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_standby_has_the_guards_and_only_a_forced_promotion_ends_the_tokens() -> Result<()> {
+    for is_forced in [false, true] {
+        let source = Side::quorate(1, None)?;
+        source.administer("keyspace create prod")?;
+        Migration { source, target: Side::quorate(1, None)? }.test(|migration| {
+            migration.follow("--from-keyspace=prod")?;
+            migration.source.run(None, "guard add jobs/ --lock=lock")?;
+            let token = hold(&|line| migration.source.run(None, line))?;
+            let write = format!("put jobs/a {token} --fencing-token={token}");
+            migration.target.run(None, &write)?;
+            refused(migration.target.run(None, "guard remove jobs/"), "follows a source")?;
+            if !is_forced {
+                migration.promote("")?;
+                refused(migration.target.run(None, "put jobs/a 0"), FENCED)?;
+                return migration.target.run(None, &write).map(drop);
+            }
+            migration.wait_for_copy(token + 2)?;
+            eventually("the guard", || refused(migration.target.run(None, "guard list"), "jobs/"))?;
+            migration.source.kill()?;
+            eventually("the promotion", || migration.promote("--force"))?;
+            check_guard_without_holder(&|line| migration.target.run(None, line), token)
+        })?;
+    }
+    Ok(())
 }
