@@ -204,6 +204,7 @@ calls! {
     PeerReport = peer::REPORT, Unary;
     PeerRecover = peer::RECOVER, Unary;
     PeerPort = peer::PORT, Unary;
+    PeerClock = peer::CLOCK, Unary;
     PeerFinalize = peer::FINALIZE, Unary;
     Activity = monitor::ACTIVITY, Unary;
     PrefixList = monitor::PREFIX_LIST, Unary;
@@ -305,7 +306,10 @@ impl Call {
             self,
             LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
         ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
-            || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples | PeerPort)
+            || matches!(
+                self,
+                Activity | PrefixList | PeerCensus | PeerSamples | PeerPort | PeerClock
+            )
             || matches!(self, RevisionAt | CommitTimes)
             || matches!(self, PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals)
             || self.describes_clients()

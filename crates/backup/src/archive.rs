@@ -124,6 +124,16 @@ impl Archive {
             .any(|entry| entry.is_current && entry.tip.keyspace == keyspace)
     }
 
+    /// The keyspaces that had commit-wait when the index was written.
+    #[must_use]
+    pub fn with_commit_wait(&self) -> BTreeSet<&str> {
+        let entries = self.index.entries().values();
+        let live = entries.filter(|entry| entry.ended_ms.is_none() && !entry.is_abandoned);
+        live.filter(|entry| entry.tip.has_commit_wait)
+            .map(|entry| entry.tip.keyspace.as_str())
+            .collect()
+    }
+
     /// The names of all keyspaces, also of deleted ones, in order.
     pub async fn keyspaces(&self, io: &Io) -> Result<BTreeSet<String>, BackupError> {
         let listed = io.directories(&format!("{}/keyspaces", self.id)).await?;

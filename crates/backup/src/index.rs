@@ -48,6 +48,8 @@ pub(crate) struct Tip {
     /// These segments have all changes up to this time.
     #[prost(uint64, tag = "5")]
     pub(crate) complete_ms: u64,
+    #[prost(bool, tag = "6")]
+    pub(crate) has_commit_wait: bool,
 }
 
 impl Tip {

@@ -18,7 +18,7 @@
 //! | *index* | the last segment of each timeline, and the time up to which all keyspaces are complete |
 //!
 //! This crate does no I/O and reads no clock. Work with many steps is a [`Routine`], which returns each request to its driver. So a node,
-//! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B8, which the comments name.
+//! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B9, which the comments name.
 //!
 //! # Sources
 //!

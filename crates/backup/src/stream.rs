@@ -64,6 +64,8 @@ pub struct Assignment {
     pub keyspace: String,
     /// Each change of this number begins a new timeline.
     pub epoch: u64,
+    /// Whether the keyspace has this setting.
+    pub has_commit_wait: bool,
     /// An encoded `KeyspaceCreateRequest` with the settings, rules and boundaries.
     pub description: Bytes,
 }
@@ -72,10 +74,27 @@ pub struct Assignment {
 pub struct Leader {
     /// The wall-clock time, in milliseconds since 1970.
     pub time_ms: u64,
+    /// A time that has certainly passed. `None` without a bound for the error of the clock.
+    pub earliest_ms: Option<u64>,
     /// Whether it certainly leads, and has no proposal in flight. Its state then has all changes up to this time.
     pub is_quiet: bool,
     /// `None` while the range sleeps.
     pub state: Option<mvcc::Reader>,
+}
+
+impl Leader {
+    /// The time up to which the keyspace gets no further changes, if the clock shows that.
+    ///
+    /// B9: This clock may be ahead of that of the next leader. With commit-wait, each leader uses times that have not passed yet.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn closed_ms(&self, wanted: &Assignment) -> Option<u64> {
+        if !self.is_quiet {
+            return None;
+        }
+        let time_ms = if wanted.has_commit_wait { self.earliest_ms? } else { self.time_ms };
+        // broken ConfirmsUncertainTime: let time_ms = self.time_ms;
+        time_ms.checked_sub(1)
+    }
 }
 
 /// What the shard must do for a stream.
@@ -477,8 +496,10 @@ impl Stream {
 
     /// The store has all changes of the leader's state.
     fn confirm(&mut self, leader: &Leader) {
-        if leader.is_quiet {
-            self.complete_ms = self.complete_ms.max(leader.time_ms.saturating_sub(1));
+        if let Some(closed_ms) =
+            self.assignment.as_ref().and_then(|wanted| leader.closed_ms(wanted))
+        {
+            self.complete_ms = self.complete_ms.max(closed_ms);
         }
     }
 
@@ -731,9 +752,10 @@ impl Stream {
     /// `None` while the store has nothing of the wanted timeline.
     pub(crate) fn tip(&self) -> Option<Tip> {
         let Progress { timeline, segments, base, .. } = self.progress;
-        let keyspace = self.assignment.as_ref()?.keyspace.clone();
+        let wanted = self.assignment.as_ref()?;
         (self.has_wanted_timeline() && segments > 0).then_some(Tip {
-            keyspace,
+            keyspace: wanted.keyspace.clone(),
+            has_commit_wait: wanted.has_commit_wait,
             timeline,
             segments,
             base,
@@ -762,17 +784,17 @@ fn base_name(number: u64, end: Position) -> BaseName {
 /// The position of the leader's state.
 fn position_after(
     earlier: Position,
-    Visit { view, leader, .. }: &Visit<'_>,
+    Visit { view, leader, wanted, .. }: &Visit<'_>,
 ) -> Result<Position, Error> {
     let commit_ms = times::latest(view)?;
-    // The next change can have the time of the last one. If it is not in flight yet, it has at least the time of the clock.
-    let next_ms = if leader.is_quiet { commit_ms.max(leader.time_ms) } else { commit_ms };
+    // The next change can have the time of the last one.
+    let complete_ms = commit_ms.saturating_sub(1).max(leader.closed_ms(wanted).unwrap_or(0));
     Ok(Position {
         revision: view.revision().0,
         index: view.applied().index,
         commit_ms,
         seen_ms: leader.time_ms.max(commit_ms).max(earlier.seen_ms),
-        complete_ms: next_ms.saturating_sub(1),
+        complete_ms,
     })
 }
 

@@ -290,6 +290,7 @@ impl Backups {
             target: self.target(target),
             keyspace: keyspace.name.clone(),
             epoch: target.epoch_of(keyspace),
+            has_commit_wait: keyspace.settings.commit_wait(),
             description: description.encode_to_vec().into(),
         }))
     }

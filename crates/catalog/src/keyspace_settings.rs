@@ -57,6 +57,7 @@ impl Keyspace {
             range_bytes: Some(self.effective_range_bytes()),
             publish_dns: Some(self.settings.publish_dns()),
             check_networks: Some(self.settings.check_networks().to_owned()),
+            commit_wait: Some(self.settings.commit_wait()),
             ..self.settings
         }
     }

@@ -28,4 +28,15 @@ impl Client {
             self.call(Safety::Read, method::COMMIT_TIMES, &request).await?;
         Ok(found.times_ms.into_iter().map(|time_ms| (time_ms > 0).then_some(time_ms)).collect())
     }
+
+    /// Whether the keyspace has commit-wait, as far as the node knows. This needs no quorum.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn has_commit_wait(&self) -> crate::Result<bool> {
+        let request = pb::CommitTimesRequest { revisions: Vec::new(), serializable: true };
+        let found: pb::CommitTimesResponse =
+            self.call(Safety::Read, method::COMMIT_TIMES, &request).await?;
+        Ok(found.has_commit_wait)
+    }
 }

@@ -14,8 +14,9 @@ use super::flags::Flags;
 use super::settings::ignore_variables;
 
 /// Options whose numbers are nanoseconds in the file.
-const TIMES: [&str; 14] = [
+const TIMES: [&str; 15] = [
     "backend-batch-interval",
+    "clock-error",
     "compact-hash-check-time",
     "corrupt-check-time",
     "dead-after",

@@ -137,6 +137,9 @@ flags! {
             /// Time after which the cluster replaces the replicas of an unreachable node. Use the same value on all
             /// nodes, or `quorate placement set` [default: 5m]
             dead_after: "dead-after" "QUORATE_DEAD_AFTER" "TIME";
+            /// How far the clock of this node can be from the true time, below 500ms. A write with commit-wait takes twice
+            /// as long as this. kernel uses the bound of a synchronized clock; none uses no bound [default: kernel]
+            clock_error: "clock-error" "QUORATE_CLOCK_ERROR" "TIME";
             /// Domain whose SRV records contain the peer URLs of all initial members, instead of --initial-cluster
             discovery_srv: "discovery-srv" "ETCD_DISCOVERY_SRV" "DOMAIN";
             /// Text after a hyphen in the names of these records, such as _etcd-server-TEXT._tcp.example.com

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::core::{CoreSettings, ShardCount};
 use crate::memory::Memory;
+use crate::runtime::ClockErrorSource;
 
 /// With a lower speed, the receiver of a replica would give up between two of its parts.
 const MOVE_BYTES_PER_S_MIN: u64 = 1 << 20;
@@ -66,6 +67,8 @@ pub struct Config {
     pub election_timeout: Duration,
     /// Hold a pre-vote before each election, so that a member that cannot win does not disturb the cluster.
     pub pre_vote: bool,
+    /// How far the wall clock can be from the true time.
+    pub clock_error: ClockErrorSource,
     /// The maximum number of pending requests. Further ones fail with "too many requests". A large one counts several
     /// times, so that all together have at most half of [`Memory::client_bytes`].
     pub requests_in_flight_max: usize,
@@ -117,6 +120,7 @@ impl Config {
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             pre_vote: true,
+            clock_error: ClockErrorSource::Kernel,
             requests_in_flight_max: 65_536,
             range_requests_max: 4_096,
             uncommitted_bytes_max: 512 << 20,

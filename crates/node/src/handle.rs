@@ -63,6 +63,7 @@ pub(crate) struct NodeResources {
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
     pub(crate) shard_loads: ArcSwap<Vec<crate::ShardLoad>>,
+    pub(crate) wall_clock: ArcSwap<proto::quoratepb::NodeClock>,
     pub(crate) in_flight: Arc<Limit>,
     /// A pending request counts once more for each of these numbers of bytes.
     pub(crate) request_unit_bytes: usize,
@@ -195,6 +196,12 @@ impl Handle {
     #[must_use]
     pub fn shard_loads(&self) -> Vec<crate::ShardLoad> {
         self.shared.shard_loads.load().to_vec()
+    }
+
+    /// What this node knows about the error of its wall clock.
+    #[must_use]
+    pub fn wall_clock(&self) -> proto::quoratepb::NodeClock {
+        **self.shared.wall_clock.load()
     }
 
     /// The status of this member's replica of the keyspace. In a stuck shard it has no leader, so the frontends try other nodes.

@@ -26,6 +26,8 @@ pub(crate) struct Metrics {
     commit_seconds: Histogram,
     /// The duration of a turn of the core in which it has applied changes of keys, in any keyspace.
     pub(crate) apply_seconds: Histogram,
+    /// Infinite without a bound.
+    pub(crate) clock_error_seconds: Gauge<f64, AtomicU64>,
     /// The bytes written to the log.
     pub(crate) log_bytes: Counter,
     known_peers: Family<[(&'static str, Member); 2], Gauge>,
@@ -232,6 +234,7 @@ impl Metrics {
             ranges_led: Gauge::default(),
             ranges: Gauge::default(),
             ranges_awake: Gauge::default(),
+            clock_error_seconds: Gauge::default(),
             ranges_unsettled: Gauge::default(),
             shards: Shards::default(),
             disk_full: Gauge::default(),
@@ -325,6 +328,8 @@ impl Metrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
         let help = "The problems that this node knows: see `quorate status`";
         registry.register("quorate_problems", help, self.problems.clone());
+        let help = "The bound for the error of the wall clock, or infinity";
+        registry.register("quorate_clock_error_seconds", help, self.clock_error_seconds.clone());
         self.register_counters(registry);
         self.register_peers(registry);
         for (name, help, gauge) in [

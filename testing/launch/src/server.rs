@@ -409,3 +409,13 @@ pub fn http_get(port: u16, path: &str, timeout: Duration) -> Result<String> {
     stream.read_to_end(&mut response)?;
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
+
+/// The unit of the times in `/proc`.
+pub const TICK: Duration = Duration::from_millis(10);
+
+/// Returns the CPU time that a process has used so far.
+pub fn cpu_time(pid: u32) -> Result<Duration> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(')').context("no name of the program")?;
+    fields.split_whitespace().skip(11).take(2).map(|ticks| Ok(TICK * ticks.parse::<u32>()?)).sum()
+}

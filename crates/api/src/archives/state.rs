@@ -79,6 +79,10 @@ pub async fn export(
 ) -> Result<pb::BackupRestored, Failure> {
     let resolved = open.resolve(selection.keyspace(), selection).await?;
     let exported = restored(selection.keyspace(), &resolved);
+    if resolved.description.settings().commit_wait() {
+        let text = "the keyspace has commit-wait, which a snapshot for etcd cannot contain";
+        events.send(pb::backup_event::Kind::Warning(text.to_owned())).await;
+    }
     open.store.on_thread(move |store| write_file(&store, resolved, &path, &events)).await?;
     Ok(exported)
 }

@@ -203,6 +203,7 @@ pub(crate) async fn follow(
     catalog::check_keyspace_name(&create.name)?;
     let mut change = keyspaces::settings(&create)?;
     keyspaces::complete_boundaries(&mut change)?;
+    crate::service::clocks::check(&context, &change).await?;
     if create.name == DEFAULT_KEYSPACE {
         check_default(&context, &request).await?;
     }

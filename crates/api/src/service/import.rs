@@ -74,6 +74,7 @@ pub(crate) async fn import(
         change = KeyspaceChange { range: first.refill, ..refill };
         access = node::Access::Unchanged;
     }
+    super::clocks::check(&context, &change).await?;
     if first.replace_incomplete {
         remove_incomplete(&handle, caller.clone(), &request.name).await?;
     }

@@ -177,7 +177,9 @@ pub(crate) async fn create(
         // Data that is pinned to a region must not leave it by accident.
         change.rules = change.rules.or(Some(original.rules));
         change.prefix_rules.splice(..0, original.prefix_rules);
+        change.settings.commit_wait = change.settings.commit_wait.or(original.settings.commit_wait);
     }
+    super::clocks::check(&context, &change).await?;
     complete_boundaries(&mut change)?;
     // The catalog decides on a bump, which needs a job.
     let may_bump =
@@ -249,6 +251,7 @@ pub(crate) async fn update(
     let arguments = with_settings(arguments, request.settings());
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let change = new_settings(&request)?;
+    super::clocks::check(&context, &change).await?;
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     ports::wait_until_open(&context.api, &handle, &name, request.settings().port()).await?;
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))

@@ -6,6 +6,7 @@ pub(crate) mod auth;
 pub(crate) mod backups;
 pub(crate) mod bundle;
 pub(crate) mod clients;
+pub(crate) mod clocks;
 mod cost;
 pub(crate) mod election;
 mod gaps;

@@ -213,6 +213,7 @@ pub(super) fn own_node(handle: &Handle) -> pb::Node {
         disk_used_bytes,
         disk_free_bytes,
         shards: shard_loads(handle),
+        clock: Some(handle.wall_clock()),
         ..pb::Node::default()
     }
 }

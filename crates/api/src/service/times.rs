@@ -49,7 +49,8 @@ pub(crate) async fn commit_times(
         // A search may read from the disk, and other clients share this thread.
         tokio::task::yield_now().await;
     }
-    Ok(pb::CommitTimesResponse { times_ms })
+    let has_commit_wait = times::has_commit_wait(&context.keyspace.node.view())?;
+    Ok(pb::CommitTimesResponse { times_ms, has_commit_wait })
 }
 
 fn search(

@@ -92,6 +92,20 @@ fn a_time_after_a_lost_upload_is_refused_until_the_backup_has_caught_up() {
 }
 
 #[test]
+fn with_commit_wait_only_a_time_that_has_passed_is_complete() {
+    let mut world = World::new(1);
+    world.clock_ahead_ms = Some(10_000);
+    world.assign();
+    world.put("first");
+    world.idle(3);
+    let moment = Moment::Time(world.time_ms() + 100);
+    assert!(matches!(world.restore(moment), Err(BackupError::Absent(_))));
+    world.put("second");
+    world.idle(5);
+    assert_eq!(world.restore(moment).unwrap().records.len(), 2);
+}
+
+#[test]
 fn a_missing_or_swapped_object_is_named_and_never_gives_wrong_data() {
     let mut world = World::new(2);
     world.busy(30);
@@ -322,7 +336,7 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 
 #[test]
 fn every_variant_is_caught() {
-    let variants: [(_, fn(u64)); 11] = [
+    let variants: [(_, fn(u64)); 12] = [
         ("IndexesErasedTimeline", |_| a_late_report_brings_no_erased_timeline_back()),
         ("SharesIndexWithClone", |_| a_cluster_leaves_the_index_that_a_clone_has_taken_over()),
         ("BacksUpOnlyKeys", failures_lose_no_moment),
@@ -337,6 +351,7 @@ fn every_variant_is_caught() {
             a_time_after_a_lost_upload_is_refused_until_the_backup_has_caught_up()
         }),
         ("ExpiresBaseOfKeptMoment", |_| only_the_moments_before_the_retention_time_expire()),
+        ("ConfirmsUncertainTime", |_| with_commit_wait_only_a_time_that_has_passed_is_complete()),
         ("ExpiresBeforeNextBase", |_| a_timeline_remains_until_the_next_one_has_a_base()),
     ];
     let mut search = broken::Search::new("backup");

@@ -53,6 +53,8 @@ pub(super) struct World {
     pub(super) limits: Limits,
     pub(super) retention: Duration,
     pub(super) epoch: u64,
+    /// With commit-wait: by how much the clock that the stream sees is ahead of that of the writes.
+    pub(super) clock_ahead_ms: Option<u64>,
     pub(super) streams: Streams,
     routines: Vec<(Routine<Finished>, EffectResult)>,
     indexer: Indexer,
@@ -100,6 +102,7 @@ impl World {
             limits,
             retention: Duration::from_secs(1 << 20),
             epoch: 1,
+            clock_ahead_ms: None,
             streams: Streams::new(seed, limits),
             routines: Vec::new(),
             indexer: Indexer::new(ARCHIVE, Author::default()),
@@ -149,6 +152,7 @@ impl World {
             target: target.into(),
             keyspace: NAME.into(),
             epoch: self.epoch,
+            has_commit_wait: self.clock_ahead_ms.is_some(),
             description: Bytes::new(),
         };
         self.streams.assign(self.now, RANGE, self.term, Some(assignment));
@@ -267,7 +271,8 @@ impl World {
     fn tend_stream(&mut self) {
         while let Some(range) = self.streams.take_due(self.now) {
             let leader = Leader {
-                time_ms: self.time_ms(),
+                time_ms: self.time_ms() + self.clock_ahead_ms.unwrap_or(0),
+                earliest_ms: Some(self.time_ms()),
                 is_quiet: true,
                 state: Some(self.machine.state().reader()),
             };

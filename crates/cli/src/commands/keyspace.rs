@@ -172,6 +172,10 @@ pub(crate) struct SettingArgs {
     /// value allows none [default for a new keyspace: none]
     #[arg(long, value_name = "CIDR,...")]
     check_networks: Option<String>,
+    /// Make reads and restores at one time consistent across all keyspaces with this option. Each write then takes at least twice
+    /// the clock error in `quorate status` [default for a new keyspace: false, or as in the original of a copy]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    commit_wait: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -196,7 +200,7 @@ impl SettingArgs {
             has_high_priority: None,
             publish_dns: self.publish_dns,
             check_networks: self.check_networks.clone(),
-            commit_wait: None,
+            commit_wait: self.commit_wait,
         }
     }
 }

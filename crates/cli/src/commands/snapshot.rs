@@ -16,7 +16,8 @@ use crate::print::{print, print_text};
 /// Save, inspect and restore snapshots of a member's database
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
-A snapshot is a file with the whole database of one member, and a checksum at its end.
+A snapshot is a file with the whole database of one member, and a checksum at its end. It has the
+format of etcd, and so no guards and no settings such as --commit-wait. `quorate backup` keeps them.
 
 Examples:
   quorate snapshot save backup.db
@@ -75,7 +76,37 @@ async fn save(path: &Path, cluster: &Cluster) -> Result<()> {
         ));
     }
     write(cluster.client.snapshot().await?, path).await?;
-    print_text(&format!("Snapshot saved at {}\n", path.display()))
+    print_text(&format!("Snapshot saved at {}\n", path.display()))?;
+    for missing in not_in_snapshot(&cluster.client).await {
+        eprintln!(
+            "Warning: a snapshot for etcd cannot contain {missing}. Use `quorate backup`, or configure that again after a restore"
+        );
+    }
+    Ok(())
+}
+
+/// What the keyspace has, and etcd's format does not.
+async fn not_in_snapshot(client: &client::Client) -> Vec<String> {
+    let mut missing = Vec::new();
+    match client.has_commit_wait().await {
+        Ok(true) => missing.push("the option --commit-wait of this keyspace".to_owned()),
+        Ok(false) => {}
+        // This is an etcd.
+        Err(client::Error::Rejected(status)) if status.code == client::Code::Unimplemented => {
+            return missing;
+        }
+        Err(error) => {
+            return vec![format!(
+                "guards or --commit-wait, which this keyspace may have ({error})"
+            )];
+        }
+    }
+    match client.guards().await {
+        Ok(list) if list.guards.is_empty() => {}
+        Ok(_) => missing.push("the guards in `quorate guard list`".to_owned()),
+        Err(error) => missing.push(format!("guards, which this keyspace may have ({error})")),
+    }
+    missing
 }
 
 /// Writes a snapshot to `PATH.part`, syncs it and renames it to `PATH`.

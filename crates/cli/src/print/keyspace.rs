@@ -122,6 +122,7 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("quota_bytes", keyspace.settings().quota_bytes())
         .with("rate_limit", u64::from(keyspace.settings().rate_limit()))
         .with("port", u64::from(keyspace.settings().port()))
+        .with("commit_wait", keyspace.settings().commit_wait())
         .with("publish_dns", keyspace.settings().publish_dns())
         .with("check_networks", keyspace.settings().check_networks())
         .with("leader", keyspace.leader)
@@ -213,6 +214,10 @@ impl Show for KeyspaceDetails {
             ("clients", effect(keyspace)),
             ("limit", unless_zero(keyspace.settings().rate_limit(), " calls/s at each replica")),
             ("port", unless_zero(keyspace.settings().port(), "")),
+            (
+                "times",
+                if keyspace.settings().commit_wait() { "commit-wait" } else { "" }.to_owned(),
+            ),
             ("dns", if keyspace.settings().publish_dns() { "published" } else { "" }.to_owned()),
             ("checks", keyspace.settings().check_networks().to_owned()),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),

@@ -6,6 +6,7 @@
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod clients;
+mod clocks;
 pub(crate) mod cluster;
 pub(crate) mod inspect;
 pub(crate) mod job;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use proto::quoratepb::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
 
 use super::json::{Json, Object, list};
-use super::{Show, Style, keyspace, shards, status, text};
+use super::{Show, Style, clocks, keyspace, shards, status, text};
 
 const NODE_HEADINGS: &[&str] = &[
     "NAME", "ID", "STATE", "LOCALITY", "VOTER", "REPLICAS", "LEADERS", "CALLS/S", "LAG", "USED",
@@ -95,6 +95,7 @@ pub(super) fn node_object(node: &Node) -> Object {
         .with("disk_used_bytes", node.disk_used_bytes)
         .with("disk_free_bytes", node.disk_free_bytes)
         .with("version", node.version.as_str())
+        .with("clock", clocks::json(node))
         .with("shards", shards::loads_json(node))
 }
 

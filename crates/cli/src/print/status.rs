@@ -7,7 +7,7 @@ use proto::quoratepb::{Event, NodeListResponse, Observer, PlacementSettings, Pro
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, node_object, write_all};
-use super::{Show, Style, shards, text};
+use super::{Show, Style, clocks, shards, text};
 
 /// The output of `quorate status`.
 pub(crate) struct Status(pub(crate) NodeListResponse);
@@ -139,6 +139,7 @@ impl Show for Status {
             out.push('\n');
         }
         *out += &backups(&self.0);
+        *out += &clocks::table(nodes);
         *out += &shards::table(nodes);
     }
 

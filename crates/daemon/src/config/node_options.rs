@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use etcd::parse_duration;
 use net::Url;
-use node::{AutoCompaction, InitialState};
+use node::core::CLOCK_ERROR_MAX;
+use node::{AutoCompaction, ClockErrorSource, InitialState};
 
 use super::{limits, set};
 use crate::flags::Flags;
@@ -14,6 +15,8 @@ use crate::flags::Flags;
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 /// With a longer timeout, clients would see an outage after each failure of the leader.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
+/// A smaller bound is probably a number without a unit in the configuration file, which means nanoseconds.
+const CLOCK_ERROR_MIN: Duration = Duration::from_micros(1);
 
 /// `own` are the advertised peer URLs of this node.
 pub(super) fn read(
@@ -47,6 +50,7 @@ pub(super) fn read(
         node.core.control.dead_after =
             parse_duration(time).map_err(|problem| format!("--dead-after: {problem}"))?;
     }
+    set(&mut node.clock_error, flags.clock_error.as_deref().map(clock_error).transpose()?);
     if let Some(count) = flags.core_threads {
         node.core.shards = node::ShardCount::new(count.into())
             .ok_or_else(|| format!("--core-threads must be between 1 and {}", node::SHARDS_MAX))?;
@@ -90,6 +94,19 @@ fn join_urls(flags: &Flags, own: &[Url]) -> Result<Vec<String>, String> {
         return Err("--token needs --join, with the peer URL of a member".to_owned());
     }
     Ok(join_urls.iter().map(Url::to_string).collect())
+}
+
+fn clock_error(text: &str) -> Result<ClockErrorSource, String> {
+    match (text, parse_duration(text)) {
+        ("" | "kernel", _) => Ok(ClockErrorSource::Kernel),
+        ("none", _) => Ok(ClockErrorSource::Absent),
+        (_, Ok(bound)) if (CLOCK_ERROR_MIN..CLOCK_ERROR_MAX).contains(&bound) => {
+            Ok(ClockErrorSource::Declared(bound))
+        }
+        _ => Err(format!(
+            "invalid value {text:?} for --clock-error: use kernel, none, or a time from {CLOCK_ERROR_MIN:?} to below {CLOCK_ERROR_MAX:?}"
+        )),
+    }
 }
 
 fn cluster_state(flags: &Flags) -> Result<InitialState, String> {
@@ -142,5 +159,18 @@ fn auto_compaction(flags: &Flags) -> Result<AutoCompaction, String> {
             Ok(if time.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(time) })
         }
         other => Err(format!("unknown auto-compaction-mode {other:?}: use periodic or revision")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_declared_clock_error_is_bounded() {
+        assert_eq!(clock_error("5ms"), Ok(ClockErrorSource::Declared(Duration::from_millis(5))));
+        for text in ["0s", "5", "5ns", "-5ms", "500ms", "ntp"] {
+            assert!(clock_error(text).is_err(), "{text}");
+        }
     }
 }

@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use env::{Disk as _, RealDisk};
 use mvcc::engine::Engine as _;
+use proto::quoratepb::NodeClock;
 
 use super::Inbox;
 use super::load::{LoadWindow, WINDOW};
+use super::wall_clock::{ClockErrorSource, WallReading};
 use crate::Engine;
 use crate::core::{
     DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, MemberStatus, NodeInput, Shard,
@@ -23,6 +25,7 @@ pub(super) struct Gauges {
     inbox: Inbox,
     log_dir: PathBuf,
     state_dir: PathBuf,
+    clock_error: ClockErrorSource,
     /// Since when committed entries wait to be applied.
     unapplied_since: Option<Duration>,
     loads: LoadWindow,
@@ -34,12 +37,14 @@ impl Gauges {
         inbox: Inbox,
         log_dir: PathBuf,
         state_dir: PathBuf,
+        clock_error: ClockErrorSource,
     ) -> Self {
         Self {
             shared,
             inbox,
             log_dir,
             state_dir,
+            clock_error,
             unapplied_since: None,
             loads: LoadWindow::default(),
         }
@@ -71,13 +76,16 @@ impl Gauges {
 
     /// Reports the wall-clock time to the core, and returns the monotonic time of that report.
     pub(super) fn report_time(&self, shard: &mut Shard<Engine>) -> Result<Duration, Fatal> {
-        let read =
-            || (self.inbox.now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-        // If the thread is preempted between the two clocks, the wall clock seems ahead. That rarely happens twice.
-        let (now, unix_time) =
-            std::cmp::min_by_key(read(), read(), |&(now, unix_time)| unix_time.saturating_sub(now));
-        shard.step(now, NodeInput::WallTime(unix_time).into())?;
-        Ok(now)
+        let reading = WallReading::take(self.clock_error, || self.inbox.now());
+        shard.step(reading.now, NodeInput::WallTime(reading.unix_time, reading.error()).into())?;
+        let error_s = reading.bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
+        self.shared.metrics.clock_error_seconds.set(error_s);
+        self.shared.wall_clock.store(Arc::new(NodeClock {
+            error_us: reading.bound.and_then(|bound| bound.as_micros().try_into().ok()),
+            is_declared: matches!(self.clock_error, ClockErrorSource::Declared(_)),
+            is_refuted: shard.control().view().clock.is_refuted(),
+        }));
+        Ok(reading.now)
     }
 
     /// Reports the time, the size of the state and the free disk space to the core.

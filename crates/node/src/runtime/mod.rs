@@ -33,6 +33,7 @@ mod restore;
 mod snapshots;
 mod start;
 mod stopped;
+mod wall_clock;
 mod workers;
 
 use std::sync::Arc;
@@ -55,6 +56,7 @@ pub use restore::{
 };
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;
+pub use wall_clock::ClockErrorSource;
 
 use crate::Engine;
 use crate::core::{ImportTarget, Input, Loader, RangeReport, Token};

@@ -510,6 +510,7 @@ fn shared(
         status: ArcSwap::from_pointee(MemberStatus::default()),
         full_disks: ArcSwap::default(),
         shard_loads: ArcSwap::default(),
+        wall_clock: ArcSwap::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
         request_unit_bytes: (config.memory.client_bytes / 2 / config.requests_in_flight_max.max(1))
             .max(1),
@@ -580,8 +581,13 @@ fn run(
         workers: Workers::spawn(&inbox, &shared, &mut threads)?,
         snapshots: Snapshots { runtime, pacer, move_bytes_per_s: config.core.move_bytes_per_s },
     };
-    let gauges =
-        Gauges::new(Arc::clone(&shared), inbox.clone(), log_dir(config, &data), data.engine_dir());
+    let gauges = Gauges::new(
+        Arc::clone(&shared),
+        inbox.clone(),
+        log_dir(config, &data),
+        data.engine_dir(),
+        config.clock_error,
+    );
     let (ended_sender, ended) = oneshot::channel();
     let report_end = move |end| drop(ended_sender.send(end));
     let shards = shards.into_iter().zip(events);

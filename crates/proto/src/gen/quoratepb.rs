@@ -185,6 +185,9 @@ pub struct BackupRestoreRequest {
     /// Allows the loss of the keys and users that "default" has now.
     #[prost(bool, tag = "8")]
     pub replace_default: bool,
+    /// For all keyspaces without a time: accepts that the newest states of those with commit-wait are no consistent cut.
+    #[prost(bool, tag = "9")]
+    pub allow_different_times: bool,
 }
 /// Writes old keys into their running keyspace, as new revisions and not atomically. The work ends with the call, and can be repeated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1151,7 +1154,7 @@ pub struct NodeClock {
     /// Whether an operator has declared this bound. Otherwise it comes from the kernel.
     #[prost(bool, tag = "2")]
     pub is_declared: bool,
-    /// Whether the clocks of its peers contradict the bound. The node then serves no keyspace with commit-wait.
+    /// Whether the clocks of its peers contradict the bound. The node then leads no keyspace with commit-wait.
     #[prost(bool, tag = "3")]
     pub is_refuted: bool,
 }
@@ -2333,4 +2336,7 @@ pub struct CommitTimesResponse {
     /// One for each revision of the request. 0: unknown, because the revision is compacted, is in the future, or came from a snapshot.
     #[prost(uint64, repeated, tag = "1")]
     pub times_ms: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the keyspace has commit-wait now.
+    #[prost(bool, tag = "2")]
+    pub has_commit_wait: bool,
 }

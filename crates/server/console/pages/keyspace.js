@@ -57,6 +57,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
       ...(first.prefix_rules ?? []).map(({ prefix, rules }) => [`Keys under ${showKey(fromWire(prefix))}`, describeRules(rules)]),
       ['Splits', settings.split === 'NEVER' || first.rules?.follows_members ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
       ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
+      ...(settings.commit_wait ? [['Commit-wait', 'on']] : []),
       ...(hosts.length > 0 ? [['Shard', hosts.map((node) => `${shardOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>
     <${Card} title="Ranges">

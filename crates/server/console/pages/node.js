@@ -16,6 +16,11 @@ export function DiskUse({ node: { disk, disk_used_bytes: used, disk_free_bytes: 
   return html`${size(used)}, ${size(free)} free<${Bar} share=${share} kind=${DISK_MARKS[disk]?.[0]} />`;
 }
 
+function clockError({ error_us: errorUs, is_refuted: isRefuted }) {
+  if (errorUs === undefined) return 'unknown';
+  return html`${latency(errorUs)} ${isRefuted && html`<${Badge} kind="bad">refuted<//>`}`;
+}
+
 export function NodePage({ cluster, id, act, windowS, setWindowS }) {
   const allEvents = useEvents().data ?? [];
   const found = cluster.nodes?.find((one) => one.node.id === id);
@@ -42,6 +47,7 @@ export function NodePage({ cluster, id, act, windowS, setWindowS }) {
     <${Figures} items=${[
       ['Replicas', count(node.replicas)], ['Leaders', count(node.leaders)], ['Requests', isStale ? '–' : rate(node.calls_per_s)],
       ['Disk', age === undefined ? '–' : html`<${DiskUse} node=${node} />`],
+      [node.clock?.is_declared ? 'Declared clock error' : 'Clock error', isStale ? '–' : clockError(node.clock ?? {})],
     ]} />
     ${!isStale && node.shards && html`<${Card} title="Shards" tools=${html`<small>Each has one thread. Shard 0 also counts the range of the catalog.</small>`}>
       <${ShardList} shards=${node.shards} />

@@ -14,6 +14,7 @@ mod catalog;
 mod catch_up;
 mod clients;
 mod cluster;
+mod consensus_costs;
 mod console;
 mod consul_answers;
 mod consul_checks;

@@ -13,7 +13,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use backup::{BackupError, Resolved};
 use catalog::{
@@ -39,6 +39,9 @@ const KEYSPACES_AT_ONCE: usize = 32;
 
 /// How often the call looks at the progress of a job.
 const JOB_POLL: Duration = Duration::from_secs(1);
+
+/// A forged index may have a later time, which cannot be formatted (B8).
+const YEAR_10000_MS: u64 = 253_402_300_800_000;
 
 /// One call.
 struct Restore {
@@ -72,6 +75,7 @@ pub(super) async fn run(
     arguments["reuse_name"] = request.reuse_name.into();
     arguments["anonymous"] = request.anonymous.into();
     arguments["replace_default"] = request.replace_default.into();
+    arguments["allow_different_times"] = request.allow_different_times.into();
     let (handle, caller) = administer(context, Some(arguments)).await?;
     let open = open(context, &selection).await?;
     let restore = Rc::new(Restore {
@@ -108,6 +112,15 @@ impl Restore {
         self.events.send(Kind::Warning(text)).await;
     }
 
+    /// B9: The backups of a lost cluster end at different times. Only the operator can choose between the last writes and a consistent cut.
+    fn needs_common_time(&self, open: &OpenArchive) -> bool {
+        let mut names = open.archive.with_commit_wait();
+        for name in &self.request.except {
+            names.remove(name.as_str());
+        }
+        names.len() > 1 && !self.request.allow_different_times
+    }
+
     /// Checks a request for all keyspaces, and returns its time.
     fn common_time(&self, open: &OpenArchive) -> Result<Option<u64>, Failure> {
         if let Some(name) = self.request.except.iter().find(|&name| !open.keyspaces.contains(name))
@@ -117,12 +130,16 @@ impl Restore {
         let is_for_one = self.request.new_name.is_some() || self.selection.timeline.is_some();
         match self.selection.moment {
             Some(Moment::TimeMs(time_ms)) if time_ms > open.archive.complete_ms() => Err(refusal(
-                "the backup is not complete up to this time: choose an earlier one, or leave out --time for the newest state of each keyspace",
+                format!("the backup is not complete up to this time. {}", choices(open)),
             )),
             Some(Moment::TimeMs(time_ms)) if time_ms < open.archive.expired_ms() => Err(refusal(
                 "some keyspaces of this time have expired: choose a later one, or restore those in `quorate backup list` by their names",
             )),
             Some(Moment::TimeMs(time_ms)) if !is_for_one => Ok(Some(time_ms)),
+            None if !is_for_one && self.needs_common_time(open) => Err(refusal(format!(
+                "several keyspaces have commit-wait, and their newest states may not fit together. {}",
+                choices(open)
+            ))),
             None if !is_for_one => Ok(None),
             _ => Err(refusal("a revision, a timeline or a new name needs one keyspace")),
         }
@@ -232,6 +249,7 @@ impl Restore {
             }
         }
 
+        crate::service::clocks::check(&self.context, &change).await?;
         let load = Load {
             backup: Some(Box::new(BackupSource {
                 location,
@@ -413,6 +431,19 @@ impl Restore {
                 });
             }
         }
+    }
+}
+
+/// The newest moments to which all keyspaces can be restored.
+fn choices(open: &OpenArchive) -> String {
+    let newest = "--newest restores the last state of each keyspace, from different moments";
+    match open.archive.complete_ms() {
+        time_ms @ 1..YEAR_10000_MS => {
+            let time =
+                humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms));
+            format!("--time {time} restores the last common moment. {newest}")
+        }
+        _ => format!("The keyspaces have no common moment yet. {newest}"),
     }
 }
 

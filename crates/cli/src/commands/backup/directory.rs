@@ -46,6 +46,7 @@ pub(super) async fn run(Cluster { client, style }: &Cluster, dir: &Path) -> Resu
     let entries = for_each(listed.keys().cloned().collect(), SNAPSHOTS_AT_ONCE, save).await?;
     let manifest = Manifest::new(entries.into_iter().flatten().collect());
     manifest.write(dir)?;
+    warn_of_different_moments(&manifest.keyspaces);
 
     let mut left_out = Vec::new();
     for Entry { name, content, .. } in &manifest.keyspaces {
@@ -72,6 +73,15 @@ pub(super) async fn run(Cluster { client, style }: &Cluster, dir: &Path) -> Resu
             "the backup has left out {}. It has the other {saved} keyspaces, and {restore}",
             left_out.join(",")
         ))),
+    }
+}
+
+/// Users of commit-wait expect a consistent cut, which a directory is not.
+fn warn_of_different_moments(entries: &[Entry]) {
+    if entries.iter().filter(|entry| entry.settings.commit_wait()).count() > 1 {
+        eprintln!(
+            "Warning: a directory has each keyspace from its own moment, even with commit-wait. Only a continuous backup restores them to one time"
+        );
     }
 }
 

@@ -79,7 +79,7 @@ pub(super) struct MomentArgs {
     revision: Option<i64>,
     /// The state at this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
     #[arg(long, value_parser = parse_time, conflicts_with = "revision")]
-    time: Option<u64>,
+    pub(super) time: Option<u64>,
     /// The timeline from `quorate backup list` [default: the latest one that has the moment]
     #[arg(long, value_name = "ID")]
     timeline: Option<TimelineId>,

@@ -10,6 +10,7 @@ use super::options::{MomentArgs, Source, SourceArgs};
 use super::receive;
 use crate::commands::Cluster;
 use crate::commands::keyspace::parse_boundary;
+use crate::commands::time::format_time;
 use crate::exit::{Exit, Result};
 use crate::print::backup::{Report, archive_text, restored_text};
 use crate::print::print;
@@ -23,6 +24,9 @@ use crate::print::print;
 Examples:
   An earlier state, beside the running keyspace:
   quorate backup restore shop --time 14:02 --as shop-old
+
+  Two keyspaces at one moment:
+  quorate backup restore orders payments --time 10m --as orders-old,payments-old
 
   Some old keys, into the running keyspace:
   quorate backup restore shop --time 14:02 --prefix /orders/
@@ -44,13 +48,19 @@ pub(crate) struct RestoreArgs {
     /// The name that the keyspace has in the backup
     #[arg(required_unless_present = "all")]
     pub(super) name: Option<String>,
+    /// Further keyspaces, which are restored to the same --time. With commit-wait, their states fit together
+    #[arg(value_name = "NAME")]
+    others: Vec<String>,
     /// Restore all keyspaces. The command continues after an error, and succeeds only if the cluster has each of them in the end
     #[arg(long, requires = "from", conflicts_with_all = ["name", "new_name", "revision", "timeline"])]
     all: bool,
+    /// With --all: restore the last state of each keyspace, even if those with commit-wait then do not fit together
+    #[arg(long, conflicts_with_all = ["name", "time"])]
+    newest: bool,
     /// With --all: keyspaces that the cluster need not have
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "name")]
     pub(super) except: Vec<String>,
-    /// Give the restored keyspace this name, and no port
+    /// Give the restored keyspace this name, and no port. For several keyspaces, separate the names with commas
     #[arg(long = "as", value_name = "NEW")]
     pub(super) new_name: Option<String>,
     #[command(flatten)]
@@ -93,6 +103,42 @@ pub(crate) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) async fn run(&self, cluster: &Cluster) -> Result<()> {
+        if let Some(time_ms) = self.moment.time
+            && (self.all || !self.others.is_empty())
+        {
+            // A duration before now would mean another moment then.
+            eprintln!("If you repeat this command, use --time {}", format_time(time_ms));
+        }
+        for one in self.for_each_name()? {
+            one.run_one(cluster).await?;
+        }
+        Ok(())
+    }
+
+    /// Divides a command with several names into one command for each.
+    fn for_each_name(&self) -> Result<Vec<Self>> {
+        if self.others.is_empty() {
+            return Ok(vec![self.clone()]);
+        }
+        if self.moment.time.is_none() {
+            return Err(Exit::bad_args("several keyspaces need one --time"));
+        }
+        let mut new_names = self.new_name.iter().flat_map(|list| list.split(','));
+        if self.new_name.is_some() && new_names.clone().count() != 1 + self.others.len() {
+            return Err(Exit::bad_args(
+                "--as needs one name for each keyspace, separated by commas",
+            ));
+        }
+        let for_name = |name: &String| Self {
+            name: Some(name.clone()),
+            others: Vec::new(),
+            new_name: new_names.next().map(str::to_owned),
+            ..self.clone()
+        };
+        Ok(self.name.iter().chain(&self.others).map(for_name).collect())
+    }
+
+    async fn run_one(&self, cluster: &Cluster) -> Result<()> {
         // Clap does not require an option that conflicts with a given one.
         if self.delete_newer && self.prefix.is_none() {
             return Err(Exit::bad_args("--delete-newer needs --prefix"));
@@ -153,6 +199,7 @@ impl RestoreArgs {
             reuse_name: self.reuse_name,
             anonymous: self.anonymous,
             replace_default: self.replace,
+            allow_different_times: self.newest,
         };
         let mut events = client.backup_restore(&request).await?;
         let mut report = Report::default();

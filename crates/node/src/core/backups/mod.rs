@@ -165,8 +165,11 @@ impl<E: Engine> Shard<E> {
         let has_applied_all =
             group.is_none_or(|group| group.may_propose() && group.machine.in_flight() == 0);
         // broken ConfirmsDespiteProposals: let has_applied_all = true;
+        let interval = self.shared.node.clock.interval(now);
         let leader = Leader {
             time_ms,
+            earliest_ms: interval
+                .and_then(|interval| interval.earliest.as_millis().try_into().ok()),
             is_quiet: is_certain && has_applied_all,
             state: group.map(|group| group.machine.state().reader()),
         };

@@ -3,16 +3,13 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use e2e::consul::{Client, Listeners, Site, free_address, spawn};
-use e2e::server::wait_for;
+use e2e::server::{TICK, cpu_time, wait_for};
 use e2e::shell::TIMEOUT;
 use serde_json::json;
 
 const COUNT: usize = 3;
-
-/// The unit of the times in `/proc`.
-const TICK: Duration = Duration::from_millis(10);
 
 pub(super) struct Servers {
     pub(super) listeners: Vec<Listeners>,
@@ -80,15 +77,7 @@ impl Servers {
 
     /// The CPU time of all servers so far.
     pub(super) fn cpu(&self) -> Result<Duration> {
-        let mut ticks = 0;
-        for pid in &self.pids {
-            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-            let (_, fields) = stat.rsplit_once(')').context("no name of the program")?;
-            for field in fields.split_whitespace().skip(11).take(2) {
-                ticks += field.parse::<u32>()?;
-            }
-        }
-        Ok(TICK * ticks)
+        self.pids.iter().copied().map(cpu_time).sum()
     }
 
     /// Waits until the servers use at most a tenth of a core more than at first. Nothing else shows that they have read all blocking queries.

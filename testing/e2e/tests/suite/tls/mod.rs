@@ -1,6 +1,7 @@
 //! TLS: which clients and members a server accepts, compared with a real etcd.
 
 mod chains;
+mod commit_wait;
 mod tenants;
 mod times;
 

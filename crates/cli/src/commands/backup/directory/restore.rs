@@ -50,6 +50,7 @@ impl DirectoryRestore<'_> {
             return Err(Exit::bad_args(format!("--except: the backup has no keyspace {name}")));
         }
         entries.retain(|entry| !args.except.contains(&entry.name));
+        super::warn_of_different_moments(&entries);
         // A wrong endpoint or user should fail once, not for each keyspace.
         client.keyspace(DEFAULT_KEYSPACE).await?;
         let mut report = Report::default();
