@@ -204,6 +204,7 @@ calls! {
     PeerReport = peer::REPORT, Unary;
     PeerRecover = peer::RECOVER, Unary;
     PeerPort = peer::PORT, Unary;
+    PeerCommitWait = peer::COMMIT_WAIT, Unary;
     PeerFinalize = peer::FINALIZE, Unary;
     Activity = monitor::ACTIVITY, Unary;
     PrefixList = monitor::PREFIX_LIST, Unary;

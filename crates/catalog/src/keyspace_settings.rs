@@ -5,6 +5,7 @@
 //! INVARIANT: No request changes a priority. A range with the high priority never sleeps and has the limits of a whole node, so
 //! a node can run only a few. A node also reads the priority only when it starts a replica.
 
+use etcd::times::CommitWaitSetting;
 use etcd::{Error, Transaction};
 use multiraft::RangePriority;
 use prost::Message as _;
@@ -59,6 +60,20 @@ impl Keyspace {
             check_networks: Some(self.settings.check_networks().to_owned()),
             ..self.settings
         }
+    }
+}
+
+impl crate::Placed {
+    /// Whether this range gives out commit times with commit-wait.
+    #[must_use]
+    pub fn has_commit_wait(&self) -> bool {
+        self.keyspace.settings.commit_wait() && self.range.root().is_none()
+    }
+
+    /// That setting, for records from this revision of the catalog.
+    #[must_use]
+    pub fn commit_wait(&self, revision: mvcc::Revision) -> CommitWaitSetting {
+        CommitWaitSetting { is_on: self.has_commit_wait(), catalog_revision: revision.0 }
     }
 }
 

@@ -100,6 +100,11 @@ impl Clocks {
         self.chosen
     }
 
+    /// Whether this node uses the median instead of its own clock.
+    pub(crate) fn is_outvoted(&self) -> bool {
+        self.chosen != self.own
+    }
+
     /// The error of this node's clock, if that has been wrong for a while.
     pub(crate) fn skew(&self) -> Option<Skew> {
         let own = self.own?;

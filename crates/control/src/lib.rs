@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `nodes` | how healthy each node is, and which node relays around a broken link |
 //! | `clocks` | whether the wall clock of this node is wrong, and which time it uses then |
+//! | `bounds` | whether commit-wait may rely on the error bound of that clock |
 //! | `controller` | on the leader of the catalog: where replicas and leaders should be |
 //! | `busy` | for the controller: which split keyspaces spread by their load |
 //! | `jobs` | which copies and restores this node writes |
@@ -23,6 +24,7 @@
 //! [`bootstrap`] is apart from them: it decides before a node has any data.
 
 pub mod bootstrap;
+mod bounds;
 mod busy;
 mod clocks;
 mod controller;
@@ -37,10 +39,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId, Publish, RangeRef};
+use etcd::times::ClockReading;
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, WriteId};
 use mvcc::{Reader, View};
 
+use bounds::Bounds;
 use clocks::Clocks;
 use controller::{Controller, Plan};
 use disk::Disks;
@@ -49,9 +53,11 @@ use nodes::observer::Observer;
 use nodes::quorum::QuorumWatch;
 use problems::Problems;
 
+pub use bounds::ClockBound;
 pub use controller::{LOAD_INTERVAL, is_large, notable};
 pub use disk::checkpoints::{CheckpointConfig, INTERVAL_IF_FULL};
 pub use disk::space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, REFUSED_KEYSPACES_MAX, Space};
+pub use etcd::times::CLOCK_ERROR_MAX;
 pub use jobs::error::LoadError;
 pub use jobs::loads::{Permit, Progress};
 pub use jobs::upkeep::Upkeep;
@@ -192,6 +198,7 @@ pub struct Control {
     observer: Observer,
     quorum: QuorumWatch,
     clocks: Clocks,
+    bounds: Bounds,
     disks: Disks,
     controller: Controller,
     jobs: Jobs,
@@ -212,6 +219,7 @@ impl Control {
             observer: Observer::default(),
             quorum: QuorumWatch::default(),
             clocks: Clocks::default(),
+            bounds: Bounds::default(),
             disks: Disks::new(config),
             controller: Controller::default(),
             jobs: Jobs::default(),
@@ -343,7 +351,14 @@ impl Control {
     pub fn peer_reports(&mut self, now: Duration, peer: NodeId, report: NodeReport) {
         if let Some(unix_time_ms) = report.unix_time_ms {
             self.clocks.peer_reports(now, peer, unix_time_ms);
-            self.known.view.set_clock(self.clocks.origin());
+            if let Some(bound) = &report.clock_bound {
+                self.bounds.peer_reports(now, self.known.config.node, peer, bound);
+            }
+            self.set_has_clock(
+                peer,
+                report.clock_bound.as_ref().is_some_and(|bound| bound.is_usable),
+            );
+            self.show_clock();
         }
         if self.known.leadership.leader == Some(peer) {
             self.disks.leader_reports(peer, report.checkpoint_progress);
@@ -357,7 +372,23 @@ impl Control {
         NodeReport {
             checkpoint_progress: self.disks.checkpoint_progress(),
             unix_time_ms: sent_at.and_then(|now| self.clocks.own_ms(now)),
+            clock_bound: sent_at.and_then(|now| self.bounds.report(now, &self.view().clock)),
             ..self.observer.report(self.view())
+        }
+    }
+
+    fn show_clock(&mut self) {
+        let view = &mut self.known.view;
+        view.set_clock(self.clocks.origin());
+        view.clock = self.bounds.bound(self.clocks.is_outvoted());
+        self.set_has_clock(self.known.config.node, self.view().clock.usable().is_some());
+    }
+
+    fn set_has_clock(&mut self, node: NodeId, has_clock: bool) {
+        let all = &mut self.known.view.nodes.with_clock;
+        let is_changed = if has_clock { all.insert(node) } else { all.remove(&node) };
+        if is_changed {
+            self.observer.set_changed();
         }
     }
 
@@ -452,11 +483,12 @@ impl Control {
         self.observer.write_ends(now, id, &self.known.config, &mut self.known.view.nodes);
     }
 
-    /// The wall-clock time since 1970.
-    pub fn set_wall_time(&mut self, now: Duration, unix_time: Duration) {
+    /// The wall-clock time since 1970, and a bound for its error, if the driver knows one.
+    pub fn set_wall_time(&mut self, now: Duration, unix_time: Duration, error: Option<Duration>) {
         self.known.view.unix_time_s = unix_time.as_secs();
         self.clocks.set_own(now, unix_time);
-        self.known.view.set_clock(self.clocks.origin());
+        self.bounds.set_own(now, error.map(|error| ClockReading { at: now, unix_time, error }));
+        self.show_clock();
     }
 
     /// The size of all ranges in the state engine.

@@ -37,6 +37,9 @@ pub struct NodeReport {
     /// Its own wall clock, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "12")]
     pub(crate) unix_time_ms: Option<u64>,
+    /// It accompanies that time, if the node has a bound.
+    #[prost(message, optional, tag = "13")]
+    pub(crate) clock_bound: Option<crate::bounds::BoundReport>,
 }
 
 /// The shards of a node that have been stuck for a while.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use multiraft::NodeId;
 use mvcc::engine::Merging;
 
-use crate::{Config, Links, Nodes, Space};
+use crate::{ClockBound, Config, Links, Nodes, Space};
 
 /// What the ranges of a node may rely on. The first shard reads the original, and the others get copies.
 #[derive(Clone)]
@@ -31,6 +31,8 @@ pub struct NodeView {
     pub unix_time_s: u64,
     /// The time since 1970 at which the monotonic clock was zero. If the clock of this node is wrong, this follows its peers.
     pub clock_origin: Option<Duration>,
+    /// The clock for commit-wait.
+    pub clock: ClockBound,
     /// What a shard must react to.
     pub marks: Marks,
 }
@@ -71,6 +73,7 @@ impl NodeView {
             merging: Merging::default(),
             unix_time_s: 0,
             clock_origin: None,
+            clock: ClockBound::default(),
             marks: Marks::default(),
         }
     }

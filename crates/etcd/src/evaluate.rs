@@ -87,6 +87,9 @@ impl<E: Engine> Machine<E> {
         if budget.spend_rows(listed).is_err() {
             return Evaluated::Long(Long::Request(Box::new(command)));
         }
+        if let Request::SetCommitWait(setting) = request {
+            leading.clock.follow(*setting);
+        }
         let leases = leading.keyspace.facts(now, received, request);
         let evaluation = Evaluation {
             view: &view,
@@ -97,7 +100,7 @@ impl<E: Engine> Machine<E> {
             revision: leading.next_revision(&view),
             config: &self.config,
             size_bytes: self.size_bytes,
-            time_ms: leading.clock.read(self.clock_origin, now),
+            stamp: leading.clock.read(&self.time_source, now),
         };
         let checks =
             if bypasses_cache { &mut Checks::default() } else { &mut leading.keyspace.checks };
@@ -145,8 +148,8 @@ pub(crate) struct Evaluation<'a> {
     pub(crate) config: &'a Config,
     /// The size of the applied state.
     pub(crate) size_bytes: u64,
-    /// The commit time for a write.
-    pub(crate) time_ms: u64,
+    /// The commit time for a write, or why there is none.
+    pub(crate) stamp: Result<times::Stamp, Error>,
 }
 
 /// The result of an evaluation, before the leader acts on it.
@@ -242,7 +245,7 @@ impl<'a> Evaluation<'a> {
         }
         let mut write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
         if let Some(write_batch) = &mut write_batch {
-            times::stamp(write_batch, self.time_ms);
+            times::stamp(write_batch, &self.stamp)?;
         }
         Ok(Outcome { response, event, write_batch })
     }

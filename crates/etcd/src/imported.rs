@@ -184,6 +184,8 @@ impl Checker<'_> {
             decode::<u64>(key, value).map(drop)
         } else if key == meta::CHECK {
             self.number("the number of checks", decode::<Check>(key, value)?.number)
+        } else if key == meta::COMMIT_WAIT {
+            decode::<crate::times::CommitWaitSetting>(key, value).map(drop)
         } else if key == meta::GENERATION {
             self.number("the generation of the replicas", decode(key, value)?)
         } else {

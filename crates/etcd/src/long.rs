@@ -113,7 +113,7 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view().monitored(allowance);
         let (config, size_bytes) = (self.config.clone(), self.size_bytes);
         let (term, revision) = (leading.term, leading.next_revision(&view));
-        let time_ms = leading.clock.read(self.clock_origin, now);
+        let stamp = leading.clock.read(&self.time_source, now);
         move || {
             let (view, config, overlay, budget) = (&view, &config, None, None);
             let evaluation = Evaluation {
@@ -125,7 +125,7 @@ impl<E: Engine> Machine<E> {
                 revision,
                 config,
                 size_bytes,
-                time_ms,
+                stamp,
             };
             let result = match &long {
                 Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),

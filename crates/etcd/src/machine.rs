@@ -41,7 +41,7 @@ use crate::limits::Limits;
 use crate::long::{Long, Running};
 use crate::meta;
 use crate::split::{self, Decision, DistributedTxn, Role, Scope, WriteId};
-use crate::times::{CommitClock, Recorder};
+use crate::times::{CommitClock, Recorder, TimeSource};
 
 /// The configuration of a state machine.
 #[derive(Clone, Debug)]
@@ -205,7 +205,7 @@ pub struct Machine<E: Engine> {
     pub(crate) work_bytes: u64,
     pub(crate) leading: Option<Leading>,
     pub(crate) role: Role,
-    pub(crate) clock_origin: Option<Duration>,
+    pub(crate) time_source: TimeSource,
     times: Recorder,
 }
 
@@ -229,7 +229,7 @@ impl<E: Engine> Machine<E> {
             work_bytes: 0,
             leading: None,
             role: Role::Whole,
-            clock_origin: None,
+            time_source: TimeSource::default(),
             times: Recorder::default(),
         }
     }
@@ -285,12 +285,6 @@ impl<E: Engine> Machine<E> {
     /// Updates the size of the state, for the quota.
     pub fn observe_size(&mut self, bytes: u64) {
         self.size_bytes = bytes;
-    }
-
-    /// Sets the clock for [commit times](crate::times). `origin` is the time since 1970 at which the monotonic time was zero. Without
-    /// one, a leader repeats the latest commit time, if there is any.
-    pub fn set_clock(&mut self, origin: Option<Duration>) {
-        self.clock_origin = origin;
     }
 
     /// Replaces [`Limits::quota_bytes`].
@@ -480,6 +474,11 @@ impl<E: Engine> Machine<E> {
         let Some(leading) = &mut self.leading else { return Ok(expired) };
         leading.keyspace.add_missing_deadlines(now, &Draft::new(&view, None), limits)?;
         leading.pause_expiries_if_frozen(now, &view)?;
+        if leading.keyspace.next_expired(now).is_some()
+            && leading.clock.read(&self.time_source, now).is_err()
+        {
+            leading.keyspace.pause_expiries(now);
+        }
         let mut bytes = 0;
         // A root has no keys, so none of its revocations takes long.
         let budget = (!matches!(self.role, Role::Root(_))).then(|| Budget::new(limits));
@@ -513,7 +512,7 @@ impl<E: Engine> Machine<E> {
                 revision: leading.next_revision(&view),
                 config: &self.config,
                 size_bytes: self.size_bytes,
-                time_ms: leading.clock.read(self.clock_origin, now),
+                stamp: leading.clock.read(&self.time_source, now),
             };
             match evaluation.expiry(id) {
                 _ if budget.as_ref().is_some_and(Budget::is_exhausted) => {

@@ -16,6 +16,7 @@
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
 //! | `time/head`, `time/page/` number | the table of [commit times](crate::times) |
+//! | `wait` | the last [`CommitWaitSetting`](crate::times::CommitWaitSetting); absent if the option was never changed |
 //!
 //! Numbers in keys are big endian, so that the rows are sorted by number. Lease IDs are signed, so their sign bit is
 //! inverted.
@@ -40,6 +41,7 @@ pub(crate) const PROTECTION: &[u8] = b"kept/protection";
 pub(crate) const TRIMMED: &[u8] = b"kept/trimmed";
 pub(crate) const LEASES: &[u8] = b"lease/";
 pub(crate) const TIMES: &[u8] = b"time/";
+pub(crate) const COMMIT_WAIT: &[u8] = b"wait";
 
 /// A lease, as it is stored.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

@@ -58,6 +58,10 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let mut draft = Draft::new(&view, None);
         check::forget(&mut draft)?;
+        // Its revision belongs to another catalog, or to another keyspace.
+        if draft.meta_get(meta::COMMIT_WAIT)?.is_some() {
+            draft.set(meta::COMMIT_WAIT.into(), None);
+        }
         draft.set(Bytes::from_static(meta::GENERATION), None);
         if let Detached::NewKeyspace { root } = to {
             auth::forget_token_key(&mut draft)?;

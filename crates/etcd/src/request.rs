@@ -113,6 +113,10 @@ pub enum Request {
     TrimJournal,
     /// Changes a keyspace that follows a source.
     Replay(crate::replay::Replay),
+    /// With commit-wait: succeeds when each write with a commit time up to this one is applied, or can never be.
+    CloseTime(u64),
+    /// Makes all later leaders follow a change of the option commit-wait, even if their catalogs lag.
+    SetCommitWait(crate::times::CommitWaitSetting),
     /// An encoded change of the cluster's catalog.
     Catalog(Bytes),
     /// A subrequest of a transaction over several ranges.
@@ -148,6 +152,8 @@ impl Request {
             | Request::LeaseTimeToLive(_)
             | Request::LeaseLeases(_)
             | Request::BeginCheck(_)
+            | Request::CloseTime(_)
+            | Request::SetCommitWait(_)
             | Request::ReportHash(_)
             | Request::Protect(_)
             | Request::Replay(_)
@@ -216,6 +222,8 @@ impl Request {
             | Request::RoleList(_)
             | Request::SetTokenKey(_)
             | Request::BeginCheck(_)
+            | Request::CloseTime(_)
+            | Request::SetCommitWait(_)
             | Request::TrimJournal
             | Request::ReportHash(_) => true,
             Request::Put(_)

@@ -57,6 +57,8 @@ pub(crate) struct Metrics {
     problems: Family<[(&'static str, &'static str); 1], Gauge>,
     confirmed_by_lease: Counter,
     confirmed_by_quorum: Counter,
+    commit_waits: Counter,
+    commit_wait_seconds: Counter<f64>,
     pub(crate) size: Size,
     pub(crate) sent: Sent,
     received: Family<From, Counter>,
@@ -237,6 +239,8 @@ impl Metrics {
             disk_full: Gauge::default(),
             problems: Family::default(),
             confirmed_by_lease: Counter::default(),
+            commit_waits: Counter::default(),
+            commit_wait_seconds: Counter::default(),
             confirmed_by_quorum: Counter::default(),
             size: Size::default(),
             sent: Sent::new(),
@@ -277,9 +281,12 @@ impl Metrics {
             (&self.proposals_failed, status.counts.proposals_failed),
             (&self.confirmed_by_lease, status.counts.confirmed_by_lease),
             (&self.confirmed_by_quorum, status.counts.confirmed_by_quorum),
+            (&self.commit_waits, status.counts.commit_waits),
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
+        let waited_s = status.counts.commit_waited.as_secs_f64();
+        self.commit_wait_seconds.inner().store(waited_s.to_bits(), Ordering::Relaxed);
         self.proposals_pending.set(signed(status.proposals_in_flight as u64));
         self.ranges_led.set(signed(status.counts.ranges_led as u64));
         self.ranges.set(signed(status.counts.ranges as u64));
@@ -326,6 +333,7 @@ impl Metrics {
         let help = "The problems that this node knows: see `quorate status`";
         registry.register("quorate_problems", help, self.problems.clone());
         self.register_counters(registry);
+        self.register_commit_wait(registry);
         self.register_peers(registry);
         for (name, help, gauge) in [
             (
@@ -450,6 +458,14 @@ impl Metrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+    }
+
+    fn register_commit_wait(&self, registry: &mut Registry) {
+        let help =
+            "Committed entries that this member has held as a leader, until their time had passed";
+        registry.register("quorate_commit_waits", help, self.commit_waits.clone());
+        let help = "The time for which it has held them";
+        registry.register("quorate_commit_wait_seconds", help, self.commit_wait_seconds.clone());
     }
 
     fn register_peers(&self, registry: &mut Registry) {

@@ -89,7 +89,7 @@ methods! {
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
-        DUMP = "PeerDump", PORT = "PeerPort", FINALIZE = "PeerFinalize",
+        DUMP = "PeerDump", PORT = "PeerPort", COMMIT_WAIT = "PeerCommitWait", FINALIZE = "PeerFinalize",
     }
     /// Commit times. Only Quorate has this service.
     times = "quoratepb.Times" { REVISION_AT = "RevisionAt", COMMIT_TIMES = "CommitTimes", }

@@ -25,6 +25,8 @@ pub struct Batch {
     pub draw: fn(u64) -> Plan,
     /// One in this many plans has backups.
     pub backups_one_in: u64,
+    /// See [`Plan::add_commit_wait`].
+    pub always_commit_wait: bool,
 }
 
 /// The results of many seeds.
@@ -64,6 +66,7 @@ pub fn run_batch(batch: Batch, mut report: impl FnMut(&Results)) -> Results {
                     let seed = batch.first.wrapping_add(at);
                     let mut plan = (batch.draw)(seed);
                     plan.add_backups(batch.backups_one_in);
+                    plan.add_commit_wait(batch.always_commit_wait);
                     if done.send((seed, run(&plan, Detail::Nothing))).is_err() {
                         return;
                     }

@@ -34,6 +34,7 @@ All commands accept --moves: then every seed has keyspaces whose replicas move, 
 With --split, these keyspaces also have several ranges. With --resize, these ranges also split and merge.
 With either, a third of the seeds also split the keyspace default.
 With --backups, every seed has backups and restores, instead of every third.
+With --commit-wait, every seed has keyspaces with commit-wait, instead of a third of those with keyspaces.
 
 A run fails if a rule is violated. It also fails if a kind of event that it should test has never occurred. Runs with
 1,000 seeds or more check this, and runs with 10,000 seeds or more also check for rare events.
@@ -127,15 +128,20 @@ fn backups_one_in(args: &[String]) -> u64 {
     if args.iter().any(|arg| arg == "--backups") { 1 } else { 3 }
 }
 
+fn always_commit_wait(args: &[String]) -> bool {
+    args.iter().any(|arg| arg == "--commit-wait")
+}
+
 /// The plan of the seed, or in the file, that the first argument names.
 fn plan(args: &[String]) -> Result<Plan> {
     let given = args.first().context("the seed or the file with a plan is missing")?;
     match given.parse() {
         Ok(seed) => {
             let mut plan = kind_of_plan(args).1(seed);
-            // The search for a variant has backups only if the variant asks for them.
+            // The search for a variant has backups and commit-wait only if the variant asks for them.
             if variant(args)?.is_none() {
                 plan.add_backups(backups_one_in(args));
+                plan.add_commit_wait(always_commit_wait(args));
             }
             Ok(plan)
         }
@@ -166,6 +172,7 @@ fn run(args: &[String]) -> Result<ExitCode> {
         keep_going: args.iter().any(|arg| arg == "--keep-going"),
         draw: kind_of_plan(args).1,
         backups_one_in: backups_one_in(args),
+        always_commit_wait: always_commit_wait(args),
     };
     let results = run_batch(batch, |so_far| {
         let Results { seeds, violations, .. } = so_far;
@@ -209,7 +216,12 @@ fn costs(args: &[String]) -> Result<ExitCode> {
 
 /// Prints the results of a run. Returns whether it has succeeded.
 fn report(batch: &Batch, results: &Results, kind: &str) -> bool {
-    let flag = [kind, if batch.backups_one_in == 1 { " --backups" } else { "" }].concat();
+    let flag = [
+        kind,
+        if batch.backups_one_in == 1 { " --backups" } else { "" },
+        if batch.always_commit_wait { " --commit-wait" } else { "" },
+    ]
+    .concat();
     for (what, times) in results.tally.iter() {
         println!("{times:>12}  {what}");
     }

@@ -10,7 +10,9 @@
 use env::SplitMix64;
 use serde::{Deserialize, Serialize};
 
-use crate::profile::{BackupProfile, FaultWeights, Profile, RequestWeights, Weight};
+use crate::profile::{
+    BackupProfile, CommitWaitProfile, FaultWeights, Profile, RequestWeights, Weight,
+};
 
 /// The index of a member in the order of creation, starting at 0. It is taken modulo the number of members.
 pub type MemberIndex = u64;
@@ -433,6 +435,31 @@ impl Plan {
         // Clocks that are hours apart excuse most mistakes with times.
         if rng.below(2) == 0 {
             self.profile.wall_error_s = 0;
+        }
+    }
+
+    /// Enables commit-wait, `always` or in a third of the plans with several keyspaces. A quarter of these have false bounds.
+    pub fn add_commit_wait(&mut self, always: bool) {
+        let rng = &mut SplitMix64::new(self.seed ^ 0x7_2ee7_13e0);
+        let is_drawn = rng.below(3) == 0 && self.profile.ranges > 0;
+        if always || is_drawn {
+            let error_us =
+                [200, 7_000, 50_000, self.profile.election_us / 2][pick(rng, &[2, 3, 3, 1])];
+            self.set_commit_wait(CommitWaitProfile { error_us, are_bounds_true: rng.below(4) > 0 });
+        }
+    }
+
+    /// Enables commit-wait with these clocks.
+    pub fn set_commit_wait(&mut self, clocks: CommitWaitProfile) {
+        let profile = &mut self.profile;
+        profile.commit_wait = Some(clocks);
+        if profile.ranges == 0 {
+            profile.with_keyspaces(2);
+        }
+        if clocks.are_bounds_true {
+            profile.wall_error_s = 0;
+            profile.drift_ppm = profile.drift_ppm.min(etcd::times::DRIFT_PPM_MAX.into());
+            profile.clocks_stop_in_pauses = false;
         }
     }
 

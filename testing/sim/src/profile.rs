@@ -132,6 +132,18 @@ pub struct Profile {
     /// Continuous backups, if the operator enables them.
     #[serde(default)]
     pub backups: Option<BackupProfile>,
+    /// Commit-wait, if the clocks have bounds and the operator uses it.
+    #[serde(default)]
+    pub commit_wait: Option<CommitWaitProfile>,
+}
+
+/// The clocks of a run with commit-wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitWaitProfile {
+    /// The largest bound that a node claims for the error of its clock.
+    pub error_us: u64,
+    /// Whether all clocks keep their bounds.
+    pub are_bounds_true: bool,
 }
 
 /// Parameters of backups, of their stores and of their operator. A frequency of 0 means never.
@@ -570,6 +582,7 @@ impl Profile {
             shards_max: 4,
             applying_bytes_max: None,
             backups: None,
+            commit_wait: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),
         };
         // Separate random numbers, so that adding this fault did not change the other values of a seed.

@@ -6,7 +6,7 @@
 //! reveal them than the simulator.
 
 use crate::plan::{Event, Fault, Plan, Planned};
-use crate::profile::Support;
+use crate::profile::{CommitWaitProfile, Support};
 
 /// A broken variant.
 #[derive(Clone, Copy, Debug)]
@@ -99,6 +99,16 @@ fn with_exact_backups(plan: &mut Plan) {
     if let Some(backups) = &mut plan.profile.backups {
         backups.interval_ms = 100;
     }
+}
+
+/// The clocks keep their bounds, which are larger than most delays.
+fn with_commit_wait(plan: &mut Plan) {
+    plan.set_commit_wait(CommitWaitProfile { error_us: 50_000, are_bounds_true: true });
+}
+
+/// The time of a write passes before it is committed.
+fn with_short_commit_wait(plan: &mut Plan) {
+    plan.set_commit_wait(CommitWaitProfile { error_us: 200, are_bounds_true: true });
 }
 
 /// A quorum confirms reads.
@@ -237,6 +247,9 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
     Variant { name: "SleepsBeforeUpload", mistake: None, prepare: with_rare_segments },
     Variant { name: "ConfirmsDespiteProposals", mistake: None, prepare: with_exact_backups },
+    Variant { name: "SkipsCommitWait", mistake: None, prepare: with_commit_wait },
+    Variant { name: "ShowsWriteEarlyToWatch", mistake: None, prepare: with_commit_wait },
+    Variant { name: "ReadsAtTimeWithReadIndex", mistake: None, prepare: with_short_commit_wait },
     // catalog
     Variant { name: "BacksUpConstrainedKeyspace", mistake: None, prepare: with_backups },
     Variant { name: "SplitsWhileFollowing", mistake: None, prepare: with_split_default },

@@ -170,6 +170,7 @@ async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failur
         Call::PeerReport => unary(cx, message, peer::report).await,
         Call::PeerRecover => unary(cx, message, peer::recover).await,
         Call::PeerPort => unary(cx, message, crate::ports::report).await,
+        Call::PeerCommitWait => unary(cx, message, times::store_commit_wait).await,
         Call::PeerFinalize => unary(cx, message, peer::finalize).await,
         Call::RevisionAt => unary(cx, message, times::revision_at).await,
         Call::CommitTimes => unary(cx, message, times::commit_times).await,

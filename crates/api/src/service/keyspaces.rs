@@ -251,6 +251,9 @@ pub(crate) async fn update(
     let change = new_settings(&request)?;
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     ports::wait_until_open(&context.api, &handle, &name, request.settings().port()).await?;
+    if request.settings().commit_wait.is_some() {
+        super::times::put_commit_wait_into_effect(&context.api, &handle, &name).await?;
+    }
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
 }
 

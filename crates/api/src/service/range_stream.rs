@@ -23,9 +23,8 @@ pub(crate) async fn run(
     mut request: pb::RangeRequest,
 ) -> Result<(), Failure> {
     let keyspace = &context.keyspace;
-    context.view(!request.serializable).await?;
     let caller = context.caller().await?;
-    super::times::resolve_read(&context, &caller, &keyspace.node.view(), &mut request)?;
+    super::times::resolve_read(&context, &caller, &mut request).await?;
     let authorize = |view: &mvcc::View| {
         keyspace.permissions.borrow_mut().check(
             view,

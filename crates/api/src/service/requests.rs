@@ -89,15 +89,17 @@ async fn run<T: Send + 'static>(
             }
             return (finish.convert)(with_header(&keyspace.node, response), meter);
         }
-        Route::Here | Route::ReadIndex => context.view(route == Route::ReadIndex).await?,
+        Route::Here | Route::ReadIndex => match &mut command.request {
+            Request::Range(range) if context.options.time_ms.is_some() => {
+                Box::pin(super::times::resolve_read(context, &command.caller, range)).await?
+            }
+            _ => context.view(route == Route::ReadIndex).await?,
+        },
     };
     context.enter(Phase::Read);
     let account = &context.client().account;
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
-    }
-    if let Request::Range(range) = &mut command.request {
-        super::times::resolve_read(context, &command.caller, &view, range)?;
     }
     // A get in a keyspace with one range is the most frequent call. It needs neither an allowance nor other nodes, so it saves the
     // box, the copy of the request and the further views of a `Reading`.

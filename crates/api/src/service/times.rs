@@ -1,19 +1,25 @@
 //! The service Times, and the metadata `quorate-time` of reads and watches. Both use the [table](etcd::times) of the first range.
 //!
 //! Any user of a keyspace may ask. Times say nothing about keys, and each response already shows how fast the revision grows.
+//!
+//! With commit-wait, a time always means the same revision. So even a serializable or stale read asks the leader to close its time,
+//! unless the local state already has a later one.
 
 use std::rc::Rc;
 
-use etcd::{Caller, Code, Need, times};
+use catalog::Catalog as _;
+use etcd::{Caller, Code, Command, Error, Need, Request, times};
 use mvcc::{Revision, View};
-use node::Cost;
+use node::{Cost, Handle};
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use proto::quoratepb as pb;
 
+use crate::api::Api;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::forward::Outgoing;
+use crate::forward::{Outgoing, Target};
+use crate::read_index::linearizable_view;
 
 /// One call asks for the times of at most this many revisions.
 const REVISIONS_MAX: usize = 128;
@@ -26,8 +32,8 @@ pub(crate) async fn revision_at(
     request: pb::RevisionAtRequest,
 ) -> Result<pb::RevisionAtResponse, Failure> {
     let caller = context.caller().await?;
-    let view = context.view(!request.serializable).await?;
-    Ok(pb::RevisionAtResponse { revision: search(&context, &caller, &view, request.time_ms)?.0 })
+    let view = view_for(&context, &caller, request.time_ms, !request.serializable).await?;
+    Ok(pb::RevisionAtResponse { revision: times::revision_at(&view, request.time_ms)?.0 })
 }
 
 pub(crate) async fn commit_times(
@@ -52,30 +58,90 @@ pub(crate) async fn commit_times(
     Ok(pb::CommitTimesResponse { times_ms })
 }
 
-fn search(
+/// A view in which the caller may search for a time. With commit-wait, it has all writes up to that time.
+async fn view_for(
     context: &Context,
     caller: &Caller,
-    view: &View,
     time_ms: u64,
-) -> Result<Revision, Failure> {
-    context.keyspace.permissions.borrow_mut().check(view, caller, Need::User)?;
+    is_linearizable: bool,
+) -> Result<View, Failure> {
+    let keyspace = &context.keyspace;
+    let view = context.view(is_linearizable).await?;
+    keyspace.permissions.borrow_mut().check(&view, caller, Need::User)?;
     context.charge_rate(|| Cost::of_rows(SEARCH_ROWS));
-    Ok(times::revision_at(view, time_ms)?)
+    if times::is_closed(&view, time_ms)? || !commit_wait_of(&keyspace.node)?.applies(&view)? {
+        return Ok(view);
+    }
+    // A waiting read must pin no view.
+    drop(view);
+    execute_as_node(&keyspace.node, Request::CloseTime(time_ms)).await?;
+    // A replica that lags may pass the response on before it has the writes.
+    linearizable_view(keyspace).await
 }
 
-/// Lets a read without a revision use the time of its call, if that has one.
-pub(super) fn resolve_read(
+/// What the catalog of this node says about a keyspace.
+fn commit_wait_of(keyspace: &Handle) -> Result<times::CommitWaitSetting, Error> {
+    let catalog = keyspace.catalog().view();
+    let placed = catalog.placed_keyspace(keyspace.keyspace_id())?;
+    Ok(placed.map(|placed| placed.commit_wait(catalog.revision())).unwrap_or_default())
+}
+
+async fn execute_as_node(keyspace: &Handle, request: Request) -> Result<(), Error> {
+    keyspace.execute_as(Command { caller: Caller::Node, ..request.into() }).await.map(drop)
+}
+
+/// Returns when the present and all later leaders of a keyspace follow what the catalog says about commit-wait.
+pub(super) async fn put_commit_wait_into_effect(
+    api: &Rc<Api>,
+    catalog: &Handle,
+    name: &str,
+) -> Result<(), Failure> {
+    let client = api.own_client();
+    let request = pb::KeyspaceRequest { name: name.to_owned() };
+    let mut reason = Failure::from(Error::NoReplica);
+    for node in api.forwarder.candidates(catalog, name, false)? {
+        let outgoing = Outgoing::new(&client, Target::Node(node), Call::PeerCommitWait);
+        match api.ask(&outgoing, &request).await {
+            Ok(pb::Done {}) => return Ok(()),
+            Err(failure) => reason = failure,
+        }
+    }
+    let text = format!(
+        "quorate: the setting is stored, but keyspace {name} has not confirmed it: {}",
+        reason.message
+    );
+    Err(Failure::new(Code::FailedPrecondition, text))
+}
+
+/// The part of [`put_commit_wait_into_effect`] that needs a replica.
+pub(crate) async fn store_commit_wait(
+    context: Rc<Context>,
+    request: pb::KeyspaceRequest,
+) -> Result<pb::Done, Failure> {
+    let catalog = super::peer::node_of(&context)?;
+    let keyspace = catalog.keyspace(&request.name).await?;
+    let before = keyspace.read_index().await?;
+    catalog.read_index().await?;
+    let setting = commit_wait_of(&keyspace)?.superseding(&before)?;
+    drop(before);
+    execute_as_node(&keyspace, Request::SetCommitWait(setting)).await?;
+    Ok(pb::Done {})
+}
+
+/// Returns the view for a read. A read without a revision gets the one at the time of its call, if that has a time.
+pub(super) async fn resolve_read(
     context: &Context,
     caller: &Caller,
-    view: &View,
     request: &mut RangeRequest,
-) -> Result<(), Failure> {
-    if let Some(time_ms) = context.options.time_ms
-        && request.revision <= 0
-    {
-        request.revision = search(context, caller, view, time_ms)?.0;
+) -> Result<View, Failure> {
+    match context.options.time_ms {
+        Some(time_ms) if request.revision <= 0 => {
+            let view = view_for(context, caller, time_ms, !request.serializable).await?;
+            request.revision = times::revision_at(&view, time_ms)?.0;
+            Ok(view)
+        }
+        _ => context.view(!request.serializable).await,
     }
-    Ok(())
 }
 
 /// Lets a watch without a revision begin after the time of its stream, if that has one.

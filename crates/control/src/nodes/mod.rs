@@ -49,6 +49,7 @@ pub struct Nodes {
     conditions: BTreeMap<NodeId, Condition>,
     /// The peers that have asked not to receive leaderships.
     declining: BTreeSet<NodeId>,
+    pub(crate) with_clock: BTreeSet<NodeId>,
     /// The number of keyspaces whose deletion each peer has applied.
     deleted_by_peers: BTreeMap<NodeId, u64>,
 }
@@ -106,6 +107,11 @@ impl Nodes {
     /// Whether a peer could serve requests immediately if it became a leader.
     pub fn accepts_leadership(&self, id: NodeId) -> bool {
         self.is_up(id) && !self.declining.contains(&id)
+    }
+
+    /// Whether the clock of a node has a usable bound, so that it can lead a keyspace with commit-wait.
+    pub fn has_clock(&self, id: NodeId) -> bool {
+        self.with_clock.contains(&id)
     }
 
     /// Whether a peer has deleted more than this number of keyspaces.

@@ -103,6 +103,7 @@ impl Observer {
             is_disk_full: view.marks.is_disk_full,
             checkpoint_progress: 0,
             unix_time_ms: None,
+            clock_bound: None,
             // A new leader serves nothing before it has applied its whole log.
             declines_leadership: self.is_stopping || self.is_behind || self.is_impaired(view),
             disk_percent: self.own_disk.percent,

@@ -73,7 +73,7 @@ kinds! {
     StuckMove = "stuck_move",
     /// The nodes do not permit the rules of some keyspaces.
     ViolatedRules = "violated_rules",
-    /// The wall clock of this node differs from those of its peers.
+    /// The wall clock of this node differs from those of its peers, or commit-wait refuses writes because of a clock.
     WrongClock = "wrong_clock",
     /// A certificate of this node expires soon.
     Certificate = "certificate",

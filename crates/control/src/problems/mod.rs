@@ -108,7 +108,7 @@ impl Problems {
             (ProblemKind::FullDisk, Vec::from_iter(full_disk_problem(context, own))),
             (ProblemKind::SlowDisk, Vec::from_iter(slow_disk_problem(view, own))),
             (ProblemKind::BrokenLink, link_problems(context, own)),
-            (ProblemKind::WrongClock, Vec::from_iter(skew.map(|skew| clock_problem(own, skew)))),
+            (ProblemKind::WrongClock, self.clock_problems(view, own, skew)),
             (ProblemKind::Corruption, self.corruptions()),
             (ProblemKind::Paused, Vec::from_iter(pause_problem(view))),
         ];
@@ -128,6 +128,12 @@ impl Problems {
         if !events.is_empty() {
             commands.push(Command::Ask(EventReport { events }.into()));
         }
+    }
+
+    fn clock_problems(&self, view: &NodeView, own: &Node, skew: Option<Skew>) -> Vec<Problem> {
+        let of_node =
+            skew.map(|skew| clock_problem(own, skew)).or_else(|| bound_problem(view, own));
+        of_node.into_iter().chain(self.of_shards(ProblemKind::WrongClock)).collect()
     }
 
     fn search_descriptors(
@@ -257,6 +263,9 @@ fn link_problems(Context { now, config, view, .. }: Context<'_>, own: &Node) -> 
     peers.filter_map(problem).collect()
 }
 
+const CLOCK_REMEDY: &str =
+    "synchronize the clocks of all nodes. See \"A clock is wrong\" in docs/guides/runbooks.md";
+
 fn clock_problem(own: &Node, skew: Skew) -> Problem {
     let name = own.label();
     let (error, direction) = match skew {
@@ -267,9 +276,18 @@ fn clock_problem(own: &Node, skew: Skew) -> Problem {
     let text = format!(
         "the clock of node {name} is {seconds:.0} s {direction} its peers, so it uses their time for commits"
     );
-    let remedy =
-        "synchronize the clocks of all nodes. See \"A clock is wrong\" in docs/guides/runbooks.md";
-    Problem::new(ProblemKind::WrongClock, &name, text, remedy)
+    Problem::new(ProblemKind::WrongClock, &name, text, CLOCK_REMEDY)
+}
+
+fn bound_problem(view: &NodeView, own: &Node) -> Option<Problem> {
+    view.clock.is_refuted().then(|| {
+let name = own.label();
+let text = format!(
+            "the clock of node {name} and those of its peers differ by more than their error bounds, so it cannot lead \
+             keyspaces with commit-wait"
+        );
+Problem::new(ProblemKind::WrongClock, &name, text, CLOCK_REMEDY)
+})
 }
 
 fn pause_problem(view: &NodeView) -> Option<Problem> {

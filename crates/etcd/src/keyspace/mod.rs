@@ -46,6 +46,9 @@ pub(crate) fn evaluate(
         Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
         Request::Compact(request) => Response::Compact(compact(draft, request.revision)?),
         Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
+        // The caller has waited: see `Machine::wait_to_close`.
+        Request::CloseTime(_) => Response::Stored,
+        Request::SetCommitWait(setting) => setting.store(draft).map(|()| Response::Stored)?,
         Request::BeginCheck(now_s) => check::begin(draft, *now_s).map(|()| Response::Stored)?,
         Request::ReportHash(report) => check::report(draft, report).map(|()| Response::Stored)?,
         Request::Protect(request) => {

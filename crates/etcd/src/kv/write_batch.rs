@@ -16,6 +16,7 @@
 //! 9 bump       alone, without a term: raises the revision by this number, and compacts there
 //! 10 time      the commit time; absent if the entry has none
 //! 11 keep_from the compaction keeps the history from this revision on, for a backup
+//! 12 wait      only with commit-wait, and then first, followed by the time: after how many milliseconds that has passed
 //! ```
 
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use prost::encoding::{
 use crate::kv::range::Target;
 use crate::meta::{self, AuthRow};
 use crate::split::Preamble;
+use crate::times::Stamp;
 
 /// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
 /// retry fails, too.
@@ -137,6 +139,8 @@ pub(crate) struct WriteBatchMessage {
     time_ms: u64,
     #[prost(int64, optional, tag = "11")]
     keep_from: Option<i64>,
+    #[prost(uint64, tag = "12")]
+    wait_ms: u64,
 }
 
 /// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
@@ -153,6 +157,7 @@ const PREAMBLE_TAG: u32 = 8;
 const BUMP_TAG: u32 = 9;
 const TIME_TAG: u32 = 10;
 const KEEP_FROM_TAG: u32 = 11;
+const WAIT_TAG: u32 = 12;
 
 /// How far the revision jumps when a keyspace goes back to an earlier state. Clients cannot have seen so many further revisions.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
@@ -236,6 +241,8 @@ pub(crate) struct WriteBatch {
     pub(crate) compact: Option<Revision>,
     /// The [commit time](crate::times), or 0 if the entry has none.
     pub(crate) time_ms: u64,
+    /// See [`Stamp::wait_ms`].
+    pub(crate) wait_ms: u64,
     pub(crate) keep_from: Option<Revision>,
 }
 
@@ -256,6 +263,18 @@ impl WriteBatch {
             !bytes.is_empty() && decode_key(&mut bytes).is_ok_and(|(tag, _)| tag == PREAMBLE_TAG);
         let preamble = has_one.then(|| Preamble::decode_length_delimited(bytes)).transpose();
         preamble.map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))
+    }
+
+    /// Decodes only the time, if the write batch has commit-wait.
+    pub(crate) fn waiting_stamp_of(mut bytes: &[u8]) -> Option<Stamp> {
+        let mut field = |wanted| {
+            if bytes.is_empty() || decode_key(&mut bytes).ok()?.0 != wanted {
+                return None;
+            }
+            prost::encoding::decode_varint(&mut bytes).ok()
+        };
+        let wait_ms = field(WAIT_TAG)?;
+        Some(Stamp { time_ms: field(TIME_TAG)?, wait_ms })
     }
 
     /// If `bytes` is a [`revision_bump`]: its changes to a state at the revision `newest`.
@@ -315,6 +334,7 @@ impl WriteBatch {
         let spans = self.span_deletions().into_iter().flat_map(|deletions| &deletions.spans);
         let spans = spans.map(|one| span_bytes(&one.span) + position_bytes(one.position));
         NUMBERS_BYTES
+            + if self.wait_ms > 0 { uint64::encoded_len(WAIT_TAG, &self.wait_ms) } else { 0 }
             + self.keep_from.map_or(0, |_| KEEP_FROM_BYTES)
             + self.preamble.as_ref().map_or(0, |preamble| field_bytes(preamble.encoded_len()))
             + changes.chain(rows).chain(spans).sum::<usize>()
@@ -326,6 +346,10 @@ impl WriteBatch {
         let mut out = Vec::with_capacity(bytes_max);
         if let Some(preamble) = &self.preamble {
             prost::encoding::message::encode(PREAMBLE_TAG, preamble, &mut out);
+        }
+        if self.wait_ms > 0 {
+            uint64::encode(WAIT_TAG, &self.wait_ms, &mut out);
+            uint64::encode(TIME_TAG, &self.time_ms, &mut out);
         }
         uint64::encode(1, &self.term, &mut out);
         if let Some(revision) = self.revision() {
@@ -357,7 +381,7 @@ impl WriteBatch {
                 &mut out,
             );
         }
-        if self.time_ms > 0 {
+        if self.time_ms > 0 && self.wait_ms == 0 {
             uint64::encode(TIME_TAG, &self.time_ms, &mut out);
         }
         if let Some(revision) = self.keep_from {
@@ -394,6 +418,7 @@ impl WriteBatch {
             rows: message.rows.into_iter().map(|row| (row.key, row.value)).collect(),
             compact: message.compact.map(Revision),
             time_ms: message.time_ms,
+            wait_ms: message.wait_ms,
             keep_from: message.keep_from.map(Revision),
         })
     }
@@ -537,6 +562,7 @@ mod tests {
             ],
             compact: Some(Revision(0)),
             time_ms: 1_700_000_000_000,
+            wait_ms: 0,
             keep_from: Some(Revision(3)),
         }
     }

@@ -82,7 +82,7 @@ impl<E: Engine> Machine<E> {
     /// again while there are [news](Reports::has_news).
     ///
     /// # Errors
-    /// If this replica does not lead, or cannot read its state.
+    /// If this replica does not lead, cannot read its state, or has a [`Machine::clock_refusal`].
     pub fn decide<C>(
         &mut self,
         now: Duration,
@@ -112,7 +112,7 @@ impl<E: Engine> Machine<E> {
         entry.fill()?;
         let event = entry.revoked.map(LeaseEvent::Revoked);
         let Some(mut write_batch) = entry.finish(leading.term, totals)? else { return Ok(None) };
-        times::stamp(&mut write_batch, leading.clock.read(self.clock_origin, now));
+        times::stamp(&mut write_batch, &leading.clock.read(&self.time_source, now))?;
         leading.keyspace.proposed(&write_batch, event);
         Ok(Some(leading.overlay.push(write_batch)))
     }

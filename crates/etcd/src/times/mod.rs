@@ -16,15 +16,16 @@
 //!
 //! # Caveats
 //!
-//! - An entry gets its time before it is committed. So the revision of a recent time can still increase.
+//! - An entry gets its time before it is committed. So the revision of a recent time can still increase, unless the keyspace
+//!   has commit-wait (`wait.rs`).
 //! - The catalog has no times, and neither have the revisions from a snapshot of etcd.
 //! - No leader evaluates a forced [bump](crate::revision_bump). It changes no key, and has the time of the revision before it.
 
+mod clock;
 mod table;
 #[cfg(test)]
 mod tests;
-
-use std::time::Duration;
+mod wait;
 
 use bytes::Bytes;
 use mvcc::{Batch, Revision, View};
@@ -33,8 +34,13 @@ use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::{meta, protection};
+pub(crate) use clock::{CommitClock, Stamp, TimeSource, stamp};
 pub(crate) use table::check;
 use table::{Table, TimeStep};
+pub use wait::{
+    CLOCK_ERROR_MAX, ClockReading, CommitWaitSetting, DRIFT_PPM_MAX, Interval, WAIT_MAX, is_closed,
+    wait_of_entry,
+};
 
 /// The end of the year 9999. No commit time is later.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -111,38 +117,6 @@ pub fn compacted_bytes(view: &View) -> Result<u64, Error> {
 #[must_use]
 pub fn time_of_entry(write_batch: &Bytes) -> Option<u64> {
     Some(WriteBatch::decode(write_batch).ok()?.time_ms).filter(|&time_ms| time_ms > 0)
-}
-
-/// Gives out the commit times of one leader.
-pub(crate) struct CommitClock {
-    latest_ms: u64,
-}
-
-impl CommitClock {
-    /// The clock of a leader that has applied all entries of earlier leaders.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    pub(crate) fn after(view: &View) -> Result<Self, Error> {
-        let latest_ms = latest(view)?;
-        // broken ForgetsLatestCommitTime: let latest_ms = 0;
-        Ok(Self { latest_ms })
-    }
-
-    /// The time for an entry that is evaluated `now`, or 0 for none. For `origin`, see [`Machine::set_clock`](crate::Machine::set_clock).
-    pub(crate) fn read(&mut self, origin: Option<Duration>, now: Duration) -> u64 {
-        if let Some(origin) = origin {
-            let rounded_up = u64::try_from(origin.saturating_add(now).as_millis() + 1);
-            self.latest_ms = rounded_up.unwrap_or(u64::MAX).min(TIME_MS_MAX).max(self.latest_ms);
-        }
-        self.latest_ms
-    }
-}
-
-/// Gives a write batch its time, if it needs one.
-pub(crate) fn stamp(write_batch: &mut WriteBatch, time_ms: u64) {
-    let is_timed = |key: &[u8]| key == meta::AUTH || key.starts_with(meta::LEASES);
-    if write_batch.commit.is_some() || write_batch.rows.iter().any(|(key, _)| is_timed(key)) {
-        write_batch.time_ms = time_ms;
-    }
 }
 
 /// Maintains the table while a replica applies entries.

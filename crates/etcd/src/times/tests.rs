@@ -7,6 +7,8 @@ use mvcc::{Commit, State};
 use proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 
 use super::table::{HEAD, PAGE_STEPS, TRIMMED_PAGES_MAX, page_key};
+use std::time::Duration;
+
 use super::*;
 use crate::split::history::{Builder, Cut};
 use crate::{Config, Evaluated, Expected, Limits, Long, Machine, Origin, Request, check_state};
@@ -165,4 +167,87 @@ fn a_leader_rounds_up_and_never_goes_back() {
         assert_eq!(machine.end_apply(now, done).unwrap().unwrap().time_ms, expected_ms);
         assert_eq!(latest(&machine.view()), Ok(expected_ms));
     }
+}
+
+const MS: Duration = Duration::from_millis(1);
+const ON: CommitWaitSetting = CommitWaitSetting { is_on: true, catalog_revision: 5 };
+const OFF: CommitWaitSetting = CommitWaitSetting { is_on: false, catalog_revision: 6 };
+
+/// A clock with an error of 10 ms.
+fn reading(time_ms: u32) -> ClockReading {
+    ClockReading { at: Duration::ZERO, unix_time: time_ms * MS, error: 10 * MS }
+}
+
+fn waiting_leader(time_ms: u32) -> Machine<MemEngine> {
+    let config = Config { member_id: 1, limits: Limits::default(), seed: 1 };
+    let mut machine = Machine::open(Replica::with_steps(0).state, config);
+    machine.lead(Duration::ZERO, 1).unwrap();
+    machine.set_commit_wait(ON, Some(reading(time_ms)));
+    machine
+}
+
+/// Evaluates and applies a write, and returns its entry.
+fn execute(machine: &mut Machine<MemEngine>, request: Request) -> Result<Bytes, Error> {
+    match machine.evaluate(Duration::ZERO, request) {
+        Evaluated::Propose { write_batch, .. } => {
+            machine.apply(Duration::ZERO, machine.applied().index + 1, 1, &write_batch).unwrap();
+            Ok(write_batch)
+        }
+        Evaluated::Read(result) => Err(result.unwrap_err()),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn any_put() -> Request {
+    Request::Put(PutRequest { key: "a".into(), ..PutRequest::default() })
+}
+
+#[test]
+fn a_replica_waits_by_its_clock_but_never_longer_than_the_entry_says() {
+    let entry = execute(&mut waiting_leader(1_000), any_put()).unwrap();
+    assert_eq!(time_of_entry(&entry), Some(1_011));
+    for (clock_ms, wait_ms) in [(Some(1_015), 6), (Some(1_022), 0), (Some(20), 22), (None, 22)] {
+        let interval = || clock_ms.map(|time_ms| reading(time_ms).interval(Duration::ZERO));
+        assert_eq!(wait_of_entry(&entry, interval).as_millis(), wait_ms);
+    }
+}
+
+#[test]
+fn switching_off_ends_each_refusal_even_if_the_catalog_of_the_leader_lags() {
+    for (clock, error) in
+        [(None, Error::ClockUnbounded), (Some(reading(1_000)), Error::CommitTimeAhead)]
+    {
+        let mut machine = waiting_leader(9_000);
+        execute(&mut machine, Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 5 })).unwrap();
+        machine.set_commit_wait(ON, clock.map(|clock| ClockReading { at: 60_000 * MS, ..clock }));
+        assert_eq!(execute(&mut machine, any_put()), Err(error));
+        assert_eq!(machine.expire(60_000 * MS), Ok(crate::Expired::default()));
+        assert!(machine.next_deadline() > Some(60_000 * MS));
+
+        execute(&mut machine, Request::SetCommitWait(OFF)).unwrap();
+        // This request was delayed.
+        execute(&mut machine, Request::SetCommitWait(ON)).unwrap();
+        machine.lead(Duration::ZERO, 1).unwrap();
+        let entry = execute(&mut machine, any_put()).unwrap();
+        assert_eq!(wait_of_entry(&entry, || None), Duration::ZERO);
+    }
+}
+
+#[test]
+fn a_recovered_catalog_can_replace_a_setting_from_its_lost_revisions() {
+    let mut machine = waiting_leader(1_000);
+    execute(&mut machine, Request::SetCommitWait(OFF)).unwrap();
+    assert_eq!(ON.applies(&machine.view()), Ok(false));
+    let setting = ON.superseding(&machine.view()).unwrap();
+    execute(&mut machine, Request::SetCommitWait(setting)).unwrap();
+    assert_eq!(ON.applies(&machine.view()), Ok(true));
+}
+
+#[test]
+fn a_time_is_closed_only_after_it_has_passed() {
+    let mut machine = waiting_leader(1_000);
+    let wait_ms = |ms| machine.wait_to_close(Duration::ZERO, ms).map(|wait| wait.as_millis());
+    assert_eq!([980, 1_000, 9_000].map(wait_ms), [Ok(0), Ok(10), Err(Error::TimeInFuture)]);
+    execute(&mut machine, any_put()).unwrap();
+    assert_eq!([1_010, 1_011].map(|ms| is_closed(&machine.view(), ms)), [Ok(true), Ok(false)]);
 }

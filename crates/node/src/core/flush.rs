@@ -91,7 +91,8 @@ impl<E: Engine> Shard<E> {
                 let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
                 // Writes without a decision do not count. They may wait until this node takes over their root.
                 let is_behind = unapplied > self.shared.config.settings.apply_at_once as u64
-                    && !group.applying.lacks_decision();
+                    && !group.applying.lacks_decision()
+                    && !group.applying.waits_for_time();
                 let is_applying = unapplied > 0 && !group.applying.lacks_decision();
                 self.isolation.observe(
                     now,

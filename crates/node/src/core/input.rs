@@ -98,8 +98,8 @@ pub enum NodeInput {
         /// The node that has known its old directory.
         witness: NodeId,
     },
-    /// The wall-clock time since 1970. Safety does not depend on it.
-    WallTime(std::time::Duration),
+    /// The wall-clock time since 1970, and a bound for its error, if the driver knows one. Only commit-wait depends on them.
+    WallTime(Duration, Option<Duration>),
     /// The size of all ranges in the state engine, in bytes.
     StateBytes(u64),
     /// The free space of the disks. This ends a [measurement](Output::measure).

@@ -100,8 +100,8 @@ pub use cluster::isolation::{Crashes, DEATHS_MAX};
 pub(crate) use cluster::recovery::SKIPPED_TERMS;
 pub use config::{CoreConfig, CoreSettings, Reads};
 pub use control::{
-    CheckpointConfig, DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, LoadError, MissingMember, Problem,
-    ProblemKind, QuorumReport,
+    CLOCK_ERROR_MAX, CheckpointConfig, ClockBound, DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk,
+    LoadError, MissingMember, Problem, ProblemKind, QuorumReport,
 };
 pub use disk::log_queue::{Appended, LogQueue};
 pub use input::{Input, NodeInput};
@@ -329,6 +329,7 @@ impl<E: Engine> Shard<E> {
         self.stepped.insert(range);
         if range != SYSTEM_RANGE {
             group.machine.set_clock(self.shared.node.clock_origin);
+            group.machine.set_commit_wait(group.commit_wait, self.shared.node.clock.usable());
         }
         Some(Turn { group, shared: &mut self.shared, _blame: Blame::on(range) })
     }
@@ -539,7 +540,10 @@ impl<E: Engine> Shard<E> {
         origin: Origin,
         command: Command,
     ) -> Result<(), Fatal> {
-        match self.admit(now, range, origin)? {
+        let admitted = self.admit(now, range, origin)?;
+        match admitted
+            .and_then(|turn| turn.check_clock_of_root(now, &command.request).map(|()| turn))
+        {
             Ok(mut turn) => match turn.route_to_data_range(now, origin, command) {
                 Some(_) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
                 Some(command) => turn.request(now, origin, command),
@@ -694,6 +698,8 @@ impl<E: Engine> ShardState<E> {
             raft_messages: 0,
             confirmed_by_lease: 0,
             confirmed_by_quorum: 0,
+            commit_waits: 0,
+            commit_waited: Duration::ZERO,
         }
     }
 }

@@ -76,7 +76,7 @@ impl Gauges {
         // If the thread is preempted between the two clocks, the wall clock seems ahead. That rarely happens twice.
         let (now, unix_time) =
             std::cmp::min_by_key(read(), read(), |&(now, unix_time)| unix_time.saturating_sub(now));
-        shard.step(now, NodeInput::WallTime(unix_time).into())?;
+        shard.step(now, NodeInput::WallTime(unix_time, None).into())?;
         Ok(now)
     }
 

@@ -16,6 +16,8 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => ($number, message.encode_to_vec().into()),)*
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
+                Request::CloseTime(time) => (CLOSE_TIME, time.encode_to_vec().into()),
+                Request::SetCommitWait(setting) => (SET_COMMIT_WAIT, setting.encode_to_vec().into()),
                 Request::BeginCheck(time) => (BEGIN_CHECK, time.encode_to_vec().into()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
                 Request::Protect(request) => (PROTECT, request.encode_to_vec().into()),
@@ -30,6 +32,8 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => message.encoded_len(),)*
                 Request::SetTokenKey(key) => key.len(),
+                Request::CloseTime(time) => time.encoded_len(),
+                Request::SetCommitWait(setting) => setting.encoded_len(),
                 Request::BeginCheck(time) => time.encoded_len(),
                 Request::ReportHash(report) => report.encoded_len(),
                 Request::Protect(request) => request.encoded_len(),
@@ -44,6 +48,8 @@ macro_rules! kinds {
             Ok(match kind {
                 $($number => Request::$name(decode(bytes)?),)*
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
+                CLOSE_TIME => Request::CloseTime(decode(bytes)?),
+                SET_COMMIT_WAIT => Request::SetCommitWait(decode(bytes)?),
                 BEGIN_CHECK => Request::BeginCheck(decode(bytes)?),
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 PROTECT => Request::Protect(decode(bytes)?),
@@ -96,6 +102,8 @@ const CATALOG: u32 = 39;
 const PROTECT: u32 = 41;
 const TRIM_JOURNAL: u32 = 42;
 const REPLAY: u32 = 43;
+const CLOSE_TIME: u32 = 50;
+const SET_COMMIT_WAIT: u32 = 51;
 
 kinds! {
     1 = Range,

@@ -550,6 +550,8 @@ impl Cluster {
         let header = reply.as_mut().ok().and_then(Response::header_mut);
         let revision = header.map_or(0, |header| header.revision);
         if let Some(keyspace) = keyspace.filter(|_| reply.is_ok()) {
+            let put_at = matches!(asked, Request::Put(_)).then_some(now - took);
+            self.commit_wait.sees(now, keyspace.range, revision, put_at);
             let seen = self.clients.seen.entry(keyspace).or_default();
             seen.newest = seen.newest.max(revision);
             if let Request::Put(put) = &asked

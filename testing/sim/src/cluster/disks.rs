@@ -128,9 +128,8 @@ impl Cluster {
     /// Reports the wall-clock time and the free disk space to the core.
     pub(super) fn measure(&mut self, id: NodeId) -> Result<(), Finding> {
         let Some(host) = self.hosts.get(&id) else { return Ok(()) };
-        let unix = host.clock.unix_time(self.now);
         let space = host.disk_space();
-        self.step(id, NodeInput::WallTime(unix))?;
+        self.report_time(id)?;
         self.step(id, NodeInput::DiskSpace(space))?;
         if self.process(id).is_some_and(|process| process.core.first().status().full_disk.is_some())
         {

@@ -72,6 +72,9 @@ impl Cluster {
                 self.disconnect_watches(id, None);
             }
             Fault::Rot { at, byte, mask, for_us } => self.rot(at, byte, mask, for_us),
+            Fault::ClockJump { at, .. } if self.has_true_bounds() => {
+                self.draw_clock_error(self.member_at(at))
+            }
             Fault::ClockJump { at, wall_s, monotonic_us } => {
                 let now = self.now;
                 let leased = self.plan.profile.support == Support::Leased;

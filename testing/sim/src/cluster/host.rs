@@ -30,6 +30,11 @@ use crate::profile::{Profile, Support, Version};
 /// The directory of the log.
 const LOG_DIR: &str = "log";
 
+/// What a perfect wall clock shows at a simulated time.
+pub(crate) fn true_time(now: Duration) -> Duration {
+    Clock::new(0, 0).unix_time(now)
+}
+
 /// The clocks of a machine, relative to the simulated time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -39,11 +44,15 @@ pub(crate) struct Clock {
     base: (Duration, Duration),
     /// The error of the wall clock in seconds.
     pub(crate) wall_s: i64,
+    /// A further error, in runs with commit-wait.
+    pub(crate) offset_us: i64,
+    /// What the machine claims about the sum of both.
+    pub(crate) bound: Option<Duration>,
 }
 
 impl Clock {
     pub(crate) fn new(ppm: i64, wall_s: i64) -> Self {
-        Self { ppm, base: (Duration::ZERO, Duration::ZERO), wall_s }
+        Self { ppm, base: (Duration::ZERO, Duration::ZERO), wall_s, offset_us: 0, bound: None }
     }
 
     fn scale(elapsed: Duration, numerator: i128, denominator: i128) -> Duration {
@@ -82,7 +91,9 @@ impl Clock {
 
     /// The wall-clock time since 1970.
     pub(crate) fn unix_time(&self, now: Duration) -> Duration {
-        Duration::new(self.unix_s(now), now.subsec_nanos())
+        let time = Duration::new(self.unix_s(now), now.subsec_nanos());
+        let offset = Duration::from_micros(self.offset_us.unsigned_abs());
+        if self.offset_us < 0 { time - offset } else { time + offset }
     }
 
     /// The wall-clock time in seconds since 1970.

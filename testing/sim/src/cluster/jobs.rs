@@ -82,6 +82,7 @@ impl Cluster {
         let mut data = None;
         change.split_at = self.draw_boundaries();
         self.draw_splitting(&mut change);
+        change.settings.commit_wait = self.draw_commit_wait();
         match kind {
             // A loaded keyspace has a single replica at first.
             _ if self.loses_disks() && self.repair.is_some() => {}

@@ -3,6 +3,7 @@
 mod backups;
 mod catalog;
 mod clients;
+mod commit_wait;
 mod disaster;
 mod disks;
 mod faults;
@@ -113,6 +114,8 @@ pub(crate) enum Action {
     UseKeyspace,
     /// The operator of backups takes a step.
     OperateBackups,
+    /// The operator of commit-wait takes a step.
+    OperateCommitWait,
     /// A request reaches an object store.
     VisitStore(Box<backups::StoreVisit>),
 }
@@ -193,6 +196,7 @@ pub(crate) struct Cluster {
     moves: moves::Observed,
     jobs: jobs::Observed,
     backups: backups::Backups,
+    commit_wait: commit_wait::Observed,
     processors: growth::Processors,
     roots: BTreeMap<RangeId, split::Root>,
     /// The last event of the catalog that the tally has counted.
@@ -232,6 +236,7 @@ impl Cluster {
             moves: moves::Observed::default(),
             jobs: jobs::Observed::default(),
             backups: backups::Backups::new(&plan),
+            commit_wait: commit_wait::Observed::default(),
             processors: growth::Processors::default(),
             roots: BTreeMap::new(),
             last_event: 0,
@@ -282,6 +287,7 @@ impl Cluster {
         used.into_iter().try_for_each(|keyspace| {
             self.judge(keyspace).map_err(|(rule, what)| (rule, format!("{keyspace:?}: {what}")))
         })?;
+        self.judge_commit_times()?;
         self.end_with_disaster()
     }
 
@@ -368,6 +374,9 @@ impl Cluster {
             self.add_host(NodeId(founder.id), Some(&founders))?;
         }
         self.post(self.now, Action::UseKeyspace);
+        if self.plan.profile.commit_wait.is_some() {
+            self.post(self.now, Action::OperateCommitWait);
+        }
         if self.has_backups() {
             self.post(self.now, Action::OperateBackups);
         }
@@ -388,6 +397,7 @@ impl Cluster {
         let mut host = Host::new(id, seed, Clock::new(ppm, wall_s), version);
         host.format_disks(profile, founders).map_err(|what| ("founding", what))?;
         self.hosts.insert(id, host);
+        self.draw_clock_error(id);
         self.restart(id)
     }
 
@@ -433,6 +443,7 @@ impl Cluster {
             },
             Action::UseKeyspace => self.use_keyspace(),
             Action::OperateBackups => self.operate_backups(),
+            Action::OperateCommitWait => self.operate_commit_wait(),
             Action::VisitStore(visit) => self.visit_store(*visit),
             Action::ConnectWatch(number) => self.connect_watch(number),
             Action::ReceiveWatchMessage(number, connection) => {
@@ -486,7 +497,7 @@ impl Cluster {
                 }
                 self.tally
                     .add("start with several shards", (self.shards_of(id).count() > 1).into());
-                self.step(id, NodeInput::WallTime(self.hosts[&id].clock.unix_time(self.now)))?;
+                self.report_time(id)?;
                 self.step(id, NodeInput::Publish(Box::new(self.hosts[&id].description())))
             }
             Err(BootFailure::Disk(reason)) => {
@@ -549,6 +560,7 @@ impl Cluster {
         }
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
+            self.draw_clock_error(id);
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.end_pause(self.now);
             host.slow_disk = (Duration::ZERO, 0);

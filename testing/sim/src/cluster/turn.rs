@@ -360,6 +360,7 @@ impl Cluster {
     ) -> Result<(), Finding> {
         self.check_jobs(id, shard)?;
         self.observe_backups(id, shard)?;
+        self.observe_commit_times(id, &output)?;
         self.publish(id, &mut output)?;
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
@@ -372,6 +373,7 @@ impl Cluster {
         self.send(id, output.send)?;
         for (token, reply) in output.replies {
             self.restore_begun(id, token, &reply)?;
+            self.commit_wait_answered(id, token, reply.as_ref().err())?;
             self.replied(id, token, reply);
         }
         for (token, loader) in output.loaders {
@@ -380,6 +382,7 @@ impl Cluster {
         for (token, point) in output.ready {
             self.check_opened(id, token, &point)?;
             self.opened(id, token, &point)?;
+            self.commit_wait_answered(id, token, point.as_ref().err())?;
             self.read_index(id, token, point)?;
         }
         for (token, answer) in output.answers {

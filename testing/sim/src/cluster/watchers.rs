@@ -405,6 +405,7 @@ impl Cluster {
         let Some((header, said)) = received else {
             return Err(("watch messages are valid", format!("w{number}: {message:?}")));
         };
+        self.commit_wait.sees(self.now, range, header.0, None);
         self.record_watch_message(number, header, said);
         if behind {
             self.wake_frontend(line.node, range, self.now);

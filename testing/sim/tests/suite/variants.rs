@@ -100,6 +100,31 @@ mod every_variant_is_caught {
         backs_up_constrained_keyspace: "BacksUpConstrainedKeyspace", 1..=60;
     }
 
+    /// Each variant must break the rule that is meant for it.
+    #[test]
+    #[ignore = "ci: searches for seeds"]
+    fn each_rule_about_commit_wait_works() {
+        let mut search = Search::new("commit-wait");
+        for (name, rule) in [
+            ("SkipsCommitWait", "a write is hidden until its time has passed"),
+            ("ShowsWriteEarlyToWatch", "a write is hidden until its time has passed"),
+            ("StampsEarliestTime", "commit times follow real time across keyspaces"),
+            ("ReadsAtTimeWithReadIndex", "reads at one time are a consistent cut"),
+        ] {
+            // The list has no variants of the crate `etcd`.
+            let variant = variants::find(name).or(variants::find("SkipsCommitWait")).unwrap();
+            search.variant(name, None, 1..=40, |seed| {
+                let mut plan = Plan::draw(seed);
+                variant.prepare(&mut plan);
+                match sim::run(&plan, Detail::Nothing).violation {
+                    Some(found) if found.rule == rule => Err(found.to_string()),
+                    _ => Ok(()),
+                }
+            });
+        }
+        search.end();
+    }
+
     /// A new leader uses its clock, although that is behind the one of its predecessor.
     #[test]
     #[ignore = "night: searches for seeds"]

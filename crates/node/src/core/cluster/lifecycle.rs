@@ -172,8 +172,13 @@ impl CatalogChanges {
 }
 
 impl<E: Engine> Group<E> {
-    /// Takes over the settings in the catalog.
-    pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
+    /// Takes over the settings in the catalog, which has this revision.
+    pub(in crate::core) fn follow_records(
+        &mut self,
+        placed: &Placed,
+        revision: mvcc::Revision,
+        config: &CoreConfig,
+    ) {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
         self.planned_span = crate::core::split::resize::PlannedSpan::of(placed);
@@ -184,6 +189,7 @@ impl<E: Engine> Group<E> {
         self.ends_space_alarm = placed.range.ends_space_alarm;
         self.reported_revision = placed.keyspace.reported_revision;
         self.rate_limit = placed.keyspace.settings.rate_limit();
+        self.commit_wait = placed.commit_wait(revision);
         self.generation = placed.range.generation;
         self.is_damaged |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);
@@ -276,8 +282,9 @@ impl<E: Engine> Shard<E> {
         let (range, placement) = (placed.range.id(), &placed.range.placement);
         self.moves.placement_changed(range);
         let serves = self.serves(placement);
+        let revision = self.catalog().revision();
         if let Some(turn) = self.turn(range) {
-            turn.group.follow_records(placed, &turn.shared.config);
+            turn.group.follow_records(placed, revision, &turn.shared.config);
             if (!serves || turn.group.is_damaged) && std::mem::take(&mut turn.group.is_open) {
                 turn.shared.output.moved.push(range);
             }

@@ -150,6 +150,7 @@ impl Moves {
             wanted: with_role(false),
             learners: with_role(true),
             follows_members,
+            needs_clock: placed.has_commit_wait(),
             nodes,
         };
         let is_unknown =
@@ -204,6 +205,8 @@ struct Leader<'a> {
     learners: BTreeSet<ReplicaId>,
     /// Whether a new voter counts for the quorum before it has the data, as a new member of etcd does.
     follows_members: bool,
+    /// Whether the leader needs a clock for commit-wait.
+    needs_clock: bool,
     nodes: &'a Nodes,
 }
 
@@ -214,6 +217,10 @@ impl Leader<'_> {
 
     fn is_up(&self, id: ReplicaId) -> bool {
         self.nodes.is_up(node_of(self.replica, id)) && !self.is_isolated(id)
+    }
+
+    fn lacks_clock(&self, id: ReplicaId) -> bool {
+        self.needs_clock && !self.nodes.has_clock(node_of(self.replica, id))
     }
 
     fn is_isolated(&self, id: ReplicaId) -> bool {
@@ -335,13 +342,18 @@ impl Leader<'_> {
         let is_wished = |id: &ReplicaId| is_named(id) && !self.follows_members;
         let is_worse =
             |id| self.nodes.is_worse(node_of(self.replica, id), node_of(self.replica, raft.id()));
-        let suitable = others.filter(|id| {
-            ((is_wished(id) || is_drained(id)) && !is_worse(*id))
-                || !self.wanted.contains(&raft.id())
-        });
+        // A leader without a clock refuses all writes, which outweighs each wish.
+        let is_better = |id: &ReplicaId| match (self.lacks_clock(raft.id()), self.lacks_clock(*id))
+        {
+            (true, false) => true,
+            (false, true) => false,
+            _ => (is_wished(id) || is_drained(id)) && !is_worse(*id),
+        };
+        let suitable = others.filter(|id| is_better(id) || !self.wanted.contains(&raft.id()));
         let willing =
             suitable.filter(|&id| self.nodes.accepts_leadership(node_of(self.replica, id)));
-        let best = willing.max_by_key(|id| (has_caught_up(raft, *id), is_named(id)));
+        let best = willing
+            .max_by_key(|id| (has_caught_up(raft, *id), !self.lacks_clock(*id), is_named(id)));
         let Some(best) = best else { return Step::Rest };
         let is_ready = has_caught_up(raft, best);
         // broken TransfersToLaggingReplica: let is_ready = true;

@@ -94,6 +94,7 @@ impl<E: Engine> Shard<E> {
         found.extend(self.moves.stalled.iter().cloned());
         found.extend(self.stuck_resizes(now)?);
         found.extend(self.backup_problems(now));
+        found.extend(self.commit_wait_problems(now));
         // The descriptors show this for all other ranges.
         if self.shared.checks.unclear().any(|range| range == SYSTEM_RANGE) {
             found.push(Problem::corruption(catalog::SYSTEM_KEYSPACE));

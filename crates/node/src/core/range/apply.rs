@@ -167,6 +167,7 @@ impl<E: Engine> Turn<'_, E> {
                     .commit(id, write_batch)
                     .map_err(|error| Fatal::State(format!("entry {}: {error}", id.index)))?;
             }
+            self.hold_until_passed(now, &entry);
             self.group.applying.push(entry, membership.cloned());
         }
         self.continue_applying(now)
@@ -182,6 +183,7 @@ impl<E: Engine> Turn<'_, E> {
             self.group.applying.undecided =
                 writes.first_undecided().map_err(state_error)?.map(|id| LogIndex(id.index));
         }
+        self.group.applying.held.release(now);
         let mut last = None;
         while self.group.applying.left > 0
             && let Some((entry, membership)) = self.group.applying.next()

@@ -22,6 +22,7 @@ use mvcc::engine::Engine;
 use raft::{Entry, LogPosition, Membership};
 
 use crate::core::range::Turn;
+use crate::core::range::commit_wait::HeldEntries;
 use crate::core::{Fatal, Origin, TaskKind};
 
 /// The long evaluation in progress in a range.
@@ -70,6 +71,7 @@ pub(in crate::core) struct Applying {
     pub(in crate::core) resize: Option<(LogPosition, Box<etcd::split::Resize>)>,
     /// In a data range: the first write that waits for its decision.
     pub(in crate::core) undecided: Option<raft::LogIndex>,
+    pub(in crate::core) held: HeldEntries,
     /// The current turn of the core, and how much may still be applied in it.
     pub(in crate::core) turn: u64,
     pub(in crate::core) left: usize,
@@ -102,6 +104,11 @@ impl Applying {
         self.queue.front().is_some_and(|(next, _)| Some(next.index) == self.undecided)
     }
 
+    /// Whether commit-wait holds the next entry.
+    pub(in crate::core) fn waits_for_time(&self) -> bool {
+        self.queue.front().is_some_and(|(next, _)| Some(next.index) == self.held.first())
+    }
+
     /// The last entry that consensus has delivered, if it waits.
     pub(in crate::core) fn last(&self) -> Option<raft::LogIndex> {
         self.queue.back().map(|(entry, _)| entry.index)
@@ -122,6 +129,7 @@ impl Applying {
             && self.resize.is_none()
             && !self.queue.is_empty()
             && !self.lacks_decision()
+            && !self.waits_for_time()
     }
 }
 

@@ -7,6 +7,7 @@
 
 pub(super) mod apply;
 pub(super) mod catalog_leader;
+pub(super) mod commit_wait;
 pub(super) mod flight;
 
 pub(super) mod long;
@@ -25,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{KeyspaceId, Refusal};
+use etcd::times::CommitWaitSetting;
 use etcd::{Error, Machine};
 use multiraft::{NodeId, RangeId, RangePriority, Store};
 use mvcc::engine::Engine;
@@ -104,6 +106,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) is_damaged: bool,
     /// See [`catalog::KeyspaceSettings`]. The frontends apply it, because they serve the reads.
     pub(super) rate_limit: u32,
+    /// What the catalog says. It is never on in a data range.
+    pub(super) commit_wait: CommitWaitSetting,
     /// Whether frontends read the state, so that the range must stay awake.
     pub(super) is_open: bool,
     /// Whether watches or locks on this node wait for its commits.
@@ -162,6 +166,7 @@ impl<E: Engine> Group<E> {
             check: etcd::Check::default(),
             is_damaged: false,
             rate_limit: 0,
+            commit_wait: CommitWaitSetting::default(),
             is_open: false,
             is_watched: false,
             subscribed: None,
@@ -256,6 +261,7 @@ impl<E: Engine> Group<E> {
             busy,
             report,
             coordinator,
+            self.applying.held.next_deadline(),
             self.routes.next_deadline(),
             self.reads.next_deadline(),
         ]
@@ -314,6 +320,9 @@ pub(super) struct ShardState<E: Engine> {
     /// How often a range lease, and how often a quorum, confirmed leadership for reads.
     pub(super) confirmed_by_lease: u64,
     pub(super) confirmed_by_quorum: u64,
+    /// See [`Counts`](crate::core::Counts).
+    pub(super) commit_waits: u64,
+    pub(super) commit_waited: Duration,
 }
 
 impl<E: Engine> ShardState<E> {

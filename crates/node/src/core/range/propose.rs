@@ -46,6 +46,9 @@ impl<E: Engine> Turn<'_, E> {
         {
             return self.change_catalog(now, origin, command, deadline);
         }
+        if let Request::CloseTime(time_ms) = command.request {
+            return self.close_time(now, origin, command, time_ms);
+        }
         if let Request::ReportHash(report) = &mut command.request {
             let membership = self.raft().membership();
             report.replicas = membership

@@ -39,6 +39,8 @@ pub(in crate::core) struct Routes {
     pub(in crate::core) unrouted: Waiting<Unrouted>,
     /// Requests that wait for the next turn (`share`).
     pub(in crate::core) queued: Waiting<(Origin, Command)>,
+    /// Requests that wait for a time (`commit_wait`), each with the moment at which it begins again.
+    early: Waiting<(Origin, Command)>,
     /// When to continue the changes of the catalog that wait in `unrouted` although this node leads.
     pub(in crate::core) change_at: Option<Duration>,
     /// Whether expired leases wait for a checkpoint (`throttle`).
@@ -75,7 +77,8 @@ impl Routes {
 
     /// The number of requests that wait for a leader, for another member or for their entry.
     pub(in crate::core) fn under_way(&self) -> usize {
-        let waiting = self.unsent.len() + self.unrouted.len() + self.queued.len();
+        let waiting =
+            self.unsent.len() + self.unrouted.len() + self.queued.len() + self.early.len();
         self.in_flight.len() + self.forwarded + waiting
     }
 
@@ -87,7 +90,8 @@ impl Routes {
         let unsent = self.unsent.front().map(|&(deadline, _)| deadline);
         let unrouted = self.unrouted.front().map(|&(deadline, _)| deadline);
         let queued = self.queued.front().map(|&(deadline, _)| deadline);
-        [in_flight, unsent, unrouted, queued, self.change_at].into_iter().flatten().min()
+        let early = self.early.front().map(|&(at, _)| at);
+        [in_flight, unsent, unrouted, queued, early, self.change_at].into_iter().flatten().min()
     }
 }
 
@@ -99,7 +103,7 @@ fn wait_in<T>(queue: &mut Waiting<T>, deadline: Duration, what: T) {
 
 impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn fail_requests(&mut self, error: &Error) {
-        let Routes { in_flight, forwarded, unsent, unrouted, queued, .. } =
+        let Routes { in_flight, forwarded, unsent, unrouted, queued, early, .. } =
             std::mem::take(&mut self.group.routes);
         let proposed = in_flight.into_iter().filter_map(|proposal| Some(proposal.waiting?.0));
         let abandoned = if forwarded > 0 {
@@ -109,7 +113,7 @@ impl<E: Engine> Turn<'_, E> {
         };
         assert_eq!(abandoned.len(), forwarded, "the range counts its forwarded requests");
         let forwarded = abandoned.into_iter().map(|(forward, _)| forward.origin);
-        let waiting = [unsent, queued].into_iter().flatten().map(|(_, (origin, _))| origin);
+        let waiting = [unsent, queued, early].into_iter().flatten().map(|(_, (origin, _))| origin);
         // Other replicas may have applied these requests, so their outcome is unknown.
         for origin in proposed.chain(forwarded) {
             self.answer(origin, Err(Error::Timeout));
@@ -124,8 +128,8 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Fails the requests that were neither proposed nor forwarded.
     pub(in crate::core) fn refuse_waiting_requests(&mut self) {
-        let Routes { unsent, unrouted, queued, .. } = &mut self.group.routes;
-        let requests = unsent.drain(..).chain(queued.drain(..));
+        let Routes { unsent, unrouted, queued, early, .. } = &mut self.group.routes;
+        let requests = unsent.drain(..).chain(queued.drain(..)).chain(early.drain(..));
         let requests = requests.map(|(_, (origin, command))| Unrouted::Request(origin, command));
         for what in requests.chain(unrouted.drain(..).map(|(_, what)| what)).collect::<Vec<_>>() {
             let is_forwarded = matches!(what, Unrouted::Request(Origin::Peer(..), _));
@@ -268,6 +272,10 @@ impl<E: Engine> Turn<'_, E> {
         self.wait_until(deadline, Unrouted::Request(origin, command));
     }
 
+    pub(super) fn request_is_early(&mut self, origin: Origin, command: Command, until: Duration) {
+        wait_in(&mut self.group.routes.early, until, (origin, command));
+    }
+
     pub(in crate::core) fn read_index_waits(&mut self, origin: Origin, deadline: Duration) {
         self.wait_until(deadline, Unrouted::ReadIndex(origin));
     }
@@ -359,6 +367,16 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn routes_timeout(&mut self, now: Duration) {
         if self.group.routes.change_at.take_if(|at| *at <= now).is_some() {
             self.route_waiting(now);
+        }
+        while self.group.routes.early.front().is_some_and(|&(at, _)| at <= now)
+            && let Some((_, (origin, command))) = self.group.routes.early.pop_front()
+        {
+            self.request_until(
+                now,
+                origin,
+                command,
+                now + self.shared.config.settings.request_timeout,
+            );
         }
         let unsent = &mut self.group.routes.unsent;
         let late = unsent.partition_point(|&(deadline, _)| deadline <= now);

@@ -358,7 +358,9 @@ impl<E: Engine> Shard<E> {
         assert_eq!(machine.applied().index, applied.0, "consensus continues after the state");
         let mut group = Group::new(now, range, machine, replica);
         let root = placed.as_ref().and_then(|placed| placed.range.root());
-        placed.inspect(|placed| group.follow_records(placed, &self.shared.config));
+        if let Some(placed) = &placed {
+            group.follow_records(placed, self.catalog().revision(), &self.shared.config);
+        }
         self.ranges.partitions.insert(partitions_of(range)[0]);
         self.ranges.contents.remove(&range);
         self.backlog.range_wakes();

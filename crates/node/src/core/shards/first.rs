@@ -117,7 +117,7 @@ impl<E: Engine> Shard<E> {
                 control.publish(now, *description).map_err(state_error)?
             }
             NodeInput::LostData { member, witness } => control.data_is_lost(now, member, witness),
-            NodeInput::WallTime(unix_time) => control.set_wall_time(now, unix_time),
+            NodeInput::WallTime(unix_time, error) => control.set_wall_time(now, unix_time, error),
             NodeInput::StateBytes(bytes) => control.set_state_bytes(bytes),
             NodeInput::LogFull(refuses) => control.set_log_refuses(refuses),
             NodeInput::Problems(kind, found) => control.set_problems(kind, found),

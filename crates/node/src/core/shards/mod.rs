@@ -180,6 +180,10 @@ pub struct Counts {
     pub confirmed_by_lease: u64,
     /// How often a quorum confirmed leadership for reads.
     pub confirmed_by_quorum: u64,
+    /// The number of committed entries that leaders have held for commit-wait.
+    pub commit_waits: u64,
+    /// The sum of these waits.
+    pub commit_waited: Duration,
 }
 
 impl Counts {
@@ -194,6 +198,8 @@ impl Counts {
         self.resizes += other.resizes;
         self.confirmed_by_lease += other.confirmed_by_lease;
         self.confirmed_by_quorum += other.confirmed_by_quorum;
+        self.commit_waits += other.commit_waits;
+        self.commit_waited += other.commit_waited;
     }
 }
 
@@ -295,6 +301,8 @@ impl<E: Engine> Shard<E> {
             raft_messages: self.shared.raft_messages + self.shared.outbox.messages_sent,
             resizes: self.shared.resizing.applied,
             confirmed_by_lease: self.shared.confirmed_by_lease,
+            commit_waits: self.shared.commit_waits,
+            commit_waited: self.shared.commit_waited,
             confirmed_by_quorum: self.shared.confirmed_by_quorum,
         }
     }

@@ -151,14 +151,24 @@ impl<E: Engine> Turn<'_, E> {
     /// Returns whether there was anything to look at.
     fn decide(&mut self, now: Duration) -> Result<bool, Fatal> {
         let may_propose = self.group.may_propose() && !self.group.is_damaged;
+        // A round that only waits for its time costs nothing more. If it counted, later writes would wait twice.
+        let ended = if self.group.applying.waits_for_time() {
+            self.raft().committed().0
+        } else {
+            self.group.machine.applied().index
+        };
         let Group { range_role, machine, .. } = &mut *self.group;
         let Some(RootReplica { coordinator, reports: Some(reports), rounds, .. }) =
             range_role.root_mut()
         else {
             return Ok(false);
         };
-        let are_all_in_flight = rounds[0].0 > machine.applied().index;
-        if !may_propose || are_all_in_flight || !reports.has_news(coordinator) {
+        let are_all_in_flight = rounds[0].0 > ended;
+        if !may_propose
+            || are_all_in_flight
+            || !reports.has_news(coordinator)
+            || machine.clock_refusal(now).is_some()
+        {
             return Ok(false);
         }
         let mut payloads = Vec::new();
