@@ -333,7 +333,6 @@ impl Metrics {
         let help = "The problems that this node knows: see `quorate status`";
         registry.register("quorate_problems", help, self.problems.clone());
         self.register_counters(registry);
-        self.register_commit_wait(registry);
         self.register_peers(registry);
         for (name, help, gauge) in [
             (
@@ -409,6 +408,7 @@ impl Metrics {
     }
 
     fn register_counters(&self, registry: &mut Registry) {
+        self.register_commit_wait(registry);
         for (name, help, counter) in [
             (
                 "quorate_range_resizes",

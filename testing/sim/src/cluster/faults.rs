@@ -72,21 +72,8 @@ impl Cluster {
                 self.disconnect_watches(id, None);
             }
             Fault::Rot { at, byte, mask, for_us } => self.rot(at, byte, mask, for_us),
-            Fault::ClockJump { at, .. } if self.has_true_bounds() => {
-                self.draw_clock_error(self.member_at(at))
-            }
             Fault::ClockJump { at, wall_s, monotonic_us } => {
-                let now = self.now;
-                let leased = self.plan.profile.support == Support::Leased;
-                let monotonic_us = if leased { 0 } else { monotonic_us };
-                self.host_at(at, "clock jump", |host| {
-                    host.clock.wall_s = wall_s;
-                    host.clock.jump(now, us(monotonic_us));
-                });
-                let id = self.member_at(at);
-                for shard in self.shards_of(id) {
-                    self.post_within(id, now, ProcessAction::Flush(shard));
-                }
+                self.jump_clock(at, wall_s, monotonic_us)
             }
             Fault::Checkpoint { at } => {
                 let id = self.member_at(at);
@@ -102,6 +89,23 @@ impl Cluster {
             Fault::Remove { at } => return self.remove_member(at),
         }
         Ok(())
+    }
+
+    fn jump_clock(&mut self, at: MemberIndex, wall_s: i64, monotonic_us: u64) {
+        if self.has_true_bounds() {
+            return self.draw_clock_error(self.member_at(at));
+        }
+        let now = self.now;
+        let leased = self.plan.profile.support == Support::Leased;
+        let monotonic_us = if leased { 0 } else { monotonic_us };
+        self.host_at(at, "clock jump", |host| {
+            host.clock.wall_s = wall_s;
+            host.clock.jump(now, Duration::from_micros(monotonic_us));
+        });
+        let id = self.member_at(at);
+        for shard in self.shards_of(id) {
+            self.post_within(id, now, ProcessAction::Flush(shard));
+        }
     }
 
     /// Restarts a member with the record that one of its ranges has crashed it too often.
