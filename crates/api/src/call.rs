@@ -205,6 +205,7 @@ calls! {
     PeerRecover = peer::RECOVER, Unary;
     PeerPort = peer::PORT, Unary;
     PeerClock = peer::CLOCK, Unary;
+    PeerCommitWait = peer::COMMIT_WAIT, Unary;
     PeerFinalize = peer::FINALIZE, Unary;
     Activity = monitor::ACTIVITY, Unary;
     PrefixList = monitor::PREFIX_LIST, Unary;

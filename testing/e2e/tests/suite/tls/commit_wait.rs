@@ -236,7 +236,7 @@ fn copies_and_directories_keep_the_option_and_a_snapshot_says_what_it_lacks() ->
     let site = Site::start(BOUND)?;
     site.run(
         "keyspace create orders --root-password=pw --commit-wait; keyspace copy orders payments; \
-         keyspace copy orders plain --commit-wait=false",
+         keyspace copy orders plain --commit-wait=false --replicas=1 --constraint=host=m3",
     )?;
     ensure!(!site.has_option("plain")?);
     site.buy(0)?;
@@ -247,6 +247,16 @@ fn copies_and_directories_keep_the_option_and_a_snapshot_says_what_it_lacks() ->
         ensure!(save(keyspace)?.contains("cannot contain the option --commit-wait"), "{keyspace}");
     }
     ensure!(!save("plain")?.contains("Warning"));
+    // The commands use the first node, which has no replica of this keyspace.
+    site.run("keyspace update plain --commit-wait")?;
+    let get_at = |time_ms| site.run(&format!("--keyspace=plain get k --at={}", date(time_ms)?));
+    let soon_ms = now_ms()? + 1000;
+    get_at(soon_ms)?;
+    ensure!(now_ms()? >= soon_ms, "a read has returned before its time");
+    refused(get_at(now_ms()? + 50_000), "quorate: commit-wait")?;
+    site.run("keyspace update plain --commit-wait=false")?;
+    get_at(now_ms()? + 50_000)?;
+
     site.run("--keyspace=plain guard add /jobs/ --lock /lock")?;
     ensure!(save("plain")?.contains("cannot contain the guards"));
     Ok(())
