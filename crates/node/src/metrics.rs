@@ -339,6 +339,10 @@ impl Metrics {
         registry.register("quorate_clock_error_seconds", help, self.clock_error_seconds.clone());
         self.register_counters(registry);
         self.register_peers(registry);
+        self.register_states(registry);
+    }
+
+    fn register_states(&self, registry: &mut Registry) {
         for (name, help, gauge) in [
             (
                 "etcd_server_proposals_pending",
