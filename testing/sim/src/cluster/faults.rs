@@ -91,7 +91,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn jump_clock(&mut self, at: MemberIndex, wall_s: i64, monotonic_us: u64) {
+    fn jump_clock(&mut self, at: u64, wall_s: i64, monotonic_us: u64) {
         if self.has_true_bounds() {
             return self.draw_clock_error(self.member_at(at));
         }
