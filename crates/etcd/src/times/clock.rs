@@ -40,8 +40,12 @@ pub(crate) fn stamp(
     write_batch: &mut WriteBatch,
     stamp: &Result<Stamp, Error>,
 ) -> Result<(), Error> {
-    let is_timed =
-        |key: &[u8]| key == meta::AUTH || key == meta::COMMIT_WAIT || key.starts_with(meta::LEASES);
+    let is_timed = |key: &[u8]| {
+        key == meta::AUTH
+            || key == meta::GUARDS
+            || key == meta::COMMIT_WAIT
+            || key.starts_with(meta::LEASES)
+    };
     if write_batch.commit.is_some() || write_batch.rows.iter().any(|(key, _)| is_timed(key)) {
         let stamp = stamp.clone()?;
         write_batch.time_ms = stamp.time_ms;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd::{Caller, Error, Identity, Proof, Request, Response};
+use etcd::guards::FencingTokens;
+use etcd::{Caller, Command, Error, Identity, Proof, Request, Response};
 use prost::Message as _;
 use proto::wire::TxnResponse;
 
@@ -18,6 +19,7 @@ macro_rules! kinds {
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
                 Request::CloseTime(time) => (CLOSE_TIME, time.encode_to_vec().into()),
                 Request::SetCommitWait(setting) => (SET_COMMIT_WAIT, setting.encode_to_vec().into()),
+                Request::ClearLock(lock) => (CLEAR_LOCK, lock.clone()),
                 Request::BeginCheck(time) => (BEGIN_CHECK, time.encode_to_vec().into()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
                 Request::Protect(request) => (PROTECT, request.encode_to_vec().into()),
@@ -34,6 +36,7 @@ macro_rules! kinds {
                 Request::SetTokenKey(key) => key.len(),
                 Request::CloseTime(time) => time.encoded_len(),
                 Request::SetCommitWait(setting) => setting.encoded_len(),
+                Request::ClearLock(lock) => lock.len(),
                 Request::BeginCheck(time) => time.encoded_len(),
                 Request::ReportHash(report) => report.encoded_len(),
                 Request::Protect(request) => request.encoded_len(),
@@ -50,6 +53,7 @@ macro_rules! kinds {
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
                 CLOSE_TIME => Request::CloseTime(decode(bytes)?),
                 SET_COMMIT_WAIT => Request::SetCommitWait(decode(bytes)?),
+                CLEAR_LOCK => Request::ClearLock(bytes),
                 BEGIN_CHECK => Request::BeginCheck(decode(bytes)?),
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 PROTECT => Request::Protect(decode(bytes)?),
@@ -104,6 +108,7 @@ const TRIM_JOURNAL: u32 = 42;
 const REPLAY: u32 = 43;
 const CLOSE_TIME: u32 = 50;
 const SET_COMMIT_WAIT: u32 = 51;
+const CLEAR_LOCK: u32 = 47;
 
 kinds! {
     1 = Range,
@@ -141,6 +146,9 @@ kinds! {
     34 = RoleGrantPermission,
     35 = RoleRevokePermission,
     40 = Subrequest,
+    44 = GuardAdd,
+    45 = GuardRemove,
+    46 = GuardList,
 }
 
 fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Malformed> {
@@ -166,6 +174,17 @@ struct TxnLevel {
     succeeded: bool,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     responses: Vec<Bytes>,
+}
+
+/// Decodes the command of a forwarded request.
+pub(crate) fn decode_command(forward: pb::Forward) -> Result<Command, Malformed> {
+    Ok(Command {
+        // A request that waits must not keep its whole frame in memory.
+        request: decode_request(forward.kind, Bytes::copy_from_slice(&forward.request))?,
+        caller: decode_caller(forward.caller),
+        fencing_tokens: FencingTokens::new(forward.fencing_tokens)
+            .map_err(|_| Malformed("invalid fencing tokens"))?,
+    })
 }
 
 /// Encodes who has sent a request; `None` for a client without credentials.
@@ -212,7 +231,10 @@ pub(crate) fn decode_error(error: pb::RemoteError) -> Error {
         Some(kind(error.message.strip_prefix(&kind(String::new()).to_string())?.to_owned()))
     };
     // Other errors are those of a newer version, and may mean that the request was executed.
-    with_text(Error::Storage).or_else(|| with_text(Error::Unsafe)).unwrap_or(Error::Timeout)
+    [Error::Storage, Error::Unsafe, Error::Fenced]
+        .into_iter()
+        .find_map(with_text)
+        .unwrap_or(Error::Timeout)
 }
 
 #[cfg(test)]

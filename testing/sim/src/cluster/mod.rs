@@ -7,6 +7,7 @@ mod commit_wait;
 mod disaster;
 mod disks;
 mod faults;
+mod fencing;
 mod frontends;
 pub mod growth;
 pub(crate) mod host;
@@ -82,6 +83,8 @@ const PROBES: [ClientRequest; 2] = [
 
 /// A scheduled action.
 pub(crate) enum Action {
+    /// The former holders of locks try their tokens again.
+    UseOldTokens,
     /// Executes an event of the plan.
     Planned(usize),
     /// Delivers a frame.
@@ -199,6 +202,7 @@ pub(crate) struct Cluster {
     commit_wait: commit_wait::Observed,
     processors: growth::Processors,
     roots: BTreeMap<RangeId, split::Root>,
+    former_holders: fencing::FormerHolders,
     /// The last event of the catalog that the tally has counted.
     last_event: u64,
     /// The terms and indexes at which the records of the catalog have been checked.
@@ -239,6 +243,7 @@ impl Cluster {
             commit_wait: commit_wait::Observed::default(),
             processors: growth::Processors::default(),
             roots: BTreeMap::new(),
+            former_holders: fencing::FormerHolders::default(),
             last_event: 0,
             checked_catalogs: BTreeSet::new(),
             deaf_until: BTreeMap::new(),
@@ -442,6 +447,7 @@ impl Cluster {
                 Event::Fault(fault) => self.inject(fault),
             },
             Action::UseKeyspace => self.use_keyspace(),
+            Action::UseOldTokens => self.use_old_tokens(),
             Action::OperateBackups => self.operate_backups(),
             Action::OperateCommitWait => self.operate_commit_wait(),
             Action::VisitStore(visit) => self.visit_store(*visit),
