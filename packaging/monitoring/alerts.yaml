@@ -178,7 +178,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} differs from those of its peers. See `quorate status`."
+          summary: "The clock of {{ $labels.instance }} differs from those of its peers, or stops commit-wait. See `quorate status`."
           runbook: runbooks.md#a-clock-is-wrong
       - alert: QuorateCertificateExpires
         expr: quorate_problems{job="quorate",kind="certificate"} > 0

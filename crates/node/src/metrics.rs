@@ -26,6 +26,8 @@ pub(crate) struct Metrics {
     commit_seconds: Histogram,
     /// The duration of a turn of the core in which it has applied changes of keys, in any keyspace.
     pub(crate) apply_seconds: Histogram,
+    /// Infinite without a bound.
+    pub(crate) clock_error_seconds: Gauge<f64, AtomicU64>,
     /// The bytes written to the log.
     pub(crate) log_bytes: Counter,
     known_peers: Family<[(&'static str, Member); 2], Gauge>,
@@ -57,6 +59,8 @@ pub(crate) struct Metrics {
     problems: Family<[(&'static str, &'static str); 1], Gauge>,
     confirmed_by_lease: Counter,
     confirmed_by_quorum: Counter,
+    commit_waits: Counter,
+    commit_wait_seconds: Counter<f64>,
     pub(crate) size: Size,
     pub(crate) sent: Sent,
     received: Family<From, Counter>,
@@ -232,11 +236,14 @@ impl Metrics {
             ranges_led: Gauge::default(),
             ranges: Gauge::default(),
             ranges_awake: Gauge::default(),
+            clock_error_seconds: Gauge::default(),
             ranges_unsettled: Gauge::default(),
             shards: Shards::default(),
             disk_full: Gauge::default(),
             problems: Family::default(),
             confirmed_by_lease: Counter::default(),
+            commit_waits: Counter::default(),
+            commit_wait_seconds: Counter::default(),
             confirmed_by_quorum: Counter::default(),
             size: Size::default(),
             sent: Sent::new(),
@@ -277,9 +284,12 @@ impl Metrics {
             (&self.proposals_failed, status.counts.proposals_failed),
             (&self.confirmed_by_lease, status.counts.confirmed_by_lease),
             (&self.confirmed_by_quorum, status.counts.confirmed_by_quorum),
+            (&self.commit_waits, status.counts.commit_waits),
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
+        let waited_s = status.counts.commit_waited.as_secs_f64();
+        self.commit_wait_seconds.inner().store(waited_s.to_bits(), Ordering::Relaxed);
         self.proposals_pending.set(signed(status.proposals_in_flight as u64));
         self.ranges_led.set(signed(status.counts.ranges_led as u64));
         self.ranges.set(signed(status.counts.ranges as u64));
@@ -325,8 +335,14 @@ impl Metrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
         let help = "The problems that this node knows: see `quorate status`";
         registry.register("quorate_problems", help, self.problems.clone());
+        let help = "The bound for the error of the wall clock, or infinity";
+        registry.register("quorate_clock_error_seconds", help, self.clock_error_seconds.clone());
         self.register_counters(registry);
         self.register_peers(registry);
+        self.register_states(registry);
+    }
+
+    fn register_states(&self, registry: &mut Registry) {
         for (name, help, gauge) in [
             (
                 "etcd_server_proposals_pending",
@@ -401,6 +417,7 @@ impl Metrics {
     }
 
     fn register_counters(&self, registry: &mut Registry) {
+        self.register_commit_wait(registry);
         for (name, help, counter) in [
             (
                 "quorate_range_resizes",
@@ -450,6 +467,14 @@ impl Metrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+    }
+
+    fn register_commit_wait(&self, registry: &mut Registry) {
+        let help =
+            "Committed entries that this member has held as a leader, until their time had passed";
+        registry.register("quorate_commit_waits", help, self.commit_waits.clone());
+        let help = "The time for which it has held them";
+        registry.register("quorate_commit_wait_seconds", help, self.commit_wait_seconds.clone());
     }
 
     fn register_peers(&self, registry: &mut Registry) {

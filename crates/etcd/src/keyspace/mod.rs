@@ -46,6 +46,9 @@ pub(crate) fn evaluate(
         Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
         Request::Compact(request) => Response::Compact(compact(draft, request.revision)?),
         Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
+        // The caller has waited: see `Machine::wait_to_close`.
+        Request::CloseTime(_) => Response::Stored,
+        Request::SetCommitWait(setting) => setting.store(draft).map(|()| Response::Stored)?,
         Request::GuardAdd(guard) => Response::GuardAdd(guards::add(draft, guard, limits)?),
         Request::GuardRemove(request) => {
             Response::GuardRemove(guards::remove(draft, &request.prefix)?)

@@ -18,6 +18,7 @@ mod catch_up;
 mod client_locks;
 mod clients;
 mod cluster;
+mod consensus_costs;
 mod console;
 mod consul_answers;
 mod consul_checks;
