@@ -232,6 +232,51 @@ impl CalmCluster {
         Ok(self.cluster.now - began)
     }
 
+    /// Gives all clocks this bound, and switches commit-wait on.
+    pub fn use_commit_wait(&mut self, bound: Duration) -> Result<(), Finding> {
+        for host in self.cluster.hosts.values_mut() {
+            host.clock.bound = Some(bound);
+        }
+        let mut change = KeyspaceChange::new(KeyspaceAction::Update, "bench");
+        change.settings.commit_wait = Some(true);
+        self.cluster.change_catalog(FIRST, change.into())?;
+        self.pass(2 * SECOND)
+    }
+
+    /// Makes the clock of the keyspace's leader wrong by this much, after all clocks have been right for a while.
+    pub fn skew_clock_of_leader(&mut self, offset_us: i64) -> Result<(), Finding> {
+        for host in self.cluster.hosts.values_mut() {
+            host.clock.offset_us = 0;
+        }
+        self.pass(10 * SECOND)?;
+        let leader = self.cluster.leader_of(self.keyspace.range).unwrap_or(FIRST);
+        self.cluster.hosts.entry(leader).and_modify(|host| host.clock.offset_us = offset_us);
+        self.pass(SECOND)?;
+        if self.cluster.leader_of(self.keyspace.range) == Some(leader) {
+            return Err(("a leader with a wrong clock hands over", format!("n{:x}", leader.0)));
+        }
+        Ok(())
+    }
+
+    /// The mean time of 200 puts that begin at this interval, on all nodes in turn.
+    pub fn mean_put(&mut self, interval: Duration) -> Result<Duration, Finding> {
+        const PUTS: u32 = 200;
+        let mut ops = Vec::new();
+        for client in 1..=PUTS.into() {
+            let request = put(self.cluster.net.draw(KEYS));
+            ops.extend(self.cluster.call(client, (self.node(client), self.keyspace), request)?);
+            self.pass(interval)?;
+        }
+        self.pass(SECOND)?;
+        let mut sum = Duration::ZERO;
+        for op in ops {
+            self.revision_of(op)?;
+            let op = self.cluster.clients.op(op).expect("the put has succeeded");
+            sum += op.outcome.as_ref().map_or(Duration::ZERO, |(at, _)| *at - op.invoked);
+        }
+        Ok(sum / PUTS)
+    }
+
     fn event_latency(&mut self) -> Result<Duration, Finding> {
         let key = self.cluster.net.draw(KEYS);
         let (revision, _) = self.call(self.node(0), put(key))?;

@@ -82,3 +82,35 @@ mod every_variant_is_caught {
         search.end();
     }
 }
+
+/// The waits of concurrent puts overlap, and no put waits twice.
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn commit_wait_adds_at_most_twice_the_clock_error() {
+    let error = Duration::from_millis(7);
+    let intervals = [20_130, 1_130, 130].map(Duration::from_micros);
+    for ranges in [1, 3] {
+        let mut cluster = CalmCluster::start(3, ranges).unwrap();
+        let before = intervals.map(|interval| cluster.mean_put(interval).unwrap());
+        cluster.use_commit_wait(error).unwrap();
+        let after = intervals.map(|interval| cluster.mean_put(interval).unwrap());
+        println!("{ranges} ranges: {before:?} without commit-wait, {after:?} with it");
+        for (before, after) in before.into_iter().zip(after) {
+            assert!(2 * error < after && after <= before + 2 * error);
+        }
+    }
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn one_wrong_clock_stops_no_keyspace_with_commit_wait() {
+    const YEAR_US: i64 = 365 * 86_400 * 1_000_000;
+    let error = Duration::from_millis(7);
+    let mut cluster = CalmCluster::start(3, 3).unwrap();
+    cluster.use_commit_wait(error).unwrap();
+    for offset_us in [30_000, -30_000, YEAR_US, -YEAR_US] {
+        cluster.skew_clock_of_leader(offset_us).unwrap();
+        let mean = cluster.mean_put(Duration::from_millis(1)).unwrap();
+        assert!(mean < 5 * error, "{offset_us}: {mean:?}");
+    }
+}
