@@ -55,7 +55,9 @@ pub(crate) async fn commit_times(
         // A search may read from the disk, and other clients share this thread.
         tokio::task::yield_now().await;
     }
-    Ok(pb::CommitTimesResponse { times_ms })
+    let node = &context.keyspace.node;
+    let has_commit_wait = commit_wait_of(node)?.applies(&node.view())?;
+    Ok(pb::CommitTimesResponse { times_ms, has_commit_wait })
 }
 
 /// A view in which the caller may search for a time. With commit-wait, it has all writes up to that time.
