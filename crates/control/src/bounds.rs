@@ -15,6 +15,8 @@ use std::time::Duration;
 use etcd::times::{CLOCK_ERROR_MAX, ClockReading, Interval};
 use multiraft::NodeId;
 
+use crate::clocks::TOLERANCE;
+
 /// For how long a report counts.
 const EVIDENCE_LASTS: Duration = Duration::from_secs(3);
 
@@ -70,6 +72,8 @@ pub(crate) struct BoundReport {
 #[derive(Default)]
 struct Witness {
     heard_at: Duration,
+    /// What it has reported then.
+    earliest: Duration,
     /// When one of its reports has last come from the future.
     ahead_at: Option<Duration>,
     /// Whether it says that about the reports of this node.
@@ -115,7 +119,8 @@ impl Bounds {
         self.conflicts -= usize::from(witness.conflicts());
         witness.heard_at = now;
         witness.is_behind = report.ahead.contains(&own.0);
-        if Duration::from_micros(report.earliest_us) > reading.interval(now).latest {
+        witness.earliest = Duration::from_micros(report.earliest_us);
+        if witness.earliest > reading.interval(now).latest {
             witness.ahead_at = Some(now);
         }
         self.conflicts += usize::from(witness.conflicts());
@@ -136,8 +141,18 @@ impl Bounds {
     pub(crate) fn bound(&self, is_outvoted: bool) -> ClockBound {
         let is_refuted = 2 * self.conflicts > self.witnesses.len();
         let is_small = self.reading.is_some_and(|reading| reading.error <= CLOCK_ERROR_MAX);
-        let is_usable = is_small && !is_refuted && !is_outvoted;
+        let is_usable = is_small && !is_refuted && (!is_outvoted || self.is_near_witnesses());
         ClockBound { reading: self.reading, is_refuted, is_usable }
+    }
+
+    /// Whether most clocks are near this one. In an idle cluster, the median may still have them from before they were all corrected.
+    fn is_near_witnesses(&self) -> bool {
+        let Some(reading) = self.reading else { return false };
+        let is_near = |witness: &&Witness| {
+            reading.interval(witness.heard_at).earliest.abs_diff(witness.earliest) <= TOLERANCE
+        };
+        let near = self.witnesses.values().filter(is_near).count();
+        near > 0 && 2 * near >= self.witnesses.len()
     }
 }
 
@@ -192,8 +207,18 @@ mod tests {
             assert_eq!(cluster.nodes[0].bound(false).usable(), None);
             assert_eq!(cluster.run(&[100, 100, 100], MS), [false; 3]);
             assert!(cluster.nodes[0].bound(false).usable().is_some());
-            assert_eq!(cluster.nodes[0].bound(true).usable(), None);
         }
+    }
+
+    #[test]
+    fn an_outvoted_clock_is_usable_only_if_recent_reports_agree_with_it() {
+        let mut cluster = Cluster::default();
+        cluster.run(&[100, 100, 100], MS);
+        let node = &mut cluster.nodes[0];
+        let mut reading = node.bound(true).usable().unwrap();
+        reading.unix_time += 2 * TOLERANCE;
+        node.set_own(cluster.now, Some(reading));
+        assert_eq!(node.bound(true).usable(), None);
     }
 
     #[test]

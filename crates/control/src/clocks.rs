@@ -13,7 +13,7 @@ use std::time::Duration;
 use multiraft::NodeId;
 
 /// A clock is wrong if it differs from the median by more than this. It is far above the delay of any working network.
-const TOLERANCE: Duration = Duration::from_secs(2);
+pub(crate) const TOLERANCE: Duration = Duration::from_secs(2);
 
 /// A node begins a *round* each time it reads its clock. An estimate covers this many rounds with reports, and a wrong clock is
 /// a problem after as many. A paused process completes no rounds, so the old reports that it then receives do not mislead it.

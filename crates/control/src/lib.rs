@@ -351,28 +351,26 @@ impl Control {
     pub fn peer_reports(&mut self, now: Duration, peer: NodeId, report: NodeReport) {
         if let Some(unix_time_ms) = report.unix_time_ms {
             self.clocks.peer_reports(now, peer, unix_time_ms);
-            if let Some(bound) = &report.clock_bound {
-                self.bounds.peer_reports(now, self.known.config.node, peer, bound);
-            }
-            self.set_has_clock(
-                peer,
-                report.clock_bound.as_ref().is_some_and(|bound| bound.is_usable),
-            );
-            self.show_clock();
         }
+        if let Some(bound) = &report.clock_bound {
+            self.bounds.peer_reports(now, self.known.config.node, peer, bound);
+        }
+        self.set_has_clock(peer, report.clock_bound.as_ref().is_some_and(|bound| bound.is_usable));
+        self.show_clock();
         if self.known.leadership.leader == Some(peer) {
             self.disks.leader_reports(peer, report.checkpoint_progress);
         }
         self.observer.peer_reports(peer, report, &mut self.known.view);
     }
 
-    /// What this node reports to its peers.
+    /// What this node reports to its peers. A report that `is_delayed` has no time for the median, because that would seem behind.
+    /// Its bound is still true, and an idle node sends no other reports.
     #[must_use]
-    pub fn report(&self, sent_at: Option<Duration>) -> NodeReport {
+    pub fn report(&self, now: Duration, is_delayed: bool) -> NodeReport {
         NodeReport {
             checkpoint_progress: self.disks.checkpoint_progress(),
-            unix_time_ms: sent_at.and_then(|now| self.clocks.own_ms(now)),
-            clock_bound: sent_at.and_then(|now| self.bounds.report(now, &self.view().clock)),
+            unix_time_ms: if is_delayed { None } else { self.clocks.own_ms(now) },
+            clock_bound: self.bounds.report(now, &self.view().clock),
             ..self.observer.report(self.view())
         }
     }

@@ -37,7 +37,7 @@ pub struct NodeReport {
     /// Its own wall clock, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "12")]
     pub(crate) unix_time_ms: Option<u64>,
-    /// It accompanies that time, if the node has a bound.
+    /// Absent if the node knows no bound for the error of that clock.
     #[prost(message, optional, tag = "13")]
     pub(crate) clock_bound: Option<crate::bounds::BoundReport>,
 }

@@ -280,7 +280,7 @@ impl<E: Engine> Shard<E> {
                 }
             }
         });
-        let then = frames.map(|frames| frames.encode(self.shared.sender()));
+        let then = frames.map(|frames| frames.encode(self.shared.sender(now)));
         assert!(
             self.shared.output.writes.last().is_none_or(|last| last.id < write.id),
             "the driver receives writes in order"

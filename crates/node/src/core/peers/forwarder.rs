@@ -56,6 +56,7 @@ pub(in crate::core) struct Destination {
     /// For a call of the router: the root of this data range.
     pub(in crate::core) root: Option<RangeId>,
     pub(in crate::core) address: Address,
+    pub(in crate::core) has_commit_wait: bool,
 }
 
 /// A request for a peer, and the conditions under which the peer may evaluate it.
@@ -178,7 +179,13 @@ impl Forwarder {
             Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)
         );
         let is_paced = is_plain && self.pending.len() >= self.paced_from;
-        let urgency = if is_paced { Urgency::Paced } else { Urgency::Now };
+        let urgency = if !is_paced {
+            Urgency::Now
+        } else if to.has_commit_wait {
+            Urgency::Soon
+        } else {
+            Urgency::Paced
+        };
         outbox.forward(now, to.peer, to.address, message, urgency);
         let sent = self.unanswered.entry(to.peer).or_default();
         sent.all += bytes;
@@ -393,7 +400,13 @@ mod tests {
 
     /// Sends puts with a quarter of the limit each, as long as there is room. Returns their number.
     fn fill(forwarder: &mut Forwarder, root: Option<u64>, range: RangeId) -> usize {
-        let to = Destination { peer: PEER, range, root: root.map(RangeId), address: Address(5) };
+        let to = Destination {
+            peer: PEER,
+            range,
+            root: root.map(RangeId),
+            address: Address(5),
+            has_commit_wait: false,
+        };
         let put = Request::Put(PutRequest {
             value: vec![0; FORWARDED_BYTES_MAX / 4].into(),
             ..PutRequest::default()

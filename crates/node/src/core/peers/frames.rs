@@ -29,8 +29,9 @@ pub(in crate::core) struct Sender<'a> {
     pub(in crate::core) links: &'a Links,
     /// Only the first shard reports on its node. The copies in the others may be older than its last report.
     pub(in crate::core) control: Option<&'a Control>,
-    /// `None` for frames that wait for a write. They report no clock, because it would seem behind.
-    pub(in crate::core) sent_at: Option<Duration>,
+    pub(in crate::core) now: Duration,
+    /// Whether the frames leave only after a write to the log.
+    pub(in crate::core) waits_for_write: bool,
 }
 
 /// A frame that takes no relay, and reports only the links.
@@ -154,7 +155,7 @@ impl FramesOut {
             for Building { mut frame, bytes } in frames {
                 frame.process = sender.process;
                 if let (Lane::First, Some(control)) = (lane, sender.control) {
-                    frame.report = Some(control.report(sender.sent_at));
+                    frame.report = Some(control.report(sender.now, sender.waits_for_write));
                     frame.links = Some(sender.links.report().clone());
                 }
                 // The exact length would cost another pass over all entries.
@@ -203,7 +204,13 @@ mod tests {
         let said =
             |out: &FrameOut| (out.lane, crate::core::FrameContents::of(&out.bytes).messages.len());
         let sent: Vec<_> = frames
-            .encode(Sender { process: 1, links: &Links::default(), control: None, sent_at: None })
+            .encode(Sender {
+                process: 1,
+                links: &Links::default(),
+                control: None,
+                now: Duration::ZERO,
+                waits_for_write: false,
+            })
             .iter()
             .map(said)
             .collect();
@@ -223,7 +230,13 @@ mod tests {
             .read_indexes
             .push(pb::ReadIndex { id: 9, ..Default::default() });
         let sent: Vec<_> = frames
-            .encode(Sender { process: 1, links: &Links::default(), control: None, sent_at: None })
+            .encode(Sender {
+                process: 1,
+                links: &Links::default(),
+                control: None,
+                now: Duration::ZERO,
+                waits_for_write: false,
+            })
             .into_iter()
             .map(|out| {
                 let frame = pb::Frame::decode(out.bytes).unwrap();

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | `Now` | a forwarded write, or its entry for a voter | in this turn |
 //! | `Paced` | both, while [many](crate::core::CoreSettings::paced_from) others are under way | when the peer has confirmed earlier ones ([`Window`]), or after the delay |
+//! | `Soon` | instead of `Paced`, a forwarded write with commit-wait. Its answer is late even if the peer is idle | after a fortieth of the delay |
 //! | `Notice` | a new commit index | one delay after the last such notice. So it does not wait if writes are rare |
 //! | `Later` | new entries for a learner of a root | after five delays; usually its notice takes it along |
 //!
@@ -36,6 +37,8 @@ const HELD_BYTES_MAX: usize = 64 << 10;
 const MESSAGE_BYTES: usize = 32;
 /// The delays for which [`Urgency::Later`] waits.
 const LATER_DELAYS: u32 = 5;
+/// [`Urgency::Soon`] waits for one in this many parts of the delay.
+const SOON_PER_DELAY: u32 = 40;
 /// The unconfirmed frames of one kind on a fast network. With one, the peer would be idle while its answer is on the way.
 const WINDOW_MIN: usize = 2;
 /// The window has one more frame for each such part of the round trip. So a distant peer or a slow disk adds no waiting.
@@ -48,6 +51,7 @@ const UNCONFIRMED_DELAYS_MAX: u32 = 50;
 pub(in crate::core) enum Urgency {
     Now,
     Paced,
+    Soon,
     Notice,
     Later,
 }
@@ -136,6 +140,7 @@ impl Outbox {
         let due = match urgency {
             Urgency::Now => Duration::ZERO,
             Urgency::Paced => now + self.delay,
+            Urgency::Soon => now + self.delay / SOON_PER_DELAY,
             Urgency::Notice => peer.next_notice,
             Urgency::Later => now + LATER_DELAYS * self.delay,
         };

@@ -339,15 +339,22 @@ impl<E: Engine> ShardState<E> {
     }
 
     /// What the frames of this shard report about it.
-    pub(super) fn sender(&self) -> Sender<'_> {
+    pub(super) fn sender(&self, now: Duration) -> Sender<'_> {
         let control = (self.shard == ShardId::FIRST).then(|| self.node.control());
-        Sender { process: self.config.process, links: &self.node.links, control, sent_at: None }
+        Sender {
+            process: self.config.process,
+            links: &self.node.links,
+            control,
+            now,
+            waits_for_write: true,
+        }
     }
 
     /// Encodes the frames of a turn.
     pub(super) fn take_frames(&mut self, now: Duration) -> Frames {
         self.outbox.release(now, || self.store.round_trip(), &mut self.frames);
-        std::mem::take(&mut self.frames).encode(Sender { sent_at: Some(now), ..self.sender() })
+        std::mem::take(&mut self.frames)
+            .encode(Sender { waits_for_write: false, ..self.sender(now) })
     }
 
     /// Whether an address names this shard.

@@ -260,7 +260,13 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn destination(&self, peer: NodeId) -> Destination {
-        Destination { peer, range: self.group.range, root: None, address: self.group.address() }
+        Destination {
+            peer,
+            range: self.group.range,
+            root: None,
+            address: self.group.address(),
+            has_commit_wait: self.group.commit_wait.is_on,
+        }
     }
 
     pub(in crate::core) fn request_waits(

@@ -485,7 +485,8 @@ impl<E: Engine> Shard<E> {
             &mut self.shared;
         let Call { root, range, .. } = *writes.router.call(call);
         let address = self.groups[root].address();
-        let at = |peer| Destination { peer, range, root: Some(root), address };
+        let has_commit_wait = self.groups[root].commit_wait.is_on;
+        let at = |peer| Destination { peer, range, root: Some(root), address, has_commit_wait };
         let leader =
             store.replica(range).and_then(|replica| replica.node_of(replica.raft().leader()?));
         // Most calls go to a known leader, so the iterator reads the catalog only when it gets that far.
