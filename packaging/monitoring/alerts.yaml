@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has reached its quota, and refuses puts. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-at-its-quota
+      - alert: QuorateNoCommitTime
+        expr: quorate_problems{job="quorate",kind="no_commit_time"} > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "A keyspace with commit-wait refuses writes, because {{ $labels.instance }} can give them no time. See `quorate status`."
+          runbook: runbooks.md#a-clock-is-wrong
       - alert: QuorateDiskFull
         expr: quorate_problems{job="quorate",kind="full_disk"} > 0
         for: 1m
@@ -178,7 +185,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} differs from those of its peers, or stops commit-wait. See `quorate status`."
+          summary: "The clock of {{ $labels.instance }} differs from those of its peers. See `quorate status`."
           runbook: runbooks.md#a-clock-is-wrong
       - alert: QuorateCertificateExpires
         expr: quorate_problems{job="quorate",kind="certificate"} > 0

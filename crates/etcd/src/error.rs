@@ -345,9 +345,9 @@ errors! {
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
     WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this call would return too much: read fewer keys with it, or raise --client-memory-bytes";
     /// The leader of a keyspace with commit-wait has no bound for the error of its clock, or its peers contradict that.
-    ClockUnbounded: Unavailable, Later, NotApplied, "quorate: commit-wait: the clock of the leader has no usable error bound: see `quorate status`, and synchronize the clocks, or run `quorate keyspace update --commit-wait=false`";
+    ClockUnbounded: Unavailable, Later, NotApplied, "quorate: commit-wait: the clock of the leader has no usable error bound: synchronize the clocks, declare a bound with `quorate start --clock-error`, or run `quorate keyspace update NAME --commit-wait=false`";
     /// A write would have to wait longer than [`WAIT_MAX`](crate::times::WAIT_MAX) for its commit time.
-    CommitTimeAhead: Unavailable, Later, NotApplied, "quorate: commit-wait: the latest commit time of the keyspace is in the future: check the clocks, wait until then, or run `quorate keyspace update --commit-wait=false`";
+    CommitTimeAhead: Unavailable, Later, NotApplied, "quorate: commit-wait: the latest commit time of the keyspace is in the future: check the clocks, wait until then, or run `quorate keyspace update NAME --commit-wait=false`";
     /// A read would have to wait longer than [`WAIT_MAX`](crate::times::WAIT_MAX) for its time.
     TimeInFuture: OutOfRange, Never, NotApplied, "quorate: commit-wait: this time is in the future: name an earlier one, or check the clock of the client";
     /// The time precedes the first [commit time](crate::times) of a keyspace that has earlier revisions.

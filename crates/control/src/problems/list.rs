@@ -41,6 +41,8 @@ kinds! {
     NoSpace = "no_space",
     /// A keyspace refuses writes because of its quota.
     OverQuota = "over_quota",
+    /// A keyspace with commit-wait that this node leads refuses writes, because the node can give them no time.
+    NoCommitTime = "no_commit_time",
     /// A member has returned with a new data directory, so the members that have known it refuse it.
     LostData = "lost_data",
     /// Some replicas do not run, because they have crashed their nodes.
@@ -73,7 +75,7 @@ kinds! {
     StuckMove = "stuck_move",
     /// The nodes do not permit the rules of some keyspaces.
     ViolatedRules = "violated_rules",
-    /// The wall clock of this node differs from those of its peers, or commit-wait refuses writes because of a clock.
+    /// The wall clock of this node differs from those of its peers.
     WrongClock = "wrong_clock",
     /// A certificate of this node expires soon.
     Certificate = "certificate",
@@ -90,7 +92,7 @@ impl ProblemKind {
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{Isolated, NodeDown, Paused, Source, TooFewReplicas, ViolatedRules};
-        self.is_critical()
+        self <= Self::OverQuota
             || matches!(
                 self,
                 Isolated | NodeDown | TooFewReplicas | Source | ViolatedRules | Paused
@@ -100,7 +102,7 @@ impl ProblemKind {
     /// Whether clients fail now.
     #[must_use]
     pub fn is_critical(self) -> bool {
-        self <= Self::OverQuota
+        self <= Self::NoCommitTime
     }
 }
 

@@ -20,7 +20,8 @@ use crate::clocks::Skew;
 use crate::{Command, Context, Finished, Found, NodeView};
 
 /// The kinds that shards find.
-const RANGE_KINDS: [ProblemKind; 6] = [
+const RANGE_KINDS: [ProblemKind; 7] = [
+    ProblemKind::NoCommitTime,
     ProblemKind::Backup,
     ProblemKind::StalledRange,
     ProblemKind::Quota,
@@ -99,6 +100,8 @@ impl Problems {
         let Context { now, view, .. } = context;
         self.lost_data.retain(|_, &mut (_, at)| now < at + REFUSAL_LIFETIME);
         let Some(own) = view.nodes.get(view.id) else { return };
+        let of_clock =
+            skew.map(|skew| clock_problem(own, skew)).or_else(|| bound_problem(view, own));
         let of_node = [
             (ProblemKind::LostData, self.lost_data_problems(view)),
             (
@@ -108,7 +111,7 @@ impl Problems {
             (ProblemKind::FullDisk, Vec::from_iter(full_disk_problem(context, own))),
             (ProblemKind::SlowDisk, Vec::from_iter(slow_disk_problem(view, own))),
             (ProblemKind::BrokenLink, link_problems(context, own)),
-            (ProblemKind::WrongClock, self.clock_problems(view, own, skew)),
+            (ProblemKind::WrongClock, Vec::from_iter(of_clock)),
             (ProblemKind::Corruption, self.corruptions()),
             (ProblemKind::Paused, Vec::from_iter(pause_problem(view))),
         ];
@@ -128,12 +131,6 @@ impl Problems {
         if !events.is_empty() {
             commands.push(Command::Ask(EventReport { events }.into()));
         }
-    }
-
-    fn clock_problems(&self, view: &NodeView, own: &Node, skew: Option<Skew>) -> Vec<Problem> {
-        let of_node =
-            skew.map(|skew| clock_problem(own, skew)).or_else(|| bound_problem(view, own));
-        of_node.into_iter().chain(self.of_shards(ProblemKind::WrongClock)).collect()
     }
 
     fn search_descriptors(

@@ -88,7 +88,7 @@ mod every_variant_is_caught {
 #[ignore = "ci: slow without optimization"]
 fn commit_wait_adds_at_most_twice_the_clock_error() {
     let error = Duration::from_millis(7);
-    let intervals = [20_130, 1_130, 130].map(Duration::from_micros);
+    let intervals = [20_130, 1_130, 230].map(Duration::from_micros);
     for ranges in [1, 3] {
         let mut cluster = CalmCluster::start(3, ranges).unwrap();
         let before = intervals.map(|interval| cluster.mean_put(interval).unwrap());

@@ -130,10 +130,10 @@ impl<E: Engine> Shard<E> {
             let name = &turn.group.keyspace;
             let text = format!("keyspace {name} has commit-wait and refuses writes: {reason}");
             let remedy = format!(
-                "synchronize the clocks, or run `quorate keyspace update {name} --commit-wait=false`. See \"A clock is \
-                 wrong\" in docs/guides/runbooks.md"
+                "synchronize the clocks, declare their bound with `quorate start --clock-error`, or run `quorate keyspace \
+                 update {name} --commit-wait=false`. See \"A clock is wrong\" in docs/guides/runbooks.md"
             );
-            found.push(Problem::new(ProblemKind::WrongClock, name, text, remedy).of([name]));
+            found.push(Problem::new(ProblemKind::NoCommitTime, name, text, remedy).of([name]));
         }
         found
     }
