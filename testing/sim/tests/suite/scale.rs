@@ -88,15 +88,17 @@ mod every_variant_is_caught {
 #[ignore = "ci: slow without optimization"]
 fn commit_wait_adds_at_most_twice_the_clock_error() {
     let error = Duration::from_millis(7);
-    let intervals = [20_130, 1_130, 130].map(Duration::from_micros);
+    let intervals = [20_130, 1_130, 230].map(Duration::from_micros);
     for ranges in [1, 3] {
         let mut cluster = CalmCluster::start(3, ranges).unwrap();
         let before = intervals.map(|interval| cluster.mean_put(interval).unwrap());
         cluster.use_commit_wait(error).unwrap();
         let after = intervals.map(|interval| cluster.mean_put(interval).unwrap());
         println!("{ranges} ranges: {before:?} without commit-wait, {after:?} with it");
+        assert!(after[0] <= before[0] + 2 * error);
+        // Times are whole milliseconds, and a busy node collects the requests for one frame.
         for (before, after) in before.into_iter().zip(after) {
-            assert!(2 * error < after && after <= before + 2 * error);
+            assert!(2 * error < after && after <= before + 2 * error + Duration::from_millis(1));
         }
     }
 }
