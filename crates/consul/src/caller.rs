@@ -46,7 +46,8 @@ pub(crate) fn error_of(failure: &Failure) -> Error {
         _ if is_any(&[KeyspaceNameInvalid]) => no_path(message),
         _ if is_any(&[NoLeader]) => ErrorKind::Unavailable.because("No cluster leader"),
         Code::NotFound if !is_any(&[LeaseNotFound]) => no_path(message),
-        code if code == Code::PermissionDenied || failure.is_fenced() => {
+        _ if failure.is_fenced() => ErrorKind::Fenced.because(format!("Permission denied: this API has no fencing tokens, so write through that of etcd ({message})")),
+Code::PermissionDenied => {
             ErrorKind::Denied.because(format!("Permission denied: {message}"))
         }
         Code::ResourceExhausted if failure.is_without_effect => {

@@ -19,6 +19,8 @@ pub enum ErrorKind {
     Rejected,
     /// The credentials are wrong, or lack a permission.
     Denied,
+    /// A guard protects a key of the call.
+    Fenced,
     /// The subject of the call does not exist.
     NotFound,
     /// The path needs another method.
@@ -44,7 +46,7 @@ impl ErrorKind {
     pub fn status(self) -> u16 {
         match self {
             Self::Invalid => 400,
-            Self::Denied => 403,
+            Self::Denied | Self::Fenced => 403,
             Self::NotFound => 404,
             Self::WrongMethod => 405,
             Self::TooLarge => 413,

@@ -133,7 +133,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     reuse_name: bool,
     /// Raise the revision by this number and compact the history, so that the clients of an earlier keyspace list again and miss no
-    /// write [default: 1000000000 if this cluster has had a keyspace with the name, otherwise 0]
+    /// write [default: 1000000000 if this cluster has had a keyspace with the name, or for the restore of guards; otherwise 0]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
     /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range. Write a comma as
@@ -491,12 +491,13 @@ pub(super) async fn allowed_endpoints(
 /// Converts a snapshot to a state in a temporary directory, and sends this state.
 async fn import(
     client: &Client,
-    request: pb::KeyspaceCreateRequest,
+    mut request: pb::KeyspaceCreateRequest,
     file: &Path,
     skip_hash_check: bool,
 ) -> Result<pb::Keyspace> {
     catalog::check_keyspace_name(&request.name).map_err(Exit::bad_args)?;
     let dir = tempfile::tempdir().map_err(Exit::io)?;
+    request.bump_revision = restore::bump_for(file, request.bump_revision)?;
     let view = restore::temporarily(file, skip_hash_check, dir.path())?;
     send(client, pb::KeyspaceImportRequest { create: Some(request), ..Default::default() }, &view)
         .await

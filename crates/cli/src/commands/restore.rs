@@ -53,9 +53,9 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     skip_hash_check: bool,
     /// Increase the revision by this number, so that the new cluster does not reuse revisions that clients have seen
-    /// after the snapshot; requires --mark-compacted
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    bump_revision: u64,
+    /// after the snapshot; requires --mark-compacted [default: 0, or 1000000000 for a backup with guards]
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
     /// Compact the whole history, so that clients discard their caches and restart their watches; requires
     /// --bump-revision
     #[arg(long)]
@@ -72,7 +72,7 @@ impl RestoreArgs {
     /// If the snapshot or the arguments are invalid, or a file operation fails. The command then deletes what it has
     /// written.
     pub(crate) fn run(self) -> Result<()> {
-        match (self.bump_revision > 0, self.mark_compacted) {
+        match (self.bump_revision.is_some_and(|bump| bump > 0), self.mark_compacted) {
             (true, false) => {
                 return Err(Exit::bad_args("--mark-compacted required if --bump-revision is set"));
             }
@@ -89,14 +89,15 @@ impl RestoreArgs {
             etcd::check_password_cost(&user.password, self.bcrypt_cost_max)
                 .map_err(|error| Exit::failed(format!("user {name}: {error}")))?;
         }
-        let revisions = backup.revisions(self.bump_revision)?;
+        let bump = bump_for(&self.file, self.bump_revision)?.unwrap_or(0);
+        let revisions = backup.revisions(bump)?;
         let mut report = Report::default();
         let identity = node::restore(&node_config(&config), revisions, |restore| {
             fill_guards(&self.file, restore, revisions)?;
             backup.fill_accounts(restore)?;
             backup.fill(restore, revisions, &mut report)
         })?;
-        if self.bump_revision == 0 {
+        if bump == 0 {
             eprintln!(
                 "Warning: the revisions after {} will be used again, as in etcd. If clients have seen them, their watches can miss writes. \
                  Restart these clients, or restore with --bump-revision {} --mark-compacted",
@@ -129,6 +130,22 @@ impl RestoreArgs {
             ..Flags::default()
         }
     }
+}
+
+/// The bump for the restore of a snapshot. Guards need one, or the fencing tokens since the backup would be given out again.
+///
+/// # Errors
+/// If the snapshot is part of a damaged backup.
+pub(super) fn bump_for(file: &Path, given: Option<u64>) -> Result<Option<u64>> {
+    if super::backup::guards_of(file)?.list().is_empty() {
+        return Ok(given);
+    }
+    if given == Some(0) {
+        eprintln!(
+            "Warning: without a bump, the guards can accept the fencing token of a former holder"
+        );
+    }
+    Ok(given.or(Some(etcd::REVISION_BUMP)))
 }
 
 /// Adds the guards that a backup has for one of its snapshots.

@@ -40,8 +40,15 @@ impl LockHolders {
     ) -> Result<ClaimResults, Error> {
         assert!(state.is_clean(), "G1: a token counts as it was before the request");
         let mut results = ClaimResults::default();
+        // The cache has neither free locks nor long keys. The number of tokens must not multiply their searches.
+        let mut previous = None;
         for (position, Claim { lock, token }) in claims {
-            let Some(oldest) = self.oldest(state, lock)? else { continue };
+            let oldest = match previous {
+                Some((known, oldest)) if known == lock => oldest,
+                _ => self.oldest(state, lock)?,
+            };
+            previous = Some((lock, oldest));
+            let Some(oldest) = oldest else { continue };
             // The key may be in flight. The root then confirms this comparison (W6).
             let order = state.compare_revision(oldest, *token);
             // broken AcceptsTokenOfWaiter: let order = order.max(Ordering::Equal);

@@ -52,7 +52,8 @@ pub const GUARD_NAME_BYTES_MAX: usize = 256;
 
 /// The guards of a keyspace.
 ///
-/// INVARIANT: They are sorted by prefix. No prefix overlaps another one, or the keys of a guard's lock.
+/// INVARIANT: They are sorted by prefix. No prefix overlaps another one, or the keys of a guard's lock. Different locks have different
+/// keys, so the searches for one request read no key twice.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Guards {
     #[prost(message, repeated, tag = "1")]
@@ -142,6 +143,12 @@ impl Guards {
                 return Err(Error::Unsafe(format!(
                     "the prefix overlaps {}, which the lock {} guards: choose another one, or remove that guard",
                     shown_key(&old.prefix),
+                    shown_key(&old.lock)
+                )));
+            }
+            if is_below_lock(&new.lock, &old.lock) || is_below_lock(&old.lock, &new.lock) {
+                return Err(Error::Unsafe(format!(
+                    "the lock shares its keys with the guarded lock {}: choose a name that is neither below nor above that",
                     shown_key(&old.lock)
                 )));
             }
@@ -281,7 +288,7 @@ mod tests {
         ] {
             assert!(matches!(with(prefix, "l"), Err(Error::Unsafe(_))), "{prefix}");
         }
-        for lock in ["/jobs", "/jobs/lock", "x"] {
+        for lock in ["/jobs", "/jobs/lock", "x", "/locks", "/locks/jobs/a"] {
             assert!(matches!(with("x", lock), Err(Error::Unsafe(_))), "{lock}");
         }
         for (prefix, lock) in [("", "l"), ("x", ""), (&"x".repeat(257), "l")] {

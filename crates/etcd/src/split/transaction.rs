@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use mvcc::{LeaseId, Revision, View};
+use mvcc::{KeySpan, LeaseId, Revision, View};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::Response as OpResponse;
@@ -26,7 +26,7 @@ use super::{DataSpan, LayoutChange, Resize};
 use crate::error::Error;
 use crate::guards::{self, Claim, ClaimResults, Fence, FenceRules};
 use crate::keyspace::{Checks, LeaseFacts, lease};
-use crate::kv::budget::spend_bytes;
+use crate::kv::budget::{Budget, spend_bytes};
 use crate::kv::draft::Draft;
 use crate::request::{Command, Request, Response, header};
 use crate::{Caller, Limits};
@@ -80,9 +80,7 @@ impl Layout {
         let held = holders::held(&Draft::new(root, None), leases.iter().take(LEASES_MAX))?;
         let mut places: Vec<_> = held.iter().map(|span| self.places_of(span)).collect();
         request.visit_keys(|key, range_end| places.push(self.places(key, range_end)));
-        if let Some(fence) = Fence::of(&FenceRules::read(&Draft::new(root, None))?, command)? {
-            places.extend(fence.claims().map(|(_, claim)| self.places_of(&claim.keys())));
-        }
+        places.extend(self.places_of_locks(root, command)?);
         // The intervals may overlap, and each range counts once.
         places.sort_by_key(|places| places.start);
         let mut count = 0;
@@ -92,6 +90,25 @@ impl Layout {
             counted_end = counted_end.max(end);
         }
         Ok(count)
+    }
+
+    /// The places of the ranges that examine the fencing tokens of a request. All ranges count if it would take long to find them.
+    fn places_of_locks(&self, root: &View, command: &Command) -> Result<Vec<Range<usize>>, Error> {
+        if command.fencing_tokens.as_slice().is_empty()
+            && !matches!(command.request, Request::Txn(_))
+        {
+            return Ok(Vec::new());
+        }
+        let rules = FenceRules::read(&Draft::new(root, None))?;
+        let _budget = Budget::new(&Limits::default());
+        let Ok(fence) = Fence::of(&rules, command) else {
+            return Ok(vec![self.places_of(&KeySpan::all())]);
+        };
+        Ok(fence
+            .iter()
+            .flat_map(Fence::claims)
+            .map(|(_, claim)| self.places_of(&claim.keys()))
+            .collect())
     }
 }
 

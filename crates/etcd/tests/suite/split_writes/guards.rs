@@ -187,6 +187,18 @@ fn only_the_first_write_of_a_holder_reads_all_waiters() {
 }
 
 #[test]
+fn tokens_do_not_multiply_the_search_for_a_holder() {
+    let mut leader = Leader::with(Limits { rows_at_once: 30, ..Limits::default() });
+    leader.request(guard("a", "c")).unwrap();
+    for n in 0..10 {
+        leader.request(put(&format!("c/{n:0600}"), "")).unwrap();
+    }
+    let fencing_tokens = FencingTokens::new((1..=8).collect()).unwrap();
+    let write = Command { fencing_tokens, ..put("a", "").into() };
+    assert!(matches!(leader.machine.evaluate(leader.now, write), Evaluated::Propose { .. }));
+}
+
+#[test]
 fn guards_and_tokens_are_bounded() {
     let mut leader = Leader::with(Limits { guards_max: 1, ..Limits::default() });
     leader.request(guard("a", "c")).unwrap();

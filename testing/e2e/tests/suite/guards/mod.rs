@@ -29,15 +29,16 @@ fn hold(quorate: Shell<'_>) -> Result<i64> {
     Ok(token)
 }
 
-/// Checks a keyspace that has the state in which this token was current.
-fn check_guard_without_holder(quorate: Shell<'_>, token: i64) -> Result<()> {
+/// Checks a keyspace that has the state in which this token was current. Returns the token of the next holder.
+fn check_guard_without_holder(quorate: Shell<'_>, token: i64) -> Result<i64> {
     refused(quorate("put jobs/a 0"), FENCED)?;
     refused(quorate(&format!("put jobs/a 0 --fencing-token={token}")), "precedes a restore")?;
     ensure!(quorate(&format!("guard check --lock=lock {token}")).is_err());
     ensure!(quorate("get jobs/a --print-value-only")? == token.to_string());
     wait_for("a free lock", TIMEOUT, || quorate("get lock/holder").ok().filter(String::is_empty))?;
-    ensure!(hold(quorate)? > token);
-    Ok(())
+    let next = hold(quorate)?;
+    ensure!(next > token);
+    Ok(next)
 }
 
 #[test]
@@ -77,6 +78,10 @@ fn copies_and_restores_keep_the_guards_and_end_the_tokens() {
                 refused(new("del other/ --prefix"), "other-lock")?;
             }
 
+            secure.run(&format!("keyspace restore {name}-file @{name}/{name}.db"))?;
+            let new_token = check_guard_without_holder(&tenant(format!("{name}-file")), token)?;
+            ensure!(new_token > 1_000_000_000, "later tokens of the original are given out again");
+
             // The restore of a prefix is a write like any other, also through a node without a replica.
             for server in &secure.cluster.servers {
                 let endpoint = format!("--endpoints={}", server.settings.client_url());
@@ -95,7 +100,10 @@ fn copies_and_restores_keep_the_guards_and_end_the_tokens() {
 
         let snapshot = files.path("split/default.db");
         let restored = Secure::start(&files, quorate()?, 1, Some((&quorate()?.path, &snapshot)))?;
-        check_guard_without_holder(&|line| restored.run(line), default_token)
+        ensure!(
+            check_guard_without_holder(&|line| restored.run(line), default_token)? > 1_000_000_000
+        );
+        Ok(())
     })());
 }
 
@@ -203,7 +211,7 @@ fn a_standby_has_the_guards_and_only_a_forced_promotion_ends_the_tokens() -> Res
             eventually("the guard", || refused(migration.target.run(None, "guard list"), "jobs/"))?;
             migration.source.kill()?;
             eventually("the promotion", || migration.promote("--force"))?;
-            check_guard_without_holder(&|line| migration.target.run(None, line), token)
+            check_guard_without_holder(&|line| migration.target.run(None, line), token).map(drop)
         })?;
     }
     Ok(())
