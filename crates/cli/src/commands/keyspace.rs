@@ -173,7 +173,7 @@ pub(crate) struct SettingArgs {
     #[arg(long, value_name = "CIDR,...")]
     check_networks: Option<String>,
     /// Make reads and restores at one time consistent across all keyspaces with this option. Each write then takes at least twice
-    /// the clock error in `quorate status` [default for a new keyspace: false, or as in the original of a copy]
+    /// the clock error in `quorate status` [default for a new keyspace: false, or as in the original of a copy or a backup]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     commit_wait: Option<bool>,
 }
@@ -284,7 +284,10 @@ impl KeyspaceCommand {
                 let copy = client.keyspace_create(&request);
                 ("created", vec![job::with_progress(client, &request.name, copy).await?])
             }
-            Self::Restore { name, file, skip_hash_check, args } => {
+            Self::Restore { name, file, skip_hash_check, mut args } => {
+                args.settings
+                    .commit_wait
+                    .get_or_insert_with(|| super::backup::had_commit_wait(&file));
                 let request = args.request(client, name, None).await?;
                 let client = &allowed_endpoints(client, &request).await?;
                 ("restored", vec![import(client, request, &file, skip_hash_check).await?])

@@ -96,6 +96,11 @@ impl RestoreArgs {
             backup.fill_accounts(restore)?;
             backup.fill(restore, revisions, &mut report)
         })?;
+        if super::backup::had_commit_wait(&self.file) {
+            eprintln!(
+                "Warning: this keyspace had commit-wait. After the start, run `quorate keyspace update default --commit-wait`"
+            );
+        }
         if self.bump_revision == 0 {
             eprintln!(
                 "Warning: the revisions after {} will be used again, as in etcd. If clients have seen them, their watches can miss writes. \

@@ -80,10 +80,13 @@ impl Gauges {
         shard.step(reading.now, NodeInput::WallTime(reading.unix_time, reading.error()).into())?;
         let error_s = reading.bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
         self.shared.metrics.clock_error_seconds.set(error_s);
+        // Idle peers report rarely, so their proofs expire. Their median still keeps a wrong clock unusable.
+        let clock = shard.control().view().clock;
+        let is_small = reading.error().is_some_and(|error| error <= control::CLOCK_ERROR_MAX);
         self.shared.wall_clock.store(Arc::new(NodeClock {
             error_us: reading.bound.and_then(|bound| bound.as_micros().try_into().ok()),
             is_declared: matches!(self.clock_error, ClockErrorSource::Declared(_)),
-            is_refuted: shard.control().view().clock.is_refuted(),
+            is_refuted: clock.is_refuted() || (is_small && clock.usable().is_none()),
         }));
         Ok(reading.now)
     }

@@ -168,6 +168,12 @@ pub(crate) fn snapshot_of(dir: &Path, name: &str) -> Result<std::path::PathBuf> 
 pub(crate) const AFTER_BUMP: &str =
     "Take a new backup now. In a new cluster, an older one needs a larger --bump-revision";
 
+/// Whether a snapshot is part of a backup, and its keyspace had commit-wait.
+pub(crate) fn had_commit_wait(file: &Path) -> bool {
+    let Some((dir, name)) = file.parent().zip(keyspace_of(file)) else { return false };
+    entries(dir, Some(&name)).is_ok_and(|found| found[0].settings.commit_wait())
+}
+
 /// The keyspace of a snapshot, if that is part of a backup.
 pub(crate) fn keyspace_of(file: &Path) -> Option<String> {
     let dir = file.parent()?;

@@ -109,18 +109,52 @@ impl RestoreArgs {
             // A duration before now would mean another moment then.
             eprintln!("If you repeat this command, use --time {}", format_time(time_ms));
         }
-        for one in self.for_each_name()? {
+        if self.others.is_empty() {
+            return self.run_one(cluster).await;
+        }
+        let commands = self.for_each_name()?;
+        self.check_names(&cluster.client, &commands).await?;
+        for one in &commands {
             one.run_one(cluster).await?;
+            let name = one.target();
+            if let Ok(restored) = cluster.client.keyspace(name).await
+                && !restored.settings().commit_wait()
+            {
+                eprintln!("Warning: {name} has no commit-wait, so it may not fit the others");
+            }
+        }
+        Ok(())
+    }
+
+    /// The name of the restored keyspace, in a command for one.
+    fn target(&self) -> &str {
+        self.new_name.as_deref().or(self.name.as_deref()).unwrap_or_default()
+    }
+
+    /// Finds wrong names before the first restore begins.
+    async fn check_names(&self, client: &client::Client, commands: &[Self]) -> Result<()> {
+        let mut targets = std::collections::BTreeSet::new();
+        for one in commands {
+            let target = one.target();
+            catalog::check_keyspace_name(target)
+                .map_err(|error| Exit::bad_args(format!("{target:?}: {error}")))?;
+            if !targets.insert(target) {
+                return Err(Exit::bad_args(format!("the name {target} is given twice")));
+            }
+            let name = one.name.as_deref();
+            match self.source.source()? {
+                Source::Targets => drop(receive(client.backup_list(name).await?).await?),
+                Source::Directory(dir) => drop(super::snapshot_of(dir, name.unwrap_or_default())?),
+                // Only the nodes may be able to read this store.
+                Source::Store(_) => {}
+            }
         }
         Ok(())
     }
 
     /// Divides a command with several names into one command for each.
     fn for_each_name(&self) -> Result<Vec<Self>> {
-        if self.others.is_empty() {
-            return Ok(vec![self.clone()]);
-        }
-        if self.moment.time.is_none() {
+        if self.moment.time.is_none() && !matches!(self.source.source()?, Source::Directory(_)) {
             return Err(Exit::bad_args("several keyspaces need one --time"));
         }
         let mut new_names = self.new_name.iter().flat_map(|list| list.split(','));

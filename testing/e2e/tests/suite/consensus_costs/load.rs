@@ -3,13 +3,16 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use client::{Client, Config, Get, Put};
+use client::{Client, Config, Endpoint, Get, Put};
 use e2e::cluster::Cluster;
+use e2e::rpc::block_on;
 use e2e::server::{Server, cpu_time};
 use e2e::shell::TIMEOUT;
-use tokio::task::JoinSet;
+use prost::Message as _;
+use proto::method::kv;
 
 use super::Options;
+use super::connection::Connection;
 
 const CLIENTS_PER_CONNECTION: usize = 128;
 const VALUE: &[u8] = &[b'v'; 100];
@@ -25,15 +28,14 @@ pub(super) enum Call {
 }
 
 impl Call {
-    async fn send(self, client: &Client, number: usize) -> client::Result<()> {
+    fn request(self, client: usize) -> Vec<u8> {
         let get = Get::key("data/0");
         match self {
             Self::Put | Self::GuardedPut { .. } => {
-                client.put(Put::new(format!("data/{number}"), VALUE)).await.map(drop)
+                Put::new(format!("data/{client}"), VALUE).0.encode_to_vec()
             }
-            Self::Get => client.get(get).await.map(drop),
-            Self::StaleGet => client.get_stale(get, Duration::from_secs(1)).await.map(drop),
-            Self::SerializableGet => client.get(get.serializable()).await.map(drop),
+            Self::Get | Self::StaleGet => get.0.encode_to_vec(),
+            Self::SerializableGet => get.serializable().0.encode_to_vec(),
         }
     }
 }
@@ -74,61 +76,69 @@ impl<'a> Load<'a> {
         Self { name, rounds: Vec::new(), cluster, keyspace, call }
     }
 
-    async fn connect(&self, count: usize) -> Result<Vec<Client>> {
-        let mut all = client(self.cluster, self.keyspace)?;
-        if let Call::GuardedPut { fencing_token } = self.call {
-            all = all.with_fencing_token(fencing_token);
+    /// Also writes the key for the reads.
+    async fn endpoint(&self) -> Result<Endpoint> {
+        let client = client(self.cluster, self.keyspace)?;
+        if !matches!(self.call, Call::GuardedPut { .. }) {
+            client.put(Put::new("data/0", VALUE)).await?;
         }
-        Call::Put.send(&all, 0).await?;
-        let leader = all.find_leader().await?;
-        let mut endpoint = &leader;
-        if matches!(self.call, Call::StaleGet | Call::SerializableGet) {
-            endpoint =
-                all.config().endpoints.iter().find(|&one| *one != leader).context("no follower")?;
+        let leader = client.find_leader().await?;
+        if !matches!(self.call, Call::StaleGet | Call::SerializableGet) {
+            return Ok(leader);
         }
-        let connections: Vec<_> = (0..count).map(|_| all.only(endpoint)).collect();
-        for connection in &connections {
-            self.call.send(connection, 0).await?;
-        }
-        Ok(connections)
+        client.config().endpoints.iter().find(|&one| *one != leader).cloned().context("no follower")
+    }
+
+    fn connect(&self, endpoint: &Endpoint, clients: &[usize]) -> Result<Connection> {
+        let token;
+        let mut headers = match self.call {
+            Call::Put => vec![(":path", kv::PUT)],
+            Call::GuardedPut { fencing_token } => {
+                token = fencing_token.to_string();
+                vec![(":path", kv::PUT), ("quorate-fencing-token", &token)]
+            }
+            Call::StaleGet => vec![(":path", kv::RANGE), ("quorate-max-staleness", "1s")],
+            Call::Get | Call::SerializableGet => vec![(":path", kv::RANGE)],
+        };
+        headers.push(("quorate-keyspace", self.keyspace));
+        let requests = clients.iter().map(|&client| self.call.request(client));
+        let mut connection = Connection::open(endpoint.authority().as_str(), &headers, requests)?;
+        connection.run(1, Instant::now())?;
+        Ok(connection)
     }
 
     fn cpu(&self) -> Result<Duration> {
         self.cluster.servers.iter().filter_map(Server::pid).map(cpu_time).sum()
     }
 
-    pub(super) async fn run_round(
-        &mut self,
-        &Options { clients, time, .. }: &Options,
-    ) -> Result<()> {
-        let connections = self.connect(clients.div_ceil(CLIENTS_PER_CONNECTION)).await?;
-        let call = self.call;
+    pub(super) fn run_round(&mut self, &Options { clients, time, .. }: &Options) -> Result<()> {
+        let endpoint = block_on(self.endpoint())?;
+        let mut single = self.connect(&endpoint, &[0])?;
+        let mut connections = Vec::new();
+        for group in Vec::from_iter(0..clients).chunks(CLIENTS_PER_CONNECTION) {
+            connections.push((self.connect(&endpoint, group)?, group.len()));
+        }
 
         // 1. One client shows the latency without queues.
         let mut latencies_ms = Vec::new();
         let end = Instant::now() + time;
         while latencies_ms.is_empty() || Instant::now() < end {
             let sent = Instant::now();
-            call.send(&connections[0], 0).await?;
+            single.run(1, sent)?;
             latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
         }
 
         // 2. Many clients show the throughput. Responses come in batches, so a count at a fixed time would be too coarse.
         let cpu_before = self.cpu()?;
         let began = Instant::now();
-        let mut tasks = JoinSet::new();
-        for number in 0..clients {
-            let client = connections[number / CLIENTS_PER_CONNECTION].clone();
-            tasks.spawn(async move {
-                let mut calls = 0.0;
-                while began.elapsed() < time {
-                    call.send(&client, number).await?;
-                    calls += 1.0;
-                }
-                anyhow::Ok(calls)
-            });
+        let mut threads = Vec::new();
+        for (mut connection, clients) in connections {
+            threads.push(std::thread::spawn(move || connection.run(clients, began + time)));
         }
-        let calls = tasks.join_all().await.into_iter().sum::<Result<f64>>()?;
+        let mut calls = 0.0;
+        for thread in threads {
+            calls += f64::from(thread.join().ok().context("a client has panicked")??);
+        }
         let calls_per_s = calls / began.elapsed().as_secs_f64();
         let cpu_us = (self.cpu()? - cpu_before).as_secs_f64() * 1e6 / calls;
         self.rounds.push(Round { latencies_ms, calls_per_s, cpu_us });

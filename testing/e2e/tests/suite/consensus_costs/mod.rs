@@ -2,6 +2,7 @@
 //!
 //! All loads of a table take turns, so a slow moment of the machine affects them alike. The test fails only if a round fails twice.
 
+mod connection;
 mod delay;
 mod load;
 
@@ -84,15 +85,13 @@ fn percentile(values: impl IntoIterator<Item = f64>, percent: usize) -> f64 {
 }
 
 fn measure(title: &str, loads: &mut [Load<'_>], options: &Options) -> Result<()> {
-    // One thread for the clients leaves the other cores to the servers.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut order = Vec::from_iter(loads.iter_mut());
     for _ in 0..options.rounds {
         for load in &mut order {
             // A stall of the shared disk can cause an election.
-            if let Err(error) = runtime.block_on(load.run_round(options)) {
+            if let Err(error) = load.run_round(options) {
                 println!("Repeating a round of {:?}: {error}", load.name);
-                runtime.block_on(load.run_round(options)).context(load.name)?;
+                load.run_round(options).context(load.name)?;
             }
         }
         // A load may leave background work to the next one.
@@ -148,7 +147,7 @@ fn each_kind_of_write_and_read_beside_etcd() -> Result<()> {
         Load::new("put with commit-wait", &three, "waiting", Call::Put),
         Load::new("etcd: put", &etcd, "default", Call::Put),
         Load::new("serializable read", &three, "plain", Call::SerializableGet),
-        Load::new("stale read", &three, "plain", Call::StaleGet),
+        Load::new("bounded stale read", &three, "plain", Call::StaleGet),
         Load::new("lease read", &leased, "plain", Call::Get),
         Load::new("quorum read", &three, "plain", Call::Get),
         Load::new("etcd: quorum read", &etcd, "default", Call::Get),

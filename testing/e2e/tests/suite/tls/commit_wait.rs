@@ -184,6 +184,9 @@ fn reads_and_restores_at_one_time_are_a_consistent_cut() -> Result<()> {
     ensure!(site.count("-old", "")? == [4, 3]);
     ensure!(site.has_option("orders-old")? && site.has_option("payments-old")?);
 
+    let unknown = format!("backup restore orders typo --as=a,b --time={}", date(times_ms[6])?);
+    refused(site.run(&unknown), "no backup of keyspace typo")?;
+    ensure!(site.has_option("a").is_err(), "a restore has begun before the check of all names");
     site.wait_for_backups(now_ms()? + 100)?;
 
     // The cluster is lost right after a write, so its backups may end at different times.
@@ -241,9 +244,12 @@ fn copies_and_directories_keep_the_option_and_a_snapshot_says_what_it_lacks() ->
     ensure!(!site.has_option("plain")?);
     site.buy(0)?;
     ensure!(site.run("backup save @saved")?.contains("its own moment"));
-    site.run("backup restore orders --from @saved --as=restored")?;
+    refused(site.run("backup restore orders plain --from @saved --as=a,a"), "given twice")?;
+    let restored = site.run("backup restore orders plain --from @saved --as=restored,other")?;
+    ensure!(restored.contains("other has no commit-wait"), "{restored}");
+    site.run("keyspace restore imported @saved/orders.db")?;
     let save = |keyspace| site.run(&format!("--keyspace={keyspace} snapshot save @etcd.db"));
-    for keyspace in ["orders", "payments", "restored"] {
+    for keyspace in ["orders", "payments", "restored", "imported"] {
         ensure!(save(keyspace)?.contains("cannot contain the option --commit-wait"), "{keyspace}");
     }
     ensure!(!save("plain")?.contains("Warning"));
