@@ -93,11 +93,19 @@ pub(crate) struct Bounds {
     witnesses: BTreeMap<NodeId, Witness>,
     /// The number of witnesses that conflict.
     conflicts: usize,
+    /// When the clock has jumped far ahead, until the peers have had time to refute it.
+    jumped_at: Option<Duration>,
 }
 
 impl Bounds {
     /// The driver has read the clock. `None` if it knows no bound.
     pub(crate) fn set_own(&mut self, now: Duration, reading: Option<ClockReading>) {
+        self.jumped_at.take_if(|at| *at + EVIDENCE_LASTS <= now);
+        if let (Some(old), Some(new)) = (self.reading, reading)
+            && new.interval(now).earliest > old.interval(now).latest.saturating_add(TOLERANCE)
+        {
+            self.jumped_at = Some(now);
+        }
         self.reading = reading;
         self.witnesses.retain(|_, witness| {
             witness.ahead_at.take_if(|at| *at + EVIDENCE_LASTS <= now);
@@ -137,11 +145,13 @@ impl Bounds {
         })
     }
 
-    /// A clock that jumps ahead is refuted only after a round trip. But it `is_outvoted` by the median at once, so no write gets its time.
+    /// A clock that is far ahead is refuted only after a round trip, and one write with its time would block a keyspace. So it is not
+    /// used if it `is_outvoted` by the median. Nor directly after a jump, because the median may have old reports of another wrong clock.
     pub(crate) fn bound(&self, is_outvoted: bool) -> ClockBound {
         let is_refuted = 2 * self.conflicts > self.witnesses.len();
         let is_small = self.reading.is_some_and(|reading| reading.error <= CLOCK_ERROR_MAX);
-        let is_usable = is_small && !is_refuted && (!is_outvoted || self.is_near_witnesses());
+        let is_plausible = self.jumped_at.is_none() && (!is_outvoted || self.is_near_witnesses());
+        let is_usable = is_small && !is_refuted && is_plausible;
         ClockBound { reading: self.reading, is_refuted, is_usable }
     }
 
@@ -216,9 +226,22 @@ mod tests {
         cluster.run(&[100, 100, 100], MS);
         let node = &mut cluster.nodes[0];
         let mut reading = node.bound(true).usable().unwrap();
-        reading.unix_time += 2 * TOLERANCE;
+        reading.unix_time -= 2 * TOLERANCE;
         node.set_own(cluster.now, Some(reading));
         assert_eq!(node.bound(true).usable(), None);
+    }
+
+    #[test]
+    fn a_clock_is_not_used_directly_after_a_jump_even_if_the_median_agrees() {
+        let mut cluster = Cluster::default();
+        cluster.run(&[100, 100, 100], MS);
+        let node = &mut cluster.nodes[0];
+        let mut reading = node.bound(false).usable().unwrap();
+        reading.unix_time += 60_000 * MS;
+        node.set_own(cluster.now, Some(reading));
+        assert_eq!(node.bound(false).usable(), None);
+        cluster.run(&[60_100; 3], MS);
+        assert!(cluster.nodes[0].bound(false).usable().is_some());
     }
 
     #[test]
