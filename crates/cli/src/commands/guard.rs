@@ -96,6 +96,11 @@ impl GuardCommand {
         match self {
             Self::Add { prefix, name } => {
                 client.guard_add(prefix.clone(), name.lock.clone()).await?;
+                if name.lock.ends_with('/') {
+                    eprintln!(
+                        "Warning: the last slash is part of the lock's name, so its clients must also name it"
+                    );
+                }
                 print(&guard::added(&prefix, name.lock.as_bytes()), *style)
             }
             Self::Remove { prefix } => {

@@ -5,7 +5,8 @@
 //! would break the scripts that run etcdctl under a lock. They are in `QUORATE_LOCK_*`, which count only if the inner command
 //! has neither the flag nor the variable of etcdctl.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
 
 use client::User;
 
@@ -56,6 +57,12 @@ fn read(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
+fn is_quorate(program: &OsStr) -> bool {
+    let name = Path::new(program).file_name();
+    name == Some("quorate".as_ref())
+        || std::env::current_exe().is_ok_and(|own| own.file_name() == name)
+}
+
 /// Lets the global options default to those of an enclosing lock.
 pub(crate) fn with_fallbacks(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
@@ -94,8 +101,8 @@ impl Global {
             .collect()
     }
 
-    /// Passes the options and the fencing tokens to `command`, with `token` as the last one. `user` has the password, also
-    /// if it was typed.
+    /// Passes the options and the fencing tokens to `command`, with `token` as the last one. Only `quorate` itself gets the
+    /// `user`, because another program could log the password with its environment.
     ///
     /// # Errors
     /// If the current directory does not exist.
@@ -115,7 +122,9 @@ impl Global {
         command.env(ENDPOINTS.name(), self.endpoints.join(","));
         command.env(DIAL_TIMEOUT.name(), format!("{}ms", self.dial_timeout.as_millis()));
         command.env(COMMAND_TIMEOUT.name(), format!("{}ms", self.command_timeout.as_millis()));
-        if let Some(User { name, password }) = user {
+        if let Some(User { name, password }) = user
+            && is_quorate(command.as_std().get_program())
+        {
             // A separate password would also apply to an inner `--user NAME:PASSWORD`, so it is the exception.
             if name.contains(':') || read(PASSWORD.name()).is_some() {
                 command.env(USER.name(), name).env(PASSWORD.name(), password);

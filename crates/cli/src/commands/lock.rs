@@ -20,8 +20,9 @@ The command waits until it holds the lock, and prints the lock's key. With COMMA
 releases the lock, and returns the exit code of COMMAND.
 
 COMMAND gets the variables QUORATE_FENCING_TOKEN, ETCD_LOCK_KEY and ETCD_LOCK_REV. A nested lock
-appends its fencing token, after a comma. The environment also has your endpoints, keyspace,
-certificates, user and password, so `quorate` needs no options there.
+appends its fencing token, after a comma. `quorate` also inherits your endpoints, keyspace and
+certificates there; etcdctl does not. Your user and password are passed on only if COMMAND is `quorate`
+itself. For a script, set ETCDCTL_USER.
 
 The lock is lost if its key is deleted, or if its lease cannot be renewed for the TTL. COMMAND then
 gets SIGTERM, and the exit code is 5. A paused command, or a process that it has started, can still

@@ -126,7 +126,7 @@ fn only_commands_under_the_lock_write_guarded_keys() {
         ensure!(shop.run("$ANN get /jobs/a --print-value-only")? == "2");
         shop.run(
             "$ROOT guard add /plan/ --election /primary
-             $ANN lock /locks/jobs -- $Q elect /primary me -- sh -ec '
+             ETCDCTL_USER=ann:ann $ANN lock /locks/jobs -- $Q elect /primary me -- sh -ec '
                $Q put /jobs/a 3; $Q put /plan/a 3
                $Q guard check --lock /locks/jobs; $Q guard check --election /primary'",
         )?;
@@ -144,11 +144,15 @@ fn a_command_inherits_the_options_of_its_lock() {
     check((|| {
         let shop = Shop::start()?;
         shop.run(
-            "$ANN lock /locks/jobs -- sh -c 'cd / && $Q put /jobs/a 1'
+            "ETCDCTL_USER=ann:ann $ANN lock /locks/jobs -- sh -c 'cd / && $Q put /jobs/a 1'
              echo ann | $Q $TLS --keyspace=shop --user=ann lock /locks/jobs -- $Q put /jobs/a 2
              ETCDCTL_ENDPOINTS=127.0.0.1:1 $ANN lock /locks/jobs -- $Q put /jobs/a 3
              ETCDCTL_PASSWORD=ann $Q $TLS --keyspace=shop --user=ann lock /locks/jobs -- $Q put /jobs/a 4",
         )?;
+        ensure!(
+            !shop.run("$ANN lock /l env")?.contains("USER=ann"),
+            "another program has the password"
+        );
         for as_bob in ["$Q --user=bob:bob", "env ETCDCTL_USER=bob:bob $Q"] {
             refused(shop.run(&format!("$ANN lock /l -- {as_bob} get /a")), "permission denied")?;
         }
@@ -203,7 +207,7 @@ fn a_lost_lock_stops_its_command() {
         ensure!(deleted.line()?.contains("the lock /locks/jobs is lost"));
 
         // This command outlives its lease, and ignores SIGTERM.
-        let mut paused = shop.spawn("$ANN lock /locks/jobs --ttl=4 -- sh -c 'trap \"\" TERM; echo runs; read _; $Q put /jobs/a old; read _'")?;
+        let mut paused = shop.spawn("env ETCDCTL_USER=ann:ann $ANN lock /locks/jobs --ttl=4 -- sh -c 'trap \"\" TERM; echo runs; read _; $Q put /jobs/a old; read _'")?;
         ensure!(paused.line()? == "runs");
         paused.signal(Signal::STOP)?;
         shop.run("$ANN lock /locks/jobs -- $Q put /jobs/a new")?;
@@ -221,7 +225,7 @@ fn a_lost_lock_stops_its_command() {
 fn a_stopped_command_keeps_the_lock_until_it_ends() {
     check((|| {
         let shop = Shop::start()?;
-        let mut holder = shop.spawn("$ANN lock /locks/jobs --ttl=600 -- sh -c 'trap \"$Q put /jobs/a last; exit 3\" TERM; echo runs; while sleep 0.1; do :; done'")?;
+        let mut holder = shop.spawn("env ETCDCTL_USER=ann:ann $ANN lock /locks/jobs --ttl=600 -- sh -c 'trap \"$Q put /jobs/a last; exit 3\" TERM; echo runs; while sleep 0.1; do :; done'")?;
         ensure!(holder.line()? == "runs");
         let mut waiter = shop.spawn("$ANN lock /locks/jobs --ttl=600 true")?;
         shop.wait_for_waiter()?;
