@@ -25,6 +25,7 @@
 //! Timelines are from PostgreSQL, summaries in levels from Litestream, and the waiting compaction from CockroachDB's protected timestamps.
 
 mod archive;
+mod assignment;
 mod chain;
 mod error;
 mod expiry;
@@ -48,6 +49,7 @@ mod verify;
 mod write_back;
 
 pub use archive::{Archive, Moment, Resolved, TimelineInfo, probe};
+pub use assignment::{Assignment, Leader, Target};
 pub use chain::RestorePoint;
 pub use error::BackupError;
 pub use format::Limits;
@@ -57,7 +59,7 @@ pub use memory::MemoryStore;
 pub use names::{ArchiveId, BaseName, TimelineId};
 pub use restore::{NewRange, StateReader, build_range};
 pub use routine::{Effect, EffectResult, Io, Routine, RoutineStep, Running};
-pub use stream::{Action, Assignment, Finished, Leader, Status, Target};
+pub use stream::{Action, Finished, Status};
 pub use streams::Streams;
 pub use verify::Verified;
 pub use write_back::{WriteBack, WriteBackStep};
