@@ -70,6 +70,10 @@ pub(crate) fn random_command(random: &mut Random, model: &Model) -> Command {
             Request::Txn(txn).into()
         }
         14 => with_token(token, Request::Txn(then(vec![del_op(&entry, ""), put_op(prefix, "")]))),
+        15 => {
+            let inner = pb::request_op::Request::RequestTxn(then(vec![put_op(prefix, "")]));
+            with_token(token, Request::Txn(then(vec![support::op(inner)])))
+        }
         _ => with_token(token, random::request(random, model.revision() + 1)),
     }
 }
