@@ -11,6 +11,36 @@ pub fn go_bool(text: &str) -> Result<bool, String> {
     }
 }
 
+/// The kinds of options. Each needs only one call in the derived code: without optimization, every call there has its own copy of an
+/// argument on the stack, and a thread has only 2 MiB.
+trait OptionKinds {
+    fn text(self, flag: &'static str, variable: &'static str, value: &'static str) -> Self;
+    fn number(self, flag: &'static str, variable: &'static str) -> Self;
+    fn switch(self, flag: &'static str, variable: &'static str) -> Self;
+    fn unused(self, flag: &'static str, variable: &'static str) -> Self;
+}
+
+impl OptionKinds for clap::Arg {
+    fn text(self, flag: &'static str, variable: &'static str, value: &'static str) -> Self {
+        self.long(flag).env(variable).value_name(value).hide_env(true)
+    }
+
+    fn number(self, flag: &'static str, variable: &'static str) -> Self {
+        self.text(flag, variable, "N").allow_negative_numbers(true)
+    }
+
+    fn switch(self, flag: &'static str, variable: &'static str) -> Self {
+        self.text(flag, variable, "BOOL")
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+    }
+
+    fn unused(self, flag: &'static str, variable: &'static str) -> Self {
+        self.long(flag).env(variable).hide(true).num_args(0..=1).default_missing_value("true")
+    }
+}
+
 macro_rules! flags {
     ($(#[$struct_doc:meta])* $name:ident {
         texts { $($(#[$text_doc:meta])* $text:ident: $text_flag:literal $text_env:literal $value:literal;)* }
@@ -22,25 +52,15 @@ macro_rules! flags {
         #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
         pub struct $name {
             $($(#[$text_doc])*
-            #[arg(long = $text_flag, env = $text_env, value_name = $value, hide_env = true)]
+            #[arg(text($text_flag, $text_env, $value))]
             pub $text: Option<String>,)*
             $($(#[$number_doc])*
-            #[arg(
-                long = $number_flag, env = $number_env, value_name = "N", hide_env = true,
-                allow_negative_numbers = true
-            )]
+            #[arg(number($number_flag, $number_env))]
             pub $number: Option<$kind>,)*
             $($(#[$switch_doc])*
-            #[arg(
-                long = $switch_flag, env = $switch_env, hide_env = true, value_name = "BOOL",
-                num_args = 0..=1, require_equals = true, default_missing_value = "true",
-                value_parser = ValueParser::new(go_bool)
-            )]
+            #[arg(switch($switch_flag, $switch_env), value_parser = ValueParser::new(go_bool))]
             pub $switch: Option<bool>,)*
-            $(#[arg(
-                long = $unused_flag, env = $unused_env, hide = true, num_args = 0..=1,
-                default_missing_value = "true"
-            )]
+            $(#[arg(unused($unused_flag, $unused_env))]
             #[doc(hidden)]
             pub $unused: Option<String>,)*
         }
