@@ -445,6 +445,8 @@ impl Plan {
         if always || is_drawn {
             let error_us =
                 [200, 7_000, 50_000, self.profile.election_us / 2][pick(rng, &[2, 3, 3, 1])];
+            // A write waits for twice the error, which must fit into its timeout. A server allows 5 s or more, and 500 ms.
+            let error_us = error_us.min(self.profile.request_timeout_us / 10);
             self.set_commit_wait(CommitWaitProfile { error_us, are_bounds_true: rng.below(4) > 0 });
         }
     }
