@@ -23,7 +23,7 @@ use crate::failure::Failure;
 use crate::follow::gates::Gates;
 use crate::forward::{ForwardedClient, Forwarder};
 use crate::keyspace::Keyspaces;
-use crate::metrics::Metrics;
+use crate::metrics::{ClientCounters, Metrics};
 use crate::monitor::Monitor;
 use crate::pool::{Party, Pools};
 use crate::ports::Ports;
@@ -103,6 +103,7 @@ pub struct Api {
     pub(crate) config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
     pub(crate) gates: Gates,
+    pub(crate) client_counters: RefCell<ClientCounters>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) attribution: Arc<Attribution>,
     pub(crate) drain: Drain,
@@ -125,6 +126,7 @@ impl Api {
             config,
             forwarder,
             gates: Gates::default(),
+            client_counters: RefCell::default(),
             monitor,
             attribution,
             drain,

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes};
 use etcd::{Code, Request as EtcdRequest};
 use prost::Message;
 
@@ -56,11 +56,12 @@ pub fn encode(message: &impl Message) -> Result<Bytes, Failure> {
         return Err(too_large());
     }
     let prefix = u32::try_from(length).map_err(|_| too_large())?;
-    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + length);
+    // Protobuf writes many single bytes, which is cheaper in a `Vec` than in a `BytesMut`.
+    let mut buffer = Vec::with_capacity(PREFIX_BYTES + length);
     buffer.put_u8(0);
     buffer.put_u32(prefix);
     message.encode_raw(&mut buffer);
-    Ok(buffer.freeze())
+    Ok(buffer.into())
 }
 
 /// The size of the response at the beginning of `bytes` with its prefix, if the prefix is complete.

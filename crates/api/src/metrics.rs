@@ -127,6 +127,10 @@ struct CallCounters {
     seconds: Option<Histogram>,
 }
 
+/// The counters of client versions that one thread has used. To find them in [`Metrics`] takes two locks that all threads share.
+#[derive(Default)]
+pub(crate) struct ClientCounters(Vec<(ClientVersion, Counter)>);
+
 /// All metrics of the frontend. All frontend threads of a member share them.
 pub struct Metrics {
     registry: Registry,
@@ -341,11 +345,27 @@ impl Metrics {
     }
 
     /// Counts a call by the version of its client.
-    pub(crate) fn count_client(&self, call: Call, version: Option<&str>) {
+    pub(crate) fn count_client(
+        &self,
+        known: &mut ClientCounters,
+        call: Call,
+        version: Option<&str>,
+    ) {
         let kind = if call.kind() == crate::call::Kind::Unary { "unary" } else { "stream" };
-        let version = self.bounded_version(version.unwrap_or("unknown"));
-        let labels = ClientVersion { r#type: kind, client_api_version: version };
-        self.client_versions.get_or_create(&labels).inc();
+        let version = version.unwrap_or("unknown");
+        let is_wanted =
+            |labels: &ClientVersion| labels.r#type == kind && labels.client_api_version == version;
+        if let Some((_, counter)) = known.0.iter().find(|(labels, _)| is_wanted(labels)) {
+            counter.inc();
+            return;
+        }
+        let labels =
+            ClientVersion { r#type: kind, client_api_version: self.bounded_version(version) };
+        let counter = self.client_versions.get_or_create(&labels).clone();
+        counter.inc();
+        if is_wanted(&labels) {
+            known.0.push((labels, counter));
+        }
     }
 
     /// Returns `other` if the version has no counter yet and there are too many already.
@@ -569,7 +589,10 @@ mod tests {
         metrics.started(Call::Put);
         metrics.handled(Call::Put, None, Duration::from_millis(3));
         metrics.handled(Call::Put, Some(&Error::NoSpace.into()), Duration::from_millis(3));
-        metrics.count_client(Call::Put, Some("3.5.1"));
+        let known = &mut ClientCounters::default();
+        for call in [Call::Put, Call::Watch, Call::Put] {
+            metrics.count_client(known, call, Some("3.5.1"));
+        }
         metrics.health_success.inc();
         metrics.count_check("readyz", "linearizable_read", true);
         let raft_status = RaftStatus {
@@ -594,7 +617,7 @@ mod tests {
             "grpc_server_started_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1",
             "grpc_server_handled_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\",grpc_code=\"ResourceExhausted\"} 1",
             "# TYPE grpc_server_handling_seconds histogram",
-            "etcd_server_client_requests_total{type=\"unary\",client_api_version=\"3.5.1\"} 1",
+            "etcd_server_client_requests_total{type=\"unary\",client_api_version=\"3.5.1\"} 2",
             "# TYPE etcd_server_health_success untyped",
             "etcd_server_health_success 1",
             "etcd_server_healthcheck{type=\"readyz\",name=\"linearizable_read\"} 1",
@@ -614,12 +637,14 @@ mod tests {
     #[test]
     fn number_of_client_versions_is_limited() {
         let metrics = Metrics::new(Registry::default(), false);
+        let known = &mut ClientCounters::default();
         for version in 0..1000 {
-            metrics.count_client(Call::Put, Some(&format!("v{version}")));
+            metrics.count_client(known, Call::Put, Some(&format!("v{version}")));
         }
-        metrics.count_client(Call::Put, Some(&"x".repeat(100_000)));
+        metrics.count_client(known, Call::Put, Some(&"x".repeat(100_000)));
         let seen = metrics.versions_seen.lock().unwrap();
         assert_eq!(seen.len(), CLIENT_VERSIONS_MAX);
+        assert_eq!(known.0.len(), CLIENT_VERSIONS_MAX);
         assert!(seen.iter().all(|version| version.len() < 10));
     }
 }

@@ -19,6 +19,7 @@ pub(crate) type Id = NonZeroU32;
 pub(crate) struct Link(AtomicU32);
 
 impl Link {
+    #[inline]
     pub(crate) fn get(&self) -> Option<Id> {
         Id::new(self.0.load(Ordering::Acquire))
     }

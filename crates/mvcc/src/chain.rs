@@ -116,6 +116,7 @@ impl<'a, V> Newest<'a, V> {
     }
 
     /// The current key and its value; `None` at the end.
+    #[inline]
     pub(crate) fn head(&self) -> Option<(&'a [u8], &'a V)> {
         self.here.map(|(node, version)| (node.key(), &version.value))
     }

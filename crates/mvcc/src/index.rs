@@ -56,6 +56,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    #[inline]
     pub(crate) fn key(&self) -> &[u8] {
         self.name.key()
     }
@@ -180,6 +181,7 @@ impl Index {
         std::iter::successors(next, |node| self.next(node)).find(|node| node.key() >= start)
     }
 
+    #[inline]
     pub(crate) fn next(&self, node: &Node) -> Option<&Node> {
         node.next[0].get().map(|id| &self.nodes[id])
     }

@@ -35,6 +35,7 @@ impl Monitor for Cancellation {
 }
 
 /// Reports a row to the monitor, if there is one.
+#[inline]
 pub(crate) fn visit(monitor: Option<&dyn Monitor>, bytes: usize) -> Result<(), ReadError> {
     match monitor {
         Some(monitor) if !monitor.visit(bytes) => Err(ReadError::Interrupted),

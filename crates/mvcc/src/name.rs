@@ -26,6 +26,7 @@ impl Name {
         }
     }
 
+    #[inline]
     pub(crate) fn key(&self) -> &[u8] {
         match self {
             Self::Inline(len, bytes) => &bytes[..usize::from(*len)],

@@ -174,6 +174,7 @@ impl Fields {
 }
 
 /// Reads a length-delimited field if its tag is `tag`. If the field exists, it is not empty.
+#[inline]
 fn read_slice(
     encoded: &[u8],
     at: &mut usize,
@@ -196,6 +197,7 @@ fn read_slice(
     Ok(Some((start, end)))
 }
 
+#[inline]
 fn read_number(encoded: &[u8], at: &mut usize, tag: u8) -> Result<Option<i64>, RecordError> {
     if encoded.get(*at) != Some(&tag) {
         return Ok(None);

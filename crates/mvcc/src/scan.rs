@@ -57,16 +57,20 @@ pub(crate) struct Merge<'a> {
     sources: Vec<Source<'a>>,
     deletions: Deletions<'a>,
     back: bool,
+    /// The source with the next key. If several have it, the newest of them. `None` at the end, and after an error.
+    leader: Option<usize>,
 }
 
 impl<'a> Merge<'a> {
     /// `sources` must be sorted newest first, and all must have the direction `back`.
-    pub(crate) fn new(sources: Vec<Source<'a>>, deletions: Deletions<'a>, back: bool) -> Self {
-        Self { sources, deletions, back }
+    pub(crate) fn new(mut sources: Vec<Source<'a>>, deletions: Deletions<'a>, back: bool) -> Self {
+        sources.retain(|source| source.key().is_some());
+        let mut merge = Self { sources, deletions, back, leader: None };
+        merge.leader = merge.find_leader();
+        merge
     }
 
-    /// The source with the next key. If several have it, the newest of them.
-    fn leader(&self) -> Option<usize> {
+    fn find_leader(&self) -> Option<usize> {
         let mut best: Option<(usize, &[u8])> = None;
         for (index, source) in self.sources.iter().enumerate() {
             let Some(key) = source.key() else { continue };
@@ -80,7 +84,7 @@ impl<'a> Merge<'a> {
 
     /// The next key and whether it is live.
     pub(crate) fn head(&self) -> Option<(&[u8], bool)> {
-        let leader = &self.sources[self.leader()?];
+        let leader = &self.sources[self.leader?];
         let is_live = match self.deletions.is_empty() {
             true => leader.is_live(),
             false => self.deletions.keep(leader.record()).is_some(),
@@ -102,7 +106,7 @@ impl<'a> Merge<'a> {
 
     /// Moves to the next key in all sources.
     pub(crate) fn advance(&mut self) -> Result<(), EngineError> {
-        let Some(leader) = self.leader() else { return Ok(()) };
+        let Some(leader) = self.leader.take() else { return Ok(()) };
         let (until, after) = self.sources.split_at_mut(leader + 1);
         let leader = &mut until[leader];
         for source in after {
@@ -110,7 +114,9 @@ impl<'a> Merge<'a> {
                 source.advance()?;
             }
         }
-        leader.advance()
+        leader.advance()?;
+        self.leader = self.find_leader();
+        Ok(())
     }
 }
 
@@ -147,21 +153,20 @@ impl Iterator for Scan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let source = &self.merge.sources[self.merge.leader()?];
+            let source = &self.merge.sources[self.merge.leader?];
             let record = source.record();
             let key_bytes = || source.key().map_or(0, <[u8]>::len);
             let bytes = record.as_ref().map_or_else(key_bytes, |record| record.encoded.len());
             if let Err(error) = monitor::visit(self.monitor, bytes) {
-                self.merge.sources.clear();
+                self.merge.leader = None;
                 return Some(Err(error));
             }
             let Some(left) = self.left.checked_sub(1) else {
-                self.merge.sources.clear();
+                self.merge.leader = None;
                 return Some(Err(ReadError::TooLong));
             };
             self.left = left;
             if let Err(error) = self.merge.advance() {
-                self.merge.sources.clear();
                 return Some(Err(error.into()));
             }
             if let Some(record) = self.merge.deletions.keep(record) {

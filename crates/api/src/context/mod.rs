@@ -120,7 +120,7 @@ impl Api {
     ) -> PendingCall {
         let CallHead { call, host, keyspace, client_version, options } = head;
         self.metrics.started(call);
-        self.metrics.count_client(call, client_version);
+        self.metrics.count_client(&mut self.client_counters.borrow_mut(), call, client_version);
         let domain =
             if client.is_forwarded { None } else { self.config.keyspace_domain.as_deref() };
         let selected = client.selector.select(domain, host, keyspace);
