@@ -81,7 +81,7 @@ impl Default for ApiConfig {
             watch_limits: etcd::watch::Limits::default(),
             slow_request: Duration::from_millis(300),
             stream_queue_len: 16,
-            inline_range_keys: 256,
+            inline_range_keys: 1024,
             pools: crate::PoolLimits::default(),
             snapshot_chunk_bytes: 32 << 10,
             snapshot_dir: std::env::temp_dir().join("quorate-snapshots"),

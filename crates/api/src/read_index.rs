@@ -24,13 +24,14 @@
 //!
 //! `INVARIANT:` A stale read contains every write that was acknowledged at least its staleness before the read began.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use etcd::Error;
 use mvcc::View;
-use tokio::sync::oneshot;
 
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
@@ -41,11 +42,44 @@ const SLOW: Duration = Duration::from_millis(500);
 /// The linearizable reads of a frontend that wait for the next ReadIndex request.
 #[derive(Default)]
 pub(crate) struct ReadIndexBatch {
-    waiting: RefCell<Vec<oneshot::Sender<Result<(), Error>>>>,
+    next: RefCell<Option<Rc<Round>>>,
     /// Whether the task that sends the requests is running.
     is_running: Cell<bool>,
     /// When this frontend sent its last successful request, by the clock of the node.
     confirmed_at: Cell<Option<Duration>>,
+}
+
+/// The reads that share one request.
+#[derive(Default)]
+struct Round {
+    outcome: OnceCell<Result<(), Error>>,
+    /// One for each read that has waited.
+    wakers: RefCell<Vec<Waker>>,
+}
+
+impl Round {
+    fn outcome(self: Rc<Self>) -> impl Future<Output = Result<(), Error>> {
+        let mut place: Option<usize> = None;
+        poll_fn(move |task| {
+            if let Some(outcome) = self.outcome.get() {
+                return Poll::Ready(outcome.clone());
+            }
+            let mut wakers = self.wakers.borrow_mut();
+            match place {
+                Some(place) => wakers[place].clone_from(task.waker()),
+                None => {
+                    place = Some(wakers.len());
+                    wakers.push(task.waker().clone());
+                }
+            }
+            Poll::Pending
+        })
+    }
+
+    fn end(&self, outcome: Result<(), Error>) {
+        self.outcome.set(outcome).expect("a round has one request");
+        self.wakers.take().into_iter().for_each(Waker::wake);
+    }
 }
 
 /// How a stale read proceeds: the rows of the table above. The duration is the staleness of the local state.
@@ -93,7 +127,7 @@ pub(crate) async fn linearizable_view(keyspace: &Rc<Keyspace>) -> Result<View, F
 
 /// Returns a view for a linearizable read, or the error of the node.
 pub async fn confirmed_view(keyspace: &Rc<Keyspace>) -> Result<View, Error> {
-    join_batch(keyspace).await.unwrap_or(Err(Error::Stopped))?;
+    join_batch(keyspace).outcome().await?;
     Ok(keyspace.node.view())
 }
 
@@ -108,7 +142,7 @@ pub(crate) async fn wait_for_staleness(
         Freshness::Fresh(staleness) => staleness,
         Freshness::NeedsRefresh(staleness) => {
             if !batch.is_running.get() {
-                drop(join_batch(keyspace));
+                join_batch(keyspace);
             }
             staleness
         }
@@ -121,25 +155,21 @@ pub(crate) async fn wait_for_staleness(
     Ok(staleness)
 }
 
-/// Adds a read to those that wait for the next request. The request is sent even if the receiver is dropped.
-fn join_batch(keyspace: &Rc<Keyspace>) -> oneshot::Receiver<Result<(), Error>> {
+/// Adds a read to those that wait for the next request. The request is sent even if the read ends.
+fn join_batch(keyspace: &Rc<Keyspace>) -> Rc<Round> {
     let batch = &keyspace.read_index;
-    let (sender, receiver) = oneshot::channel();
-    batch.waiting.borrow_mut().push(sender);
+
     if !batch.is_running.replace(true) {
         tokio::task::spawn_local(send_requests(Rc::clone(keyspace)));
     }
-    receiver
+    Rc::clone(batch.next.borrow_mut().get_or_insert_default())
 }
 
 /// Sends one request after the other, until no read is waiting.
 async fn send_requests(keyspace: Rc<Keyspace>) {
     let batch = &keyspace.read_index;
-    loop {
-        let waiting = batch.waiting.take();
-        if waiting.is_empty() {
-            break;
-        }
+    // Reads that arrive from now on join a new round.
+    while let Some(round) = batch.next.take() {
         let node = &keyspace.node;
         let (outcome, took) = batch.confirm(|| node.now(), || node.read_index()).await;
         if took > SLOW {
@@ -148,10 +178,7 @@ async fn send_requests(keyspace: Rc<Keyspace>) {
         if outcome.is_err() {
             keyspace.metrics.failed_read_indexes.inc();
         }
-        for sender in waiting {
-            // Sending fails if the read was canceled. This is not an error.
-            let _ = sender.send(outcome.clone());
-        }
+        round.end(outcome);
     }
     batch.is_running.set(false);
 }

@@ -302,8 +302,8 @@ pub(crate) fn execute(
     let request = request.request();
     draft.with_response_limit(limits.response_bytes_max, |draft| match request.part() {
         Part::Kv => {
-            let records = draft.before();
-            let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
+            let before = draft.lazily_before();
+            let lease_exists = |id| Ok(lease::find(&before(), id)?.is_some());
             Ok((kv::evaluate(draft, request, &lease_exists)?, None))
         }
         Part::Keyspace => keyspace::evaluate(draft, request, facts, limits),

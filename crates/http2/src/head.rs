@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::config::KNOWN_HEADERS_MAX;
-use crate::hpack::{Meaning, Text};
+use crate::hpack::{Field, Meaning};
 
 /// The method of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,36 +19,77 @@ pub enum Method {
     Other(Bytes),
 }
 
+/// The usual size of the values that a head keeps, without a token.
+const TEXT_BYTES: usize = 128;
+
+/// Where a value is in [`Head::text`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Place {
+    start: u32,
+    end: u32,
+}
+
+impl Place {
+    /// No text has this place.
+    const ABSENT: Place = Place { start: u32::MAX, end: 0 };
+}
+
 /// The head of a request: its method, path and headers.
 #[derive(Clone, Debug)]
 pub struct Head {
     /// The method.
     pub method: Method,
-    /// Path and query.
-    pub path: Bytes,
-    /// The value of `:authority`, exactly as the client sent it.
-    pub authority: Option<Bytes>,
+    /// The following values, one after the other. Copying them is cheaper than sharing each with the decoder's table.
+    text: Vec<u8>,
+    path: Place,
+    authority: Place,
     /// The values of the headers in [`Config::known_headers`](crate::Config::known_headers).
-    known_headers: [Option<Bytes>; KNOWN_HEADERS_MAX],
+    known_headers: [Place; KNOWN_HEADERS_MAX],
     /// All other headers in their order, if [`Config::keep_other_headers`](crate::Config::keep_other_headers) is set.
     pub other_headers: Vec<(Bytes, Bytes)>,
 }
 
 impl Head {
+    #[inline]
+    fn value(&self, place: Place) -> Option<&[u8]> {
+        self.text.get(place.start as usize..place.end as usize)
+    }
+
+    fn add(&mut self, value: &[u8]) -> Place {
+        let offset = |len| u32::try_from(len).expect("the limit for all headers has 32 bits");
+        let start = offset(self.text.len());
+        self.text.extend_from_slice(value);
+        Place { start, end: offset(self.text.len()) }
+    }
+
+    /// Path and query.
+    #[inline]
+    #[must_use]
+    pub fn path(&self) -> &[u8] {
+        self.value(self.path).unwrap_or_default()
+    }
+
+    /// The value of `:authority`, exactly as the client sent it.
+    #[inline]
+    #[must_use]
+    pub fn authority(&self) -> Option<&[u8]> {
+        self.value(self.authority)
+    }
+
     /// The value of the header with this index in [`Config::known_headers`](crate::Config::known_headers). If the
     /// request has the header more than once, returns the first value.
+    #[inline]
     #[must_use]
-    pub fn known_header(&self, index: usize) -> Option<&Bytes> {
-        self.known_headers.get(index)?.as_ref()
+    pub fn known_header(&self, index: usize) -> Option<&[u8]> {
+        self.value(*self.known_headers.get(index)?)
     }
 
     /// The size of the method, the path and the headers, in bytes. A few compressed bytes can stand for many.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let method = if let Method::Other(name) = &self.method { name.len() } else { 0 };
-        let known = self.known_headers.iter().chain([&self.authority]).flatten().map(Bytes::len);
         let others = self.other_headers.iter().map(|(name, value)| name.len() + value.len());
-        method + self.path.len() + known.chain(others).sum::<usize>()
+        method + self.text.len() + others.sum::<usize>()
     }
 
     /// The first value of a header that is not in [`Config::known_headers`](crate::Config::known_headers).
@@ -61,12 +102,9 @@ impl Head {
 /// Builds a [`Head`] from the decoded fields of a header block, and validates them.
 #[derive(Debug)]
 pub(crate) struct HeadBuilder {
-    method: Option<Method>,
-    path: Option<Bytes>,
-    authority: Option<Bytes>,
+    head: Head,
+    has_method: bool,
     has_scheme: bool,
-    known_headers: [Option<Bytes>; KNOWN_HEADERS_MAX],
-    other_headers: Vec<(Bytes, Bytes)>,
     content_length: Option<u64>,
     /// A regular field was read. No pseudo-header may follow.
     past_pseudo_headers: bool,
@@ -77,9 +115,10 @@ pub(crate) struct HeadBuilder {
 }
 
 /// The result of decoding a request's header block.
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(crate) enum Outcome {
     Request {
-        head: Box<Head>,
+        head: Head,
         content_length: Option<u64>,
     },
     /// The request violates RFC 9113 §8.
@@ -91,12 +130,16 @@ pub(crate) enum Outcome {
 impl HeadBuilder {
     pub(crate) fn new(bytes_max: usize, keep_other_headers: bool) -> HeadBuilder {
         HeadBuilder {
-            method: None,
-            path: None,
-            authority: None,
+            head: Head {
+                method: Method::Get,
+                text: Vec::with_capacity(TEXT_BYTES),
+                path: Place::ABSENT,
+                authority: Place::ABSENT,
+                known_headers: [Place::ABSENT; KNOWN_HEADERS_MAX],
+                other_headers: Vec::new(),
+            },
+            has_method: false,
             has_scheme: false,
-            known_headers: [const { None }; KNOWN_HEADERS_MAX],
-            other_headers: Vec::new(),
             content_length: None,
             past_pseudo_headers: false,
             is_malformed: false,
@@ -107,15 +150,9 @@ impl HeadBuilder {
     }
 
     /// Adds a field of the header block.
-    pub(crate) fn field(
-        &mut self,
-        meaning: Meaning,
-        valid: bool,
-        size: usize,
-        name: Text<'_>,
-        value: Text<'_>,
-    ) {
-        self.bytes += size;
+    pub(crate) fn field(&mut self, field: Field<'_>) {
+        self.bytes += field.size();
+        let Field { meaning, valid, name, value } = field;
         if self.bytes > self.bytes_max {
             return;
         }
@@ -130,41 +167,43 @@ impl HeadBuilder {
         self.is_malformed |= !valid || (is_pseudo && self.past_pseudo_headers);
         self.past_pseudo_headers |= !is_pseudo;
         match meaning {
+            Meaning::Method if self.has_method => self.is_malformed = true,
             Meaning::Method => {
-                let method = match &value[..] {
+                self.has_method = true;
+                self.head.method = match value {
                     b"POST" => Method::Post,
                     b"GET" => Method::Get,
-                    _ => Method::Other(value.into_bytes()),
+                    _ => Method::Other(Bytes::copy_from_slice(value)),
                 };
-                self.is_malformed |= self.method.replace(method).is_some();
             }
-            Meaning::Path => {
-                self.is_malformed |=
-                    value.is_empty() || self.path.replace(value.into_bytes()).is_some();
+            Meaning::Path if value.is_empty() || self.head.path != Place::ABSENT => {
+                self.is_malformed = true
             }
+            Meaning::Path => self.head.path = self.head.add(value),
             Meaning::Scheme => self.is_malformed |= std::mem::replace(&mut self.has_scheme, true),
-            Meaning::Authority => {
-                self.is_malformed |= self.authority.replace(value.into_bytes()).is_some();
-            }
+            Meaning::Authority if self.head.authority != Place::ABSENT => self.is_malformed = true,
+            Meaning::Authority => self.head.authority = self.head.add(value),
             Meaning::InvalidPseudo | Meaning::Forbidden => self.is_malformed = true,
-            Meaning::Te => self.is_malformed |= &value[..] != b"trailers",
+            Meaning::Te => self.is_malformed |= value != b"trailers",
             Meaning::ContentLength => {
                 let is_number = value.iter().all(u8::is_ascii_digit);
-                let text = std::str::from_utf8(&value).ok().filter(|_| is_number);
+                let text = std::str::from_utf8(value).ok().filter(|_| is_number);
                 let length = text.and_then(|text| text.parse().ok());
                 self.is_malformed |= length.is_none()
                     || self.content_length.is_some_and(|before| Some(before) != length);
                 self.content_length = length;
             }
             Meaning::Known(index) => {
-                let known_header = &mut self.known_headers[usize::from(index)];
-                if known_header.is_none() {
-                    *known_header = Some(value.into_bytes());
+                let index = usize::from(index);
+                if self.head.known_headers[index] == Place::ABSENT {
+                    self.head.known_headers[index] = self.head.add(value);
                 }
             }
             Meaning::Other => {
                 if self.keep_other_headers {
-                    self.other_headers.push((name.into_bytes(), value.into_bytes()));
+                    self.head
+                        .other_headers
+                        .push((name.into_bytes(), Bytes::copy_from_slice(value)));
                 }
             }
         }
@@ -175,21 +214,18 @@ impl HeadBuilder {
         if self.bytes > self.bytes_max {
             return Outcome::TooLarge;
         }
-        let (Some(method), Some(path), true, false) =
-            (self.method, self.path, self.has_scheme, self.is_malformed)
-        else {
+        let is_complete = self.has_method && self.has_scheme && self.head.path != Place::ABSENT;
+        if !is_complete || self.is_malformed {
             return Outcome::Malformed;
-        };
-        let HeadBuilder { authority, known_headers, other_headers, content_length, .. } = self;
-        let head = Box::new(Head { method, path, authority, known_headers, other_headers });
-        Outcome::Request { head, content_length }
+        }
+        Outcome::Request { head: self.head, content_length: self.content_length }
     }
 
     /// Whether the fields can be trailers: they are valid, and contain no pseudo-headers.
     pub(crate) fn is_trailers(&self) -> bool {
-        let has_pseudo = self.method.is_some()
-            || self.path.is_some()
-            || self.authority.is_some()
+        let has_pseudo = self.has_method
+            || self.head.path != Place::ABSENT
+            || self.head.authority != Place::ABSENT
             || self.has_scheme;
         !has_pseudo && !self.is_malformed
     }

@@ -6,7 +6,7 @@
 //! - A tree over the bits of a hash finds one key faster. Each link holds the first node that reaches it; later nodes
 //!   become its children. So the tree is never rebuilt.
 //!
-//! The hash is SipHash with a fixed key, so it is the same on all members and in all runs. If an attacker chooses keys
+//! The hash is XXH3 without a seed, so it is the same on all members and in all runs. If an attacker chooses keys
 //! with equal hashes, the tree has no place for them. They are found in the skip list, in the usual time.
 //!
 //! # Late linking
@@ -20,8 +20,6 @@
 //! 1. Nodes are linked in the order of their ids. So all threads find the same place for a node.
 //! 2. A link only changes to a newer node, which has a higher id. So a late thread cannot undo a change.
 //! 3. A node is linked from the lowest level up. So a reader that finds it on one level can continue on all lower ones.
-
-use std::hash::{DefaultHasher, Hasher};
 
 use bytes::Bytes;
 
@@ -189,9 +187,7 @@ impl Index {
 
 #[expect(clippy::cast_possible_truncation, reason = "any 32 bits will do")]
 fn hash(key: &[u8]) -> u32 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(key);
-    hasher.finish() as u32
+    xxhash_rust::xxh3::xxh3_64(key) as u32
 }
 
 /// The number of levels of a node. It does not depend on the key, which clients choose.

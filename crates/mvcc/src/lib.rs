@@ -97,6 +97,7 @@ mod index;
 mod insert;
 mod job;
 pub mod kept;
+mod latest;
 mod layout;
 mod load;
 mod memtable;

@@ -244,7 +244,12 @@ pub(crate) fn put_varint(out: &mut BytesMut, mut number: u64) {
 }
 
 /// Reads a varint at `at`. It must have its shortest form.
+#[inline]
 pub(crate) fn get_varint(bytes: &[u8], at: &mut usize) -> Result<u64, RecordError> {
+    if let Some(&byte @ ..0x80) = bytes.get(*at) {
+        *at += 1;
+        return Ok(byte.into());
+    }
     let mut number = 0_u64;
     for shift in (0..64).step_by(7) {
         let byte = *bytes.get(*at).ok_or(RecordError::CutShort)?;

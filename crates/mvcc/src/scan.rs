@@ -92,6 +92,15 @@ impl<'a> Merge<'a> {
         leader.key().map(|key| (key, is_live))
     }
 
+    /// The next key and its encoded record, or `None` for a tombstone. Only for a merge of memtables without span deletions.
+    #[inline]
+    pub(crate) fn encoded_head(&self) -> Option<(&'a [u8], Option<&'a Bytes>)> {
+        let Source::Memtable(cursor) = &self.sources[self.leader?] else {
+            unreachable!("all sources are memtables")
+        };
+        cursor.head().map(|(key, slot)| (key, slot.as_ref()))
+    }
+
     /// Returns a copy of the next live key, and moves past it.
     pub(crate) fn next_live_key(&mut self) -> Result<Option<Bytes>, EngineError> {
         while let Some((key, is_live)) = self.head() {

@@ -84,7 +84,12 @@ impl Levels {
         Ok(Merge::new(sources, Deletions::at(self, at), back))
     }
 
-    fn memtable_sources(&self, span: &KeySpan, at: Revision, back: bool) -> Vec<Source<'_>> {
+    pub(crate) fn memtable_sources(
+        &self,
+        span: &KeySpan,
+        at: Revision,
+        back: bool,
+    ) -> Vec<Source<'_>> {
         let newest =
             self.memtables().map(|memtable| Newest::new(&memtable.versions, span, stamp(at), back));
         newest.map(Source::Memtable).collect()
@@ -290,6 +295,30 @@ impl View {
         Ok(Scan::new(self.merge(span, at, true, Values::Read)?, self.monitor.as_deref()))
     }
 
+    /// Passes the encoding of each record of [`View::scan_with`] to `visit`, until that breaks. For the values of a recent revision,
+    /// this decodes nothing, and is several times faster than the iterator.
+    ///
+    /// # Errors
+    /// See [`View::get`].
+    pub fn scan_encoded(
+        &self,
+        span: &KeySpan,
+        at: Revision,
+        values: Values,
+        mut visit: impl FnMut(Bytes) -> ControlFlow<()>,
+    ) -> Result<(), ReadError> {
+        self.check(at)?;
+        if values == Values::Read && self.needs_only_latest(at) {
+            return self.walk_latest(span, at, Values::Read, &mut visit);
+        }
+        for record in self.scan_with(span, at, values)? {
+            if visit(record?.encoded).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// The first `limit` records of `span` at `at`, and the total number of records. The count for the next page is
     /// derived from this one, so a paginated list counts its records only once.
     ///
@@ -386,12 +415,15 @@ impl View {
     }
 
     fn count_anew(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
-        let levels = &self.published.levels;
-        if levels.disk.latest_suffices(at) && Deletions::at(levels, at).is_empty() {
-            return self.count_latest(span, at);
+        let mut count = 0;
+        if self.needs_only_latest(at) {
+            self.walk_latest(span, at, Values::Skip, &mut |_| {
+                count += 1;
+                ControlFlow::Continue(())
+            })?;
+            return Ok(count);
         }
         let mut merge = self.merge(span, at, false, Values::Skip)?;
-        let mut count = 0;
         while let Some((key, is_live)) = merge.head() {
             self.visit(key.len())?;
             count += u64::from(is_live);
@@ -499,51 +531,5 @@ impl View {
         self.check(at)?;
         self.visit(0)?;
         Ok(self.levels().merge(span, at, back, values)?)
-    }
-
-    /// Counts the rows of `Latest` without copying them, and corrects the count by the keys in the memtables.
-    fn count_latest(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
-        self.visit(0)?;
-        let sources = self.levels().memtable_sources(span, at, false);
-        let mut memtables = Merge::new(sources, Deletions::default(), false);
-        let mut count = 0;
-        let mut failed = None;
-        let span = self.levels().disk.visible(span);
-        if !span.is_empty() {
-            let (start, end) = (&span.start, span.end.as_deref());
-            let snapshot = &self.published.levels.disk.snapshot;
-            snapshot.scan_keys(Table::Latest, start, end, &mut |key| {
-                if let Err(error) = self.visit(key.len()) {
-                    failed = Some(error);
-                    return ControlFlow::Break(());
-                }
-                while let Some((newer, is_live)) = memtables.head()
-                    && newer <= key
-                {
-                    // A key in a memtable replaces the row of the engine.
-                    let same = newer == key;
-                    count += u64::from(is_live);
-                    let visited = if same { Ok(()) } else { self.visit(newer.len()) };
-                    if let Err(error) = visited.and_then(|()| Ok(memtables.advance()?)) {
-                        failed = Some(error);
-                        return ControlFlow::Break(());
-                    }
-                    if same {
-                        return ControlFlow::Continue(());
-                    }
-                }
-                count += 1;
-                ControlFlow::Continue(())
-            })?;
-        }
-        if let Some(error) = failed {
-            return Err(error);
-        }
-        while let Some((key, is_live)) = memtables.head() {
-            self.visit(key.len())?;
-            count += u64::from(is_live);
-            memtables.advance()?;
-        }
-        Ok(count)
     }
 }

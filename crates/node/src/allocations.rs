@@ -19,10 +19,14 @@ thread_local! {
 pub struct CountingAllocator;
 
 #[expect(unsafe_code, reason = "an allocator has no safe interface")]
-// SAFETY: each function passes its arguments to mimalloc unchanged. Counting neither allocates nor panics.
+// SAFETY: mimalloc does the work of each function. Counting neither allocates nor panics.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
+        if layout.align() <= align_of::<usize>() {
+            // SAFETY: each block of mimalloc has this alignment, and all are freed in the same way. Asking for it would double the cost.
+            return unsafe { libmimalloc_sys::mi_malloc(layout.size()).cast() };
+        }
         // SAFETY: the caller has the same obligations.
         unsafe { MiMalloc.alloc(layout) }
     }

@@ -243,11 +243,11 @@ pub(crate) fn head_of(head: &http2::Head) -> Result<Parts, http::Error> {
         http2::Method::Post => Method::POST,
         http2::Method::Other(name) => Method::from_bytes(name)?,
     };
-    let mut request = http::Request::builder().method(method).uri(&head.path[..]);
+    let mut request = http::Request::builder().method(method).uri(head.path());
     let known = KNOWN_HEADERS.iter().enumerate();
     let known = known.filter_map(|(index, name)| Some((*name, head.known_header(index)?)));
-    for (name, value) in known.chain(head.authority.iter().map(|host| ("host", host))) {
-        request = request.header(name, &value[..]);
+    for (name, value) in known.chain(head.authority().map(|host| ("host", host))) {
+        request = request.header(name, value);
     }
     Ok(request.body(())?.into_parts().0)
 }

@@ -63,13 +63,13 @@ pub(crate) fn serve(
         connection.send_page(stream, &not_allowed);
         return Box::pin(std::future::ready(()));
     }
-    let path = std::str::from_utf8(&head.path).unwrap_or("");
+    let path = std::str::from_utf8(head.path()).unwrap_or("");
     let Some(call) = Call::of(path) else {
         connection.fail(stream, &Failure::unimplemented(api::unknown_method(path)));
         return Box::pin(std::future::ready(()));
     };
-    let host = head.authority.as_deref();
-    let (call_head, encoding) = metadata::read(call, host, |index| Some(head.known_header(index)?));
+    let host = head.authority();
+    let (call_head, encoding) = metadata::read(call, host, |index| head.known_header(index));
     let client = if metadata::is_of_proxy(head) { client.without_certificate() } else { client };
     let pending = frontend.api.begin(client, call_head);
     if call == Call::KeyspaceImport {

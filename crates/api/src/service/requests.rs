@@ -64,7 +64,9 @@ async fn run<T: Send + 'static>(
     let keyspace = &context.keyspace;
     let route = route(context, &request)?;
     keyspace.node.count_call();
-    let mut command = command(context, request).await?;
+    let caller = caller_of(context, &request).await?;
+    let mut command =
+        Command { caller, request, fencing_tokens: context.options.fencing_tokens.clone() };
     super::activity::count(context, &command.caller, &command.request);
     let view = match route {
         Route::Leader => {
@@ -142,17 +144,14 @@ async fn screen(keyspace: &Rc<Keyspace>, command: &Command) -> Result<(), Failur
     Ok(keyspace.permissions.borrow_mut().screen(&view, command, &keyspace.config.limits)?)
 }
 
-/// Adds the caller to a request. As in etcd, an invalid request is reported before an invalid token.
-async fn command(context: &Context, request: Request) -> Result<Command, Failure> {
-    context.audit(|| crate::audit::arguments(&request));
-    match context.caller().await {
-        Ok(caller) => {
-            Ok(Command { caller, request, fencing_tokens: context.options.fencing_tokens.clone() })
-        }
-        Err(failure) => Err(request
-            .check_syntax(&context.keyspace.config.limits)
-            .map_or_else(Failure::from, |()| failure)),
+/// Identifies who has sent a request. As in etcd, an invalid request is reported before an invalid token.
+async fn caller_of(context: &Context, request: &Request) -> Result<Caller, Failure> {
+    context.audit(|| crate::audit::arguments(request));
+    let caller = context.caller().await;
+    if caller.is_err() {
+        request.check_syntax(&context.keyspace.config.limits)?;
     }
+    caller
 }
 
 /// Determines where to execute a request. A learner only serves serializable and stale reads.

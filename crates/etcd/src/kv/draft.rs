@@ -257,7 +257,13 @@ impl<'a> Draft<'a> {
 
     /// The state without the writes of this request.
     pub(crate) fn before(&self) -> Draft<'a> {
-        Draft::new(self.view, self.overlay).based_on(self.basis)
+        self.lazily_before()()
+    }
+
+    /// Like [`Draft::before`], for a caller that rarely needs it.
+    pub(crate) fn lazily_before(&self) -> impl Fn() -> Draft<'a> + use<'a> {
+        let Draft { view, overlay, basis, .. } = *self;
+        move || Draft::new(view, overlay).based_on(basis)
     }
 
     /// Fails if the write batch has become too large.
@@ -268,6 +274,12 @@ impl<'a> Draft<'a> {
     /// The applied state.
     pub(crate) fn view(&self) -> &'a View {
         self.view
+    }
+
+    /// The applied state, if the request sees exactly that, and no leader has to count its work.
+    pub(super) fn unchanged_view(&self) -> Option<&'a View> {
+        let is_of_write = self.write_revision.is_some() || self.basis.is_some();
+        (!is_of_write && self.overlay.is_none() && self.budget.is_none()).then_some(self.view)
     }
 
     /// The revision before the request.

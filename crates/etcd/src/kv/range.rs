@@ -13,10 +13,11 @@
 //! Like in etcd 3.7, `keys_only` leaves out the lease in addition to the value, unless the keys are sorted by value.
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use mvcc::Values;
-use mvcc::{KeySpan, Record, Revision};
+use mvcc::{KeySpan, Record, Revision, View};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::{etcdserverpb as pb, wire};
 
@@ -110,8 +111,62 @@ pub(crate) fn range(
         response.count = target.count(draft, at)?;
         return Ok(response);
     }
+    if is_plain(request)
+        && let Some(view) = draft.unchanged_view()
+    {
+        return copy(draft, view, request, &target, at);
+    }
     let (records, count) = collect(draft, request, &target, at)?;
     Ok(wire::RangeResponse { header: response.header, ..respond(request, records, count) })
+}
+
+/// Whether the response has the records just as they are stored, and in that order.
+pub(crate) fn is_plain(request: &pb::RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Key
+        && in_key_order(request)
+        && !request.keys_only
+        && !has_filters(request)
+}
+
+/// Evaluates a [plain](is_plain) request. Nothing here looks into a record.
+fn copy(
+    draft: &Draft<'_>,
+    view: &View,
+    request: &pb::RangeRequest,
+    target: &Target<'_>,
+    at: Revision,
+) -> Result<wire::RangeResponse, Error> {
+    let mut response =
+        wire::RangeResponse { header: header(draft.revision()), ..Default::default() };
+    let mut add = |encoded: Bytes| {
+        if request.limit > 0 && response.count == request.limit {
+            response.more = true;
+            return ControlFlow::Break(());
+        }
+        response.count += 1;
+        if draft.may_return(encoded.len()) {
+            response.kvs.push(encoded);
+        }
+        ControlFlow::Continue(())
+    };
+    match target {
+        Target::One(key) => {
+            if let Some(record) = draft.get(key, at, Values::Read)? {
+                let _ = add(record.encoded);
+            }
+        }
+        Target::Span(span) => view.scan_encoded(span, at, Values::Read, add)?,
+    }
+    if response.more {
+        let span = target.span();
+        response.count = draft.count(&span, at)?;
+        if response.kvs.len() as u64 == request.limit.cast_unsigned()
+            && let Some(Ok(last)) = response.kvs.last().cloned().map(Record::decode)
+        {
+            remember_rest(draft, &span, at, &last, response.count - request.limit);
+        }
+    }
+    Ok(response)
 }
 
 /// Sorts and limits records that are in key order. The response has no header.
@@ -173,7 +228,8 @@ fn collect(
         if passed == enough {
             let count = draft.count(span, at)?;
             if records.len() == enough {
-                remember_rest(draft, span, at, &records[..enough - 1], count);
+                // The last record only shows that there are more.
+                remember_rest(draft, span, at, &records[enough - 2], count - request.limit);
             }
             return Ok((records, count));
         }
@@ -182,11 +238,10 @@ fn collect(
 }
 
 /// Caches the number of keys after a page. A client that reads the list page by page requests exactly these keys next.
-fn remember_rest(draft: &Draft<'_>, span: &KeySpan, at: Revision, page: &[Record], count: i64) {
-    let Some(last) = page.last() else { return };
+fn remember_rest(draft: &Draft<'_>, span: &KeySpan, at: Revision, last: &Record, left: i64) {
     let start = [&last.key()[..], &[0]].concat().into();
-    let left = count.cast_unsigned() - page.len() as u64;
-    draft.remember_count(KeySpan { start, end: span.end.clone() }, at, left);
+
+    draft.remember_count(KeySpan { start, end: span.end.clone() }, at, left.cast_unsigned());
 }
 
 fn sort(request: &pb::RangeRequest, records: &mut [Record]) {

@@ -39,11 +39,14 @@ pub fn merge(
     for part in parts {
         count = count.saturating_add(part.count);
         for encoded in part.kvs {
-            records
-                .push(Record::decode(encoded).map_err(|error| Error::Storage(error.to_string()))?);
+            records.push(decode(encoded)?);
         }
     }
     records.sort_by_cached_key(Record::key);
     records.truncate(range::keys_read_max(request));
     Ok(range::respond(request, records, count))
+}
+
+pub(super) fn decode(encoded: bytes::Bytes) -> Result<Record, Error> {
+    Record::decode(encoded).map_err(|error| Error::Storage(error.to_string()))
 }

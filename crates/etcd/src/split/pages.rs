@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use mvcc::{KeySpan, Revision, View};
 use prost::Message;
@@ -20,6 +22,7 @@ use crate::kv::stream::after;
 use crate::kv::txn;
 use crate::limits::Limits;
 use crate::request::Request;
+use crate::split::merge::decode;
 
 /// One query hashes as many bytes as this number of pages have.
 const HASHED_PAGES: usize = 16;
@@ -92,31 +95,57 @@ fn scan(
     let draft = Draft::new(view, None);
     let mut page = KeysPage::default();
     let mut bytes = 0;
-    let mut last = Bytes::new();
-    for record in view.scan(span, at)? {
-        let record = record?;
+    let is_plain = range::is_plain(request);
+    // The last record that the page counts.
+    let mut last = None;
+    let mut add = |encoded: Bytes| {
         // A full page ends, unless sorting drops half of it.
         if bytes >= bytes_max && page.keep_best(request, limit, &mut bytes)? > bytes_max / 2 {
+            return Ok(Some(PageEnd::Full));
+        }
+        let kept = if is_plain {
+            Some(encoded.clone())
+        } else {
+            let record = decode(encoded.clone())?;
+            range::passes(&draft, request, &record)
+                .then(|| range::as_requested(request, record).encoded)
+        };
+        bytes += kept.as_ref().map_or(0, Bytes::len);
+        page.kvs.extend(kept);
+        if stops && page.kvs.len() == limit {
+            // This record only shows that there are more. The client does not receive it.
+            return Ok(Some(PageEnd::Limit));
+        }
+        page.count += 1;
+        last = Some(encoded);
+        Ok::<_, Error>(None)
+    };
+    let mut end = Ok(None);
+    view.scan_encoded(span, at, range::values(request), |encoded| {
+        end = add(encoded);
+        if matches!(end, Ok(None)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+
+    let last = last.map(decode).transpose()?.map_or_else(Bytes::new, |record| record.key());
+    match end? {
+        Some(PageEnd::Full) => {
             if stops {
                 count_all(&last, page.count)?;
             }
-            return Ok(KeysPage { next: after(&last), ..page });
+            page.next = after(&last);
         }
-        let key = record.key();
-        if range::passes(&draft, request, &record) {
-            let encoded = range::as_requested(request, record).encoded;
-            bytes += encoded.len();
-            page.kvs.push(encoded);
+        Some(PageEnd::Limit) => page.count = count_all(&last, page.count)?,
+        None => {
+            page.keep_best(request, limit, &mut bytes)?;
         }
-        if stops && page.kvs.len() == limit {
-            // This record only shows that there are more. The client does not receive it.
-            return Ok(KeysPage { count: count_all(&last, page.count)?, ..page });
-        }
-        page.count += 1;
-        last = key;
     }
-    page.keep_best(request, limit, &mut bytes)?;
     Ok(page)
+}
+
+/// Why a page ends before its span does.
+enum PageEnd {
+    Full,
+    Limit,
 }
 
 impl KeysPage {

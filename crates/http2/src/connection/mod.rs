@@ -56,13 +56,14 @@ pub struct Tag(pub u32);
 
 /// An event that the client caused.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum Event {
     /// A request begins, and with it a stream.
     Request {
         /// The stream.
         stream: StreamId,
         /// Method, path and headers.
-        head: Box<Head>,
+        head: Head,
         /// Whether the request is complete: it has no body.
         end: bool,
     },

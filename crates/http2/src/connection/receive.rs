@@ -8,9 +8,9 @@ use super::{Block, Connection, Event, Fields, Phase, StreamId};
 use crate::error::{Code, ConnectionError, connection_error, protocol_error};
 use crate::frame::{self, Header};
 use crate::head::{HeadBuilder, Outcome};
-use crate::hpack;
 
 /// The result of handling a frame.
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(super) enum Step {
     Event(Event),
     /// The frame was handled, and there is no event to report.
@@ -258,12 +258,8 @@ impl Connection {
             self.config.header_list_bytes_max as usize,
             self.config.keep_other_headers,
         );
-        let mut sink = |field: hpack::Field<'_>| {
-            let size = field.size();
-            builder.field(field.meaning, field.valid, size, field.name, field.value);
-        };
         self.decoder
-            .decode(block, &mut sink)
+            .decode(block, &mut |field| builder.field(field))
             .map_err(|_| connection_error(Code::COMPRESSION_ERROR, "malformed header block"))?;
         if let Some(slot) = self.streams.find(id) {
             return self.trailers(now, id, slot, end, &builder);

@@ -12,32 +12,32 @@ use super::{huffman, integer};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
-/// The name or value of a field. It is shared with the table if it comes from there.
+/// The name of a field. It is shared with the table if it comes from there.
 #[derive(Debug)]
-pub(crate) enum Text<'a> {
+pub(crate) enum Name<'a> {
     Shared(&'a Bytes),
     Static(&'static str),
     Owned(Bytes),
 }
 
-impl Text<'_> {
+impl Name<'_> {
     pub(crate) fn into_bytes(self) -> Bytes {
         match self {
-            Text::Shared(bytes) => bytes.clone(),
-            Text::Static(text) => Bytes::from_static(text.as_bytes()),
-            Text::Owned(bytes) => bytes,
+            Name::Shared(bytes) => bytes.clone(),
+            Name::Static(text) => Bytes::from_static(text.as_bytes()),
+            Name::Owned(bytes) => bytes,
         }
     }
 }
 
-impl Deref for Text<'_> {
+impl Deref for Name<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         match self {
-            Text::Shared(bytes) => bytes,
-            Text::Owned(bytes) => bytes,
-            Text::Static(text) => text.as_bytes(),
+            Name::Shared(bytes) => bytes,
+            Name::Owned(bytes) => bytes,
+            Name::Static(text) => text.as_bytes(),
         }
     }
 }
@@ -48,8 +48,8 @@ pub(crate) struct Field<'a> {
     pub(crate) meaning: Meaning,
     /// Name and value contain only allowed characters, and the field is allowed in a request.
     pub(crate) valid: bool,
-    pub(crate) name: Text<'a>,
-    pub(crate) value: Text<'a>,
+    pub(crate) name: Name<'a>,
+    pub(crate) value: &'a [u8],
 }
 
 impl Field<'_> {
@@ -97,14 +97,14 @@ impl Decoder {
                     sink(self.indexed(index)?);
                 }
                 0x40..0x80 => {
-                    let entry = self.literal(input, 6)?;
-                    let field = Field {
-                        meaning: entry.meaning,
-                        valid: entry.valid,
-                        name: Text::Shared(&entry.name),
-                        value: Text::Shared(&entry.value),
+                    let Field { meaning, valid, name, value } = self.literal(input, 6)?;
+                    let entry = Entry {
+                        meaning,
+                        valid,
+                        name: name.into_bytes(),
+                        value: Bytes::copy_from_slice(value),
                     };
-                    sink(field);
+                    sink(Field { meaning, valid, name: Name::Shared(&entry.name), value });
                     self.table.insert(entry);
                 }
                 0x20..0x40 => {
@@ -117,17 +117,16 @@ impl Decoder {
                     self.table.resize(size);
                     continue;
                 }
-                _ => {
-                    let Entry { meaning, valid, name, value } = self.literal(input, 4)?;
-                    let (name, value) = (Text::Owned(name), Text::Owned(value));
-                    sink(Field { meaning, valid, name, value });
-                }
+                _ => sink(self.literal(input, 4)?),
             }
             begun = true;
         }
+        self.scratch.clear();
+        self.scratch.shrink_to(SCRATCH_BYTES_KEPT);
         Ok(())
     }
 
+    #[inline]
     fn indexed(&self, index: usize) -> Result<Field<'_>, Malformed> {
         let position = index.checked_sub(1).ok_or(Malformed)?;
         if let Some((name, value)) = STATIC.get(position) {
@@ -140,54 +139,48 @@ impl Decoder {
                 _ => meaning(name.as_bytes(), self.known_headers),
             };
             let valid = meaning != Meaning::Forbidden;
-            let (name, value) = (Text::Static(name), Text::Static(value));
-            return Ok(Field { meaning, valid, name, value });
+            return Ok(Field { meaning, valid, name: Name::Static(name), value: value.as_bytes() });
         }
         let entry = self.table.get(position - STATIC.len()).ok_or(Malformed)?;
         Ok(Field {
             meaning: entry.meaning,
             valid: entry.valid,
-            name: Text::Shared(&entry.name),
-            value: Text::Shared(&entry.value),
+            name: Name::Shared(&entry.name),
+            value: &entry.value,
         })
     }
 
     /// Reads a literal field. The first byte contains the index of its name in its last `bits` bits, or 0 if the name
     /// is a literal, too.
-    fn literal(&mut self, input: &mut &[u8], bits: u32) -> Result<Entry, Malformed> {
+    fn literal(&mut self, input: &mut &[u8], bits: u32) -> Result<Field<'_>, Malformed> {
         let index = integer::read(input, bits).ok_or(Malformed)?;
-        let (what, name) = match index.checked_sub(1) {
-            None => {
-                let name = self.text(input)?;
-                (meaning(&name, self.known_headers), name)
-            }
-            Some(_) => {
-                let field = self.indexed(index)?;
-                (field.meaning, field.name.into_bytes())
-            }
+        let new_name = if index == 0 {
+            self.read_text(input)?;
+            Some(Bytes::copy_from_slice(&self.scratch))
+        } else {
+            None
         };
-        let value = self.text(input)?;
-        let valid = what != Meaning::Forbidden && is_value(&value);
-        Ok(Entry { meaning: what, valid, name, value })
+        self.read_text(input)?;
+        let (what, name) = match new_name {
+            Some(name) => (meaning(&name, self.known_headers), Name::Owned(name)),
+            None => self.indexed(index).map(|field| (field.meaning, field.name))?,
+        };
+        let valid = what != Meaning::Forbidden && is_value(&self.scratch);
+        Ok(Field { meaning: what, valid, name, value: &self.scratch })
     }
 
-    fn text(&mut self, input: &mut &[u8]) -> Result<Bytes, Malformed> {
+    /// Reads a name or a value into `scratch`.
+    fn read_text(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
         let is_huffman = input.first().ok_or(Malformed)? & 0x80 != 0;
         let length = integer::read(input, 7).ok_or(Malformed)?;
-        if length > input.len() {
-            return Err(Malformed);
-        }
-        let (text, rest) = input.split_at(length);
-        *input = rest;
-        if !is_huffman {
-            return Ok(Bytes::copy_from_slice(text));
-        }
+        let text = input.split_off(..length).ok_or(Malformed)?;
         self.scratch.clear();
-        huffman::decode(text, &mut self.scratch).map_err(|huffman::Malformed| Malformed)?;
-        let decoded = Bytes::copy_from_slice(&self.scratch);
-        self.scratch.clear();
-        self.scratch.shrink_to(SCRATCH_BYTES_KEPT);
-        Ok(decoded)
+        if is_huffman {
+            return huffman::decode(text, &mut self.scratch)
+                .map_err(|huffman::Malformed| Malformed);
+        }
+        self.scratch.extend_from_slice(text);
+        Ok(())
     }
 }
 
@@ -206,7 +199,7 @@ mod tests {
         let mut found = Vec::new();
         decoder.decode(block, &mut |field: Field<'_>| {
             let text = |text: &[u8]| String::from_utf8_lossy(text).into_owned();
-            found.push(format!("{}={}", text(&field.name), text(&field.value)));
+            found.push(format!("{}={}", text(&field.name), text(field.value)));
         })?;
         Ok(found)
     }

@@ -17,6 +17,6 @@ pub(crate) mod huffman;
 mod integer;
 mod table;
 
-pub(crate) use decode::{Decoder, Field, Text};
+pub(crate) use decode::{Decoder, Field};
 pub(crate) use encode::Encoder;
 pub(crate) use table::Meaning;

@@ -53,8 +53,8 @@ fn request_is_received_and_answered() {
     else {
         panic!("{events:?}")
     };
-    assert_eq!((*stream, &head.method, &head.path[..]), (StreamId(1), &Method::Post, &b"/"[..]));
-    assert_eq!(head.known_header(1).map(|value| &value[..]), Some(&b"5S"[..]));
+    assert_eq!((*stream, &head.method, head.path()), (StreamId(1), &Method::Post, &b"/"[..]));
+    assert_eq!(head.known_header(1), Some(&b"5S"[..]));
     assert_eq!(head.other_header(b"x").map(|value| &value[..]), Some(&b"y"[..]));
     assert_eq!(bytes, "question");
     test.respond(1, b"answer");
@@ -82,7 +82,7 @@ fn authority_is_not_validated() {
     let block = [BLOCK, &field(":authority", "http://127.0.0.1:2379/")].concat();
     let events = test.send(&headers(1, &block));
     let [Event::Request { head, end: true, .. }] = &events[..] else { panic!("{events:?}") };
-    assert_eq!(head.authority.as_deref(), Some(&b"http://127.0.0.1:2379/"[..]));
+    assert_eq!(head.authority(), Some(&b"http://127.0.0.1:2379/"[..]));
 }
 
 /// §3.4

@@ -1,5 +1,6 @@
 //! The simulation: applies random operations to a state and compares it with the model.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -537,6 +538,8 @@ impl Simulation {
         crate::engine::conformance::check_summaries(view);
         let rows = self.random.below(8);
         check_bounded(view.scan(span, at).unwrap(), &expected, rows);
+        check_encoded(view, span, at, &expected, rows + 1);
+        check_encoded(view, span, at, &expected, usize::MAX);
         self.check_pages(view, &expected, span, at);
         expected.reverse();
         assert_eq!(collect(view.scan_back(span, at).unwrap()), expected, "{span:?} at {at}");
@@ -668,4 +671,15 @@ fn check_meta(view: &View, oracle: &Oracle) {
         let expected = meta.clone().into_iter().filter(|(key, _)| key.starts_with(prefix));
         assert_eq!(found, expected.collect::<Vec<_>>(), "{prefix:?}");
     }
+}
+
+/// Checks [`View::scan_encoded`] with a reader that breaks after `limit` records.
+fn check_encoded(view: &View, span: &KeySpan, at: Revision, expected: &[Record], limit: usize) {
+    let mut found = Vec::new();
+    let visit = |encoded| {
+        found.push(Record::decode(encoded).unwrap());
+        if found.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    view.scan_encoded(span, at, crate::Values::Read, visit).unwrap();
+    assert_eq!(found, expected[..limit.min(expected.len())], "{span:?} at {at}");
 }

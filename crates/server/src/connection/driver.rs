@@ -49,7 +49,7 @@ const SLICES: usize = 32;
 const INPUT_KEPT_BYTES: usize = 4096;
 
 /// The maximum number of requests per read that wait for their message. Further requests start without it.
-const WAITING_LEN: usize = 32;
+const WAITING_LEN: usize = CALLS_MAX as usize;
 
 /// Reads from and writes to the socket of a connection, until the connection ends.
 pub(crate) struct Driver<I> {
@@ -69,7 +69,7 @@ pub(crate) struct Driver<I> {
     /// The bodies that arrive in several parts, by the slot of their call.
     bodies: Vec<Option<Rc<StreamingBody>>>,
     /// Requests whose message has not arrived yet.
-    waiting: VecDeque<(StreamId, Box<Head>)>,
+    waiting: VecDeque<(StreamId, Head)>,
     timer: Pin<Box<Sleep>>,
     /// Whether the socket may still have output in a buffer. Only TLS has one.
     is_unflushed: bool,
@@ -226,6 +226,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
         while !self.waiting.is_empty() {
             self.start_oldest();
         }
+        // An idle connection keeps room for one head.
+        self.waiting.shrink_to(1);
         if self.input.is_empty() && self.input.capacity() > INPUT_KEPT_BYTES {
             self.input = BytesMut::new();
         }

@@ -84,9 +84,14 @@ impl<S: Source> Messages<S> {
         if !self.fill(length).await? {
             return Err(Failure::internal("unexpected EOF"));
         }
-        let message = self.chunk.split_to(length);
+        // Even an empty rest must not refer to the buffer.
+        let message = if self.chunk.len() == length {
+            std::mem::take(&mut self.chunk)
+        } else {
+            self.chunk.split_to(length)
+        };
         self.body.consumed(PREFIX_BYTES + length);
-        if self.chunk.len() <= length {
+        if (1..=length).contains(&self.chunk.len()) {
             self.chunk = Bytes::copy_from_slice(&self.chunk);
         }
         if compressed { self.decompress(&message).map(Some) } else { Ok(Some(message)) }

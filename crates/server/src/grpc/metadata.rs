@@ -102,11 +102,11 @@ pub(crate) fn is_of_proxy(head: &Head) -> bool {
 
 /// What an HTTP/2 request of any protocol says about its sender.
 pub(crate) fn provenance(is_tls: bool, head: &Head) -> Provenance<'_> {
-    let value = |index| head.known_header(index).map(|value| &value[..]);
+    let value = |index| head.known_header(index);
     Provenance {
         is_tls,
-        path: head.path.split(|&byte| byte == b'?').next().unwrap_or_default(),
-        host: head.authority.as_deref(),
+        path: head.path().split(|&byte| byte == b'?').next().unwrap_or_default(),
+        host: head.authority(),
         origin: value(ORIGIN),
         site: value(FETCH_SITE),
         agent: value(USER_AGENT),
