@@ -24,11 +24,19 @@ struct PeerClock {
     /// The highest origin of each recent round, the newest first.
     origins: VecDeque<Duration>,
     has_reported_in_round: bool,
+    /// The origin in the last report.
+    latest: Duration,
 }
 
 impl PeerClock {
     fn origin(&self) -> Option<Duration> {
         self.origins.iter().copied().max()
+    }
+
+    /// The origin for the median. Earlier reports can keep the `chosen` origin, but only the last one can advance it. Otherwise a clock
+    /// that was ahead and has been corrected would form a majority with the next one that jumps.
+    fn vote(&self, chosen: Duration) -> Option<Duration> {
+        Some(self.origin()?.min(chosen).max(self.latest))
     }
 }
 
@@ -74,6 +82,7 @@ impl Clocks {
         let Some(clock) = self.peers.get_mut(&peer) else { return };
         let origin = Duration::from_millis(unix_time_ms).saturating_sub(now);
         let before = clock.origin();
+        clock.latest = origin;
         if std::mem::replace(&mut clock.has_reported_in_round, true) {
             clock.origins[0] = origin.max(clock.origins[0]);
         } else {
@@ -88,7 +97,8 @@ impl Clocks {
 
     fn choose(&mut self) {
         let Some(own) = self.own else { return };
-        let mut all: Vec<_> = self.peers.values().filter_map(PeerClock::origin).collect();
+        let chosen = self.chosen.unwrap_or(own);
+        let mut all: Vec<_> = self.peers.values().filter_map(|peer| peer.vote(chosen)).collect();
         all.push(own);
         all.sort_unstable();
         let median = all[(all.len() - 1) / 2];
@@ -156,6 +166,15 @@ mod tests {
         assert_eq!(clocks.own_ms(Duration::ZERO), Some(900_000));
         run(&mut clocks, 1, 100, &[]);
         assert_eq!(clocks.skew(), None);
+    }
+
+    #[test]
+    fn a_corrected_clock_does_not_confirm_the_next_jump() {
+        let mut clocks = Clocks::default();
+        assert_eq!(run(&mut clocks, 1, 100, &[900, 100]), 100);
+        assert_eq!(run(&mut clocks, 1, 100, &[100, 100]), 100);
+        assert_eq!(run(&mut clocks, 1, 900, &[]), 100);
+        assert_eq!(run(&mut clocks, 1, 900, &[900, 100]), 900, "two clocks are a majority");
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //! | | rule | module |
 //! |---|---|---|
 //! | G1 | A token is current if it is the create revision of the oldest key below `NAME/`, before the request. | `holders` |
-//! | G2 | Each put or deletion that would run needs the current token for each guard that its keys overlap, whoever the caller is. | `fence` |
+//! | G2 | Each put or deletion that would run needs the current token for each guard that its keys overlap. No user is exempt. | `fence` |
 //! | G3 | The ranges of the lock take part in the write. So the token is current at the revision of the write. | `fence` |
 //! | G4 | A keyspace that goes back in time raises its *token floor*. No token up to that is ever current again. | `floor` |
 //!
