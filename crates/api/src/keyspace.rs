@@ -16,7 +16,7 @@ use catalog::{Catalog as _, KeyspaceId};
 use etcd::split::RootCache;
 use etcd::{Error, Permissions};
 use mvcc::Revision;
-use node::{Handle, QueryBatcher};
+use node::{Batcher, Handle};
 use proto::etcdserverpb::ResponseHeader;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
@@ -55,8 +55,9 @@ pub struct Keyspace {
     pub permissions: RefCell<Permissions>,
     pub(crate) watches: Watches,
     pub(crate) read_index: ReadIndexBatch,
-    /// If the keyspace is split: the way to its data ranges, and what reads have looked up in its root.
-    pub(crate) queries: Rc<QueryBatcher>,
+    /// The way to the core, for writes and for queries to data ranges.
+    pub(crate) batcher: Rc<Batcher>,
+    /// If the keyspace is split: what reads have looked up in its root.
     pub(crate) root_cache: RefCell<RootCache>,
     pub(crate) pools: Arc<Pools>,
     pub(crate) tenant: Arc<Tenant>,
@@ -199,7 +200,7 @@ impl Open {
         let slow = resources.metrics.slow_watchers.clone();
         let tenant = resources.budget.tenant(node.keyspace_name());
         let (first_feed, feed) = oneshot::channel();
-        let queries = QueryBatcher::new(node.clone());
+        let batcher = Batcher::new(node.clone());
         let keyspace = Rc::new(Keyspace {
             node,
             reuses_name,
@@ -209,7 +210,7 @@ impl Open {
             permissions: RefCell::default(),
             watches: Watches::new(watch_config, revision, raft_status.term, slow, &tenant),
             read_index: ReadIndexBatch::default(),
-            queries,
+            batcher,
             root_cache: RefCell::default(),
             pools: Arc::clone(&resources.pools),
             tenant,

@@ -399,9 +399,9 @@ async fn ask(
     generation: u64,
     (id, range, query): (QueryId, RangeId, EventsQuery),
 ) {
-    let Keyspace { node, watches, queries, .. } = &*keyspace;
+    let Keyspace { node, watches, batcher, .. } = &*keyspace;
     // The hub repeats a failed query, and the core reports a range that keeps failing.
-    let answer = queries.query(range, query.into()).await.ok();
+    let answer = batcher.query(range, query.into()).await.ok();
     let rows = answer.as_ref().and_then(|answer| usize::try_from(answer.rows).ok());
     node.charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
     if generation == watches.generation.get() {

@@ -23,7 +23,7 @@ use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, oneshot};
 
-pub use batches::QueryBatcher;
+pub use batches::Batcher;
 pub(crate) use batches::{Recipient, Results};
 pub(crate) use calls::Calls;
 pub use jobs::{Access, Chunks};
@@ -34,7 +34,7 @@ use crate::Engine;
 use crate::core::{Input, MemberStatus, RangeStatus, Token};
 use crate::core::{NodeInput, ShardId};
 use crate::metrics::Metrics;
-use crate::runtime::{Inbox, Limit, Permit, Reply};
+use crate::runtime::{Event, Inbox, Limit, Permit, Reply};
 use crate::transport::{Identity, Links};
 use crate::wire::request::encoded_len;
 
@@ -148,20 +148,32 @@ impl Handle {
     /// # Errors
     /// Returns the same errors as [`Handle::execute`].
     pub async fn execute_as(&self, command: Command) -> Result<Response, Error> {
-        if command.request.concerns_cluster() {
-            return Box::pin(self.change_cluster(command)).await;
+        if !self.involves_catalog(&command.request) {
+            self.submit(command).await
+        } else if command.request.concerns_cluster() {
+            Box::pin(self.change_cluster(command)).await
+        } else {
+            Box::pin(self.change_administrators(command)).await
         }
-        if self.id == KeyspaceId::DEFAULT && command.request.concerns_users() {
-            return Box::pin(self.change_administrators(command)).await;
-        }
-        self.submit(command).await
+    }
+
+    /// Whether a request changes the cluster, or its administrators.
+    fn involves_catalog(&self, request: &Request) -> bool {
+        request.concerns_cluster() || (self.id == KeyspaceId::DEFAULT && request.concerns_users())
     }
 
     async fn submit(&self, command: Command) -> Result<Response, Error> {
+        let (reply, response) = oneshot::channel();
+        self.inbox.send(self.command_event(command, Reply::Response(reply))?);
+        response.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    fn command_event(&self, command: Command, reply: Reply) -> Result<Event, Error> {
         let request = &command.request;
         let bytes = encoded_len(request) + request.reach().operations * OPERATION_BYTES;
+        let permits = self.permits(1 + bytes / self.shared.request_unit_bytes)?;
         let input = |token| Input::Client(self.served.reference(), token, command);
-        self.ask_counting(1 + bytes / self.shared.request_unit_bytes, Reply::Response, input).await
+        Ok(self.inbox.question(Some(permits), reply, input))
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -308,16 +320,7 @@ impl Handle {
         reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
-        self.ask_counting(1, reply, input).await
-    }
-
-    async fn ask_counting<T>(
-        &self,
-        count: usize,
-        reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
-        input: impl FnOnce(Token) -> Input<Engine>,
-    ) -> Result<T, Error> {
-        let permits = self.permits(count)?;
+        let permits = self.permits(1)?;
         self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))
     }
 

@@ -37,7 +37,7 @@ pub use descriptors::{
     client_descriptors_max, connections_to_displace, running_checks_max, scratch_descriptors_max,
 };
 pub use env::DiskFile;
-pub use handle::{Access, Chunks, FEED_COMMITS_MAX, Handle, QueryBatcher};
+pub use handle::{Access, Batcher, Chunks, FEED_COMMITS_MAX, Handle};
 pub use handle::{Cost, Lane, ReadTurn};
 pub use imported::check_imported;
 pub use memory::Memory;

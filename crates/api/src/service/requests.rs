@@ -80,7 +80,7 @@ async fn run<T: Send + 'static>(
                 Meter::default()
             };
             context.enter(Phase::Commit);
-            let response = match keyspace.node.execute_as(command).await {
+            let response = match keyspace.batcher.execute(command).await {
                 Ok(response) => response,
                 Err(error) => return Err(super::guards::count_refusal(context, error)),
             };

@@ -158,7 +158,7 @@ impl TestConnection {
                 assert!(frame.flags & frame::END_HEADERS != 0);
                 let sink = &mut |field: Field<'_>| {
                     let text = |text: &[u8]| String::from_utf8_lossy(text).into_owned();
-                    response.fields.push(format!("{}={}", text(&field.name), text(&field.value)));
+                    response.fields.push(format!("{}={}", text(&field.name), text(field.value)));
                 };
                 self.decoder.decode(&frame.payload, sink).unwrap();
             }

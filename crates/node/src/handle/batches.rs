@@ -1,73 +1,91 @@
-//! Passes queries to their shard in batches, and their results back in groups.
+//! Passes the writes and queries of clients to their shard in batches, and their results back in groups.
 //!
-//! Waking a thread costs more than answering a get, and so does sending a frame. If each query woke the shard, each would get a turn
+//! Waking a thread costs more than a put or a get, and so does sending a frame. If each request woke the shard, each would get a turn
 //! and a frame of its own. If each result woke the frontend, each response would get its own write to the client's socket. So:
 //!
-//! 1. The calls of a frontend thread add their queries to a [`QueryBatcher`], and wait.
+//! 1. The calls of a frontend thread add their requests to a [`Batcher`], and wait.
 //! 2. When the thread has started all calls that have arrived, a task queues the batch, and wakes the shard once. The shard takes
-//!    the batch in one turn, so it sends one frame to each peer.
+//!    the batch in one turn, so it sends one frame to each peer, and one write to the log.
 //! 3. After each turn, the core thread sends the new results as one group, which wakes the frontend once.
 //! 4. A task of the frontend passes each result to its call.
 //!
-//! No query waits for a timer, or for the result of another one. So a silent range delays only its own readers (R6).
+//! No request waits for a timer, or for the result of another one. So a silent range delays only its own readers (R6). Each keyspace
+//! has its own batches, so a burst of one delays no other.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use etcd::Error;
 use etcd::split::{Answer, Query};
+use etcd::{Command, Error, Response};
 use multiraft::RangeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{spawn_local, yield_now};
 
 use super::Handle;
 use crate::core::Input;
-use crate::runtime::Reply;
+use crate::runtime::{Event, Reply};
 
-/// A batch waits for further queries as long as this many arrive at a time. A connection starts only some of its calls in each turn.
+/// A batch waits for further requests as long as this many arrive at a time. A connection starts only some of its calls in each turn.
 const BURST_MIN: usize = 16;
 
-/// A batch with this many queries waits no longer. One keyspace cannot have more small queries at a peer.
+/// A batch with this many requests waits no longer. One keyspace cannot have more small queries at a peer.
 const BATCH_FULL: usize = 256;
 
-type QueryResult = Result<Answer, Error>;
+/// The way to a call that waits for a result.
+type Caller<T> = oneshot::Sender<Result<T, Error>>;
 
-/// The results of one turn of a shard for one thread, each with the way to its caller.
-type Group = Vec<(oneshot::Sender<QueryResult>, QueryResult)>;
-
-/// A query that its shard has not received yet.
-struct Unsent {
-    range: RangeId,
-    query: Query,
-    caller: oneshot::Sender<QueryResult>,
+/// A result on its way to the thread of its call.
+pub(crate) enum Delivery {
+    Answer(Caller<Answer>, Result<Answer, Error>),
+    Response(Caller<Response>, Result<Response, Error>),
 }
 
-impl Unsent {
+/// The way to a thread, for the results of one turn of a shard. It holds at most one result for each pending request, and closes
+/// with its last recipient.
+type Thread = mpsc::UnboundedSender<Vec<Delivery>>;
+
+/// Where the result of a request goes.
+pub(crate) struct Recipient<T> {
+    thread: Thread,
+    caller: Caller<T>,
+}
+
+impl<T> Recipient<T> {
     /// Also returns the result.
-    fn new(range: RangeId, query: Query) -> (Self, impl Future<Output = QueryResult>) {
+    fn new(thread: Thread) -> (Self, impl Future<Output = Result<T, Error>>) {
         let (caller, result) = oneshot::channel();
-        (Self { range, query, caller }, async { result.await.unwrap_or(Err(Error::Stopped)) })
+        (Self { thread, caller }, async { result.await.unwrap_or(Err(Error::Stopped)) })
     }
-}
 
-/// Where the result of a query goes.
-pub(crate) struct Recipient {
-    /// It holds at most one result for each pending query. It closes with its last recipient.
-    thread: mpsc::UnboundedSender<Group>,
-    caller: oneshot::Sender<QueryResult>,
+    /// Ends a request that has not left its thread.
+    fn refuse(self, error: Error) {
+        let _ = self.caller.send(Err(error));
+    }
 }
 
 /// The results of one turn of a shard.
 #[derive(Default)]
-pub(crate) struct Results(Vec<(mpsc::UnboundedSender<Group>, Group)>);
+pub(crate) struct Results(Vec<(Thread, Vec<Delivery>)>);
 
 impl Results {
+    pub(crate) fn add_answer(&mut self, to: Recipient<Answer>, answer: Result<Answer, Error>) {
+        self.group(to.thread).push(Delivery::Answer(to.caller, answer));
+    }
+
+    pub(crate) fn add_response(
+        &mut self,
+        to: Recipient<Response>,
+        response: Result<Response, Error>,
+    ) {
+        self.group(to.thread).push(Delivery::Response(to.caller, response));
+    }
+
     /// Consecutive results for one thread share a group. Replies keep the order of their batch, so there are few groups.
-    pub(crate) fn add(&mut self, Recipient { thread, caller }: Recipient, result: QueryResult) {
-        match self.0.last_mut() {
-            Some((last, group)) if last.same_channel(&thread) => group.push((caller, result)),
-            _ => self.0.push((thread, vec![(caller, result)])),
+    fn group(&mut self, thread: Thread) -> &mut Vec<Delivery> {
+        if !self.0.last().is_some_and(|(last, _)| last.same_channel(&thread)) {
+            self.0.push((thread, Vec::new()));
         }
+        &mut self.0.last_mut().expect("there is one").1
     }
 
     /// Wakes the threads that still wait.
@@ -78,25 +96,29 @@ impl Results {
     }
 }
 
-/// Passes results to their callers, until no query is pending.
-async fn deliver(mut groups: mpsc::UnboundedReceiver<Group>) {
+/// Passes results to their callers, until no request is pending.
+async fn deliver(mut groups: mpsc::UnboundedReceiver<Vec<Delivery>>) {
     while let Some(group) = groups.recv().await {
-        for (caller, result) in group {
+        for delivery in group {
             // The call may have been canceled.
-            let _ = caller.send(result);
+            match delivery {
+                Delivery::Answer(caller, answer) => drop(caller.send(answer)),
+                Delivery::Response(caller, response) => drop(caller.send(response)),
+            }
         }
     }
 }
 
-/// Collects the queries of one thread for one keyspace, so that they share the wake-ups of threads and the frames to peers.
-pub struct QueryBatcher {
+/// Collects the requests of one thread for one keyspace, so that they share the wake-ups of threads and the frames to peers.
+pub struct Batcher {
     node: Handle,
-    unsent: RefCell<Vec<Unsent>>,
-    /// The channel for the results of the pending queries. All batches share it, so that their results share groups.
-    results: RefCell<Option<mpsc::WeakUnboundedSender<Group>>>,
+    /// They already count as pending requests, so their number is limited.
+    unsent: RefCell<Vec<Event>>,
+    /// The channel for the results of the pending requests. All batches share it, so that their results share groups.
+    results: RefCell<Option<mpsc::WeakUnboundedSender<Vec<Delivery>>>>,
 }
 
-impl QueryBatcher {
+impl Batcher {
     /// A batcher for the keyspace of `node`.
     #[must_use]
     pub fn new(node: Handle) -> Rc<Self> {
@@ -112,16 +134,55 @@ impl QueryBatcher {
         range: RangeId,
         query: Query,
     ) -> impl Future<Output = Result<Answer, Error>> + use<> {
-        let (query, result) = Unsent::new(range, query);
+        let (recipient, result) = Recipient::new(self.thread());
+        if let Some(event) = self.node.query_event(range, query, recipient) {
+            self.add(event);
+        }
+        result
+    }
+
+    /// Like [`Handle::execute_as`].
+    ///
+    /// # Errors
+    /// See there.
+    ///
+    /// # Panics
+    /// If the runtime cannot spawn local tasks.
+    pub async fn execute(self: &Rc<Self>, command: Command) -> Result<Response, Error> {
+        if self.node.involves_catalog(&command.request) {
+            return Box::pin(self.node.execute_as(command)).await;
+        }
+        self.submit(command)?.await
+    }
+
+    fn submit(
+        self: &Rc<Self>,
+        command: Command,
+    ) -> Result<impl Future<Output = Result<Response, Error>> + use<>, Error> {
+        let (recipient, result) = Recipient::new(self.thread());
+        self.add(self.node.command_event(command, Reply::Batched(recipient))?);
+        Ok(result)
+    }
+
+    fn thread(&self) -> Thread {
+        let open = self.results.borrow().as_ref().and_then(mpsc::WeakUnboundedSender::upgrade);
+        open.unwrap_or_else(|| {
+            let (thread, groups) = mpsc::unbounded_channel();
+            self.results.replace(Some(thread.downgrade()));
+            spawn_local(deliver(groups));
+            thread
+        })
+    }
+
+    fn add(self: &Rc<Self>, event: Event) {
         let mut unsent = self.unsent.borrow_mut();
         if unsent.is_empty() {
             spawn_local(Rc::clone(self).send_batch());
         }
-        unsent.push(query);
-        result
+        unsent.push(event);
     }
 
-    /// This task begins after all tasks that were ready when the first query of the batch arrived.
+    /// This task begins after all tasks that were ready when the first request of the batch arrived.
     async fn send_batch(self: Rc<Self>) {
         let mut seen = 0;
         while (seen + BURST_MIN..BATCH_FULL).contains(&self.unsent_len()) {
@@ -130,16 +191,7 @@ impl QueryBatcher {
             yield_now().await;
             yield_now().await;
         }
-        let batch = self.unsent.take();
-        let open = self.results.borrow().as_ref().and_then(mpsc::WeakUnboundedSender::upgrade);
-        if let Some(thread) = open {
-            return self.node.send_queries(batch, &thread);
-        }
-        let (thread, groups) = mpsc::unbounded_channel();
-        self.results.replace(Some(thread.downgrade()));
-        self.node.send_queries(batch, &thread);
-        drop(thread);
-        deliver(groups).await;
+        self.node.inbox.send_all(self.unsent.take());
     }
 
     fn unsent_len(&self) -> usize {
@@ -159,11 +211,8 @@ impl Handle {
 
     /// Asks several ranges in one batch. Returns the results in the order of the queries.
     pub async fn query_all(&self, queries: Vec<(RangeId, Query)>) -> Vec<Result<Answer, Error>> {
-        let (batch, pending): (Vec<_>, Vec<_>) =
-            queries.into_iter().map(|(range, query)| Unsent::new(range, query)).unzip();
         let (thread, groups) = mpsc::unbounded_channel();
-        self.send_queries(batch, &thread);
-        drop(thread);
+        let pending = self.send_queries(queries, thread);
         deliver(groups).await;
         let mut results = Vec::new();
         for result in pending {
@@ -172,21 +221,38 @@ impl Handle {
         results
     }
 
-    /// Each query counts as a pending request until the shard has its result.
-    fn send_queries(&self, batch: Vec<Unsent>, thread: &mpsc::UnboundedSender<Group>) {
-        let mut events = Vec::with_capacity(batch.len());
-        for Unsent { range, query, caller } in batch {
-            match self.permits(1) {
-                Ok(permits) => {
-                    let recipient = Recipient { thread: thread.clone(), caller };
-                    let reply = Reply::Answer { root: self.range(), range, recipient };
-                    let input = |token| Input::Query(range, token, query);
-                    events.push(self.inbox.question(Some(permits), reply, input));
-                }
-                Err(error) => drop(caller.send(Err(error))),
-            }
+    fn send_queries(
+        &self,
+        queries: Vec<(RangeId, Query)>,
+        thread: Thread,
+    ) -> Vec<impl Future<Output = Result<Answer, Error>> + use<>> {
+        let mut events = Vec::with_capacity(queries.len());
+        let mut pending = Vec::with_capacity(queries.len());
+        for (range, query) in queries {
+            let (recipient, result) = Recipient::new(thread.clone());
+            events.extend(self.query_event(range, query, recipient));
+            pending.push(result);
         }
         self.inbox.send_all(events);
+        pending
+    }
+
+    /// A query counts as a pending request until the shard has its result. `None` if that has refused it.
+    fn query_event(
+        &self,
+        range: RangeId,
+        query: Query,
+        recipient: Recipient<Answer>,
+    ) -> Option<Event> {
+        let permits = match self.permits(1) {
+            Ok(permits) => permits,
+            Err(error) => {
+                recipient.refuse(error);
+                return None;
+            }
+        };
+        let reply = Reply::Answer { root: self.range(), range, recipient };
+        Some(self.inbox.question(Some(permits), reply, |token| Input::Query(range, token, query)))
     }
 }
 
@@ -198,7 +264,7 @@ mod tests {
 
     use etcd::split::QueryKind;
     use mvcc::Revision;
-    use proto::etcdserverpb::RangeRequest;
+    use proto::etcdserverpb::{PutRequest, RangeRequest};
     use tokio::task::LocalSet;
 
     use super::*;
@@ -237,12 +303,14 @@ mod tests {
     #[tokio::test]
     async fn the_results_of_a_batch_wake_their_thread_once() {
         with_node(async |node, handle| {
-            let batch = (0..100).map(|_| Unsent::new(handle.range(), get(1)).0).collect();
+            let batch = (0..100).map(|_| (handle.range(), get(1))).collect();
             let (thread, mut groups) = mpsc::unbounded_channel();
-            handle.send_queries(batch, &thread);
-            drop(thread);
+            handle.send_queries(batch, thread);
             let group = groups.recv().await.unwrap();
-            assert_eq!(group.iter().filter(|(_, result)| result.is_ok()).count(), 100);
+            assert_eq!(
+                group.iter().filter(|one| matches!(one, Delivery::Answer(_, Ok(_)))).count(),
+                100
+            );
             assert!(groups.recv().await.is_none(), "the channel closes with its last query");
             stop(node).await;
         })
@@ -250,9 +318,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_writes_of_a_batch_keep_their_order_and_end_with_their_node() {
+        with_node(async |node, handle| {
+            let batcher = Batcher::new(handle);
+            let put = || {
+                Command::from(etcd::Request::Put(PutRequest {
+                    key: "k".into(),
+                    ..Default::default()
+                }))
+            };
+            let pending: Vec<_> = (0..10).map(|_| batcher.submit(put()).unwrap()).collect();
+            assert_eq!(batcher.unsent_len(), 10);
+            for (revision, response) in (2..).zip(pending) {
+                assert_eq!(response.await.unwrap().header_mut().unwrap().revision, revision);
+            }
+            stop(node).await;
+            assert_eq!(batcher.execute(put()).await, Err(Error::Stopped));
+        })
+        .await;
+    }
+
+    #[tokio::test]
     async fn a_batch_waits_only_while_bursts_arrive() {
         with_node(async |node, handle| {
-            let batcher = QueryBatcher::new(handle.clone());
+            let batcher = Batcher::new(handle.clone());
             // The size of the largest batch, if a connection starts this many calls in each of its turns.
             let largest_batch = async |calls: usize| {
                 let mut largest = 0;
@@ -278,7 +367,7 @@ mod tests {
     #[tokio::test]
     async fn a_query_that_waits_delays_no_other_and_ends_with_its_node() {
         with_node(async |node, handle| {
-            let batcher = QueryBatcher::new(handle.clone());
+            let batcher = Batcher::new(handle.clone());
             let mut waiting = pin!(batcher.query(handle.range(), get(1000)));
             for _ in 0..3 {
                 batcher.query(handle.range(), get(1)).await.unwrap();

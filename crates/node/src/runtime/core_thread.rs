@@ -1,6 +1,6 @@
 //! The thread that runs one shard.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -51,7 +51,7 @@ struct CoreThread {
     /// Only the first shard has them.
     gauges: Option<Gauges>,
     /// The recipients of the answers that the shard has not given yet.
-    waiting: BTreeMap<Token, Asked>,
+    waiting: HashMap<Token, Asked, foldhash::fast::FixedState>,
     /// The ranges that frontends use.
     served: HashMap<RangeId, Arc<Served>>,
     /// The range that this thread has named in the crash file, because it replays its log.
@@ -97,7 +97,7 @@ pub(super) fn spawn_all(
             shared: Arc::clone(shared),
             services: Arc::clone(&services),
             gauges: None,
-            waiting: BTreeMap::new(),
+            waiting: HashMap::default(),
             served: HashMap::new(),
             replayed: None,
             turn_by: Duration::ZERO,
@@ -188,7 +188,8 @@ impl CoreThread {
         let idle_from = self.now();
         self.inbox.queue().meter.turn_ends(idle_from);
         let wait = deadline.saturating_sub(idle_from);
-        let first = match self.events.recv_timeout(wait) {
+        let patience = self.shard.log_patience();
+        let first = match self.events.recv_patiently(wait, patience) {
             Ok(event) => Some(event),
             Err(Nothing::Timeout) => None,
             Err(Nothing::Disconnected) => return Ok(Some(Ended::Stopped)),
@@ -353,11 +354,12 @@ impl CoreThread {
 
     /// If a client has disconnected, its response is dropped.
     fn answer(&mut self, output: &mut Output<Engine>) {
+        let mut results = Results::default();
         for (token, answer) in output.replies.drain(..) {
-            if let Some(Reply::Response(reply)) =
-                self.waiting.remove(&token).map(|asked| asked.reply)
-            {
-                let _ = reply.send(answer);
+            match self.waiting.remove(&token).map(|asked| asked.reply) {
+                Some(Reply::Batched(recipient)) => results.add_response(recipient, answer),
+                Some(Reply::Response(reply)) => drop(reply.send(answer)),
+                _ => {}
             }
         }
         for (token, answer) in output.ready.drain(..) {
@@ -369,13 +371,13 @@ impl CoreThread {
                 _ => {}
             }
         }
-        let mut results = Results::default();
+
         for (token, answer) in output.answers.drain(..) {
             if let Some(Reply::Answer { root, range, recipient }) =
                 self.waiting.remove(&token).map(|asked| asked.reply)
             {
                 self.attach(root, range);
-                results.add(recipient, answer);
+                results.add_answer(recipient, answer);
             }
         }
         results.send();

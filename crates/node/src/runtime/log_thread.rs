@@ -135,7 +135,7 @@ impl Writer {
             self.transport.send(frame);
         }
         for (shard, id) in written {
-            self.inbox.input_for(shard, Input::LogWritten(id));
+            self.inbox.log_written(shard, id);
         }
         Ok(())
     }

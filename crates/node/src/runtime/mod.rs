@@ -74,8 +74,9 @@ const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 /// Receives the answer of the core to an input.
 pub(crate) enum Reply {
     Response(oneshot::Sender<Result<Response, Error>>),
+    Batched(Recipient<Response>),
     Ready(oneshot::Sender<Result<(), Error>>),
-    Answer { root: RangeId, range: RangeId, recipient: Recipient },
+    Answer { root: RangeId, range: RangeId, recipient: Recipient<etcd::split::Answer> },
     Open(RangeId, oneshot::Sender<Result<Arc<Served>, Error>>),
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
     Loader(oneshot::Sender<Option<Loader<Engine>>>),
@@ -176,6 +177,11 @@ impl Inbox {
     /// Sends an input that has no answer to any shard.
     fn input_for(&self, shard: ShardId, input: Input<Engine>) {
         let _ = self.queues[shard.0].sender.send(Event::Input(input, None));
+    }
+
+    /// Reports the end of a write, which may [wait](crate::core::Shard::log_patience) for the next event.
+    fn log_written(&self, shard: ShardId, id: multiraft::WriteId) {
+        let _ = self.queues[shard.0].sender.send_lazily(Event::Input(Input::LogWritten(id), None));
     }
 
     /// Sends an input that concerns the whole node, and has no answer.

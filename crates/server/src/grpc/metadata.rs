@@ -186,7 +186,7 @@ pub(crate) fn parse_timeout(value: &[u8]) -> Option<Duration> {
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
-    let amount: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    let amount = digits.iter().fold(0, |amount, digit| 10 * amount + u64::from(digit - b'0'));
     Some(match unit {
         b'H' => Duration::from_secs(amount * 3600),
         b'M' => Duration::from_secs(amount * 60),

@@ -305,7 +305,7 @@ impl<'a> Reading<'a> {
         }
         self.wait_for_turn().await?;
         self.context.enter(Phase::OtherRanges);
-        let batcher = &self.context.keyspace.queries;
+        let batcher = &self.context.keyspace.batcher;
         let pending: Vec<_> =
             queries.into_iter().map(|(range, query)| batcher.query(range, query)).collect();
         let mut results = Vec::with_capacity(pending.len());
