@@ -32,11 +32,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::chain::Newest;
 use crate::deletion::DeletedKeys;
-use crate::disk::read_record;
+
 use crate::engine::{Engine, EngineError, Sink, Table, Write};
 use crate::events::Events;
 use crate::job::Job;
-use crate::layout::{self, EventsWriter};
+use crate::layout::{self, EventsWriter, VersionRow};
 use crate::memtable::Listed;
 use crate::meta::MetaScan;
 use crate::span::SpanSet;
@@ -80,6 +80,7 @@ impl<E: Engine> Job<E> {
         let span = KeySpan { start, end: None };
         let mut named = Newest::new(&frozen.active.versions, &span, u64::MAX, false);
         let (mut versions, mut bytes) = (Vec::new(), 0);
+        let mut row = VersionRow::default();
         loop {
             let (next_named, next_deleted) = (named.head().map(|(key, _)| key), deleted.head());
             let Some(key) = next_named.into_iter().chain(next_deleted.as_deref()).min() else {
@@ -96,7 +97,7 @@ impl<E: Engine> Job<E> {
             if next_deleted.as_deref() == Some(key) {
                 deleted.take(key, &mut versions)?;
             }
-            write_key(key, &versions, compacted, sink)?;
+            write_key(key, &versions, compacted, &mut row, sink)?;
             bytes += versions.iter().map(|(_, value)| value.unwrap_or(key).len()).sum::<usize>();
         }
     }
@@ -208,10 +209,11 @@ fn write_key(
     key: &[u8],
     versions: &[Version<'_>],
     compacted: Revision,
+    row: &mut VersionRow,
     sink: &mut dyn Sink,
 ) -> Result<(), EngineError> {
     let &(_, newest) = versions.first().expect("the key has a version");
-    let mut row = layout::VersionRow::of(key);
+    row.set_key(key);
     let mut oldest = None;
     // Newest first, which is also the order of the rows.
     for &(revision, value) in versions {
@@ -222,13 +224,7 @@ fn write_key(
             return sink.set(Table::Latest, key, newest);
         }
     }
-    let Some(old) = sink.swap(Table::Latest, key, newest)? else { return Ok(()) };
-    let old = read_record(key, old)?;
-    // Otherwise an interrupted checkpoint has written this row, and has moved the previous one.
-    if Some(old.mod_revision) < oldest {
-        sink.set(Table::Versions, row.at(old.mod_revision), Some(&old.encoded))?;
-    }
-    Ok(())
+    sink.supersede(key, newest, row.superseded_at(oldest.expect("the key has a version")))
 }
 
 pub(crate) fn pending_row(newest: Revision) -> Write {

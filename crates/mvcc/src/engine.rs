@@ -13,6 +13,7 @@ use bytes::Bytes;
 use crate::types::KeySpan;
 pub use limit::ReadLimit;
 
+pub use crate::layout::Superseded;
 pub use crate::record::summary;
 use partition::{number_of, shifted};
 
@@ -67,13 +68,14 @@ pub trait Sink {
     /// Writes a row. `None` removes it, if it exists.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError>;
 
-    /// Like [`Sink::set`], and returns the old value. That may share its memory with other rows.
-    fn swap(
+    /// Writes a row of [`Table::Latest`], and moves its old record to [`Table::Versions`]. An engine may do that without
+    /// decompressing the record.
+    fn supersede(
         &mut self,
-        table: Table,
         key: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<Option<Bytes>, EngineError>;
+        old: Superseded<'_>,
+    ) -> Result<(), EngineError>;
 }
 
 /// Produces the rows of a write. An engine may call it several times, and each call must produce the same rows.
@@ -110,13 +112,19 @@ impl Sink for Collected<'_> {
         Ok(())
     }
 
-    fn swap(
+    fn supersede(
         &mut self,
-        table: Table,
         key: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<Option<Bytes>, EngineError> {
-        self.add(table, key, value).map_or_else(|| self.snapshot.get(table, key), Ok)
+        old: Superseded<'_>,
+    ) -> Result<(), EngineError> {
+        let written = self.add(Table::Latest, key, value);
+        if let Some(record) = written.map_or_else(|| self.snapshot.get(Table::Latest, key), Ok)?
+            && let Some(key) = old.key(&summary(&record).concat(), &mut Vec::new())?
+        {
+            self.add(Table::Versions, key, Some(&record));
+        }
+        Ok(())
     }
 }
 

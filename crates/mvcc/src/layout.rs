@@ -63,36 +63,81 @@ pub(crate) const META_END: &[u8] = &[CALLERS + 1];
 /// The prefix of all versions of `key` in `Versions`: the escaped key and its end.
 pub(crate) fn versions_prefix(key: &[u8]) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 8 + 8);
-    for part in key.split_inclusive(|&byte| byte == 0) {
-        row.put_slice(part);
-        if part.ends_with(&[0]) {
-            row.put_u8(0xff);
+    put_versions_prefix(&mut row, key);
+    row
+}
+
+fn put_versions_prefix(row: &mut BytesMut, key: &[u8]) {
+    // Few keys have a zero, and `contains` is much faster than a loop.
+    if key.contains(&0) {
+        for part in key.split_inclusive(|&byte| byte == 0) {
+            row.put_slice(part);
+            if part.ends_with(&[0]) {
+                row.put_u8(0xff);
+            }
         }
+    } else {
+        row.put_slice(key);
     }
     row.put_slice(&[0, 0]);
-    row
+}
+
+fn version_suffix(revision: Revision) -> [u8; 8] {
+    (!revision.0).to_be_bytes()
 }
 
 /// The row of a version of `key` in `Versions`.
 pub(crate) fn version_row(key: &[u8], revision: Revision) -> Bytes {
-    let mut row = VersionRow::of(key);
-    row.at(revision);
-    row.0.freeze()
+    let mut row = versions_prefix(key);
+    row.put_slice(&version_suffix(revision));
+    row.freeze()
 }
 
-/// Like [`version_row`], for several versions of one key.
+/// Like [`version_row`], for many rows with one allocation.
+#[derive(Default)]
 pub(crate) struct VersionRow(BytesMut);
 
 impl VersionRow {
-    pub(crate) fn of(key: &[u8]) -> Self {
-        let mut row = versions_prefix(key);
-        row.put_u64(0);
-        Self(row)
+    pub(crate) fn set_key(&mut self, key: &[u8]) {
+        self.0.clear();
+        put_versions_prefix(&mut self.0, key);
+        self.0.put_u64(0);
     }
 
     pub(crate) fn at(&mut self, revision: Revision) -> &[u8] {
-        *self.0.last_chunk_mut().expect("a revision is last") = (!revision.0).to_be_bytes();
+        *self.0.last_chunk_mut().expect("a revision is last") = version_suffix(revision);
         &self.0
+    }
+
+    pub(crate) fn superseded_at(&self, revision: Revision) -> Superseded<'_> {
+        let (prefix, _) = self.0.split_last_chunk::<8>().expect("a revision is last");
+        Superseded { prefix, revision }
+    }
+}
+
+/// Where a record of `Latest` belongs in `Versions`, when a checkpoint replaces it.
+#[derive(Clone, Copy, Debug)]
+pub struct Superseded<'a> {
+    pub(crate) prefix: &'a [u8],
+    /// The oldest version of the key in the checkpoint.
+    pub(crate) revision: Revision,
+}
+
+impl Superseded<'_> {
+    /// The key for the record with this [summary](crate::engine::summary). Returns `None` if the record is not older than the
+    /// checkpoint: then an interrupted checkpoint has written it, and has moved the previous one.
+    ///
+    /// # Errors
+    /// If the summary is not that of a record.
+    pub fn key<'b>(
+        &self,
+        summary: &[u8],
+        buffer: &'b mut Vec<u8>,
+    ) -> Result<Option<&'b [u8]>, EngineError> {
+        let revision = crate::record::revision_of_summary(summary)?;
+        self.prefix.clone_into(buffer);
+        buffer.extend_from_slice(&version_suffix(revision));
+        Ok((revision < self.revision).then_some(buffer))
     }
 }
 

@@ -128,6 +128,13 @@ pub fn summary(encoded: &[u8]) -> [&[u8]; 2] {
     [&encoded[numbers], &encoded[end..]]
 }
 
+/// The `mod_revision` in a [`summary`].
+pub(crate) fn revision_of_summary(summary: &[u8]) -> Result<Revision, RecordError> {
+    let mut at = 0;
+    read_positive(summary, &mut at, TAG_CREATE_REVISION)?;
+    read_positive(summary, &mut at, TAG_MOD_REVISION).map(Revision)
+}
+
 /// Encodes a record without a value. The result shares the memory of `buffer`, which must be empty.
 pub(crate) fn from_summary(key: &[u8], summary: &[u8], buffer: &mut BytesMut) -> Bytes {
     buffer.reserve(slice_len(key.len()) + summary.len());

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Engine, EngineError, Fill, Replace, Sink, Snapshot, Table, Visit, Write};
+use super::{Engine, EngineError, Fill, Replace, Sink, Snapshot, Superseded, Table, Visit, Write};
 use crate::types::KeySpan;
 
 /// The length of the number that comes first in each key. It is big endian, so that the rows are ordered by it.
@@ -51,14 +51,18 @@ impl Sink for Inward<'_> {
         self.inner.set(table, &self.row, value)
     }
 
-    fn swap(
+    fn supersede(
         &mut self,
-        table: Table,
         key: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<Option<Bytes>, EngineError> {
+        old: Superseded<'_>,
+    ) -> Result<(), EngineError> {
         self.convert(key);
-        self.inner.swap(table, &self.row, value)
+        let key_len = self.row.len();
+        self.row.put_u64(self.number);
+        self.row.put_slice(old.prefix);
+        let (key, prefix) = self.row.split_at(key_len);
+        self.inner.supersede(key, value, Superseded { prefix, ..old })
     }
 }
 
@@ -151,12 +155,19 @@ pub fn number_of(key: &[u8]) -> Option<u64> {
 
 /// Adds `shift` to the number with which a key of the inner engine begins, modulo 2^64.
 #[must_use]
+#[inline]
 pub fn shifted(key: &[u8], shift: u64) -> Cow<'_, [u8]> {
-    match number_of(key).filter(|_| shift != 0) {
-        Some(number) => {
-            [&number.wrapping_add(shift).to_be_bytes(), &key[NUMBER_BYTES..]].concat().into()
-        }
-        None => key.into(),
+    let mut key = Cow::Borrowed(key);
+    if shift != 0 {
+        shift_in_place(key.to_mut(), shift);
+    }
+    key
+}
+
+/// Like [`shifted`], without a copy.
+pub fn shift_in_place(key: &mut [u8], shift: u64) {
+    if let Some(number) = key.first_chunk_mut() {
+        *number = u64::from_be_bytes(*number).wrapping_add(shift).to_be_bytes();
     }
 }
 

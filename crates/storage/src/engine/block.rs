@@ -1,13 +1,19 @@
 //! Blocks: the parts of a file that are read, verified and cached as a whole.
 //!
-//! A *value block* is a concatenation of values. A *key block* is a node of the file's search tree.
+//! A *value block* has several values, or a [packed](super::packer) one. A *key block* is a node of the file's search tree.
 //! `docs/reference/storage-format.md` describes every byte.
 
 use std::cell::RefCell;
+use std::io;
 use std::iter::Sum;
 use std::ops::{Add, Range};
 
 use prost::{decode_length_delimiter, encode_length_delimiter};
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::{DCtx, DDict};
+
+/// The maximum number of dictionaries in a file.
+pub(super) const DICTIONARIES_MAX: usize = 8;
 
 /// The size of a row in addition to its key and its value.
 const ROW_OVERHEAD_BYTES: usize = 8;
@@ -69,6 +75,27 @@ impl Sum for Sizes {
     }
 }
 
+/// Where the value of an entry is in its block.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ValuePlace {
+    /// The entry is a tombstone or a child.
+    Absent,
+    /// The value is the whole block, which needs the dictionary of the file with this index.
+    Packed(usize),
+    /// The value begins at this offset.
+    Shared(usize),
+}
+
+impl ValuePlace {
+    fn encode(self) -> usize {
+        match self {
+            ValuePlace::Absent => 0,
+            ValuePlace::Packed(dictionary) => 1 + dictionary,
+            ValuePlace::Shared(offset) => 1 + DICTIONARIES_MAX + offset,
+        }
+    }
+}
+
 /// A row in a leaf, or a child in an inner node. The key of a child is its last one.
 pub(super) struct Entry {
     key: Range<usize>,
@@ -76,15 +103,29 @@ pub(super) struct Entry {
     note_end: usize,
     /// The value block of a row, or the key block of a child.
     pub block: Address,
-    /// Where the value begins in its block, plus 1. 0 for tombstones and children.
+    /// An encoded [`ValuePlace`].
     value_at: usize,
     pub sizes: Sizes,
 }
 
 impl Entry {
+    #[inline]
+    pub(super) fn place(&self) -> ValuePlace {
+        match self.value_at {
+            0 => ValuePlace::Absent,
+            at @ 1..=DICTIONARIES_MAX => ValuePlace::Packed(at - 1),
+            at => ValuePlace::Shared(at - 1 - DICTIONARIES_MAX),
+        }
+    }
+
     /// The place of the value in its block; `None` for a tombstone.
+    #[inline]
     pub(super) fn value(&self) -> Option<Range<usize>> {
-        let start = self.value_at.checked_sub(1)?;
+        let start = match self.place() {
+            ValuePlace::Absent => return None,
+            ValuePlace::Packed(_) => 0,
+            ValuePlace::Shared(offset) => offset,
+        };
         Some(start..start + self.sizes.stored - self.key.len() - ROW_OVERHEAD_BYTES)
     }
 }
@@ -108,6 +149,7 @@ impl Node {
         Node { height, ..Node::default() }
     }
 
+    #[inline]
     pub(super) fn key(&self, index: usize) -> &[u8] {
         &self.data[self.entries[index].key.clone()]
     }
@@ -141,12 +183,13 @@ impl Node {
         &mut self,
         key: &[u8],
         summary: [&[u8]; 2],
-        value_at: Option<usize>,
+        place: ValuePlace,
         sizes: Sizes,
     ) {
         assert_eq!(self.height, 0, "only a leaf has rows");
         let key = self.push_key(key);
-        let (block, value_at) = (Address::default(), value_at.map_or(0, |at| at + 1));
+        let block = Address::default();
+        let value_at = place.encode();
         summary.iter().for_each(|piece| self.data.extend_from_slice(piece));
         self.entries.push(Entry { note_end: self.data.len(), key, block, value_at, sizes });
     }
@@ -174,6 +217,7 @@ impl Node {
         self.data.len() - key.len()..self.data.len()
     }
 
+    #[inline]
     pub(super) fn note(&self, index: usize) -> &[u8] {
         let entry = &self.entries[index];
         &self.data[entry.key.end..entry.note_end]
@@ -300,23 +344,62 @@ pub(super) fn seal(out: &mut Vec<u8>, start: usize, expanded: usize, file: u64, 
     out.extend(checksum(file, offset, &out[start..]));
 }
 
-/// Verifies and decompresses a block. Returns `None` if it is damaged.
-#[cfg_attr(feature = "broken", broken::variants)]
-pub(super) fn open(mut block: Vec<u8>, file: u64, offset: usize) -> Option<Vec<u8>> {
+/// Compresses the content of a block without a dictionary.
+pub(super) fn compress(content: &[u8], level: i32) -> io::Result<Vec<u8>> {
     thread_local! {
-        static DECOMPRESSOR: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default();
+        static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
     }
+    COMPRESSOR.with_borrow_mut(|zstd| {
+        zstd.set_compression_level(level)?;
+        zstd.compress(content)
+    })
+}
+
+/// Compression must save a quarter to be worth its time.
+pub(super) fn is_worth_compressing(bytes: usize, compressed_bytes: usize) -> bool {
+    compressed_bytes <= bytes / 4 * 3
+}
+
+/// The content of a block as it is stored. See [`seal`].
+#[derive(Clone, Copy)]
+pub(super) struct Stored<'a> {
+    pub content: &'a [u8],
+    pub expanded: usize,
+}
+
+impl Stored<'_> {
+    /// Returns `None` if the content is invalid.
+    pub(super) fn decompress(self, dictionary: Option<&DDict<'_>>) -> Option<Vec<u8>> {
+        thread_local! {
+            static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::default();
+        }
+        let mut out = Vec::with_capacity(self.expanded);
+        let len = DECOMPRESSOR.with_borrow_mut(|zstd| match dictionary {
+            Some(dictionary) => zstd.decompress_using_ddict(&mut out, self.content, dictionary),
+            None => zstd.decompress(&mut out, self.content),
+        });
+        (len == Ok(self.expanded)).then_some(out)
+    }
+}
+
+/// Returns `None` if the block is damaged.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(super) fn verify(block: &[u8], file: u64, offset: usize) -> Option<Stored<'_>> {
     let (covered, sum) = block.split_last_chunk()?;
     let is_intact = *sum == checksum(file, offset, covered);
     // broken IgnoresBlockChecksum: let is_intact = true;
-    let (content, expanded) = covered.split_last_chunk().filter(|_| is_intact)?;
-    match u32::from_le_bytes(*expanded) as usize {
-        0 => {
-            block.truncate(content.len());
-            Some(block)
-        }
-        len => DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(content, len)).ok(),
+    let (content, expanded) = covered.split_last_chunk()?;
+    is_intact.then_some(Stored { content, expanded: u32::from_le_bytes(*expanded) as usize })
+}
+
+/// Verifies and decompresses a block that needs no dictionary. Returns `None` if it is damaged.
+pub(super) fn open(mut block: Vec<u8>, file: u64, offset: usize) -> Option<Vec<u8>> {
+    let stored = verify(&block, file, offset)?;
+    if stored.expanded > 0 {
+        return stored.decompress(None);
     }
+    block.truncate(stored.content.len());
+    Some(block)
 }
 
 #[cfg(test)]
@@ -326,7 +409,7 @@ mod tests {
     fn leaf(keys: &[&str]) -> Node {
         let mut node = Node::new(0);
         for key in keys.iter().map(|key| key.as_bytes()) {
-            node.push_row(key, [b"", b""], Some(0), Sizes::of_row(key, Some(b""), 0));
+            node.push_row(key, [b"", b""], ValuePlace::Shared(0), Sizes::of_row(key, Some(b""), 0));
         }
         node.entries.iter_mut().for_each(|row| row.block = Address { offset: 0, len: 12 });
         node

@@ -1,15 +1,14 @@
 //! Writes a sorted file from its beginning to its end.
 
-use std::cell::RefCell;
 use std::sync::Arc;
 
 use env::DiskFile;
 use mvcc::engine::{Merging, Table};
-use zstd::bulk::Compressor;
 
-use super::block::{self, Address, Node, Sizes};
+use super::block::{self, Address, DICTIONARIES_MAX, Node, Sizes, Stored, ValuePlace};
 use super::bound::Bound;
-use super::file::{FileResources, SortedFile};
+use super::file::{DictionaryBlock, FileCursor, FileResources, SortedFile};
+use super::packer::{Dictionary, Packer};
 use super::run::Slice;
 use super::{EngineOptions, Result};
 
@@ -24,10 +23,6 @@ const PIECES_PER_SYNC: usize = 8;
 /// After a block that compression has not shrunk by a quarter, the builder stores this many blocks uncompressed.
 const UNCOMPRESSED_BLOCKS: u32 = 31;
 
-thread_local! {
-    static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
-}
-
 /// A file that is being written.
 pub(super) struct Builder<'a> {
     number: u64,
@@ -37,15 +32,17 @@ pub(super) struct Builder<'a> {
     value_block_bytes: usize,
     compression_level: i32,
     uncompressed_left: u32,
-    /// Where the current value block begins in `piece`, and the number of the leaf's rows in earlier blocks.
-    block_start: usize,
-    placed: usize,
+    /// The current shared block, and the indexes of its rows in the leaf.
+    values: Vec<u8>,
+    sharing: Vec<usize>,
+    dictionaries: Vec<DictionaryBlock>,
     /// The current node of each height.
     nodes: Vec<Node>,
     /// Blocks that are not written yet, and their offset in the file.
     piece: Vec<u8>,
     offset: usize,
     synced_bytes: usize,
+    unpaced_bytes: usize,
     first: Option<Bound>,
     key_bytes_max: usize,
     pub sizes: Sizes,
@@ -74,12 +71,14 @@ impl<'a> Builder<'a> {
             value_block_bytes: factor * options.block_bytes,
             compression_level: options.compression_levels[usize::from(is_thorough)],
             uncompressed_left: 0,
-            block_start: 0,
-            placed: 0,
+            values: Vec::new(),
+            sharing: Vec::new(),
+            dictionaries: Vec::new(),
             nodes: vec![Node::default()],
             piece: Vec::with_capacity(piece_bytes(options) + (factor + 1) * options.block_bytes),
             offset: 0,
             synced_bytes: 0,
+            unpaced_bytes: 0,
             first: None,
             key_bytes_max: 0,
             sizes: Sizes::default(),
@@ -90,28 +89,98 @@ impl<'a> Builder<'a> {
     ///
     /// # Panics
     /// If the key is not greater than the previous one.
-    pub(super) fn add(&mut self, key: &[u8], value: Option<&[u8]>, sizes: Sizes) -> Result<()> {
-        let leaf = &self.nodes[0];
-        let previous = leaf.entries.len().checked_sub(1).map(|last| leaf.key(last));
-        assert!(previous < Some(key), "rows are sorted, and no key occurs twice");
+    pub(super) fn add(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        sizes: Sizes,
+        packer: &mut Packer,
+    ) -> Result<()> {
         assert_eq!(
             sizes.stored,
             Sizes::of_row(key, value, 0).stored,
             "readers find the value by it"
         );
+        self.begin_row(key, sizes)?;
+        let mut summary = Default::default();
+        if let (Table::Latest, Some(value)) = (self.table, value) {
+            summary = mvcc::engine::summary(value);
+            if let Some(encoder) = packer.encoder_for(value, self.number, self.options)?
+                && let Some(index) = self.include(&encoder.dictionary)?
+            {
+                let block = Stored { content: &encoder.pack(value)?, expanded: value.len() };
+                return self.push_packed(key, summary, index, block, sizes);
+            }
+        }
+        let place = value.map_or(ValuePlace::Absent, |_| ValuePlace::Shared(self.values.len()));
+        self.sharing.push(self.nodes[0].entries.len());
+        self.nodes[0].push_row(key, summary, place, sizes);
+        self.values.extend_from_slice(value.unwrap_or_default());
+        Ok(())
+    }
+
+    /// Like [`Builder::add`], with the value of `source`. If it is packed, it usually needs no decompression.
+    pub(super) fn copy(
+        &mut self,
+        key: &[u8],
+        source: &mut FileCursor<'_>,
+        sizes: Sizes,
+        packer: &mut Packer,
+    ) -> Result<()> {
+        if let Some(dictionary) = source.dictionary()?
+            && !packer.is_forgotten(dictionary.id)
+            && let Some(index) = self.include(&dictionary)?
+        {
+            self.begin_row(key, sizes)?;
+            let (summary, block) = source.packed_row()?;
+            let summary = if self.table == Table::Latest { summary } else { &[] };
+            return self.push_packed(key, [summary, &[]], index, block, sizes);
+        }
+        self.add(key, source.row()?.1, sizes, packer)
+    }
+
+    /// Counts a row, and ends the blocks that are full.
+    fn begin_row(&mut self, key: &[u8], sizes: Sizes) -> Result<()> {
+        let leaf = &self.nodes[0];
+        let previous = leaf.entries.len().checked_sub(1).map(|last| leaf.key(last));
+        assert!(previous < Some(key), "rows are sorted, and no key occurs twice");
         if self.is_full(0) {
             self.end_node(0)?;
-        } else if self.piece.len() - self.block_start >= self.value_block_bytes {
+        } else if self.values.len() >= self.value_block_bytes {
             self.end_values()?;
         }
         self.first.get_or_insert_with(|| Bound::of(key));
         self.key_bytes_max = self.key_bytes_max.max(key.len());
-        let value_at = value.map(|_| self.piece.len() - self.block_start);
-        let summary = value.filter(|_| self.table == Table::Latest).map(mvcc::engine::summary);
-        self.nodes[0].push_row(key, summary.unwrap_or_default(), value_at, sizes);
-        self.piece.extend_from_slice(value.unwrap_or_default());
         self.sizes = self.sizes + sizes;
         Ok(())
+    }
+
+    fn push_packed(
+        &mut self,
+        key: &[u8],
+        summary: [&[u8]; 2],
+        dictionary: usize,
+        block: Stored<'_>,
+        sizes: Sizes,
+    ) -> Result<()> {
+        let address = self.write_block(block)?;
+        let leaf = &mut self.nodes[0];
+        leaf.push_row(key, summary, ValuePlace::Packed(dictionary), sizes);
+        leaf.entries.last_mut().expect("the leaf has a row").block = address;
+        Ok(())
+    }
+
+    /// Writes a dictionary unless the file has it. Returns its index, or `None` if the file has too many others.
+    fn include(&mut self, dictionary: &Dictionary) -> Result<Option<usize>> {
+        let Dictionary { id, content, .. } = dictionary;
+        let known = self.dictionaries.iter().position(|known| known.id == *id);
+        if known.is_some() || self.dictionaries.len() == DICTIONARIES_MAX {
+            return Ok(known);
+        }
+        let compressed = block::compress(content, self.compression_level)?;
+        let at = self.write_block(Stored { content: &compressed, expanded: content.len() })?;
+        self.dictionaries.push(DictionaryBlock { id: *id, at });
+        Ok(Some(self.dictionaries.len() - 1))
     }
 
     /// Makes the content of the file durable. It must have at least one row.
@@ -129,7 +198,7 @@ impl<'a> Builder<'a> {
         self.write_piece()?;
         assert_eq!(root.offset + root.len, self.offset, "the root is the last block");
         self.sync()?;
-        let Builder { number, file, sizes, first, key_bytes_max, .. } = self;
+        let Builder { number, file, sizes, first, key_bytes_max, dictionaries, .. } = self;
         let (stored_bytes, shared) = (sizes.stored, Arc::clone(shared));
         let file = Arc::new(SortedFile {
             number,
@@ -138,6 +207,8 @@ impl<'a> Builder<'a> {
             key_bytes_max,
             file: file.into(),
             shared,
+            dictionaries,
+            held_root: Default::default(),
             cached: Default::default(),
         });
         Ok(Slice {
@@ -157,46 +228,42 @@ impl<'a> Builder<'a> {
     }
 
     fn end_values(&mut self) -> Result<()> {
-        let expanded = self.compress()?;
-        let block = self.seal(expanded)?;
-        let rows = &mut self.nodes[0].entries;
-        assert!(self.placed < rows.len(), "a row refers to each value block");
-        rows[self.placed..].iter_mut().for_each(|row| row.block = block);
-        self.placed = rows.len();
+        assert!(!self.sharing.is_empty(), "a row refers to each value block");
+        let compressed = self.compress()?;
+        let start = self.piece.len();
+        self.piece.extend_from_slice(compressed.as_ref().unwrap_or(&self.values));
+        let block = self.seal(start, compressed.map_or(0, |_| self.values.len()))?;
+        self.values.clear();
+        for row in self.sharing.drain(..) {
+            self.nodes[0].entries[row].block = block;
+        }
         Ok(())
     }
 
-    /// Compresses the current block, and returns its former length. Returns 0 and keeps the block if compression is not
-    /// worth its time, for example because the values are encrypted.
-    fn compress(&mut self) -> Result<usize> {
-        let len = self.piece.len() - self.block_start;
+    /// Compresses the shared block. Returns `None` if that is not worth its time, for example because the values are encrypted.
+    fn compress(&mut self) -> Result<Option<Vec<u8>>> {
+        let len = self.values.len();
         if self.uncompressed_left > 0 || len == 0 {
             self.uncompressed_left = self.uncompressed_left.saturating_sub(1);
-            return Ok(0);
+            return Ok(None);
         }
-        let compressed = COMPRESSOR.with_borrow_mut(|zstd| {
-            zstd.set_compression_level(self.compression_level)?;
-            zstd.compress(&self.piece[self.block_start..])
-        })?;
-        if compressed.len() > len / 4 * 3 {
+        let compressed = block::compress(&self.values, self.compression_level)?;
+        if !block::is_worth_compressing(len, compressed.len()) {
             // A short block says little about the next ones.
             let is_typical = len >= self.options.block_bytes / 2;
             self.uncompressed_left = if is_typical { UNCOMPRESSED_BLOCKS } else { 0 };
-            return Ok(0);
+            return Ok(None);
         }
-        self.piece.truncate(self.block_start);
-        self.piece.extend_from_slice(&compressed);
-        Ok(len)
+        Ok(Some(compressed))
     }
 
     fn write_node(&mut self, height: usize) -> Result<Address> {
-        if height == 0 {
+        if !self.sharing.is_empty() {
             self.end_values()?;
-            self.placed = 0;
         }
-        assert_eq!(self.block_start, self.piece.len(), "a key block contains no values");
+        let start = self.piece.len();
         self.nodes[height].encode(&mut self.piece);
-        self.seal(0)
+        self.seal(start, 0)
     }
 
     /// Writes a node, and adds it to its parent.
@@ -216,8 +283,14 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    fn seal(&mut self, expanded: usize) -> Result<Address> {
-        let start = self.block_start;
+    fn write_block(&mut self, block: Stored<'_>) -> Result<Address> {
+        let start = self.piece.len();
+        self.piece.extend_from_slice(block.content);
+        self.seal(start, block.expanded)
+    }
+
+    /// Completes the block that begins at `piece[start]`.
+    fn seal(&mut self, start: usize, expanded: usize) -> Result<Address> {
         let offset = self.offset + start;
         block::seal(&mut self.piece, start, expanded, self.number, offset);
         let len = self.piece.len() - start;
@@ -227,8 +300,12 @@ impl<'a> Builder<'a> {
         if self.offset - self.synced_bytes >= PIECES_PER_SYNC * piece_bytes(self.options) {
             self.sync()?;
         }
-        self.block_start = self.piece.len();
-        self.options.pacer.pause();
+        // A pause reads the clock, which takes as long as copying a packed value.
+        self.unpaced_bytes += expanded.max(len);
+        if self.unpaced_bytes >= self.options.block_bytes {
+            self.unpaced_bytes = 0;
+            self.options.pacer.pause();
+        }
         Ok(Address { offset, len })
     }
 

@@ -1,7 +1,9 @@
 //! Reads a span of several runs in the order of the keys.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
-use mvcc::engine::partition::shifted;
+use mvcc::engine::partition::shift_in_place;
 
 use super::Result;
 use super::block::Sizes;
@@ -17,6 +19,13 @@ pub(super) struct Query<'a> {
     pub caching: Caching,
 }
 
+impl Query<'_> {
+    /// Whether a cursor at this key has not left the span yet.
+    fn reaches(&self, key: &[u8]) -> bool {
+        if self.back { self.start <= key } else { self.end.is_none_or(|end| key < end) }
+    }
+}
+
 /// The position in one run.
 struct RunCursor<'a> {
     slice: &'a Slice,
@@ -25,6 +34,8 @@ struct RunCursor<'a> {
     row: FileCursor<'a>,
     /// The current key, if it differs from the one in the file.
     shifted: Option<Vec<u8>>,
+    /// This many next rows are known to be in the same leaf, in the slice and in the span. So they need no comparison with the ends.
+    rows_inside: usize,
 }
 
 impl<'a> RunCursor<'a> {
@@ -40,23 +51,38 @@ impl<'a> RunCursor<'a> {
             true => slice.last_before(query.end, query.caching)?,
             false => slice.first_from(query.start, query.caching)?,
         };
-        let mut cursor = RunCursor { slice, rest, row, shifted: None };
+        let mut cursor = RunCursor { slice, rest, row, shifted: None, rows_inside: 0 };
         cursor.shift_key();
-        Ok(Some(cursor))
+        Ok(query.reaches(cursor.key()).then_some(cursor))
     }
 
+    #[inline]
     fn shift_key(&mut self) {
         if self.slice.shift != 0 {
-            self.shifted = Some(shifted(self.row.key(), self.slice.shift).into_owned());
+            let key = self.shifted.get_or_insert_default();
+            self.row.key().clone_into(key);
+            shift_in_place(key, self.slice.shift);
         }
     }
 
+    #[inline]
     fn key(&self) -> &[u8] {
         self.shifted.as_deref().unwrap_or_else(|| self.row.key())
     }
 
-    /// Returns false at the end of the slices.
+    /// Returns false at the end of the slices or of the span.
+    #[inline]
     fn advance(&mut self, query: &Query<'_>) -> Result<bool> {
+        if self.rows_inside == 0 {
+            return self.advance_near_end(query);
+        }
+        self.rows_inside -= 1;
+        self.row.advance_in_leaf();
+        self.shift_key();
+        Ok(true)
+    }
+
+    fn advance_near_end(&mut self, query: &Query<'_>) -> Result<bool> {
         let end = if query.back { Side::First } else { Side::Last };
         if self.slice.is_at(end, &self.row, self.key()) {
             let next = RunCursor::open(self.rest, query)?;
@@ -64,6 +90,14 @@ impl<'a> RunCursor<'a> {
         }
         self.row.advance(query.back)?;
         self.shift_key();
+        if !query.reaches(self.key()) {
+            return Ok(false);
+        }
+        if !query.back {
+            let last = &self.slice.last.prefix[..];
+            let end = query.end.map_or(last, |end| end.min(last));
+            self.rows_inside = self.row.rows_before(&self.slice.key_in_file(end));
+        }
         Ok(true)
     }
 }
@@ -74,12 +108,19 @@ pub(super) struct Cursor<'a> {
     runs: Vec<RunCursor<'a>>,
     /// The indexes of the runs that have more rows. The last one has the current row.
     order: Vec<usize>,
+    /// False if only one run has the current key.
+    may_hide: bool,
 }
 
 impl<'a> Cursor<'a> {
     pub(super) fn open(runs: &'a [Run], query: Query<'a>) -> Result<Self> {
         assert!(run::is_by_age(runs), "the row of a later run hides the others");
-        let mut cursor = Cursor { query, runs: Vec::with_capacity(runs.len()), order: Vec::new() };
+        let mut cursor = Cursor {
+            query,
+            runs: Vec::with_capacity(runs.len()),
+            order: Vec::with_capacity(runs.len()),
+            may_hide: true,
+        };
         for run in runs {
             let slices = run.overlapping(query.start, query.end)?;
             if let Some(opened) = RunCursor::open(slices, &query)? {
@@ -90,40 +131,42 @@ impl<'a> Cursor<'a> {
         Ok(cursor)
     }
 
-    /// Adds a run to the order, unless it has left the span. The search is linear, because the largest run usually has
-    /// the next row, too.
+    /// Adds a run to the order.
     fn enqueue(&mut self, index: usize) {
-        let Query { start, end, back, .. } = self.query;
-        let key = self.runs[index].key();
-        if if back { key < start } else { end.is_some_and(|end| end <= key) } {
-            return;
-        }
-        let is_later = |&other: &usize| {
-            let by_key = self.runs[other].key().cmp(key);
-            if back { by_key.reverse() } else { by_key }.then(index.cmp(&other)).is_gt()
-        };
-        let place = self.order.iter().rposition(is_later).map_or(0, |later| later + 1);
-        self.order.insert(place, index);
+        let is_later = |&other: &usize| self.compare(other, index).then(index.cmp(&other)).is_gt();
+        self.order.insert(self.order.partition_point(is_later), index);
+    }
+
+    /// Compares the keys of two runs in the direction of the query.
+    #[inline]
+    fn compare(&self, run: usize, other: usize) -> Ordering {
+        let order = self.runs[run].key().cmp(self.runs[other].key());
+        if self.query.back { order.reverse() } else { order }
     }
 
     /// The current key; `None` at the end. The other functions must not be called then.
+    #[inline]
     pub(super) fn key(&self) -> Option<&[u8]> {
         self.order.last().map(|&index| self.runs[index].key())
     }
 
+    #[inline]
     fn current(&self) -> usize {
         *self.order.last().expect("the cursor is at a row")
     }
 
+    #[inline]
     pub(super) fn summary(&self) -> &[u8] {
         self.runs[self.current()].row.summary()
     }
 
+    #[inline]
     pub(super) fn is_tombstone(&self) -> bool {
         self.runs[self.current()].row.entry().value().is_none()
     }
 
     /// The current key, and its value unless the row is a tombstone.
+    #[inline]
     pub(super) fn row(&mut self) -> Result<(&[u8], Option<&[u8]>)> {
         let index = self.current();
         let run = &mut self.runs[index];
@@ -131,7 +174,14 @@ impl<'a> Cursor<'a> {
         Ok((run.shifted.as_deref().unwrap_or(key), value))
     }
 
+    /// The current row in its file, where its key may be in another partition.
+    pub(super) fn source(&mut self) -> &mut FileCursor<'a> {
+        let index = self.current();
+        &mut self.runs[index].row
+    }
+
     /// See [`FileCursor::shared_value`].
+    #[inline]
     pub(super) fn shared_value(&mut self) -> Result<Option<Bytes>> {
         let index = self.current();
         self.runs[index].row.shared_value()
@@ -140,7 +190,7 @@ impl<'a> Cursor<'a> {
     /// The older runs that have the current key, too.
     fn hidden(&self) -> impl Iterator<Item = &RunCursor<'a>> {
         let others = self.order.iter().rev().skip(1).map(|&index| &self.runs[index]);
-        others.take_while(|run| Some(run.key()) == self.key())
+        others.take_while(|run| self.may_hide && Some(run.key()) == self.key())
     }
 
     /// The sizes of a row that takes the place of the current one and of those that it hides.
@@ -153,7 +203,15 @@ impl<'a> Cursor<'a> {
     pub(super) fn advance(&mut self) -> Result<()> {
         for _ in 0..=self.hidden().count() {
             let index = self.order.pop().expect("the cursor is at a row");
-            if self.runs[index].advance(&self.query)? {
+            self.may_hide = true;
+            if !self.runs[index].advance(&self.query)? {
+                continue;
+            }
+            // The largest run usually has the next row, too.
+            if self.order.last().is_none_or(|&next| self.compare(index, next).is_lt()) {
+                self.order.push(index);
+                self.may_hide = false;
+            } else {
                 self.enqueue(index);
             }
         }

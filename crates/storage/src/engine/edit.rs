@@ -6,13 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use env::DiskFile;
 use mvcc::KeySpan;
-use mvcc::engine::{Fill, Merging, Replace, Sink, Table};
+use mvcc::engine::{Fill, Merging, Replace, Sink, Superseded, Table};
 
 use super::block::Sizes;
 use super::builder::Builder;
 use super::cursor::{Cursor, Query};
 use super::file::{Caching, FileResources};
-use super::plan::{Merge, Usage};
+use super::packer::Packer;
+use super::plan::{self, Merge, Usage};
 use super::run::{Finder, Run, Slice, Tables, after};
 use super::{EngineOptions, Result};
 
@@ -28,6 +29,7 @@ pub(super) struct Edit<'a> {
     pub usage: &'a [Usage; 4],
     pub options: &'a EngineOptions,
     pub shared: &'a Arc<FileResources>,
+    pub packer: &'a mut Packer,
     /// The next number of a file, and the next id of a run.
     pub next_file: u64,
     pub next_run: u64,
@@ -90,13 +92,9 @@ impl<'a> Edit<'a> {
     /// Adds the rows of `fill` to each table as its newest run.
     pub(super) fn write(&mut self, fill: Fill<'_>) -> Result<()> {
         let tables = self.tables.clone();
-        let runs = tables.each_ref().map(|runs| NewRun {
-            old: Finder::new(runs),
-            file: None,
-            slices: Vec::new(),
-            bytes: 0,
-        });
-        let mut sink = NewRuns { edit: self, runs };
+        let old = tables.each_ref().map(|runs| Finder::new(runs));
+        let mut sink =
+            NewRuns { edit: self, old, runs: Default::default(), version_key: Vec::new() };
         fill(&mut sink)?;
         for (table, NewRun { file, mut slices, .. }) in Table::ALL.into_iter().zip(sink.runs) {
             slices.extend(sink.edit.finish(file)?);
@@ -137,7 +135,7 @@ impl<'a> Edit<'a> {
         let has_older = places.start > 0;
         // broken DropsTombstonesTooEarly: let has_older = false;
         let mut inputs = self.tables[table as usize][places.clone()].to_vec();
-        let kept = take_unchanged(&mut inputs, self.file_bytes(table) / 2, has_older);
+        let kept = take_unchanged(&mut inputs, self.file_bytes(table) / 2, has_older, self.packer);
         let query = Query { start, end: end.as_deref(), back: false, caching: Caching::Bypass };
         let mut cursor = Cursor::open(&inputs, query)?;
         let mut next = None;
@@ -170,12 +168,19 @@ impl<'a> Edit<'a> {
         has_older: bool,
     ) -> Result<Option<Slice>> {
         let (mut current, mut left, mut rows) = (None, self.file_bytes(table), 0_usize);
+        let unpacks = plan::unpacks(table, self.usage, self.merging);
+        let mut key = Vec::new();
         while left > 0 && cursor.key().is_some_and(|key| stop.is_none_or(|stop| key < stop)) {
             let sizes = cursor.merged_sizes();
             if has_older || !cursor.is_tombstone() {
                 let sizes = if has_older { sizes } else { Sizes { obsolete: 0, ..sizes } };
-                let (key, value) = cursor.row()?;
-                self.builder(table, &mut current)?.add(key, value, sizes)?;
+                let builder = self.builder(table, &mut current)?;
+                cursor.key().unwrap_or_default().clone_into(&mut key);
+                if unpacks {
+                    builder.add(&key, cursor.row()?.1, sizes, self.packer)?;
+                } else {
+                    builder.copy(&key, cursor.source(), sizes, self.packer)?;
+                }
             }
             left = left.saturating_sub(sizes.stored);
             cursor.advance()?;
@@ -189,8 +194,8 @@ impl<'a> Edit<'a> {
 }
 
 /// The rows that a write adds to one table.
-struct NewRun<'a, 'b> {
-    old: Finder<'b>,
+#[derive(Default)]
+struct NewRun<'a> {
     file: Option<Builder<'a>>,
     slices: Vec<Slice>,
     /// The size of the rows in `slices`.
@@ -199,7 +204,9 @@ struct NewRun<'a, 'b> {
 
 struct NewRuns<'a, 'b> {
     edit: &'b mut Edit<'a>,
-    runs: [NewRun<'a, 'b>; 4],
+    old: [Finder<'b>; 4],
+    runs: [NewRun<'a>; 4],
+    version_key: Vec<u8>,
 }
 
 impl NewRuns<'_, '_> {
@@ -214,12 +221,17 @@ impl NewRuns<'_, '_> {
         if value.is_none() && replaced == 0 {
             return Ok(());
         }
+        let builder = self.edit.builder(table, &mut self.runs[table as usize].file)?;
+        builder.add(key, value, Sizes::of_row(key, value, replaced), self.edit.packer)?;
+        self.end_full_file(table)
+    }
+
+    fn end_full_file(&mut self, table: Table) -> Result<()> {
         let run = &mut self.runs[table as usize];
-        let builder = self.edit.builder(table, &mut run.file)?;
-        builder.add(key, value, Sizes::of_row(key, value, replaced))?;
+        let bytes = run.file.as_ref().map_or(0, |builder| builder.sizes.stored);
         let of_run = (run.bytes / FILES_PER_WRITE).min(self.edit.options.file_bytes_max);
-        if builder.sizes.stored >= self.edit.file_bytes(table).max(of_run) {
-            run.bytes += builder.sizes.stored;
+        if bytes >= self.edit.file_bytes(table).max(of_run) {
+            run.bytes += bytes;
             run.slices.extend(self.edit.finish(run.file.take())?);
         }
         Ok(())
@@ -230,45 +242,57 @@ impl Sink for NewRuns<'_, '_> {
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         // Versions never change. If one is written again after a crash, it counts twice until its runs are merged.
         let is_new = table == Table::Versions && value.is_some();
-        let replaced = if is_new { 0 } else { self.runs[table as usize].old.live_bytes(key)? };
+        let replaced = if is_new { 0 } else { self.old[table as usize].live_bytes(key)? };
         self.add(table, key, value, replaced)
     }
 
-    fn swap(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<Option<Bytes>> {
-        let old = self.runs[table as usize].old.get_once(key)?;
-        self.add(table, key, value, Sizes::of_row(key, old.as_deref(), 0).live())?;
-        Ok(old)
+    fn supersede(&mut self, key: &[u8], value: Option<&[u8]>, old: Superseded<'_>) -> Result<()> {
+        let Some(row) = self.old[Table::Latest as usize].find(key)? else {
+            return self.add(Table::Latest, key, value, 0);
+        };
+        let replaced = row.entry().sizes.stored;
+        if let Some(version_key) = old.key(row.summary(), &mut self.version_key)? {
+            let sizes = Sizes { stored: replaced - key.len() + version_key.len(), obsolete: 0 };
+            let file = &mut self.runs[Table::Versions as usize].file;
+            let builder = self.edit.builder(Table::Versions, file)?;
+            builder.copy(version_key, row, sizes, self.edit.packer)?;
+            self.end_full_file(Table::Versions)?;
+        }
+        self.add(Table::Latest, key, value, replaced)
     }
 }
 
 /// The size of the values that `fill` would add to the tables.
 pub(super) fn value_bytes(tables: &Tables, fill: Fill<'_>) -> Result<usize> {
-    struct Counter<'a>([Finder<'a>; 4], usize);
+    struct Counter<'a> {
+        latest: Finder<'a>,
+        bytes: usize,
+    }
 
     impl Sink for Counter<'_> {
         fn set(&mut self, _: Table, _: &[u8], value: Option<&[u8]>) -> Result<()> {
-            self.1 += value.map_or(0, <[u8]>::len);
+            self.bytes += value.map_or(0, <[u8]>::len);
             Ok(())
         }
 
-        fn swap(
-            &mut self,
-            table: Table,
-            key: &[u8],
-            value: Option<&[u8]>,
-        ) -> Result<Option<Bytes>> {
-            self.set(table, key, value)?;
-            self.0[table as usize].get_once(key)
+        fn supersede(&mut self, key: &[u8], value: Option<&[u8]>, _: Superseded<'_>) -> Result<()> {
+            self.bytes += self.latest.live_bytes(key)?;
+            self.set(Table::Latest, key, value)
         }
     }
 
-    let mut counter = Counter(tables.each_ref().map(|runs| Finder::new(runs)), 0);
-    fill(&mut counter).map(|()| counter.1)
+    let mut counter = Counter { latest: Finder::new(&tables[Table::Latest as usize]), bytes: 0 };
+    fill(&mut counter).map(|()| counter.bytes)
 }
 
 /// Removes the files from `inputs` that a merge would only copy: large ones with short bounds that overlap no other input. So rows that
 /// arrive in the order of their keys, like those of a snapshot, are rarely written again.
-fn take_unchanged(inputs: &mut [Run], bytes_min: usize, has_older: bool) -> Vec<Slice> {
+fn take_unchanged(
+    inputs: &mut [Run],
+    bytes_min: usize,
+    has_older: bool,
+    packer: &Packer,
+) -> Vec<Slice> {
     let mut kept = Vec::new();
     for index in 0..inputs.len() {
         let mut slices = std::mem::take(&mut inputs[index].slices);
@@ -279,6 +303,7 @@ fn take_unchanged(inputs: &mut [Run], bytes_min: usize, has_older: bool) -> Vec<
             let end = after(last);
             slice.is_whole_file()
                 && slice.sizes.stored >= bytes_min
+                && !slice.file.dictionaries.iter().any(|one| packer.is_forgotten(one.id))
                 && (has_older || slice.sizes.obsolete == 0)
                 && inputs.iter().all(|run| run.near(first, Some(&end)).is_empty())
         }));

@@ -1,12 +1,15 @@
 //! Reads a sorted file: an immutable search tree of key blocks, whose leaves refer to value blocks.
 
+use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use env::DiskFile;
 use mvcc::engine::{EngineError, ReadLimit};
 
-use super::block::{self, Address, Entry, Node, Sizes};
+use super::block::{self, Address, Entry, Node, Sizes, Stored, ValuePlace};
+use super::packer::Dictionary;
 use super::{Result, lock};
 
 /// The typical size of a decoded block, from which the cache estimates their number.
@@ -19,12 +22,27 @@ const CACHED_SPEEDUP: usize = 16;
 const HELD_NODE_BYTES_MAX: usize = if cfg!(test) { 800 } else { 64 << 10 };
 
 /// A file with fewer cached blocks removes them one by one when it is closed. Other files search the whole cache.
-const LISTED_BLOCKS: usize = 64;
+const LISTED_BLOCKS: usize = 512;
+
+/// A file keeps its root outside of the cache, unless it needs more memory than this.
+const HELD_ROOT_BYTES_MAX: usize = if cfg!(test) { 800 } else { 12 << 10 };
+
+/// A cursor reads more and more packed values at once, up to this size.
+const READ_AHEAD_BYTES_MAX: usize = 32 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum CacheKey {
+    /// The number of a file, and an offset.
+    Block(u64, usize),
+    /// Many files have the dictionary with this id.
+    Dictionary(u64),
+}
 
 #[derive(Clone)]
 enum Block {
     Keys(Arc<Node>),
     Values(Bytes),
+    Dictionary(Arc<Dictionary>),
 }
 
 impl Block {
@@ -32,6 +50,7 @@ impl Block {
         match self {
             Block::Keys(node) => node.memory_bytes(),
             Block::Values(values) => values.len(),
+            Block::Dictionary(one) => one.content.len() + one.decoder.sizeof(),
         }
     }
 }
@@ -39,16 +58,16 @@ impl Block {
 #[derive(Clone)]
 struct ByMemory;
 
-impl quick_cache::Weighter<(u64, usize), Block> for ByMemory {
-    fn weight(&self, _: &(u64, usize), block: &Block) -> u64 {
+impl quick_cache::Weighter<CacheKey, Block> for ByMemory {
+    fn weight(&self, _: &CacheKey, block: &Block) -> u64 {
         (block.memory_bytes() + size_of::<Node>()) as u64
     }
 }
 
 /// What all files of an engine share.
 pub(super) struct FileResources {
-    /// Decoded blocks, by file and offset.
-    cache: quick_cache::sync::Cache<(u64, usize), Block, ByMemory>,
+    /// Decoded blocks.
+    cache: quick_cache::sync::Cache<CacheKey, Block, ByMemory>,
     /// The first damage that a read has found.
     pub damage: OnceLock<String>,
     /// Files that no snapshot uses any more. Closing a deleted file takes long, so readers leave it to the writer.
@@ -70,6 +89,13 @@ pub(super) enum Caching {
     Bypass,
 }
 
+/// The copy of a [`Dictionary`] in a file.
+#[derive(Clone, Copy)]
+pub(super) struct DictionaryBlock {
+    pub id: u64,
+    pub at: Address,
+}
+
 /// An open file.
 pub(super) struct SortedFile {
     pub number: u64,
@@ -81,6 +107,9 @@ pub(super) struct SortedFile {
     pub key_bytes_max: usize,
     pub file: Arc<dyn DiskFile>,
     pub shared: Arc<FileResources>,
+    pub dictionaries: Vec<DictionaryBlock>,
+    /// A lookup asks a file of each run, and mostly needs only its root.
+    pub held_root: OnceLock<Arc<Node>>,
     /// The offsets of the first [`LISTED_BLOCKS`] that were added to the cache.
     pub cached: Mutex<Vec<usize>>,
 }
@@ -88,9 +117,12 @@ pub(super) struct SortedFile {
 impl Drop for SortedFile {
     fn drop(&mut self) {
         let (cache, cached) = (&self.shared.cache, lock(&self.cached));
-        match cached.len() < LISTED_BLOCKS {
-            true => cached.iter().for_each(|&offset| drop(cache.remove(&(self.number, offset)))),
-            false => cache.retain(|&(file, _), _| file != self.number),
+        if cached.len() < LISTED_BLOCKS {
+            for &offset in &*cached {
+                cache.remove(&CacheKey::Block(self.number, offset));
+            }
+        } else {
+            cache.retain(|key, _| !matches!(key, CacheKey::Block(file, _) if *file == self.number));
         }
         lock(&self.shared.unused).push(Arc::clone(&self.file));
     }
@@ -112,25 +144,36 @@ impl SortedFile {
         EngineError::Corrupted(what)
     }
 
+    fn read(&self, bytes: &mut [u8], offset: usize) -> Result<()> {
+        self.file.read_at(bytes, offset as u64).map(drop).map_err(|error| {
+            let _ =
+                self.shared.damage.set(format!("{} cannot be read: {error}", name(self.number)));
+            error.into()
+        })
+    }
+
+    /// Reads a block that needs no dictionary.
+    fn content(&self, at: Address) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; at.len.min(self.disk_bytes())];
+        self.read(&mut bytes, at.offset)?;
+        block::open(bytes, self.number, at.offset).ok_or_else(|| self.damaged(at))
+    }
+
+    /// Takes a block from the cache, or from `load`. That returns `None` if the block is invalid.
     fn block(
         &self,
         at: Address,
         caching: Caching,
-        decode: fn(Vec<u8>) -> Option<Block>,
+        load: impl FnOnce() -> Result<Option<Block>>,
     ) -> Result<Block> {
-        if let Some(block) = self.shared.cache.get(&(self.number, at.offset)) {
+        let key = CacheKey::Block(self.number, at.offset);
+        if let Some(block) = self.shared.cache.get(&key) {
             ReadLimit::count(block.memory_bytes() / CACHED_SPEEDUP)?;
             return Ok(block);
         }
-        let mut bytes = vec![0; at.len.min(self.disk_bytes())];
-        self.file.read_at(&mut bytes, at.offset as u64).inspect_err(|error| {
-            let _ =
-                self.shared.damage.set(format!("{} cannot be read: {error}", name(self.number)));
-        })?;
-        let block = block::open(bytes, self.number, at.offset).and_then(decode);
-        let block = block.ok_or_else(|| self.damaged(at))?;
+        let block = load()?.ok_or_else(|| self.damaged(at))?;
         if caching == Caching::Fill {
-            self.shared.cache.insert((self.number, at.offset), block.clone());
+            self.shared.cache.insert(key, block.clone());
             let mut cached = lock(&self.cached);
             if cached.len() < LISTED_BLOCKS {
                 cached.push(at.offset);
@@ -140,11 +183,39 @@ impl SortedFile {
         Ok(block)
     }
 
-    fn node(&self, at: Address, caching: Caching) -> Result<Arc<Node>> {
-        match self.block(at, caching, |bytes| Some(Block::Keys(Node::decode(&bytes)?.into())))? {
-            Block::Keys(node) => Ok(node),
-            Block::Values(_) => Err(self.damaged(at)),
+    /// The dictionary of a row, if its value is packed.
+    fn dictionary(&self, row: &Entry) -> Result<Option<Arc<Dictionary>>> {
+        let ValuePlace::Packed(index) = row.place() else { return Ok(None) };
+        let &DictionaryBlock { id, at } =
+            self.dictionaries.get(index).ok_or_else(|| self.damaged(row.block))?;
+        let key = CacheKey::Dictionary(id);
+        if let Some(Block::Dictionary(dictionary)) = self.shared.cache.get(&key) {
+            return Ok(Some(dictionary));
         }
+        let dictionary = Dictionary::new(id, self.content(at)?).ok_or_else(|| self.damaged(at))?;
+        self.shared.cache.insert(key, Block::Dictionary(Arc::clone(&dictionary)));
+        ReadLimit::count(dictionary.content.len())?;
+        Ok(Some(dictionary))
+    }
+
+    fn node(&self, at: Address, caching: Caching) -> Result<Arc<Node>> {
+        let load = || Ok(Node::decode(&self.content(at)?).map(|node| Block::Keys(node.into())));
+        match self.block(at, caching, load)? {
+            Block::Keys(node) => Ok(node),
+            _ => Err(self.damaged(at)),
+        }
+    }
+
+    fn root(&self, caching: Caching) -> Result<Cow<'_, Arc<Node>>> {
+        if let Some(root) = self.held_root.get() {
+            ReadLimit::count(root.memory_bytes() / CACHED_SPEEDUP)?;
+            return Ok(Cow::Borrowed(root));
+        }
+        let root = self.node(self.root, caching)?;
+        if root.memory_bytes() > HELD_ROOT_BYTES_MAX {
+            return Ok(Cow::Owned(root));
+        }
+        Ok(Cow::Borrowed(self.held_root.get_or_init(|| root)))
     }
 
     /// The child of a node with this height. Heights decrease, so a search ends.
@@ -153,16 +224,26 @@ impl SortedFile {
         if child.height == height - 1 { Ok(child) } else { Err(self.damaged(at)) }
     }
 
-    fn values(&self, at: Address, caching: Caching) -> Result<Bytes> {
-        match self.block(at, caching, |bytes| Some(Block::Values(bytes.into())))? {
+    /// The value block of a row.
+    fn values(&self, row: &Entry, caching: Caching, window: &mut Window) -> Result<Bytes> {
+        let at = row.block;
+        let load = || {
+            let values = match self.dictionary(row)? {
+                Some(dictionary) => window.block(self, at)?.decompress(Some(&dictionary.decoder)),
+                None => Some(self.content(at)?),
+            };
+            Ok(values.map(|values| Block::Values(values.into())))
+        };
+        match self.block(at, caching, load)? {
             Block::Values(values) => Ok(values),
-            Block::Keys(_) => Err(self.damaged(at)),
+            _ => Err(self.damaged(at)),
         }
     }
 
     /// The row with this key. The cursor cannot advance beyond its leaf.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<FileCursor<'_>>> {
-        let (mut at, mut node) = (self.root, self.node(self.root, Caching::Fill)?);
+        let mut at = self.root;
+        let mut node = self.root(Caching::Fill)?;
         loop {
             let index = node.search(key);
             if index == node.entries.len() || !node.may_contain(index, key) {
@@ -170,10 +251,12 @@ impl SortedFile {
             }
             if node.height == 0 {
                 let is_found = node.key(index) == key;
-                return Ok(is_found.then(|| self.cursor(node, at, index, Caching::Fill)));
+                return Ok(
+                    is_found.then(|| self.cursor(node.into_owned(), at, index, Caching::Fill))
+                );
             }
             at = node.entries[index].block;
-            node = self.child(at, node.height, Caching::Fill)?;
+            node = Cow::Owned(self.child(at, node.height, Caching::Fill)?);
         }
     }
 
@@ -197,7 +280,7 @@ impl SortedFile {
         caching: Caching,
         mut choose: impl FnMut(&Node) -> usize,
     ) -> Result<FileCursor<'_>> {
-        let root = self.node(self.root, caching)?;
+        let root = self.root(caching)?.into_owned();
         let index = choose(&root);
         let mut cursor = self.cursor(root, self.root, index, caching);
         cursor.descend(choose).map(|()| cursor)
@@ -210,7 +293,16 @@ impl SortedFile {
         index: usize,
         caching: Caching,
     ) -> FileCursor<'_> {
-        FileCursor { file: self, caching, parents: Vec::new(), node, at, index, values: None }
+        FileCursor {
+            file: self,
+            caching,
+            parents: Vec::new(),
+            node,
+            at,
+            index,
+            values: [None, None],
+            window: Window::default(),
+        }
     }
 }
 
@@ -222,8 +314,37 @@ pub(super) struct FileCursor<'a> {
     node: Arc<Node>,
     at: Address,
     index: usize,
-    values: Option<(Address, Bytes)>,
+    /// The last shared block and the last packed value. Their rows may alternate.
+    values: [Option<(Address, Bytes)>; 2],
+    window: Window,
 }
+
+/// The last bytes that a cursor has read for packed values.
+#[derive(Default)]
+struct Window {
+    offset: usize,
+    bytes: Vec<u8>,
+}
+
+impl Window {
+    fn block(&mut self, file: &SortedFile, at: Address) -> Result<Stored<'_>> {
+        let rest = file.disk_bytes().checked_sub(at.offset).filter(|&rest| at.len <= rest);
+        let rest = rest.ok_or_else(|| file.damaged(at))?;
+        let end = self.offset + self.bytes.len();
+        if at.offset < self.offset || end < at.offset + at.len {
+            let is_sequential = (self.offset..end + self.bytes.len()).contains(&at.offset);
+            let ahead = if is_sequential { 4 * self.bytes.len() } else { 0 };
+            self.bytes.resize(ahead.min(READ_AHEAD_BYTES_MAX).clamp(at.len, rest), 0);
+            self.offset = at.offset;
+            file.read(&mut self.bytes, at.offset)?;
+        }
+        let bytes = &self.bytes[at.offset - self.offset..][..at.len];
+        block::verify(bytes, file.number, at.offset).ok_or_else(|| file.damaged(at))
+    }
+}
+
+/// A value block, and the place of a value in it.
+type Loaded<'a> = (&'a Bytes, Range<usize>);
 
 /// An inner node above a cursor.
 struct Parent {
@@ -248,37 +369,78 @@ impl FileCursor<'_> {
         is_covered
     }
 
+    /// The number of rows after this one in its leaf whose keys are less than `end`.
+    pub(super) fn rows_before(&self, end: &[u8]) -> usize {
+        self.node.search(end).saturating_sub(self.index + 1)
+    }
+
+    /// Moves to the next row, which must be in the same leaf.
+    #[inline]
+    pub(super) fn advance_in_leaf(&mut self) {
+        self.index += 1;
+    }
+
+    #[inline]
     pub(super) fn key(&self) -> &[u8] {
         self.node.key(self.index)
     }
 
+    #[inline]
     pub(super) fn summary(&self) -> &[u8] {
         self.node.note(self.index)
     }
 
+    #[inline]
     pub(super) fn entry(&self) -> &Entry {
         &self.node.entries[self.index]
     }
 
-    /// The key, and the value unless the row is a tombstone.
-    pub(super) fn row(&mut self) -> Result<(&[u8], Option<&[u8]>)> {
-        let (key, entry) = (self.node.key(self.index), &self.node.entries[self.index]);
+    /// Reads the value block unless the row is a tombstone. Returns the key, too.
+    #[inline]
+    fn load(&mut self) -> Result<(&[u8], Option<Loaded<'_>>)> {
+        let key = self.node.key(self.index);
+        let entry = &self.node.entries[self.index];
         let Some(place) = entry.value() else { return Ok((key, None)) };
-        if self.values.as_ref().is_none_or(|(at, _)| *at != entry.block) {
-            self.values = Some((entry.block, self.file.values(entry.block, self.caching)?));
+        let [shared, packed] = &mut self.values;
+        let held = if matches!(entry.place(), ValuePlace::Packed(_)) { packed } else { shared };
+        if held.as_ref().is_none_or(|(at, _)| *at != entry.block) {
+            *held = Some((entry.block, self.file.values(entry, self.caching, &mut self.window)?));
         }
-        let value = self.values.as_ref().and_then(|(_, values)| values.get(place));
-        Ok((key, Some(value.ok_or_else(|| self.file.damaged(entry.block))?)))
+        match held {
+            Some((_, block)) if place.end <= block.len() => Ok((key, Some((block, place)))),
+            _ => Err(self.file.damaged(entry.block)),
+        }
+    }
+
+    /// The key, and the value unless the row is a tombstone.
+    #[inline]
+    pub(super) fn row(&mut self) -> Result<(&[u8], Option<&[u8]>)> {
+        let (key, loaded) = self.load()?;
+        Ok((key, loaded.map(|(block, place)| &block[place])))
     }
 
     /// The value without a copy. It keeps its whole block in memory.
+    #[inline]
     pub(super) fn shared_value(&mut self) -> Result<Option<Bytes>> {
-        self.row()?;
-        Ok(self
-            .entry()
-            .value()
-            .zip(self.values.as_ref())
-            .map(|(place, (_, values))| values.slice(place)))
+        Ok(self.load()?.1.map(|(block, place)| block.slice(place)))
+    }
+
+    /// The value in memory of its own, so that the caller does not keep other values in memory.
+    pub(super) fn owned_value(&mut self) -> Result<Option<Bytes>> {
+        let Some((block, place)) = self.load()?.1 else { return Ok(None) };
+        let is_whole = place.len() == block.len();
+        Ok(Some(if is_whole { block.clone() } else { Bytes::copy_from_slice(&block[place]) }))
+    }
+
+    /// The dictionary of the value, if it is packed.
+    pub(super) fn dictionary(&self) -> Result<Option<Arc<Dictionary>>> {
+        self.file.dictionary(self.entry())
+    }
+
+    /// The summary and the verified block of a packed value.
+    pub(super) fn packed_row(&mut self) -> Result<(&[u8], Stored<'_>)> {
+        let at = self.entry().block;
+        Ok((self.node.note(self.index), self.window.block(self.file, at)?))
     }
 
     /// The sizes of all rows before this one.

@@ -7,8 +7,9 @@ use std::path::Path;
 use env::{Disk, DiskFile, ReadOnlyDisk};
 use mvcc::engine::Table;
 
-use super::block::{self, Address, Node};
-use super::manifest::{self, StoredFile};
+use super::block::{self, Address, Entry, Node, ValuePlace};
+use super::manifest::{self, StoredDictionary, StoredFile};
+use super::packer::Dictionary;
 use super::{EngineOptions, LsmEngine, MANIFEST, file};
 use crate::inspect::{Damage, Verified};
 
@@ -69,13 +70,14 @@ pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
     let Ok(files) = manifest::files(&manifest) else {
         return verified.damage.push(Damage::at(&path, 0, format!("the manifest {DIFFERS}")));
     };
-    for StoredFile { number, root_offset, root_len, .. } in files {
+    for StoredFile { number, root_offset, root_len, dictionaries, .. } in files {
         let path = dir.join(file::name(number));
         let Some((file, len)) = open_file(&path, verified) else { continue };
         let end = root_offset.saturating_add(root_len);
         match (usize::try_from(root_offset), usize::try_from(root_len)) {
             (Ok(offset), Ok(root_len)) if end <= len => {
-                let found = damaged_blocks(&file, number, Address { offset, len: root_len });
+                let root = Address { offset, len: root_len };
+                let found = damaged_blocks(&file, number, root, &dictionaries);
                 let damage = |(offset, what)| Damage::at(&path, offset as u64, what);
                 verified.damage.extend(found.into_iter().map(damage));
             }
@@ -96,30 +98,60 @@ fn open_file(path: &Path, verified: &mut Verified) -> Option<(File, u64)> {
     Some((file, len))
 }
 
-/// Reads every block that the root leads to. Returns the damage by offset.
-fn damaged_blocks(file: &File, number: u64, root: Address) -> BTreeMap<usize, String> {
+/// Reads the dictionaries, and every block that the root leads to. Returns the damage by offset.
+fn damaged_blocks(
+    file: &File,
+    number: u64,
+    root: Address,
+    dictionaries: &[StoredDictionary],
+) -> BTreeMap<usize, String> {
+    let differs = |name: &str| format!("the {name} block {DIFFERS}");
     let read = |at: Address, name: &str| {
-        let mut bytes = vec![0; at.len];
-        file.read_at(&mut bytes, at.offset as u64)
-            .map_err(|error| format!("the {name} block cannot be read: {error}"))?;
-        block::open(bytes, number, at.offset).ok_or_else(|| format!("the {name} block {DIFFERS}"))
+        let mut bytes = vec![0; at.len.min(root.offset + root.len)];
+        let result = file.read_at(&mut bytes, at.offset as u64);
+        result.map(|_| bytes).map_err(|error| format!("the {name} block cannot be read: {error}"))
     };
-    let (mut damage, mut seen, mut nodes) = (BTreeMap::new(), BTreeSet::new(), vec![root]);
+    let open = |at: Address, name: &str| {
+        block::open(read(at, name)?, number, at.offset).ok_or_else(|| differs(name))
+    };
+    let mut damage = BTreeMap::new();
+    let mut loaded = Vec::new();
+    for block in dictionaries.iter().map_while(|stored| stored.block().ok()) {
+        let dictionary = open(block.at, "dictionary").and_then(|content| {
+            Dictionary::new(block.id, content).ok_or_else(|| differs("dictionary"))
+        });
+        loaded.push(dictionary.map_err(|what| damage.insert(block.at.offset, what)).ok());
+    }
+    let check_values = |row: &Entry| {
+        let ValuePlace::Packed(index) = row.place() else {
+            return open(row.block, "value").map(drop);
+        };
+        let bytes = read(row.block, "value")?;
+        match (block::verify(&bytes, number, row.block.offset), loaded.get(index)) {
+            (Some(stored), Some(Some(one))) if stored.decompress(Some(&one.decoder)).is_some() => {
+                Ok(())
+            }
+            // Only the dictionary is damaged.
+            (Some(_), Some(None)) => Ok(()),
+            _ => Err(differs("value")),
+        }
+    };
+    let mut seen = BTreeSet::new();
+    let mut nodes = vec![root];
     while let Some(at) = nodes.pop() {
         // The builder writes a block before the node that refers to it.
         let is_before = |block: Address| block.offset.saturating_add(block.len) <= at.offset;
-        let node = read(at, "key").and_then(|bytes| {
+        let node = open(at, "key").and_then(|bytes| {
             Node::decode(&bytes)
                 .filter(|node| node.entries.iter().all(|entry| is_before(entry.block)))
                 .ok_or_else(|| "the key block is invalid".to_owned())
         });
         let Ok(node) = node.map_err(|what| damage.insert(at.offset, what)) else { continue };
-        let blocks = node.entries.iter().map(|entry| entry.block);
-        for block in blocks.filter(|block| seen.insert(block.offset)) {
+        for entry in node.entries.iter().filter(|entry| seen.insert(entry.block.offset)) {
             if node.height > 0 {
-                nodes.push(block);
-            } else if let Err(what) = read(block, "value") {
-                damage.insert(block.offset, what);
+                nodes.push(entry.block);
+            } else if let Err(what) = check_values(entry) {
+                damage.insert(entry.block.offset, what);
             }
         }
     }

@@ -12,7 +12,7 @@ use prost::Message;
 use super::Result;
 use super::block::{self, Address, Sizes};
 use super::bound::Bound;
-use super::file::{self, FileResources, SortedFile};
+use super::file::{self, DictionaryBlock, FileResources, SortedFile};
 use super::run::{self, Run, Slice, Tables};
 
 #[derive(Message)]
@@ -37,6 +37,31 @@ pub(super) struct StoredFile {
     stored: u64,
     #[prost(uint64, tag = "5")]
     key_bytes_max: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub dictionaries: Vec<StoredDictionary>,
+}
+
+#[derive(Message)]
+pub(super) struct StoredDictionary {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    offset: u64,
+    #[prost(uint64, tag = "3")]
+    len: u64,
+}
+
+impl StoredDictionary {
+    fn of(&DictionaryBlock { id, at }: &DictionaryBlock) -> Self {
+        Self { id, offset: at.offset as u64, len: at.len as u64 }
+    }
+
+    pub(super) fn block(&self) -> Result<DictionaryBlock> {
+        Ok(DictionaryBlock {
+            id: self.id,
+            at: Address { offset: size(self.offset)?, len: size(self.len)? },
+        })
+    }
 }
 
 #[derive(Message)]
@@ -77,6 +102,7 @@ pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
         root_len: file.root.len as u64,
         stored: file.stored_bytes as u64,
         key_bytes_max: file.key_bytes_max as u64,
+        dictionaries: file.dictionaries.iter().map(StoredDictionary::of).collect(),
     };
     let slice = |slice: &Slice| StoredSlice {
         file: slice.file.number,
@@ -132,7 +158,9 @@ pub(super) fn read(
 ) -> Result<(Tables, u64)> {
     let manifest = decode(manifest)?;
     let mut files = BTreeMap::new();
-    for StoredFile { number, root_offset, root_len, stored, key_bytes_max } in manifest.files {
+    for StoredFile { number, root_offset, root_len, stored, key_bytes_max, dictionaries } in
+        manifest.files
+    {
         let name = file::name(number);
         let file =
             open(&name)?.ok_or_else(|| EngineError::Corrupted(format!("{name} is missing")))?;
@@ -150,6 +178,11 @@ pub(super) fn read(
                 key_bytes_max: size(key_bytes_max)?,
                 file: file.into(),
                 shared,
+                dictionaries: dictionaries
+                    .iter()
+                    .map(StoredDictionary::block)
+                    .collect::<Result<_>>()?,
+                held_root: Default::default(),
                 cached: Default::default(),
             }),
         );

@@ -12,7 +12,8 @@
 //!
 //! A batch adds one *run* to each table that it changes. A reader takes the row of the newest run that has the key.
 //! *Merges* combine runs in small steps, and drop replaced rows (`plan`, `edit`). Because runs consist of *slices*, the
-//! engine can remove a span, or copy it to another partition, without writing rows.
+//! engine can remove a span, or copy it to another partition, without writing rows. Short values are compressed together with
+//! their neighbours, and long ones alone, so that merges only copy them (`packer`).
 //!
 //! # Durability
 //!
@@ -51,6 +52,7 @@ mod edit;
 mod file;
 pub(crate) mod inspect;
 mod manifest;
+mod packer;
 mod plan;
 mod run;
 mod snapshot;
@@ -69,6 +71,7 @@ use mvcc::engine::{Engine, EngineError, Fill, Merging, Replace, Table, Write};
 use crate::pacer::{Pacer, Unpaced};
 use edit::Edit;
 use file::FileResources;
+use packer::Packer;
 use plan::{Merge, Usage};
 use run::Tables;
 pub use snapshot::LsmSnapshot;
@@ -88,6 +91,8 @@ pub struct EngineOptions {
     /// The levels of Zstandard for new rows and merges that [save work](Merging::SaveWork), and for other merges. The
     /// builds of this workspace lack the algorithms of the levels above 4 (`.cargo/config.toml`).
     pub compression_levels: [i32; 2],
+    /// The size of the long values between two samples. After 32 samples, the engine checks its dictionary or trains a new one.
+    pub sample_gap_bytes: usize,
     /// The size at which a file of a small table ends, at least 1. A step of a merge writes one file.
     pub file_bytes_min: usize,
     /// The same for a large table, at least `file_bytes_min`.
@@ -102,6 +107,7 @@ impl Default for EngineOptions {
             cache_bytes: 128 << 20,
             block_bytes: 16 << 10,
             compression_levels: [1, 3],
+            sample_gap_bytes: 240 << 10,
             file_bytes_min: 4 << 20,
             file_bytes_max: 128 << 20,
             pacer: Arc::new(Unpaced),
@@ -113,6 +119,7 @@ impl Default for EngineOptions {
 struct Writer {
     next_file: u64,
     next_run: u64,
+    packer: Packer,
     /// The first error of a write.
     failed: Option<String>,
     /// The size of the last batch if it has found the disk full, and the free space at that time.
@@ -201,7 +208,13 @@ impl<D: Disk> LsmEngine<D> {
             current: Mutex::new(LsmSnapshot::new(tables, Arc::default())),
             merges: Mutex::default(),
             queue: Mutex::default(),
-            writer: Mutex::new(Writer { next_file, next_run, failed: None, refused: None }),
+            writer: Mutex::new(Writer {
+                next_file,
+                next_run,
+                packer: Packer::default(),
+                failed: None,
+                refused: None,
+            }),
         };
         Ok(Loaded { engine, found, has_manifest: manifest.is_some() })
     }
@@ -258,6 +271,7 @@ impl<D: Disk> LsmEngine<D> {
             usage: &old.usage,
             options: &self.options,
             shared: &self.shared,
+            packer: &mut writer.packer,
             next_file: writer.next_file,
             next_run: writer.next_run,
             merging: Merging::SaveWork,
@@ -431,6 +445,11 @@ impl<D: Disk> Engine for LsmEngine<D> {
     }
 
     fn shrink(&self) -> Result<()> {
+        // The dictionaries may contain pieces of deleted values.
+        let mut writer = self.writer()?;
+        let next_file = writer.next_file;
+        writer.packer.forget(next_file);
+        drop(writer);
         for table in Table::ALL {
             let mut rest =
                 Merge::of(table, &self.current().0.tables[table as usize], KeySpan::all());

@@ -34,6 +34,14 @@ fn fan_in(table: Table, usage: &Usage, merging: Merging) -> usize {
     }
 }
 
+/// Whether a merge moves [packed](super::packer) values into shared blocks. Versions of one key need much less space there. That is
+/// worth its time if there are few writes, or if keys have many versions.
+pub(super) fn unpacks(table: Table, usage: &[Usage; 4], merging: Merging) -> bool {
+    let bytes = |table: Table| usage[table as usize].live_bytes;
+    let is_thorough = matches!(merging, Merging::Balanced | Merging::SaveSpace);
+    table == Table::Versions && (is_thorough || bytes(Table::Versions) > 2 * bytes(Table::Latest))
+}
+
 /// With more runs in a table, merges have fallen behind.
 const RUNS_MAX: usize = 32;
 

@@ -57,7 +57,7 @@ impl Slice {
         self.last < next.first || self.last.is_cut && self.last == next.first
     }
 
-    fn key_in_file<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(super) fn key_in_file<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
         shifted(key, self.shift.wrapping_neg())
     }
 
@@ -177,6 +177,12 @@ impl Run {
         self.slices.iter().map(|slice| slice.sizes).sum()
     }
 
+    /// The slice whose bounds include the key.
+    fn slice_of(&self, key: &[u8]) -> Result<Option<&Slice>> {
+        let Some(slice) = self.overlapping(key, None)?.first() else { return Ok(None) };
+        Ok(slice.compare(Side::First, key)?.is_le().then_some(slice))
+    }
+
     /// The slices that may have rows with `start <= key < end`.
     pub(super) fn overlapping(&self, start: &[u8], end: Option<&[u8]>) -> Result<&[Slice]> {
         let rest =
@@ -240,12 +246,14 @@ pub(super) type Tables = [Vec<Run>; 4];
 pub(super) fn violation(tables: &Tables, next_file: u64) -> Option<&'static str> {
     let runs = || tables.iter().flatten();
     let slices = || runs().flat_map(|run| &run.slices);
+    let dictionaries = || slices().flat_map(|slice| &slice.file.dictionaries);
     let invariants = [
         (tables.iter().all(|runs| is_by_age(runs)), "newer runs have higher ids"),
         (runs().all(|run| !run.slices.is_empty()), "a run has slices"),
         (runs().all(Run::is_sorted), "the slices of a run do not overlap"),
         (slices().all(Slice::is_valid), "a slice is a part of its file"),
         (slices().all(|slice| slice.file.number < next_file), "a new file gets an unused number"),
+        (dictionaries().all(|one| one.id < next_file), "a new dictionary gets an unused id"),
     ];
     invariants.into_iter().find_map(|(holds, invariant)| (!holds).then_some(invariant))
 }
@@ -255,7 +263,19 @@ pub(super) fn is_by_age(runs: &[Run]) -> bool {
     runs.is_sorted_by(|older, newer| older.id < newer.id)
 }
 
-/// Finds rows by their keys. It keeps the last leaf of each run, so neighbouring keys are cheap.
+/// The row with this key that readers see.
+pub(super) fn find<'a>(runs: &'a [Run], key: &[u8]) -> Result<Option<FileCursor<'a>>> {
+    for run in runs.iter().rev() {
+        if let Some(slice) = run.slice_of(key)?
+            && let Some(row) = slice.file.find(&slice.key_in_file(key))?
+        {
+            return Ok(row.entry().value().map(|_| row));
+        }
+    }
+    Ok(None)
+}
+
+/// Like [`find`], for the rows that a write replaces. It keeps the last leaf of each run, so neighbouring keys are cheap.
 pub(super) struct Finder<'a> {
     runs: &'a [Run],
     last: Vec<Option<(&'a Slice, FileCursor<'a>)>>,
@@ -266,13 +286,10 @@ impl<'a> Finder<'a> {
         Finder { runs, last: runs.iter().map(|_| None).collect() }
     }
 
-    /// The newest row with this key. It may be a tombstone.
-    fn find(&mut self, key: &[u8]) -> Result<Option<&mut FileCursor<'a>>> {
+    /// The row with this key that readers see. Its value block will not be added to the cache.
+    pub(super) fn find(&mut self, key: &[u8]) -> Result<Option<&mut FileCursor<'a>>> {
         for (run, last) in self.runs.iter().zip(&mut self.last).rev() {
-            let Some(slice) = run.overlapping(key, None)?.first() else { continue };
-            if slice.compare(Side::First, key)?.is_gt() {
-                continue;
-            }
+            let Some(slice) = run.slice_of(key)? else { continue };
             let key = slice.key_in_file(key);
             if !last
                 .as_mut()
@@ -281,35 +298,16 @@ impl<'a> Finder<'a> {
                 *last = slice.file.find(&key)?.map(|row| (slice, row));
             }
             if let Some((_, row)) = last.as_mut().filter(|(_, row)| *row.key() == *key) {
-                return Ok(Some(row));
+                row.caching = Caching::Bypass;
+                return Ok(row.entry().value().map(|_| row));
             }
         }
         Ok(None)
     }
 
-    /// A copy of the value that readers see, so that the caller does not keep a whole block in memory.
-    pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        let Some(found) = self.find(key)? else { return Ok(None) };
-        Ok(found.row()?.1.map(Bytes::copy_from_slice))
-    }
-
-    /// The summary of the row that readers see.
-    pub(super) fn summary(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let row = self.find(key)?.filter(|row| row.entry().value().is_some());
-        Ok(row.map(|row| row.summary().to_vec()))
-    }
-
-    /// The value of a row that is about to be replaced. Its block is not added to the cache.
-    pub(super) fn get_once(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        let Some(found) = self.find(key)? else { return Ok(None) };
-        found.caching = Caching::Bypass;
-        found.shared_value()
-    }
-
     /// The size of the row that readers see; 0 if there is none.
     pub(super) fn live_bytes(&mut self, key: &[u8]) -> Result<usize> {
-        let row = self.find(key)?.filter(|row| row.entry().value().is_some());
-        Ok(row.map_or(0, |row| row.entry().sizes.stored))
+        Ok(self.find(key)?.map_or(0, |row| row.entry().sizes.stored))
     }
 }
 

@@ -11,7 +11,7 @@ use super::block::Sizes;
 use super::cursor::{Cursor, Query};
 use super::file::Caching;
 use super::plan::Usage;
-use super::run::{Finder, Tables, after};
+use super::run::{self, Tables, after};
 use super::{Result, lock};
 
 /// A scan requests a merge if it skips this many tombstones in a row.
@@ -81,7 +81,8 @@ fn visit_row(cursor: &mut Cursor<'_>, visit: Visit<'_>) -> Result<ControlFlow<()
 
 impl Snapshot for LsmSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        Finder::new(&self.0.tables[table as usize]).get(key)
+        run::find(&self.0.tables[table as usize], key)?
+            .map_or(Ok(None), |mut row| row.owned_value())
     }
 
     fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
@@ -122,7 +123,8 @@ impl Snapshot for LsmSnapshot {
     }
 
     fn get_summary(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        Finder::new(&self.0.tables[Table::Latest as usize]).summary(key)
+        let row = run::find(&self.0.tables[Table::Latest as usize], key)?;
+        Ok(row.map(|row| row.summary().to_vec()))
     }
 
     fn scan_summaries(&self, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {

@@ -225,6 +225,7 @@ fn open_engine(disk: &SimDisk) -> Result<Arc<Engine>, String> {
         cache_bytes: 1 << 20,
         block_bytes: 1024,
         file_bytes_min: 8 << 10,
+        sample_gap_bytes: 0,
         ..EngineOptions::default()
     };
     Engine::open(disk.clone(), Path::new("/tables"), options)

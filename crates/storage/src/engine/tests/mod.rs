@@ -13,7 +13,10 @@ use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError, Merging, Replace, Snapshot, Table, Write, conformance};
 use mvcc::{AppliedMark, Batch, Change, Commit, Import, KeySpan, Limits, Record, Revision, State};
 
+use super::packer::tests::object;
 use super::{EngineOptions, LsmEngine, Result, run};
+
+mod packed;
 
 const DIR: &str = "/state";
 
@@ -21,10 +24,15 @@ type Tested = LsmEngine<SimDisk>;
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn open(disk: &SimDisk) -> Result<Tested> {
+    open_with_cache(disk, 64 << 10)
+}
+
+fn open_with_cache(disk: &SimDisk, cache_bytes: usize) -> Result<Tested> {
     let options = EngineOptions {
-        cache_bytes: 64 << 10,
+        cache_bytes,
         block_bytes: 256,
         file_bytes_min: 2048,
+        sample_gap_bytes: 0,
         ..EngineOptions::default()
     };
     LsmEngine::open(disk.clone(), Path::new(DIR), options)
@@ -99,6 +107,7 @@ impl Comparison {
     fn batch(&mut self) -> Vec<Write> {
         let (first, width) = (self.random.below(600), 20 << self.random.below(6));
         let mut writes = BTreeMap::new();
+        let has_objects = self.random.chance(1, 3);
         for _ in 0..self.random.below(60) {
             let number = (first + self.random.below(width)) % 600;
             let (table, key) = (self.table(), key(number / 200, number % 200));
@@ -107,6 +116,11 @@ impl Comparison {
                 .next_u64()
                 .to_le_bytes()
                 .repeat(self.random.below(24).try_into().unwrap());
+            let value = if has_objects && self.random.chance(3, 4) {
+                [object(0, number), value].concat()
+            } else {
+                value
+            };
             let write = match self.random.chance(3, 4) {
                 true => Write::Put(table, key.clone(), value.into()),
                 false => Write::Delete(table, key.clone()),
@@ -170,7 +184,12 @@ impl Comparison {
         let (mut finder, first) =
             (run::Finder::new(&ours.0.tables[table as usize]), self.random.below(600));
         for key in (first..first + 20).map(|number| key(number / 200, number % 200)) {
-            assert_eq!(finder.get(&key).unwrap(), model.get(table, &key).unwrap());
+            let expected = model.get(table, &key).unwrap();
+            assert_eq!(ours.get(table, &key).unwrap(), expected);
+            assert_eq!(
+                finder.find(&key).unwrap().and_then(|row| row.owned_value().unwrap()),
+                expected
+            );
         }
         let exact: u64 =
             expected.iter().map(|(key, value)| (key.len() + value.len() + 8) as u64).sum();
@@ -197,19 +216,24 @@ impl Comparison {
             1 => file.set_len(offset).unwrap(),
             _ => assert!(disk.rot(&path, offset, 1 << self.random.below(8))),
         }
-        let read = open(&disk).and_then(|engine| {
+        // With a cache, only one copy of each dictionary would be read.
+        let read = open_with_cache(&disk, 0).and_then(|engine| {
             content(&engine).inspect_err(|_| assert!(engine.damage().is_some()))
         });
         assert!(matches!(read, Err(EngineError::Corrupted(_))), "damage is not noticed");
     }
 }
 
-fn compare(seed: u64) {
+/// Returns the number of steps after which the engine had packed values.
+fn compare(seed: u64) -> usize {
     let engine = open(&SimDisk::new(seed)).unwrap();
     let mut comparison =
         Comparison { random: SplitMix64::new(seed), engine, model: MemEngine::new() };
+    let mut packed_steps = 0;
     for _ in 0..200 {
         comparison.step();
+        packed_steps +=
+            usize::from(!packed::dictionaries(&comparison.engine, Table::Latest).is_empty());
         comparison.check();
     }
     settle(&comparison.engine, Merging::SaveSpace);
@@ -218,18 +242,21 @@ fn compare(seed: u64) {
     let (total, used) = comparison.engine.size_bytes().unwrap();
     assert_eq!(total, used, "a shrink leaves no garbage");
     (0..10).for_each(|_| comparison.damage());
+    packed_steps
 }
 
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn the_engine_matches_its_model_under_faults() {
-    (0..20).for_each(compare);
+    assert!((0..20).map(compare).sum::<usize>() > 1000, "many steps have packed values");
 }
 
 #[test]
 #[ignore = "night: takes minutes"]
 fn the_engine_matches_its_model_with_many_seeds() {
-    (20..200).for_each(compare);
+    for seed in 20..200 {
+        compare(seed);
+    }
 }
 
 #[test]
