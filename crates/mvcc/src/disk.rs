@@ -23,13 +23,13 @@ use crate::view::Values;
 
 /// The number of rows that a cursor prefetches at first, and the maximum.
 const AHEAD_ROWS_MIN: usize = 16;
-const AHEAD_ROWS_MAX: usize = 1024;
+const AHEAD_ROWS_MAX: usize = 128;
 /// A cursor stops prefetching when it has this many bytes.
 const AHEAD_BYTES: usize = 256 * 1024;
 /// The number of versions of one key that a cursor skips one by one before it seeks to the next row that it needs.
 const WALK_MAX: usize = 32;
 /// Records without values share allocations of this size.
-const SUMMARIES_BYTES: usize = 4096;
+pub(crate) const SUMMARIES_BYTES: usize = 4096;
 
 /// A snapshot of the engine with its mark.
 pub(crate) struct Disk {
@@ -287,7 +287,7 @@ impl Cursor {
                 visit(row, from_summary(row, summary, &mut buffer))
             })?;
         } else {
-            snapshot.scan_shared(Table::Latest, start, end, &mut visit)?;
+            snapshot.scan_until(self.at, start, end, &mut visit)?;
         }
         match self.ahead.last() {
             Some(last) if self.back => self.end = Some(last.key.clone()),

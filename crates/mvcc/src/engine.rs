@@ -10,11 +10,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::types::KeySpan;
+use crate::types::{KeySpan, Revision};
 pub use limit::ReadLimit;
 
 pub use crate::layout::Superseded;
-pub use crate::record::summary;
+pub use crate::record::{revision_of_summary, summary};
 use partition::{number_of, shifted};
 
 /// The tables of the engine. The keys of each table are ordered bytewise.
@@ -271,6 +271,17 @@ pub trait Snapshot: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         self.scan(table, start, end, &mut |key, value| visit(key, Bytes::copy_from_slice(value)))
+    }
+
+    /// Like [`Snapshot::scan_shared`] for [`Table::Latest`]. An engine may skip the records that are newer than the revision.
+    fn scan_until(
+        &self,
+        _revision: Revision,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        self.scan_shared(Table::Latest, start, end, visit)
     }
 
     /// Like [`Snapshot::scan`], without reading the values.

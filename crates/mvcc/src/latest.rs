@@ -12,16 +12,43 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use crate::deletion::Deletions;
+use crate::disk::SUMMARIES_BYTES;
 use crate::engine::Table;
 use crate::error::ReadError;
+use crate::record::{key_only, key_only_from_summary};
 use crate::scan::Merge;
 use crate::types::{KeySpan, Revision};
-use crate::view::{Values, View};
+use crate::view::View;
 
-/// Receives the encoding of each live record. With [`Values::Skip`] it is empty.
+/// What a reader receives of each record.
+#[derive(Clone, Copy)]
+pub(crate) enum Detail {
+    Whole,
+    /// All fields except the value and the lease.
+    KeyOnly,
+    Nothing,
+}
+
+impl Detail {
+    /// The result may share the memory of `buffer`.
+    #[inline]
+    pub(crate) fn of(self, encoded: &Bytes, buffer: &mut BytesMut) -> Bytes {
+        match self {
+            Detail::Whole => encoded.clone(),
+            Detail::KeyOnly => key_only(encoded, buffer),
+            Detail::Nothing => Bytes::new(),
+        }
+    }
+
+    pub(crate) fn buffer(self) -> BytesMut {
+        BytesMut::with_capacity(if matches!(self, Detail::KeyOnly) { SUMMARIES_BYTES } else { 0 })
+    }
+}
+
+/// Receives the encoding of each live record.
 type Visit<'a> = &'a mut dyn FnMut(Bytes) -> ControlFlow<()>;
 
 impl View {
@@ -35,26 +62,33 @@ impl View {
         &self,
         span: &KeySpan,
         at: Revision,
-        values: Values,
+        detail: Detail,
         visit: Visit<'_>,
     ) -> Result<(), ReadError> {
         assert!(self.needs_only_latest(at), "each row of the engine is visible");
         self.visit(0)?;
         let sources = self.levels().memtable_sources(span, at, false);
         let memtables = Merge::new(sources, Deletions::default(), false);
-        let mut walk = Walk { view: self, memtables, values, visit, end: None };
+        let mut walk =
+            Walk { view: self, memtables, detail, buffer: detail.buffer(), visit, end: None };
 
         let disk = &self.levels().disk;
         let span = disk.visible(span);
         let end = span.end.as_deref();
-        match values {
+        match detail {
             _ if span.is_empty() => {}
-            Values::Read => {
+            Detail::Whole => {
                 disk.snapshot.scan_shared(Table::Latest, &span.start, end, &mut |key, row| {
                     walk.row(key, row)
                 })?
             }
-            Values::Skip => {
+            Detail::KeyOnly => {
+                disk.snapshot.scan_summaries(&span.start, end, &mut |key, summary| {
+                    let row = key_only_from_summary(key, summary, &mut walk.buffer);
+                    walk.row(key, row)
+                })?
+            }
+            Detail::Nothing => {
                 disk.snapshot.scan_keys(Table::Latest, &span.start, end, &mut |key| {
                     walk.row(key, Bytes::new())
                 })?
@@ -68,7 +102,8 @@ impl View {
 struct Walk<'a> {
     view: &'a View,
     memtables: Merge<'a>,
-    values: Values,
+    detail: Detail,
+    buffer: BytesMut,
     visit: Visit<'a>,
     /// The result, if the reader or an error has ended the walk.
     end: Option<Result<(), ReadError>>,
@@ -93,10 +128,7 @@ impl Walk<'_> {
         let Some((key, encoded)) = self.memtables.encoded_head() else {
             return ControlFlow::Break(());
         };
-        let encoded = match self.values {
-            Values::Read => encoded.cloned(),
-            Values::Skip => encoded.map(|_| Bytes::new()),
-        };
+        let encoded = encoded.map(|encoded| self.detail.of(encoded, &mut self.buffer));
         let bytes = encoded.as_ref().map_or(0, Bytes::len).max(key.len());
         self.check(self.view.visit(bytes))?;
         let advanced = self.memtables.advance();

@@ -129,7 +129,10 @@ pub fn summary(encoded: &[u8]) -> [&[u8]; 2] {
 }
 
 /// The `mod_revision` in a [`summary`].
-pub(crate) fn revision_of_summary(summary: &[u8]) -> Result<Revision, RecordError> {
+///
+/// # Errors
+/// If the summary is not that of a record.
+pub fn revision_of_summary(summary: &[u8]) -> Result<Revision, RecordError> {
     let mut at = 0;
     read_positive(summary, &mut at, TAG_CREATE_REVISION)?;
     read_positive(summary, &mut at, TAG_MOD_REVISION).map(Revision)
@@ -143,6 +146,19 @@ pub(crate) fn from_summary(key: &[u8], summary: &[u8], buffer: &mut BytesMut) ->
     buffer.put_slice(key);
     buffer.put_slice(summary);
     buffer.split().freeze()
+}
+
+/// Like [`from_summary`], without the lease.
+pub(crate) fn key_only_from_summary(key: &[u8], summary: &[u8], buffer: &mut BytesMut) -> Bytes {
+    // Three tags and three numbers precede the lease. Each of them ends with its only byte below 0x80.
+    let last = (0..summary.len()).filter(|&at| summary[at] < 0x80).nth(5);
+    from_summary(key, last.map_or(summary, |last| &summary[..=last]), buffer)
+}
+
+/// Encodes a valid record again, without its value and its lease. See [`from_summary`].
+pub(crate) fn key_only(encoded: &[u8], buffer: &mut BytesMut) -> Bytes {
+    let [numbers, _lease] = summary(encoded);
+    from_summary(key_of(encoded), numbers, buffer)
 }
 
 /// The key of a valid encoded version.

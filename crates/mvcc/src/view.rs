@@ -20,6 +20,7 @@ use crate::disk::Disk;
 use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
 use crate::events::{EventPosition, Events};
+use crate::latest::Detail;
 use crate::layout::meta_row;
 use crate::memtable::{Memtable, record_of, stamp};
 use crate::meta::MetaScan;
@@ -295,8 +296,9 @@ impl View {
         Ok(Scan::new(self.merge(span, at, true, Values::Read)?, self.monitor.as_deref()))
     }
 
-    /// Passes the encoding of each record of [`View::scan_with`] to `visit`, until that breaks. For the values of a recent revision,
-    /// this decodes nothing, and is several times faster than the iterator.
+    /// Passes the encoding of each record of [`View::scan_with`] to `visit`, until that breaks. For a recent revision,
+    /// this decodes nothing, and is several times faster than the iterator. With [`Values::Skip`], the records have neither values
+    /// nor leases, like those of a request with `keys_only`.
     ///
     /// # Errors
     /// See [`View::get`].
@@ -308,11 +310,13 @@ impl View {
         mut visit: impl FnMut(Bytes) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         self.check(at)?;
-        if values == Values::Read && self.needs_only_latest(at) {
-            return self.walk_latest(span, at, Values::Read, &mut visit);
+        let detail = if values == Values::Read { Detail::Whole } else { Detail::KeyOnly };
+        if self.needs_only_latest(at) {
+            return self.walk_latest(span, at, detail, &mut visit);
         }
+        let mut buffer = detail.buffer();
         for record in self.scan_with(span, at, values)? {
-            if visit(record?.encoded).is_break() {
+            if visit(detail.of(&record?.encoded, &mut buffer)).is_break() {
                 break;
             }
         }
@@ -417,7 +421,7 @@ impl View {
     fn count_anew(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
         let mut count = 0;
         if self.needs_only_latest(at) {
-            self.walk_latest(span, at, Values::Skip, &mut |_| {
+            self.walk_latest(span, at, Detail::Nothing, &mut |_| {
                 count += 1;
                 ControlFlow::Continue(())
             })?;

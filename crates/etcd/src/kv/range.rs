@@ -120,12 +120,9 @@ pub(crate) fn range(
     Ok(wire::RangeResponse { header: response.header, ..respond(request, records, count) })
 }
 
-/// Whether the response has the records just as they are stored, and in that order.
+/// Whether the response has the records just as [`View::scan_encoded`] passes them, and in that order.
 pub(crate) fn is_plain(request: &pb::RangeRequest) -> bool {
-    request.sort_target() == SortTarget::Key
-        && in_key_order(request)
-        && !request.keys_only
-        && !has_filters(request)
+    request.sort_target() == SortTarget::Key && in_key_order(request) && !has_filters(request)
 }
 
 /// Evaluates a [plain](is_plain) request. Nothing here looks into a record.
@@ -151,11 +148,11 @@ fn copy(
     };
     match target {
         Target::One(key) => {
-            if let Some(record) = draft.get(key, at, Values::Read)? {
-                let _ = add(record.encoded);
+            if let Some(record) = draft.get(key, at, values(request))? {
+                let _ = add(as_requested(request, record).encoded);
             }
         }
-        Target::Span(span) => view.scan_encoded(span, at, Values::Read, add)?,
+        Target::Span(span) => view.scan_encoded(span, at, values(request), add)?,
     }
     if response.more {
         let span = target.span();

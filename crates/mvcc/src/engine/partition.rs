@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Engine, EngineError, Fill, Replace, Sink, Snapshot, Superseded, Table, Visit, Write};
-use crate::types::KeySpan;
+use crate::types::{KeySpan, Revision};
 
 /// The length of the number that comes first in each key. It is big endian, so that the rows are ordered by it.
 const NUMBER_BYTES: usize = 8;
@@ -272,6 +272,19 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
     ) -> Result<(), EngineError> {
         let (start, end) = inner_span(self.number, start, end);
         self.inner.scan_shared(table, &start, Some(&end), &mut |key, value| {
+            visit(&key[NUMBER_BYTES..], value)
+        })
+    }
+
+    fn scan_until(
+        &self,
+        revision: Revision,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        let (start, end) = inner_span(self.number, start, end);
+        self.inner.scan_until(revision, &start, Some(&end), &mut |key, value| {
             visit(&key[NUMBER_BYTES..], value)
         })
     }

@@ -675,11 +675,18 @@ fn check_meta(view: &View, oracle: &Oracle) {
 
 /// Checks [`View::scan_encoded`] with a reader that breaks after `limit` records.
 fn check_encoded(view: &View, span: &KeySpan, at: Revision, expected: &[Record], limit: usize) {
-    let mut found = Vec::new();
-    let visit = |encoded| {
-        found.push(Record::decode(encoded).unwrap());
-        if found.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    let whole = &expected[..limit.min(expected.len())];
+    let key_only = |one: &Record| {
+        Record::new(&one.key(), one.create_revision, one.mod_revision, one.version, b"", None)
     };
-    view.scan_encoded(span, at, crate::Values::Read, visit).unwrap();
-    assert_eq!(found, expected[..limit.min(expected.len())], "{span:?} at {at}");
+    let keys: Vec<Record> = whole.iter().map(key_only).collect();
+    for (values, expected) in [(crate::Values::Read, whole), (crate::Values::Skip, &keys)] {
+        let mut found = Vec::new();
+        let visit = |encoded| {
+            found.push(Record::decode(encoded).unwrap());
+            if found.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        view.scan_encoded(span, at, values, visit).unwrap();
+        assert_eq!(found, expected, "{span:?} at {at}");
+    }
 }

@@ -229,7 +229,7 @@ impl SortedFile {
         let at = row.block;
         let load = || {
             let values = match self.dictionary(row)? {
-                Some(dictionary) => window.block(self, at)?.decompress(Some(&dictionary.decoder)),
+                Some(dictionary) => window.block(self, at)?.decompress(Some(&dictionary)),
                 None => Some(self.content(at)?),
             };
             Ok(values.map(|values| Block::Values(values.into())))

@@ -128,9 +128,7 @@ fn damaged_blocks(
         };
         let bytes = read(row.block, "value")?;
         match (block::verify(&bytes, number, row.block.offset), loaded.get(index)) {
-            (Some(stored), Some(Some(one))) if stored.decompress(Some(&one.decoder)).is_some() => {
-                Ok(())
-            }
+            (Some(stored), Some(Some(one))) if stored.decompress(Some(one)).is_some() => Ok(()),
             // Only the dictionary is damaged.
             (Some(_), Some(None)) => Ok(()),
             _ => Err(differs("value")),

@@ -88,7 +88,7 @@ pub struct EngineOptions {
     pub cache_bytes: usize,
     /// The size of the values that are compressed together. Larger blocks save space, and slow down reads of one key.
     pub block_bytes: usize,
-    /// The levels of Zstandard for new rows and merges that [save work](Merging::SaveWork), and for other merges. The
+    /// The levels of Zstandard for shared blocks of new rows and of merges that [save work](Merging::SaveWork), and for the rest. The
     /// builds of this workspace lack the algorithms of the levels above 4 (`.cargo/config.toml`).
     pub compression_levels: [i32; 2],
     /// The size of the long values between two samples. After 32 samples, the engine checks its dictionary or trains a new one.

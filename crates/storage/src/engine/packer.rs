@@ -60,7 +60,8 @@ impl Encoder {
     /// Returns `None` if Zstandard finds no dictionary for these values.
     fn train(id: u64, values: &[Vec<u8>], options: &EngineOptions) -> Option<Encoder> {
         let content = zstd::dict::from_samples(values, 2 * options.block_bytes).ok()?;
-        let level = options.compression_levels[0];
+        // A packed value is compressed only once, so the better level is worth its time.
+        let level = options.compression_levels[1];
         let mut compressor = Compressor::with_dictionary(level, &content).ok()?;
         compressor.set_parameter(CParameter::DictIdFlag(false)).ok()?;
         Some(Encoder { dictionary: Dictionary::new(id, content)?, compressor })

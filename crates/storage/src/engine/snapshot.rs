@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mvcc::KeySpan;
-use mvcc::engine::{Snapshot, Table, Visit};
+use mvcc::engine::{Snapshot, Table, Visit, revision_of_summary};
+use mvcc::{KeySpan, Revision};
 
 use super::block::Sizes;
 use super::cursor::{Cursor, Query};
@@ -107,6 +107,22 @@ impl Snapshot for LsmSnapshot {
         visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
     ) -> Result<()> {
         self.each(table, (start, end), false, |cursor| {
+            let value = cursor.shared_value()?.expect("scans skip tombstones");
+            Ok(visit(cursor.key().unwrap_or_default(), value))
+        })
+    }
+
+    fn scan_until(
+        &self,
+        revision: Revision,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.each(Table::Latest, (start, end), false, |cursor| {
+            if revision_of_summary(cursor.summary())? > revision {
+                return Ok(ControlFlow::Continue(()));
+            }
             let value = cursor.shared_value()?.expect("scans skip tombstones");
             Ok(visit(cursor.key().unwrap_or_default(), value))
         })
