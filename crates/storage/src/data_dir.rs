@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 7
+//! format 8
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
 //! checksum 5d1f9a77
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use env::{Disk, DiskFile};
 
 /// The format of the directory that this program reads and writes.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
