@@ -4,14 +4,14 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mvcc::KeySpan;
-use mvcc::engine::{Snapshot, Table, Visit};
+use mvcc::engine::{Snapshot, Table, Visit, revision_of_summary};
+use mvcc::{KeySpan, Revision};
 
 use super::block::Sizes;
 use super::cursor::{Cursor, Query};
 use super::file::Caching;
 use super::plan::Usage;
-use super::run::{Finder, Tables, after};
+use super::run::{self, Tables, after};
 use super::{Result, lock};
 
 /// A scan requests a merge if it skips this many tombstones in a row.
@@ -81,7 +81,8 @@ fn visit_row(cursor: &mut Cursor<'_>, visit: Visit<'_>) -> Result<ControlFlow<()
 
 impl Snapshot for LsmSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        Finder::new(&self.0.tables[table as usize]).get(key)
+        run::find(&self.0.tables[table as usize], key)?
+            .map_or(Ok(None), |mut row| row.owned_value())
     }
 
     fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
@@ -111,6 +112,22 @@ impl Snapshot for LsmSnapshot {
         })
     }
 
+    fn scan_until(
+        &self,
+        revision: Revision,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.each(Table::Latest, (start, end), false, |cursor| {
+            if revision_of_summary(cursor.summary())? > revision {
+                return Ok(ControlFlow::Continue(()));
+            }
+            let value = cursor.shared_value()?.expect("scans skip tombstones");
+            Ok(visit(cursor.key().unwrap_or_default(), value))
+        })
+    }
+
     fn scan_keys(
         &self,
         table: Table,
@@ -122,7 +139,8 @@ impl Snapshot for LsmSnapshot {
     }
 
     fn get_summary(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        Finder::new(&self.0.tables[Table::Latest as usize]).summary(key)
+        let row = run::find(&self.0.tables[Table::Latest as usize], key)?;
+        Ok(row.map(|row| row.summary().to_vec()))
     }
 
     fn scan_summaries(&self, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
