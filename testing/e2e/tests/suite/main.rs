@@ -28,6 +28,7 @@ mod consul_programs;
 mod consul_targets;
 mod continuous_backup;
 mod corrupt_check;
+mod counts;
 mod differential;
 mod discovery;
 mod disk;
