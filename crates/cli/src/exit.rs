@@ -114,7 +114,7 @@ fn with_advice(error: &client::Error) -> String {
         // With TLS 1.3, the handshake of a client ends before the server checks its certificate.
         client::Error::Unavailable {
             last: Failure::NotSent(text) | Failure::Lost(text), ..
-        } if mentions(text, &["fatal alert", "connection closed", "roken pipe"]) => {
+        } if mentions(text, &["fatal alert", "onnection reset", "closed", "roken pipe"]) => {
             ". The member has closed the connection. If it has refused your certificate, its log has the reason"
         }
         client::Error::Unavailable { last: Failure::NotSent(_), .. } => {

@@ -1,34 +1,33 @@
-//! gRPC over one HTTP/2 connection, implemented on hyper: message framing and status codes.
+//! gRPC over one HTTP/2 connection: message framing and status codes.
 //!
 //! In the protocol ("gRPC over HTTP/2"), each message consists of a flag byte (1 = compressed), the length as four
 //! bytes in big-endian order, and the protobuf encoding. A call ends with the trailers `grpc-status` and `grpc-message`
 //! (percent-encoded). If the response contains no message, these two are in the headers instead. This client never
 //! requests compression, so a compressed response is an error.
 //!
-//! Caveat: hyper queues any number of requests for a connection. The callers must limit the number of their open
+//! Caveat: a connection queues any number of requests. The callers must limit the number of their open
 //! requests.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 pub use http::HeaderValue;
-use http::header::{CONTENT_TYPE, HeaderMap, TE};
-use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, TE};
 use net::tls::Connector;
 use prost::Message;
 use tokio::sync::mpsc;
 
 use crate::config::{Config, Endpoint};
 use crate::error::{Code, Failure, Status};
+use crate::transport::{Incoming, Messages, Sent, Transport};
 
-/// How many calls that have timed out a connection remembers, to ignore their late responses.
-const RESET_STREAMS_REMEMBERED: usize = 10_000;
+// The headers that each call uses. A string would be parsed each time.
+static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+static STATUS: HeaderName = HeaderName::from_static("grpc-status");
+static STALENESS: HeaderName = HeaderName::from_static("quorate-staleness");
 
 /// The size of the header before each message: the flag and the length.
 const FRAME_HEADER_BYTES: usize = 5;
@@ -44,16 +43,10 @@ pub struct Method(pub &'static str);
 #[derive(Debug)]
 pub struct Outgoing(Messages);
 
-#[derive(Debug)]
-enum Messages {
-    One(Option<Bytes>),
-    Many(mpsc::Receiver<Bytes>),
-}
-
 impl Outgoing {
     /// Creates a body with one message, which [`frame`] has encoded.
     pub fn one(message: Bytes) -> Self {
-        Self(Messages::One(Some(message)))
+        Self(Messages::One(message))
     }
 
     /// Creates a body that contains the messages sent with the returned [`Requests`]. At most `queue_max` messages wait
@@ -61,36 +54,6 @@ impl Outgoing {
     pub fn many<Q: Message>(queue_max: usize) -> (Requests<Q>, Self) {
         let (sender, receiver) = mpsc::channel(queue_max);
         (Requests { sender, kind: PhantomData }, Self(Messages::Many(receiver)))
-    }
-}
-
-impl Body for Outgoing {
-    type Data = Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        match &mut self.0 {
-            Messages::One(message) => Poll::Ready(message.take().map(|m| Ok(Frame::data(m)))),
-            Messages::Many(receiver) => {
-                receiver.poll_recv(cx).map(|message| message.map(|m| Ok(Frame::data(m))))
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self.0, Messages::One(None))
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match &self.0 {
-            Messages::One(message) => {
-                SizeHint::with_exact(message.as_ref().map_or(0, |m| m.len() as u64))
-            }
-            Messages::Many(_) => SizeHint::default(),
-        }
     }
 }
 
@@ -173,7 +136,7 @@ pub fn decode<R: Message + Default>(message: Bytes) -> Result<R, Failure> {
 /// An HTTP/2 connection to one endpoint. Clones of this handle share the connection.
 #[derive(Debug, Clone)]
 pub struct Connection {
-    sender: http2::SendRequest<Outgoing>,
+    transport: Arc<Transport>,
     scheme: http::uri::Scheme,
     authority: http::uri::Authority,
     response_bytes_max: usize,
@@ -202,29 +165,15 @@ impl Connection {
                 .connect(&url)
                 .await
                 .map_err(|e| Failure::NotSent(format!("{endpoint}: {e}")))?;
-            http2::Builder::new(TokioExecutor::new())
-                .timer(TokioTimer::new())
-                .initial_stream_window_size(config.window_bytes)
-                .initial_connection_window_size(config.connection_window_bytes)
-                .keep_alive_interval(config.keep_alive_interval)
-                .keep_alive_timeout(config.keep_alive_timeout)
-                .max_header_list_size(64 * 1024)
-                // After many calls have timed out, their late responses must not end the connection.
-                .max_concurrent_reset_streams(RESET_STREAMS_REMEMBERED)
-                .max_local_error_reset_streams(None)
-                .handshake(TokioIo::new(stream))
+            Transport::open(stream, config)
                 .await
-                .map_err(|e| Failure::NotSent(format!("{endpoint}: {}", with_causes(&e))))
+                .map_err(|e| Failure::NotSent(format!("{endpoint}: {e}")))
         };
-        let (sender, driver) = tokio::time::timeout(config.connect_timeout, dial)
+        let transport = tokio::time::timeout(config.connect_timeout, dial)
             .await
             .map_err(|_| Failure::NotSent(format!("{endpoint}: could not connect in time")))??;
-        // If the connection fails, its open calls return the error.
-        tokio::spawn(async move {
-            let _ended = driver.await;
-        });
         Ok(Self {
-            sender,
+            transport: Arc::new(transport),
             scheme,
             authority: endpoint.authority().clone(),
             response_bytes_max: config.response_bytes_max,
@@ -233,7 +182,7 @@ impl Connection {
 
     /// Whether the connection has been closed.
     pub fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        self.transport.is_closed()
     }
 
     /// Sends one request and receives one response. [`frame`] encodes the request, and [`decode`] decodes the response.
@@ -246,7 +195,7 @@ impl Connection {
         request: Bytes,
         options: CallOptions,
     ) -> Result<Response, Failure> {
-        let response = self.send(method, Outgoing::one(request), options).await?;
+        let response = self.send(method, Outgoing::one(request), options)?.response().await?;
         let (parts, mut body) = response.into_parts();
         check_head(parts.status, &parts.headers)?;
         let mut buffer = ResponseBuffer::Empty;
@@ -282,7 +231,7 @@ impl Connection {
         outgoing: Outgoing,
         options: CallOptions,
     ) -> Result<Responses<R>, Failure> {
-        let response = self.send(method, outgoing, options).await?;
+        let response = self.send(method, outgoing, options)?.response().await?;
         let (parts, body) = response.into_parts();
         check_head(parts.status, &parts.headers)?;
         Ok(Responses {
@@ -293,19 +242,19 @@ impl Connection {
         })
     }
 
-    async fn send(
+    fn send(
         &self,
         method: Method,
         outgoing: Outgoing,
         options: CallOptions,
-    ) -> Result<http::Response<Incoming>, Failure> {
+    ) -> Result<Sent, Failure> {
         let uri = http::Uri::builder()
             .scheme(self.scheme.clone())
             .authority(self.authority.clone())
             .path_and_query(http::uri::PathAndQuery::from_static(method.0))
             .build()
             .map_err(|e| Failure::NotSent(e.to_string()))?;
-        let mut request = http::Request::new(outgoing);
+        let mut request = http::Request::new(());
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = uri;
         *request.version_mut() = http::Version::HTTP_2;
@@ -313,7 +262,7 @@ impl Connection {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
         if let Some(timeout) = options.timeout {
-            headers.insert("grpc-timeout", timeout_value(timeout));
+            headers.insert(&TIMEOUT, timeout_value(timeout));
         }
         if options.require_leader {
             headers.insert("hasleader", HeaderValue::from_static("true"));
@@ -338,12 +287,7 @@ impl Connection {
         if let Some(token) = options.token {
             headers.insert("token", token);
         }
-        let mut sender = self.sender.clone();
-        sender.try_send_request(request).await.map_err(|mut error| {
-            let unsent = error.take_message().is_some() || is_not_processed(error.error());
-            let text = with_causes(error.error());
-            if unsent { Failure::NotSent(text) } else { Failure::Lost(text) }
-        })
+        self.transport.send(request, outgoing.0)
     }
 }
 
@@ -502,20 +446,14 @@ enum Piece {
 /// # Errors
 /// The error from the trailers, or [`Failure::Lost`] if the call ends without trailers.
 async fn next_piece(body: &mut Incoming) -> Result<Piece, Failure> {
-    let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx))
-        .await
-        .transpose()
-        .map_err(|e| Failure::Lost(with_causes(&e)))?
-        .ok_or_else(|| Failure::Lost("the call ended without a status".into()))?;
-    match frame.into_data() {
-        Ok(data) => Ok(Piece::Data(data)),
-        Err(other) => {
-            let trailers = other.into_trailers().unwrap_or_default();
-            check_trailers(&trailers)?;
-            let staleness = trailers.get("quorate-staleness").map(parse_staleness).transpose()?;
-            Ok(Piece::End { staleness })
-        }
+    if let Some(data) = body.data().await? {
+        return Ok(Piece::Data(data));
     }
+    let trailers = body.trailers().await?;
+    let trailers =
+        trailers.ok_or_else(|| Failure::Lost("the call ended without a status".into()))?;
+    check_trailers(&trailers)?;
+    Ok(Piece::End { staleness: trailers.get(&STALENESS).map(parse_staleness).transpose()? })
 }
 
 fn parse_staleness(value: &HeaderValue) -> Result<Duration, Failure> {
@@ -525,7 +463,7 @@ fn parse_staleness(value: &HeaderValue) -> Result<Duration, Failure> {
 }
 
 fn check_head(status: http::StatusCode, headers: &HeaderMap) -> Result<(), Failure> {
-    if headers.contains_key("grpc-status") {
+    if headers.contains_key(&STATUS) {
         return check_trailers(headers);
     }
     if status != http::StatusCode::OK {
@@ -539,7 +477,7 @@ fn check_head(status: http::StatusCode, headers: &HeaderMap) -> Result<(), Failu
 
 fn check_trailers(trailers: &HeaderMap) -> Result<(), Failure> {
     let number = trailers
-        .get("grpc-status")
+        .get(&STATUS)
         .and_then(|value| value.to_str().ok())
         .and_then(|text| text.parse::<u32>().ok())
         .ok_or_else(|| Failure::Malformed("trailers without a grpc-status".into()))?;
@@ -567,31 +505,6 @@ fn percent_decoded(text: &[u8]) -> String {
         }
     }
     String::from_utf8_lossy(&out).into_owned()
-}
-
-/// Whether the server has guaranteed that it did not process the request (RFC 9113 §6.8 and §8.7): the request came
-/// after the last one that a stopping server accepts, or the server refused the stream.
-fn is_not_processed(error: &hyper::Error) -> bool {
-    let cause =
-        std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
-    cause.is_some_and(|cause| {
-        let reason = cause.reason();
-        cause.is_remote()
-            && (cause.is_go_away() && reason == Some(h2::Reason::NO_ERROR)
-                || cause.is_reset() && reason == Some(h2::Reason::REFUSED_STREAM))
-    })
-}
-
-/// Formats an error with all its causes. hyper's own message does not contain them.
-fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

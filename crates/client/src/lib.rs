@@ -15,7 +15,7 @@
 //!
 //! # Implementation
 //!
-//! gRPC adds five bytes of framing and a trailer to HTTP/2, so [`grpc`] implements it directly on `hyper`. Compared
+//! gRPC adds five bytes of framing and a trailer to HTTP/2, so [`grpc`] implements it directly on `h2`. Compared
 //! with a general gRPC library, less code runs for each request. It also shows whether a failed request had already
 //! been handed to the connection. tonic's channel hides this, so more writes would have an unknown outcome
 //! (decision 0035).
@@ -34,6 +34,7 @@
 
 pub mod attribution;
 pub mod backups;
+mod batched;
 pub mod cluster;
 pub mod config;
 pub mod election;
@@ -50,6 +51,7 @@ pub mod nodes;
 mod pool;
 pub mod sources;
 pub mod times;
+mod transport;
 mod user;
 pub mod watch;
 
