@@ -14,11 +14,9 @@ impl MissingArgs {
     /// Returns an error that explains how to build the command.
     pub(crate) fn run(&self, command: &str) -> Result<()> {
         let arguments = self.arguments.join(" ");
-        // Only this profile optimizes the client.
-        let profile = if command == "bench" { "--profile dist" } else { "--release" };
         Err(Exit::bad_args(format!(
             "this binary was built without the command {command}. In a clone of the repository, run\n  \
-             cargo run {profile} --features {command} -- {command} {arguments}"
+             cargo run --release --features {command} -- {command} {arguments}"
         )))
     }
 }
