@@ -258,7 +258,7 @@ async fn one_user(
 /// The start times of a client's requests.
 enum Schedule {
     Closed,
-    Open { next: Instant, interval: Duration },
+    Open { next: Instant, interval: Duration, end: Option<Instant> },
 }
 
 impl Schedule {
@@ -269,7 +269,11 @@ impl Schedule {
         let between_all = Duration::from_secs_f64(1.0 / rate);
         let offset = between_all * u32::try_from(index).unwrap_or(u32::MAX);
         let interval = between_all * u32::try_from(config.clients).unwrap_or(u32::MAX);
-        Self::Open { next: start - config.warm_up + offset, interval }
+        let end = match config.until {
+            Until::Elapsed(duration) => Some(start + duration),
+            Until::Requests(_) => None,
+        };
+        Self::Open { next: start - config.warm_up + offset, interval, end }
     }
 
     /// Waits until the next request is due, and returns the time from which its latency counts: the current time, or
@@ -277,8 +281,9 @@ impl Schedule {
     async fn next(&mut self) -> Instant {
         match self {
             Self::Closed => Instant::now(),
-            Self::Open { next, interval } => {
-                let due = *next;
+            Self::Open { next, interval, end } => {
+                // A wait beyond the end would lower the reported rate.
+                let due = end.map_or(*next, |end| end.min(*next));
                 *next += *interval;
                 wait_until_due(due).await
             }
@@ -410,5 +415,8 @@ mod tests {
         // ms.
         assert_eq!(schedule.next().await, start + Duration::from_millis(1));
         assert_eq!(schedule.next().await, start + Duration::from_millis(5));
+
+        let config = LoadConfig { until: Until::Elapsed(Duration::from_millis(2)), ..config };
+        assert_eq!(Schedule::new(&config, 3, start).next().await, start + Duration::from_millis(2));
     }
 }
