@@ -115,6 +115,15 @@ pub fn published_server() -> Result<PathBuf> {
     Ok(target_dir().join("dist/quorate"))
 }
 
+/// Builds the server as the README does, but with `quorate bench`.
+///
+/// # Errors
+/// If the build fails.
+pub fn release_server() -> Result<PathBuf> {
+    cargo(&["build", "--release", "--locked", "--features", "bench"]).run()?;
+    Ok(target_dir().join("release/quorate"))
+}
+
 const FAILOVER_HELP: &str = "\
 Usage: cargo xtask failover [--rounds N] [--server ours|etcd] [--election-ms N] [--heartbeat-ms N]
                             [--interval-ms N] [--format text|json]

@@ -3,8 +3,8 @@
 //! Absolute results of a small shared machine are not reliable, but ratios within one run are. So this task measures
 //! both systems in several rounds, one after the other, and alternates their order. Each round yields one ratio for
 //! each figure. The tables show the median of the ratios with the lowest and the highest. If these two are on different
-//! sides of 1, the tables say "no clear difference". Without a real difference, all of six rounds are on the same side
-//! in only 3 % of the cases.
+//! sides of 1, the tables say "no clear difference". Without a real difference, all of five rounds are on the same side
+//! in only 6 % of the cases.
 //!
 //! All three members of a system run on one core, and the load generator runs on another. CPU time and memory of the
 //! servers are the values that Linux reports, summed over the three members: `utime + stime` of `/proc/PID/stat`,
@@ -12,8 +12,8 @@
 //!
 //! # The committed results
 //!
-//! With `--write`, the task stores the results of all rounds in [`results::FILE`], and replaces the chart of README.md
-//! and the tables of [`PAGE`]. These follow from the file alone, and `cargo xtask sources` checks that they do. So a
+//! With `--write`, the task stores the results of all rounds in a file for each [`Part`], and replaces the chart of README.md
+//! and the tables of [`PAGE`]. These follow from the files alone, and a test checks that they do. So a
 //! table that was edited by hand, or is older than the file, is an error.
 //!
 //! If other programs used much CPU time in most rounds, the summary only says that the measurement must be repeated.
@@ -35,121 +35,59 @@ pub(crate) mod footprint;
 mod machine;
 mod results;
 pub(crate) mod stalls;
+mod systems;
+mod workloads;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
-use xtask::e2e::published_server;
+use anyhow::{Context, Result, ensure};
 use xtask::page;
-use xtask::run::{self, installed};
+use xtask::run;
 
 use crate::given::Given;
-use cluster::{Cluster, Shape};
+use cluster::Cluster;
 use machine::Usage;
-use results::{Results, SYSTEMS};
+use results::{LATENCY, LOAD, MEDIAN_LATENCY, MEMORY, Results, SERVER, THROUGHPUT};
+use systems::{Programs, System};
+use workloads::{BENCHMARK, KEYSPACES, OBJECTS, PARTS, Part, REQUESTS, Workload};
 
 /// What `cargo xtask compare --help` prints.
 const HELP: &str = "\
 Usage: cargo xtask compare [--write] [OPTION VALUE]... | --render
 
 Measures etcd and Quorate in turns, and prints a table with the ratios. With the default options this takes about
-10 minutes on two cores, after the build. Stop all other programs that use the CPU or the disk.
+20 minutes on two cores, after `.ci/install compare` and the builds. Stop all other programs that use the CPU or the disk.
+After each round, the build directory has a file with the results so far. If a part fails, the others still run.
 
   --write            also store the results, and replace the chart and the tables in docs/measurements
   --render           do not measure, but write these tables again from the stored results
 
+  --parts A,B        requests, objects, benchmark, keyspaces [default: all]
+  --systems A,B      etcd, tuned, Quorate, release [default: all]
   --ours PATH        the binary to measure [default: $QUORATE_BIN, or quorate, built now with the profile dist]
+  --release PATH     the same code, built with `--release --features bench` [default: built now]
+  --commit HASH      the commit of these binaries [default: HEAD, if they are built now]
+  --tuning WORDS     flags and NAME=VALUE for the tuned etcd [default: those in the documentation]
   --theirs PATH      the binary to compare it with [default: etcd in $QUORATE_ETCD_37_DIR, where .ci/install puts it,
                      or in $PATH]
   --load PATH        the quorate binary that generates the load [default: the value of --ours]
-  --rounds N         number of rounds; each measures both systems [default: 6]
-  --seconds N        duration of each measurement, after one second of warm-up [default: 3]
+  --rounds N         number of rounds of each system [default: 1 to 5, by part and system]
+  --seconds N        duration of each measurement, after half a second of warm-up [default: 2]
+  --objects N        number of objects in the part objects [default: 100000]
   --only A,B         names of the workloads to run [default: all]
   --server-core N    CPU core for all servers [default: 0]
   --load-core N      CPU core for the load generator [default: 1]
   --dir PATH         parent directory of the data, on the disk to measure [default: the build directory]
 
-A binary named quorate is started as `quorate start`, any other without a subcommand. Both receive etcd's flags.
+If the file of --theirs is named quorate, it is started as `quorate start`. All servers receive etcd's flags.
 ";
 
 const PAGE: &str = "docs/measurements/comparison.md";
+const KEYSPACES_PAGE: &str = "docs/measurements/many-keyspaces.md";
 /// README.md shows it.
 const CHART: &str = "docs/measurements/comparison.svg";
-/// What `cargo xtask e2e scale::control` has printed, in the format of [`results::FILE`].
+/// What `cargo xtask e2e scale::control` has printed, in the format of [`Results::text`].
 const CONTROL_PLANES: &str = "docs/measurements/control-planes.tsv";
-
-/// The lowest number of rounds whose results may be stored.
-const STORED_ROUNDS_MIN: usize = 5;
-
-/// How fast the clients of a workload send requests. This decides which figures are meaningful.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pace {
-    /// Many clients send as many requests as possible: the throughput is meaningful.
-    Maximum,
-    /// One client sends as many requests as possible: throughput and latency are meaningful.
-    OneClient,
-    /// All clients together send requests at a fixed rate: the latency is meaningful.
-    Fixed,
-}
-
-/// A workload, and the arguments of `quorate bench` that create it.
-struct Workload {
-    name: &'static str,
-    /// The name in the chart and in the summary.
-    title: &'static str,
-    pace: Pace,
-    load: &'static str,
-    data: &'static str,
-    /// Whether the clients use TLS.
-    tls: bool,
-}
-
-impl Workload {
-    const fn new(
-        name: &'static str,
-        title: &'static str,
-        pace: Pace,
-        load: &'static str,
-        data: &'static str,
-    ) -> Self {
-        Self { name, title, pace, load, data, tls: false }
-    }
-
-    const fn with_tls(self) -> Self {
-        Self { tls: true, ..self }
-    }
-}
-
-/// 10,000 keys with values of 256 bytes. Each new cluster contains them.
-const SMALL: &str = "--value-size 256 --prefix small/ --key-space 10000";
-/// 1,000 keys with values of 1 KiB. Each new cluster contains them.
-const LARGE: &str = "--value-size 1024 --prefix large/ --key-space 1000";
-
-#[rustfmt::skip]
-const WORKLOADS: &[Workload] = &[
-    Workload::new("put-1", "put, one client", Pace::OneClient,
-        "put --clients 1 --connections 3", SMALL),
-    Workload::new("put-64", "put, 64 clients", Pace::Maximum,
-        "put --clients 64 --connections 6", SMALL),
-    Workload::new("put-1000", "put, 1,000 clients", Pace::Maximum,
-        "put --clients 1000 --connections 30", SMALL),
-    Workload::new("put-rate", "put, 1,000 per second", Pace::Fixed,
-        "put --clients 200 --connections 6 --rate 1000", SMALL),
-    Workload::new("update-64", "update like Kubernetes, 64 clients", Pace::Maximum,
-        "txn --clients 64 --connections 6", SMALL),
-    Workload::new("get-linearizable", "get, linearizable, 256 clients", Pace::Maximum,
-        "get --clients 256 --connections 15", SMALL),
-    Workload::new("get-tls", "get, linearizable, 256 clients with TLS", Pace::Maximum,
-        "get --clients 256 --connections 15", SMALL).with_tls(),
-    Workload::new("get-serializable", "get, serializable, 256 clients", Pace::Maximum,
-        "get --clients 256 --connections 15 --serializable", SMALL),
-    Workload::new("get-rate", "get, linearizable, 4,000 per second", Pace::Fixed,
-        "get --clients 200 --connections 6 --rate 4000", SMALL),
-    Workload::new("list-1000x1KiB", "list of 1,000 values of 1 KiB, 6 clients", Pace::Maximum,
-        "range --clients 6 --connections 6 --range-keys 1000", LARGE),
-    Workload::new("watch-1000", "50 events per second for 1,000 watchers", Pace::Fixed,
-        "watch --watchers 1000 --streams 30 --connections 6 --rate 50", "--value-size 256"),
-];
 
 /// The command line.
 struct Options {
@@ -157,8 +95,14 @@ struct Options {
     ours: Option<PathBuf>,
     theirs: Option<PathBuf>,
     load: Option<PathBuf>,
-    rounds: usize,
+    release: Option<PathBuf>,
+    commit: Option<String>,
+    tuning: String,
+    rounds: Option<usize>,
     seconds: u64,
+    objects: u64,
+    parts: Vec<String>,
+    systems: Vec<String>,
     only: Vec<String>,
     server_core: usize,
     load_core: usize,
@@ -169,66 +113,108 @@ impl Options {
     fn parse(args: &[String]) -> Result<Self> {
         let write = args.iter().any(|arg| arg == "--write");
         let args: Vec<String> = args.iter().filter(|arg| *arg != "--write").cloned().collect();
-        Self::of(Given::parse(&args, HELP)?, write, (6, 3))
+        Self::of(Given::parse(&args, HELP)?, write, (None, 2))
     }
 
     /// Reads the remaining options, with these defaults for `--rounds` and `--seconds`.
-    fn of(mut given: Given<'_>, write: bool, (rounds, seconds): (usize, u64)) -> Result<Self> {
+    fn of(
+        mut given: Given<'_>,
+        write: bool,
+        (rounds, seconds): (Option<usize>, u64),
+    ) -> Result<Self> {
         let names = |names: &str| names.split(',').map(ToOwned::to_owned).collect();
         let options = Self {
             write,
             ours: given.take("--ours").map(PathBuf::from),
             theirs: given.take("--theirs").map(PathBuf::from),
             load: given.take("--load").map(PathBuf::from),
-            rounds: given.number("--rounds", rounds)?,
+            release: given.take("--release").map(PathBuf::from),
+            commit: given.take("--commit").map(ToOwned::to_owned),
+            tuning: given.take("--tuning").unwrap_or(systems::TUNING).to_owned(),
+            rounds: given
+                .take("--rounds")
+                .map(str::parse)
+                .transpose()
+                .context("--rounds")?
+                .or(rounds),
             seconds: given.number("--seconds", seconds)?,
+            objects: given.number("--objects", 100_000)?,
+            parts: given.take("--parts").map_or_else(Vec::new, names),
+            systems: given.take("--systems").map_or_else(Vec::new, names),
             only: given.take("--only").map_or_else(Vec::new, names),
             server_core: given.number("--server-core", 0)?,
             load_core: given.number("--load-core", 1)?,
             dir: given.path("--dir", run::target_dir),
         };
         given.finish()?;
-        let known = |name: &String| WORKLOADS.iter().any(|workload| workload.name == name);
-        if let Some(unknown) = options.only.iter().find(|name| !known(name)) {
-            let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();
-            bail!("unknown workload {unknown:?}: use {}", names.join(", "));
-        }
-        ensure!(options.rounds > 0 && options.seconds > 0, "rounds and seconds must not be 0");
-        ensure!(options.server_core != options.load_core, "servers and load need different cores");
-        if write {
-            ensure!(options.only.is_empty(), "--write needs all workloads: omit --only");
-            ensure!(
-                options.rounds >= STORED_ROUNDS_MIN,
-                "--write needs at least {STORED_ROUNDS_MIN} rounds"
-            );
-        }
+        options.validate()?;
         Ok(options)
     }
 
-    fn workloads(&self) -> impl Iterator<Item = &'static Workload> {
-        WORKLOADS.iter().filter(|workload| {
-            self.only.is_empty() || self.only.iter().any(|name| name == workload.name)
-        })
+    fn validate(&self) -> Result<()> {
+        let workloads = PARTS.iter().flat_map(|part| part.workloads);
+        for (given, known) in [
+            (&self.only, workloads.map(|workload| workload.name).collect()),
+            (&self.parts, PARTS.map(|part| part.name).to_vec()),
+            (&self.systems, System::ALL.map(System::name).to_vec()),
+        ] {
+            for name in given {
+                ensure!(
+                    known.contains(&name.as_str()),
+                    "unknown name {name:?}: use {}",
+                    known.join(", ")
+                );
+            }
+        }
+        ensure!(self.rounds != Some(0) && self.seconds > 0, "rounds and seconds must not be 0");
+        ensure!(self.server_core != self.load_core, "servers and load need different cores");
+        if self.write {
+            ensure!(
+                self.only.is_empty() && self.systems.is_empty(),
+                "--write needs whole parts: omit --only and --systems"
+            );
+            ensure!(
+                self.ours.is_none() || self.commit.is_some(),
+                "--write with --ours needs --commit"
+            );
+            for (_, least) in self.parts().flat_map(|part| part.rounds) {
+                ensure!(
+                    self.rounds.is_none_or(|rounds| rounds >= *least),
+                    "--write needs at least {least} rounds"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn parts(&self) -> impl Iterator<Item = &'static Part> {
+        PARTS
+            .iter()
+            .filter(|part| selects(&self.parts, part.name) && self.workloads(part).next().is_some())
+    }
+
+    fn workloads(&self, part: &Part) -> impl Iterator<Item = &'static Workload> {
+        part.workloads.iter().filter(|workload| selects(&self.only, workload.name))
+    }
+
+    /// The systems of a round. Their order alternates between rounds.
+    fn turns(&self, defaults: &[(System, usize)], round: usize) -> Vec<System> {
+        let mut turns = Vec::new();
+        for (system, rounds) in defaults {
+            if selects(&self.systems, system.name()) && round < self.rounds.unwrap_or(*rounds) {
+                turns.push(*system);
+            }
+        }
+        if round % 2 == 1 {
+            turns.reverse();
+        }
+        turns
     }
 }
 
-/// The programs of a run.
-struct Programs {
-    /// In the order of [`SYSTEMS`].
-    servers: [PathBuf; 2],
-    load: PathBuf,
-}
-
-impl Programs {
-    fn find(options: &Options) -> Result<Self> {
-        let ours = options.ours.clone().map_or_else(published_server, Ok)?;
-        let theirs = options.theirs.clone().unwrap_or_else(|| {
-            let dir = std::env::var_os("QUORATE_ETCD_37_DIR").map(PathBuf::from);
-            dir.or_else(|| installed("etcd")).map_or_else(|| "etcd".into(), |dir| dir.join("etcd"))
-        });
-        let load = options.load.clone().unwrap_or_else(|| ours.clone());
-        Ok(Self { servers: [theirs, ours], load })
-    }
+/// An empty list selects all names.
+fn selects(list: &[String], name: &str) -> bool {
+    list.is_empty() || list.iter().any(|listed| listed == name)
 }
 
 /// Runs the task.
@@ -244,63 +230,118 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         return write_pages();
     }
     let options = Options::parse(args)?;
-    let mut results = alternate(&options, measure)?;
-    results.about("rounds", &format!("{} of {} s per workload", options.rounds, options.seconds));
+    systems::go_programs()?;
+    let needs_release =
+        options.parts().any(|part| options.turns(part.rounds, 0).contains(&System::Release));
+    let programs = Programs::find(&options, needs_release)?;
+    let description = machine::describe(&programs, &options)?;
+    let mut failed = Vec::new();
+    for part in options.parts() {
+        if let Err(error) = run_part(part, &programs, &options, description.clone()) {
+            eprintln!("the part {} has failed: {error:#}", part.name);
+            failed.push(part.name);
+        }
+    }
+    ensure!(failed.is_empty(), "repeat with --parts {}", failed.join(","));
+    Ok(())
+}
+
+fn run_part(
+    part: &Part,
+    programs: &Programs,
+    options: &Options,
+    mut results: Results,
+) -> Result<()> {
+    if options.turns(part.rounds, 0).contains(&System::TunedEtcd) {
+        results.about("tuned", &format!("`{} --listen-client-http-urls`", options.tuning));
+    }
+    results.about(
+        "options",
+        &format!("`--seconds {} --objects {}`", options.seconds, options.objects),
+    );
+    let so_far = run::target_dir().join(part.file.rsplit('/').next().unwrap_or(part.file));
+    for round in 0.. {
+        let turns = options.turns(part.rounds, round);
+        if turns.is_empty() {
+            break;
+        }
+        for system in turns {
+            turn(round, system, &mut results, |results| {
+                measure(part, system, programs, options, results)
+            })?;
+        }
+        std::fs::write(&so_far, results.text())?;
+    }
     // The tables must not depend on digits that the file does not contain.
-    let results = Results::parse(&results.text())?;
-    print!("{}", results.all_figures());
+    println!("{}", Results::parse(&results.text())?.all_figures(part));
     if options.write {
-        std::fs::write(run::root().join(results::FILE), results.text()).context(results::FILE)?;
+        std::fs::write(run::root().join(part.file), results.text()).context(part.file)?;
         write_pages()?;
     }
     Ok(())
 }
 
-/// Measures both systems in each round.
+/// Measures etcd and Quorate in each round.
 fn alternate(
     options: &Options,
-    measure: impl Fn(usize, &Programs, &Options, &mut Results) -> Result<()>,
+    measure: impl Fn(System, &Programs, &Options, &mut Results) -> Result<()>,
 ) -> Result<Results> {
-    let programs = Programs::find(options)?;
-    let mut results = Results::default();
-    machine::describe(&programs, &options.dir, &mut results)?;
-    for round in 0..options.rounds {
-        // The order of the systems alternates between rounds.
-        for turn in 0..2 {
-            let system = (round + turn) % 2;
-            eprintln!("round {} of {}: {}", round + 1, options.rounds, SYSTEMS[system]);
-            let usage = Usage::now()?;
-            measure(system, &programs, options, &mut results)?;
-            let percent = 100.0 * usage.cores_of_others()?;
-            let advice = if percent > results::OTHERS_PERCENT_MAX { ": stop them" } else { "" };
-            eprintln!("  other programs used {percent:.0} % of a core{advice}");
-            results.add(results::ALL, results::OTHERS, system, percent);
+    let programs = Programs::find(options, false)?;
+    let mut results = machine::describe(&programs, options)?;
+    for round in 0..options.rounds.unwrap_or(1) {
+        for system in options.turns(&[(System::Etcd, 1), (System::Quorate, 1)], round) {
+            turn(round, system, &mut results, |results| {
+                measure(system, &programs, options, results)
+            })?;
         }
     }
     Ok(results)
 }
 
-/// Starts a cluster and measures all workloads once.
+/// Measures one system, and records the CPU time that other programs used meanwhile.
+fn turn(
+    round: usize,
+    system: System,
+    results: &mut Results,
+    measure: impl FnOnce(&mut Results) -> Result<()>,
+) -> Result<()> {
+    eprintln!("round {}: {}", round + 1, system.name());
+    let usage = Usage::now()?;
+    measure(results)?;
+    let percent = 100.0 * usage.cores_of_others()?;
+    let advice = if percent > results::OTHERS_PERCENT_MAX { ": stop them" } else { "" };
+    eprintln!("  other programs used {percent:.0} % of a core{advice}");
+    results.add(results::ALL, results::OTHERS, system, percent);
+    Ok(())
+}
+
+/// Starts a cluster and measures all workloads of a part once.
 fn measure(
-    system: usize,
+    part: &Part,
+    system: System,
     programs: &Programs,
     options: &Options,
     results: &mut Results,
 ) -> Result<()> {
-    let shape = Shape { members: 3, is_pinned: true, flags: &[] };
-    let cluster = Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
-    for data in [SMALL, LARGE] {
+    let cluster = Cluster::start(system, programs, options, &part.shape)?;
+    for data in part.data {
         cluster.fill(data)?;
     }
-    for workload in options.workloads() {
-        let figures = cluster.measure(workload, options.seconds)?;
-        eprintln!("  {:<18} {:>10.0} /s", workload.name, figures[0].1);
-        for (figure, value) in figures {
+    if part.keyspaces > 0 {
+        cluster.create_keyspaces(part.keyspaces)?;
+    }
+    for workload in options.workloads(part).filter(|workload| !workload.omitted.contains(&system)) {
+        for (figure, value) in cluster.measure(workload, options)? {
+            match figure {
+                THROUGHPUT => eprint!("  {:<18} {value:>10.0} /s", workload.name),
+                SERVER => eprintln!(" {value:>10.1} us"),
+                _ => {}
+            }
             results.add(workload.name, figure, system, value);
         }
     }
     results.add_cost_of_tls(system);
-    results.add(results::ALL, results::MEMORY, system, cluster.memory_mib()?);
+    results.add(results::ALL, MEMORY, system, cluster.memory_mib()?);
     Ok(())
 }
 
@@ -309,19 +350,32 @@ fn stored(file: &str) -> Result<Results> {
     Results::parse(&text).with_context(|| file.to_owned())
 }
 
-/// The generated parts of [`PAGE`] with their names, and the chart.
-fn parts() -> Result<([(&'static str, String); 2], String)> {
-    let results = stored(results::FILE)?;
-    let rounds = "[comparison.tsv](comparison.tsv) contains the values of all rounds.";
-    let all = format!("{}\n{rounds}\n", results.all_figures());
-    let chart = results.chart(&stored(CONTROL_PLANES)?);
-    Ok(([("summary", results.summary()), ("results", all)], chart))
+/// The generated sections of the documentation: the page, the name of the section, and its text.
+fn sections() -> Result<[(&'static str, &'static str, String); 5]> {
+    let requests = stored(REQUESTS.file)?;
+    let brief = |part: &Part, figures: &[&str]| anyhow::Ok(stored(part.file)?.brief(part, figures));
+    Ok([
+        (PAGE, "summary", requests.summary()),
+        (PAGE, "results", requests.all_figures(&REQUESTS)),
+        (PAGE, "objects", brief(&OBJECTS, &[SERVER])?),
+        (PAGE, "benchmark", brief(&BENCHMARK, &[THROUGHPUT, SERVER, LOAD])?),
+        (
+            KEYSPACES_PAGE,
+            "active",
+            brief(&KEYSPACES, &[THROUGHPUT, MEDIAN_LATENCY, LATENCY, SERVER, MEMORY])?,
+        ),
+    ])
+}
+
+fn chart() -> Result<String> {
+    Ok(stored(REQUESTS.file)?.chart(&stored(CONTROL_PLANES)?))
 }
 
 fn write_pages() -> Result<()> {
-    let (parts, chart) = parts()?;
-    parts.iter().try_for_each(|(name, text)| page::replace(PAGE, name, text))?;
-    std::fs::write(run::root().join(CHART), chart).context(CHART)
+    for (page, name, text) in sections()? {
+        page::replace(page, name, &text)?;
+    }
+    std::fs::write(run::root().join(CHART), chart()?).context(CHART)
 }
 
 #[cfg(test)]
@@ -335,19 +389,34 @@ mod tests {
 
     #[test]
     fn the_published_results_are_not_edited_by_hand() {
-        let (parts, chart) = parts().unwrap();
-        let advice = format!("differs from {}: run `cargo xtask compare --render`", results::FILE);
-        for (name, text) in parts {
-            assert!(page::part(PAGE, name).unwrap() == text, "{PAGE}: the part {name:?} {advice}");
+        let advice = "differs from the stored results: run `cargo xtask compare --render`";
+        for (page, name, text) in sections().unwrap() {
+            assert!(page::part(page, name).unwrap() == text, "{page}: the part {name:?} {advice}");
         }
         let published = std::fs::read_to_string(run::root().join(CHART)).unwrap();
-        assert!(published == chart, "{CHART} {advice}");
+        assert!(published == chart().unwrap(), "{CHART} {advice}");
+    }
+
+    #[test]
+    fn the_readme_names_the_measured_commit() {
+        let commit = format!("commit {}", stored(REQUESTS.file).unwrap().commit());
+        let readme = std::fs::read_to_string(run::root().join("README.md")).unwrap();
+        assert!(readme.contains(&commit), "update the figures in README.md to those of {commit}");
+    }
+
+    #[test]
+    fn the_order_alternates_and_variants_have_fewer_rounds() {
+        let turns =
+            |round| parse("--systems etcd,Quorate,release").unwrap().turns(OBJECTS.rounds, round);
+        assert_eq!(turns(0), [System::Etcd, System::Quorate, System::Release]);
+        assert_eq!(turns(1), [System::Quorate, System::Etcd]);
+        assert_eq!(turns(3), []);
     }
 
     #[test]
     fn parses_and_validates_options() {
         let options = parse("--rounds 2 --only put-1,update-64 --ours /x").unwrap();
-        assert_eq!((options.rounds, options.ours), (2, Some(PathBuf::from("/x"))));
+        assert_eq!((options.rounds, options.ours), (Some(2), Some(PathBuf::from("/x"))));
         assert!(parse("--write").unwrap().write);
         for wrong in [
             "--rounds",
@@ -357,6 +426,9 @@ mod tests {
             "--load-core 0",
             "--write --rounds 2",
             "--write --only put-1",
+            "--write --systems etcd",
+            "--write --ours /x",
+            "--parts nope",
         ] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }

@@ -27,7 +27,11 @@ pub(crate) fn pinned(core: usize, program: &Path) -> Command {
 /// This also works for a process that [`pinned`] started: `taskset` replaces itself with the program, so the program
 /// has the process id of the child.
 pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
-    parse_cpu(&std::fs::read_to_string(format!("/proc/{pid}/stat"))?)
+    // Both sources are lower bounds: one is rounded down to clock ticks, and the other lacks the finished threads.
+    let rounded = parse_cpu(&std::fs::read_to_string(format!("/proc/{pid}/stat"))?)?;
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?;
+    let ids = threads.filter_map(|thread| thread.ok()?.file_name().to_str()?.parse().ok());
+    Ok(rounded.max(ids.filter_map(|id| thread_cpu_seconds(id).ok()).sum()))
 }
 
 /// Returns the CPU time that one thread has used so far. Clock ticks would be too coarse for a thread with a small limit.

@@ -5,15 +5,18 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
-use e2e::server::{Server, http_get};
+use e2e::server::{Server, http_get, wait_for};
 use e2e::shell::{TIMEOUT, check, json, output, run, settled};
 use e2e::tools::{Program, quorate};
 
 /// A count exceeds its limit only if it does in this many rounds.
 const ROUNDS_MAX: usize = 8;
+/// Under Valgrind, a node starts slowly.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Workload {
     /// What one count is for.
@@ -97,7 +100,10 @@ fn start(program: Program) -> Result<Cluster> {
         "--election-timeout=5000",
         "--warning-unary-request-duration=10m",
     ];
-    let cluster = Cluster::start(&program.with(&flags), 3)?;
+    let cluster = Cluster::spawn(&program.with(&flags), 3)?;
+    wait_for("the nodes are ready", START_TIMEOUT, || {
+        cluster.servers.iter().all(Server::is_healthy).then_some(())
+    })?;
     settled(&cluster.endpoints(), |_| true)?;
     bench(&cluster, "put --dist=sequential --key-space=10000 --total=10000")?;
     bench(&cluster, "put --dist=sequential --prefix=list/ --key-space=1000 --total=1000")?;
@@ -110,10 +116,16 @@ fn allocations(server: &Server) -> Result<f64> {
     Ok(count.context("no count of allocations")?.parse()?)
 }
 
+/// Sends a command to the Callgrind of a node, and returns the id of its process.
+fn control(server: &Server, command: &str) -> Result<u32> {
+    let pid = server.pid().context("the node does not run")?;
+    output(Command::new("callgrind_control").args([command, &pid.to_string()]))?;
+    Ok(pid)
+}
+
 /// The instructions outside of the kernel. Each dump of Callgrind is a new file, which has those since the previous one.
 fn instructions(server: &Server, dumps: &Path) -> Result<f64> {
-    let pid = server.pid().context("the node does not run")?;
-    output(Command::new("callgrind_control").args(["--dump", &pid.to_string()]))?;
+    let pid = control(server, "--dump")?;
     let mut count = 0.0;
     for dump in
         (1..).map_while(|part| std::fs::read_to_string(dumps.join(format!("{pid}.{part}"))).ok())
@@ -158,8 +170,12 @@ fn instructions_under_callgrind() {
         let dumps =
             std::env::var_os("QUORATE_DUMPS").map_or(temporary.path().to_owned(), Into::into);
         let file = format!("--callgrind-out-file={}/%p", dumps.display());
-        let cluster =
-            start(quorate()?.under(&["valgrind", "--tool=callgrind", "--fair-sched=yes", &file]))?;
+        let valgrind =
+            ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--instr-atstart=no", &file];
+        let cluster = start(quorate()?.under(&valgrind))?;
+        for server in &cluster.servers {
+            control(server, "--instr=on")?;
+        }
         println!("| for each | instructions | allocations |\n|---|---|---|");
         for workload in &WORKLOADS {
             let counters =

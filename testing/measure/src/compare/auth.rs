@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Shape};
 use super::results::{SERVER, THROUGHPUT};
-use super::{Options, SMALL, alternate};
+use super::workloads::{REQUESTS, SMALL};
+use super::{Options, alternate};
 use crate::given::Given;
 
 const HELP: &str = "\
@@ -45,21 +46,22 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let mut given = Given::parse(args, HELP)?;
     let pairs: usize = given.number("--pairs", 12)?;
-    let mut options = Options::of(given, false, (1, 4))?;
+    let mut options = Options::of(given, false, (Some(1), 4))?;
     if options.only.is_empty() {
         options.only = ["put-64", "get-linearizable"].map(str::to_owned).into();
     }
     let shape = Shape { members: 3, is_pinned: true, flags: &["--bcrypt-cost=4"] };
     let results = alternate(&options, |system, programs, options, results| {
-        let start = || Cluster::start(&programs.servers[system], &programs.load, options, &shape);
+        let start = || Cluster::start(system, programs, options, &shape);
         let mut clusters = [start()?, start()?];
         eprintln!("  creating {USERS} users and roles");
         on_both(&clusters, |cluster| cluster.fill(SMALL).and_then(|()| add_users(cluster)))?;
-        for workload in options.workloads().flat_map(|one| std::iter::repeat_n(one, pairs)) {
+        for workload in options.workloads(&REQUESTS).flat_map(|one| std::iter::repeat_n(one, pairs))
+        {
             clusters.reverse();
             switch(&mut clusters[0], false)?;
             switch(&mut clusters[1], true)?;
-            let figures = on_both(&clusters, |cluster| cluster.measure(workload, options.seconds))?;
+            let figures = on_both(&clusters, |cluster| cluster.measure(workload, options))?;
             for ((figure, without), (_, with)) in figures[0].iter().zip(&figures[1]) {
                 if [THROUGHPUT, SERVER].contains(figure) {
                     eprintln!(

@@ -5,17 +5,22 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use launch::server::{Server, Settings};
+use launch::server::{READY_SECONDS_MAX, Server, Settings, wait_for};
+use xtask::run::cpu_time_of_children;
 
+use super::Options;
 use super::results::{LATENCY, LOAD, MEDIAN_LATENCY, MEMORY, SERVER, THROUGHPUT};
-use super::{Options, Workload};
-use crate::process::{self, cpu_seconds, pinned, rss_anon_mib};
+use super::systems::{Programs, System, go_programs};
+use super::workloads::{Generator, SMALL, Workload};
+use crate::process::{cpu_seconds, pinned, rss_anon_mib};
 
 /// The directory with the certificates, next to the data directories.
 const CERTIFICATES: &str = "certs";
 /// The members are idle if together they use less than this part of a core during one interval.
 const IDLE_CORES_MAX: f64 = 0.15;
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// After writes of large data, a member may pause for this long before it begins its merges.
+const PAUSE_BEFORE_MERGES: Duration = Duration::from_secs(1);
 /// Longest time until the members are idle after a workload. The merges after `footprint` take minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Most updates must succeed at the first attempt, as in a real cluster.
@@ -46,21 +51,30 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts the members, and waits until they serve requests.
     pub(super) fn start(
-        server: &Path,
-        load: &Path,
+        system: System,
+        programs: &Programs,
         options: &Options,
         shape: &Shape,
     ) -> Result<Self> {
-        let mut program = process::server(server).with(shape.flags);
+        let load = programs.load(system);
+        let mut program = programs.server(system).with(shape.flags);
         if shape.is_pinned {
             program = program.under(&["taskset", "-c", &options.server_core.to_string()]);
         }
-        let mut tls_ports =
-            (0..shape.members).map(|_| launch::ports::free()).collect::<Result<Vec<_>>>()?;
+        let ports =
+            || (0..shape.members).map(|_| launch::ports::free()).collect::<Result<Vec<_>>>();
+        let mut tls_ports = ports()?;
+        let mut http_ports = if system == System::TunedEtcd { ports()? } else { Vec::new() };
         let tls_urls: Vec<_> =
             tls_ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
         let certs = |settings: &Settings| settings.data_dir.with_file_name(CERTIFICATES);
-        let add_tls = |settings: &mut Settings| {
+        let add_ports = |settings: &mut Settings| {
+            if let Some(port) = http_ports.pop() {
+                settings
+                    .program
+                    .extra
+                    .push(format!("--listen-client-http-urls=http://127.0.0.1:{port}"));
+            }
             settings.tls_port = tls_ports.pop();
             for (flag, file) in [("--cert-file", "server.crt"), ("--key-file", "server.key")] {
                 let flag = format!("{flag}={}", certs(settings).join(file).display());
@@ -68,23 +82,31 @@ impl Cluster {
             }
         };
         let prepare = |settings: &Settings| create_certificates(load, &certs(settings));
-        let mut members = launch::cluster::Cluster::spawn_in(
+        let members = launch::cluster::Cluster::spawn_in(
             &options.dir,
             &program,
             shape.members,
-            add_tls,
+            add_ports,
             prepare,
         )?;
-        members.wait_ready()?;
         let urls: Vec<_> = members.servers.iter().map(|one| one.settings.client_url()).collect();
-        Ok(Self {
+        let mut cluster = Self {
             members,
             endpoints: urls.join(","),
             tls_endpoints: tls_urls.join(","),
             user: None,
             load: load.to_owned(),
             load_core: shape.is_pinned.then_some(options.load_core),
-        })
+        };
+        if system == System::TunedEtcd {
+            // Its endpoints do not serve `/health`.
+            let health = || cluster.client(&cluster.endpoints, "endpoint health").ok();
+            wait_for("etcd is ready", Duration::from_secs(READY_SECONDS_MAX), health)
+                .with_context(|| cluster.members.servers[0].log_end())?;
+        } else {
+            cluster.members.wait_ready()?;
+        }
+        Ok(cluster)
     }
 
     /// Runs a command of the client, and returns its output.
@@ -118,21 +140,60 @@ impl Cluster {
         self.cpu_seconds_when_idle().map(drop)
     }
 
-    /// Runs a workload and returns its figures; the first one is the throughput.
+    /// Creates the keyspaces `bench-1`, `bench-2` and so on.
+    pub(super) fn create_keyspaces(&self, count: usize) -> Result<()> {
+        let names: Vec<_> = (1..=count).map(|nth| format!("bench-{nth}")).collect();
+        self.client(
+            &self.endpoints,
+            &format!("keyspace create --command-timeout 5m {}", names.join(" ")),
+        )?;
+        self.cpu_seconds_when_idle().map(drop)
+    }
+
+    /// Runs a workload and returns its figures.
     pub(super) fn measure(
         &self,
         workload: &Workload,
-        seconds: u64,
+        options: &Options,
     ) -> Result<Vec<(&'static str, f64)>> {
-        let Workload { load, data, tls, .. } = workload;
-        let no_fill = if load.starts_with("watch") { "" } else { "--no-fill " };
         let before = self.cpu_seconds()?;
-        let line = format!("{load} {data} {no_fill}--warm-up 1s --duration {seconds}s");
-        let (report, memory) = self.with_memory(|| self.bench(&line, *tls))?;
+        let (report, memory) = self.with_memory(|| self.generate(workload, options))?;
+        if matches!(workload.generator, Generator::Objects { writes: true }) {
+            self.cpu_seconds_when_idle()?;
+            std::thread::sleep(PAUSE_BEFORE_MERGES);
+        }
         let cpu = self.cpu_seconds_when_idle()? - before;
         let figures =
             figures(&report, cpu).with_context(|| format!("{}: {report}", workload.name))?;
         Ok([figures, vec![(MEMORY, memory)]].concat())
+    }
+
+    /// Runs the generator of a workload, and returns its report.
+    fn generate(&self, workload: &Workload, options: &Options) -> Result<String> {
+        let load = workload.load;
+        let Options { seconds, objects, .. } = options;
+        let bench = |data: &str, tls: bool| {
+            let no_fill = if load.starts_with("watch") { "" } else { "--no-fill " };
+            self.bench(
+                &format!("{load} {data} {no_fill}--warm-up 500ms --duration {seconds}s"),
+                tls,
+            )
+        };
+        match workload.generator {
+            Generator::Bench(data) => bench(data, false),
+            Generator::BenchWithTls => bench(SMALL, true),
+            Generator::Go { periods } => {
+                self.go("load", &format!("--duration {}s {load}", periods * seconds))
+            }
+            Generator::Objects { .. } => self.go("load", &format!("--objects {objects} {load}")),
+            Generator::Benchmark { requests } => {
+                let total = requests * seconds;
+                let cpu = || cpu_time_of_children().context("/proc/self/stat");
+                let before = cpu()?;
+                let text = self.go("benchmark", &format!("{load} --precise --total {total}"))?;
+                report_of_benchmark(&text, total, cpu()? - before)
+            }
+        }
     }
 
     /// Returns the result of `work`, and the highest memory of the members meanwhile.
@@ -149,9 +210,7 @@ impl Cluster {
 
     /// Runs `quorate bench` and returns its JSON report.
     pub(super) fn bench(&self, line: &str, tls: bool) -> Result<String> {
-        let mut command = self
-            .load_core
-            .map_or_else(|| Command::new(&self.load), |core| pinned(core, &self.load));
+        let mut command = self.generator(&self.load);
         command
             .args(["bench", "-w", "json"])
             .args(line.split(' '))
@@ -163,11 +222,20 @@ impl Cluster {
         } else {
             command.arg(&self.endpoints);
         }
-        let output = command.output()?;
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "bench {line}: {stdout}{stderr}");
-        Ok(stdout)
+        output(&mut command)
+    }
+
+    /// Runs one of the Go programs, and returns its output.
+    fn go(&self, name: &str, line: &str) -> Result<String> {
+        let mut command = self.generator(&go_programs()?.join(name));
+        // With fewer collections, the client is less often the limit.
+        output(
+            command.env("GOGC", "400").args(["--endpoints", &self.endpoints]).args(line.split(' ')),
+        )
+    }
+
+    fn generator(&self, program: &Path) -> Command {
+        self.load_core.map_or_else(|| Command::new(program), |core| pinned(core, program))
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
@@ -192,6 +260,35 @@ impl Cluster {
     pub(super) fn memory_mib(&self) -> Result<f64> {
         self.members.servers.iter().filter_map(Server::pid).map(rss_anon_mib).sum()
     }
+}
+
+fn output(command: &mut Command) -> Result<String> {
+    let output = command.output()?;
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {stdout}{stderr}");
+    Ok(stdout)
+}
+
+/// Converts the output of etcd's `benchmark` to a report like that of `quorate bench`.
+fn report_of_benchmark(text: &str, requests: u64, cpu: Duration) -> Result<String> {
+    ensure!(!text.contains("Error distribution"), "requests have failed: {text}");
+    let number = |label: &str| {
+        let rest = text.lines().find_map(|line| line.trim().strip_prefix(label));
+        let number = rest.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
+        number.with_context(|| format!("no {label:?} in {text}"))
+    };
+    let report = serde_json::json!({
+        "operations": requests,
+        "warm_up_operations": 0,
+        "failures": 0,
+        "conflicts": 0,
+        "seconds": number("Total:")?,
+        "per_second": number("Requests/sec:")?,
+        "latency_us": { "p50": number("50% in")? * 1e6, "p99": number("99% in")? * 1e6 },
+        "client_cpu_us": cpu.as_secs_f64() * 1e6 / requests as f64,
+    });
+    Ok(report.to_string())
 }
 
 /// Creates an authority and a certificate for all members, unless they exist.
@@ -260,6 +357,17 @@ mod tests {
             assert_eq!(found.0, expected.0);
             assert!((found.1 - expected.1).abs() < 1e-9, "{found:?}");
         }
+    }
+
+    #[test]
+    fn the_output_of_etcds_benchmark_yields_the_same_figures() {
+        let text = "  Total:\t2.0 secs.\n  Requests/sec:\t500.0\n  50% in 0.0015 secs.\n  99% in 0.009 secs.\n";
+        let convert = |text: &str| report_of_benchmark(text, 1000, Duration::from_millis(20));
+        assert_eq!(
+            figures(&convert(text).unwrap(), 0.04).unwrap(),
+            figures(&report(0, 0), 0.05).unwrap()
+        );
+        assert!(convert(&format!("{text}Error distribution:")).is_err());
     }
 
     #[test]

@@ -42,14 +42,14 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let mut given = Given::parse(args, HELP)?;
     let objects: u64 = given.number("--objects", 1_000_000)?;
     let updates = given.number("--updates", objects)?;
-    let options = Options::of(given, false, (1, 1))?;
+    let options = Options::of(given, false, (Some(1), 1))?;
     let shape =
         Shape { members: 1, is_pinned: false, flags: &["--quota-backend-bytes=100000000000"] };
     let data = format!(
         "--objects --key-size 64 --key-space {objects} --no-fill --warm-up 0 --command-timeout 600s"
     );
     let results = alternate(&options, |system, programs, options, results| {
-        let cluster = Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
+        let cluster = Cluster::start(system, programs, options, &shape)?;
         let mut cpu_before = 0.0;
         for (name, count, order) in
             [("created", objects, "sequential --seed 1"), ("updated", updates, "uniform --seed 2")]

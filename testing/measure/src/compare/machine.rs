@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use super::Programs;
-use super::results::{OURS, Results, THEIRS};
+use super::Options;
+use super::results::Results;
+use super::systems::{Programs, System};
 use xtask::run::{cpu_time_of_children, program, target_dir};
 
 /// Clock ticks per second in `/proc/stat`. Linux fixes this value for user space.
@@ -15,26 +16,31 @@ const TICKS_HZ: f64 = 100.0;
 /// Number of writes that determine how long the disk needs for a sync.
 const SYNCS: usize = 101;
 
-/// Adds the versions, the date and the machine to the results.
-pub(super) fn describe(programs: &Programs, dir: &Path, results: &mut Results) -> Result<()> {
-    let [theirs, ours] = &programs.servers;
-    results.about(THEIRS, &version(theirs)?);
-    let mut version = version(ours)?;
-    if *ours == target_dir().join("dist/quorate") {
-        let commit =
-            program("git", &["describe", "--always", "--dirty", "--exclude=*"]).output()?;
-        version = format!("{version}, commit {}", commit.trim());
+/// Returns results that contain only the versions, the date and the machine.
+pub(super) fn describe(programs: &Programs, options: &Options) -> Result<Results> {
+    let mut results = Results::default();
+    results.about(System::Etcd.name(), &version(&programs.theirs)?);
+    let mut commit = options.commit.clone();
+    if commit.is_none() && programs.ours == target_dir().join("dist/quorate") {
+        commit =
+            Some(program("git", &["describe", "--always", "--dirty", "--exclude=*"]).output()?);
     }
-    results.about(OURS, &version);
+    let mut version = version(&programs.ours)?;
+    if let Some(commit) = commit
+        && !version.contains('+')
+    {
+        version = format!("{version}+{}", commit.trim());
+    }
+    results.about(System::Quorate.name(), &version);
     results.about("date", program("date", &["-u", "+%F"]).output()?.trim());
     results.about("machine", &machine()?);
-    let directory = dir.to_string_lossy();
+    let directory = options.dir.to_string_lossy();
     let listing = program("df", &["--output=fstype", &directory]).output()?;
     let file_system = listing.lines().last().unwrap_or_default();
-    let sync_ms = sync_ms(dir)?;
+    let sync_ms = sync_ms(&options.dir)?;
     let disk = format!("{file_system}; writing and syncing 4 KiB takes {sync_ms:.2} ms (median)");
     results.about("disk", &disk);
-    Ok(())
+    Ok(results)
 }
 
 /// The last word in the first line of `--version`.

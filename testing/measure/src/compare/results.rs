@@ -6,15 +6,16 @@ use std::fmt::Write as _;
 use anyhow::{Context, Result, ensure};
 
 use super::chart::{self, Panel, Row};
-use super::{Pace, WORKLOADS, Workload};
+use super::systems::System::{self, Etcd, Quorate, Release, TunedEtcd};
+use super::workloads::{Generator, Pace, Part, REQUESTS, Workload};
 
-/// The stored results. Each line has fields separated by tabs: `about`, a name and a text, or a workload, a figure, a
-/// system and the values of all rounds.
-pub(super) const FILE: &str = "docs/measurements/comparison.tsv";
+/// A ratio divides the value of the second system by that of the first.
+type Pair = [System; 2];
 
-pub(super) const THEIRS: &str = "etcd";
-pub(super) const OURS: &str = "Quorate";
-pub(super) const SYSTEMS: [&str; 2] = [THEIRS, OURS];
+const MAIN: Pair = [Etcd, Quorate];
+const PAIRS: [Pair; 4] = [MAIN, [TunedEtcd, Quorate], [Etcd, Release], [Quorate, Release]];
+
+const DISTURBED: &str = "Other programs disturbed the last measurement. It must be repeated.\n";
 
 pub(super) const THROUGHPUT: &str = "requests/s";
 pub(super) const MEDIAN_LATENCY: &str = "median latency, ms";
@@ -38,7 +39,7 @@ pub(super) const OTHERS_PERCENT_MAX: f64 = 30.0;
 const EQUAL: f64 = 0.05;
 
 /// The results of a run.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Results {
     /// Names and texts that describe the run.
     about: Vec<(String, String)>,
@@ -52,21 +53,22 @@ impl Results {
         self.about.push((name.to_owned(), text.to_owned()));
     }
 
-    /// Adds the value of the next round. `system` is an index of [`SYSTEMS`].
-    pub(super) fn add(&mut self, workload: &str, figure: &str, system: usize, value: f64) {
-        let key = [workload, figure, SYSTEMS[system]].map(str::to_owned);
+    /// Adds the value of the next round.
+    pub(super) fn add(&mut self, workload: &str, figure: &str, system: System, value: f64) {
+        let key = [workload, figure, system.name()].map(str::to_owned);
         self.values.entry(key).or_default().push(value);
     }
 
     /// Adds what TLS costs in the last round, if it was measured.
-    pub(super) fn add_cost_of_tls(&mut self, system: usize) {
+    pub(super) fn add_cost_of_tls(&mut self, system: System) {
         let last = |workload| Some(*self.rounds(workload, SERVER, system)?.last()?);
         if let (Some(tls), Some(plain)) = (last("get-tls"), last("get-linearizable")) {
             self.add("get-tls", TLS_COST, system, tls / plain);
         }
     }
 
-    /// The contents of [`FILE`].
+    /// The contents of a file. Each line has fields separated by tabs: `about`, a name and a text, or a workload, a figure, a
+    /// system and the values of all rounds.
     pub(super) fn text(&self) -> String {
         let mut out = String::new();
         for (name, text) in &self.about {
@@ -79,7 +81,7 @@ impl Results {
         out
     }
 
-    /// Parses the contents of [`FILE`].
+    /// Parses the result of [`Results::text`].
     pub(super) fn parse(text: &str) -> Result<Self> {
         let mut results = Self::default();
         for line in text.lines() {
@@ -97,80 +99,100 @@ impl Results {
     }
 
     /// The value of each round for a system; `None` if the workload was not measured.
-    fn rounds(&self, workload: &str, figure: &str, system: usize) -> Option<&[f64]> {
-        self.values.get(&[workload, figure, SYSTEMS[system]].map(str::to_owned)).map(Vec::as_slice)
+    fn rounds(&self, workload: &str, figure: &str, system: System) -> Option<&[f64]> {
+        self.values.get(&[workload, figure, system.name()].map(str::to_owned)).map(Vec::as_slice)
     }
 
-    /// The values for etcd and for Quorate.
-    fn both(&self, workload: &str, figure: &str) -> Option<[&[f64]; 2]> {
-        Some([self.rounds(workload, figure, 0)?, self.rounds(workload, figure, 1)?])
+    fn both(&self, pair: Pair, workload: &str, figure: &str) -> Option<[&[f64]; 2]> {
+        Some([self.rounds(workload, figure, pair[0])?, self.rounds(workload, figure, pair[1])?])
     }
 
-    /// Quorate's value relative to etcd's, as text.
-    fn ratio(&self, workload: &str, figure: &str) -> Option<String> {
-        let ratio = Spread::of_ratios(self.both(workload, figure)?);
-        // If the load generator is the bottleneck, Quorate could do more.
+    fn median(&self, workload: &str, figure: &str, system: System) -> Option<f64> {
+        Some(Spread::of(self.rounds(workload, figure, system)?).median)
+    }
+
+    /// Whether the load generator is the bottleneck, so that the system could do more.
+    fn is_limited(&self, workload: &str, system: System) -> bool {
+        self.median(workload, LOAD, system).is_some_and(|percent| percent > LOAD_PERCENT_MAX)
+    }
+
+    /// A ratio as text.
+    fn ratio(&self, pair: Pair, workload: &str, figure: &str) -> Option<String> {
+        let ratio = Spread::of_ratios(self.both(pair, workload, figure)?);
         let is_limited = figure == THROUGHPUT
             && ratio.is_higher()
-            && self
-                .both(workload, LOAD)
-                .is_some_and(|[_, ours]| Spread::of(ours).median > LOAD_PERCENT_MAX);
+            && self.is_limited(workload, pair[1])
+            && !self.is_limited(workload, pair[0]);
         Some(if is_limited { format!("at least {}", ratio.text()) } else { ratio.text() })
     }
 
     /// Whether other programs used much CPU time during the measurement.
     fn is_disturbed(&self) -> bool {
-        let others = self.both(ALL, OTHERS);
-        others.is_some_and(|others| {
-            others.iter().any(|rounds| Spread::of(rounds).median > OTHERS_PERCENT_MAX)
-        })
+        let mut others =
+            System::ALL.into_iter().filter_map(|system| self.median(ALL, OTHERS, system));
+        others.any(|percent| percent > OTHERS_PERCENT_MAX)
+    }
+
+    fn has(&self, system: System) -> bool {
+        self.values.keys().any(|[.., name]| name == system.name())
+    }
+
+    fn version(&self, system: System) -> &str {
+        let found = self.about.iter().find(|(name, _)| name == system.name());
+        found.map_or("", |(_, version)| version)
+    }
+
+    /// The commit of Quorate that was measured.
+    pub(super) fn commit(&self) -> &str {
+        self.version(Quorate).split_once('+').map_or("unknown", |(_, commit)| commit)
     }
 
     /// The summary in the page of the comparison.
     pub(super) fn summary(&self) -> String {
         if self.is_disturbed() {
-            return "Other programs disturbed the last measurement. It must be repeated.\n"
-                .to_owned();
+            return DISTURBED.to_owned();
         }
-        let version = |system: &str| {
-            let found = self.about.iter().find(|(name, _)| name == system);
-            found.map_or("", |(_, version)| version.split(',').next().unwrap_or_default())
-        };
         let mut out = format!(
             "Quorate {} relative to etcd {}: 2x means twice as much. So for the throughput, more than 1x is better, \
              and for\neverything else, less than 1x. The parentheses contain the lowest and the highest ratio of \
              all rounds.\n\n\
              | workload | throughput | CPU time of the servers | p99 latency |\n|---|---|---|---|\n",
-            version(OURS),
-            version(THEIRS)
+            self.version(Quorate),
+            self.version(Etcd)
         );
-        for Workload { name, title, pace, .. } in WORKLOADS {
-            let Some(server) = self.ratio(name, SERVER) else { continue };
+        for Workload { name, title, pace, .. } in REQUESTS.workloads {
+            let Some(server) = self.ratio(MAIN, name, SERVER) else { continue };
             let cell = |figure: &str, is_shown: bool| {
-                let ratio = is_shown.then(|| self.ratio(name, figure)).flatten();
+                let ratio = is_shown.then(|| self.ratio(MAIN, name, figure)).flatten();
                 ratio.unwrap_or_else(|| "-".to_owned())
             };
             let throughput = cell(THROUGHPUT, *pace != Pace::Fixed);
             let latency = cell(LATENCY, *pace != Pace::Maximum);
             let _infallible = writeln!(out, "| {title} | {throughput} | {server} | {latency} |");
         }
-        if let Some(ratio) = self.ratio(ALL, MEMORY) {
+        if let Some(ratio) = self.ratio(MAIN, ALL, MEMORY) {
             let _infallible =
                 writeln!(out, "\nMemory of the servers after these workloads: {ratio}.");
+        }
+        if self.has(TunedEtcd) && self.has(Release) {
+            out.push_str("\nWith [etcd's best settings and the profile `release`](#systems):\n\n");
+            let shared = REQUESTS.workloads.iter().filter(|one| !one.omitted.contains(&Release));
+            out.push_str(&self.table(shared.map(|one| (one.name, one.title)), &[THROUGHPUT]));
         }
         out
     }
 
-    /// The chart of README.md. It leaves out the workloads that the load generator has limited.
+    /// The chart of README.md. It leaves out TLS and JSON, for which etcd's defaults are especially slow.
     pub(super) fn chart(&self, control_planes: &Self) -> String {
         let throughput = |workload: &Workload| {
-            let text = self.ratio(workload.name, THROUGHPUT)?;
-            let ratio = Spread::of_ratios(self.both(workload.name, THROUGHPUT)?).median;
-            let bars = [(1.0, "1x".to_owned()), (ratio, format!("{}x", number(ratio)))];
-            (workload.pace != Pace::Fixed && !text.starts_with("at least") && !self.is_disturbed())
+            let ratio = Spread::of_ratios(self.both(MAIN, workload.name, THROUGHPUT)?).median;
+            let bound = if self.is_limited(workload.name, Quorate) { "≥ " } else { "" };
+            let bars = [(1.0, "1x".to_owned()), (ratio, format!("{bound}{}x", number(ratio)))];
+            let is_plain = matches!(workload.generator, Generator::Bench(_));
+            (is_plain && workload.pace != Pace::Fixed && !self.is_disturbed())
                 .then_some(Row { name: workload.title, bars })
         };
-        let memory = control_planes.both("control-planes", MEMORY).map(|both| Row {
+        let memory = control_planes.both(MAIN, "control-planes", MEMORY).map(|both| Row {
             name: "10 clusters, or 10 keyspaces in one",
             bars: both.map(|all| Spread::of(all).median).map(|mib| (mib, format!("{mib:.0} MiB"))),
         });
@@ -178,8 +200,11 @@ impl Results {
             ["etcd", "Quorate"],
             &[
                 Panel {
-                    title: "Throughput of three members (more is better)",
-                    rows: WORKLOADS.iter().filter_map(throughput).collect(),
+                    title: &format!(
+                        "Throughput of three members, commit {} (more is better)",
+                        self.commit()
+                    ),
+                    rows: REQUESTS.workloads.iter().filter_map(throughput).collect(),
                 },
                 Panel {
                     title: "Memory for ten Kubernetes control planes (less is better)",
@@ -191,15 +216,14 @@ impl Results {
 
     /// A description of the run, and a table with the values of all rounds.
     pub(super) fn all_rounds(&self) -> String {
-        let mut out = String::new();
-        for (name, text) in &self.about {
-            let _infallible = writeln!(out, "- {name}: {text}");
-        }
+        let mut out = self.description();
         out.push_str(
             "\n| workload | figure | etcd | Quorate | Quorate / etcd |\n|---|---|---|---|---|\n",
         );
-        for [workload, figure, _] in self.values.keys().filter(|[.., system]| system == OURS) {
-            let Some(both) = self.both(workload, figure) else { continue };
+        for [workload, figure, _] in
+            self.values.keys().filter(|[.., system]| system == Quorate.name())
+        {
+            let Some(both) = self.both(MAIN, workload, figure) else { continue };
             let [theirs, ours] = both.map(|rounds| {
                 let all: Vec<String> = rounds.iter().copied().map(number).collect();
                 format!("{} ({})", number(Spread::of(rounds).median), all.join(", "))
@@ -212,28 +236,61 @@ impl Results {
         out
     }
 
-    /// The part of docs/measurements/comparison.md: a description of the run, and all figures.
-    pub(super) fn all_figures(&self) -> String {
-        let mut out = String::new();
-        for (name, text) in &self.about {
-            let _infallible = writeln!(out, "- {name}: {text}");
-        }
-        out.push_str(
-            "\n| workload | figure | etcd | Quorate | Quorate / etcd |\n|---|---|---|---|---|\n",
-        );
+    fn description(&self) -> String {
+        self.about.iter().flat_map(|(name, text)| ["- ", name, ": ", text, "\n"]).collect()
+    }
+
+    /// A description of the run, and all figures.
+    pub(super) fn all_figures(&self, part: &Part) -> String {
         let figures = [THROUGHPUT, MEDIAN_LATENCY, LATENCY, SERVER, TLS_COST, LOAD, MEMORY, OTHERS];
-        for workload in WORKLOADS.iter().map(|workload| workload.name).chain([ALL]) {
-            for figure in figures {
-                let Some([theirs, ours]) = self.both(workload, figure) else { continue };
-                let has_ratio = figure != LOAD && figure != OTHERS;
-                let ratio = has_ratio.then(|| self.ratio(workload, figure)).flatten();
-                let _infallible = writeln!(
-                    out,
-                    "| {workload} | {figure} | {} | {} | {} |",
-                    number(Spread::of(theirs).median),
-                    number(Spread::of(ours).median),
-                    ratio.as_deref().unwrap_or("-")
-                );
+        let names = part.workloads.iter().map(|workload| workload.name).chain([ALL]);
+        format!("{}\n{}", self.description(), self.table(names.map(|name| (name, name)), &figures))
+    }
+
+    /// The commit, and a table with some of the figures.
+    pub(super) fn brief(&self, part: &Part, figures: &[&str]) -> String {
+        if self.values.is_empty() {
+            return "This part has not been measured yet.\n".to_owned();
+        }
+        if self.is_disturbed() {
+            return DISTURBED.to_owned();
+        }
+        let workloads = part.workloads.iter().map(|workload| (workload.name, workload.title));
+        format!("Commit {}:\n\n{}", self.commit(), self.table(workloads, figures))
+    }
+
+    /// The medians of all measured systems, and their ratios. Each workload has its name and the title of its rows.
+    fn table<'a>(
+        &self,
+        workloads: impl Iterator<Item = (&'a str, &'a str)>,
+        figures: &[&str],
+    ) -> String {
+        let systems: Vec<_> = System::ALL.into_iter().filter(|system| self.has(*system)).collect();
+        let pairs: Vec<_> =
+            PAIRS.into_iter().filter(|pair| self.has(pair[0]) && self.has(pair[1])).collect();
+        let mut head: Vec<_> = systems.iter().map(|system| system.name().to_owned()).collect();
+        head.extend(pairs.iter().map(|pair| format!("{} / {}", pair[1].name(), pair[0].name())));
+        let mut out = format!(
+            "| workload | figure | {} |\n|{}\n",
+            head.join(" | "),
+            "---|".repeat(2 + head.len())
+        );
+        for (name, title) in workloads {
+            for &figure in figures {
+                let mut cells: Vec<_> = systems
+                    .iter()
+                    .map(|system| self.median(name, figure, *system).map(number))
+                    .collect();
+                if cells.iter().all(Option::is_none) {
+                    continue;
+                }
+                if figure != LOAD && figure != OTHERS {
+                    cells.extend(pairs.iter().map(|pair| self.ratio(*pair, name, figure)));
+                }
+                cells.resize(head.len(), None);
+                let cells: Vec<_> =
+                    cells.iter().map(|cell| cell.as_deref().unwrap_or("-")).collect();
+                let _infallible = writeln!(out, "| {title} | {figure} | {} |", cells.join(" | "));
             }
         }
         out
@@ -272,7 +329,7 @@ impl Spread {
             "equal".to_owned()
         } else if self.is_higher() || self.high <= 0.99 {
             let [median, low, high] = [self.median, self.low, self.high].map(number);
-            format!("{median}x ({low}-{high})")
+            if low == high { format!("{median}x") } else { format!("{median}x ({low}-{high})") }
         } else {
             "no clear difference".to_owned()
         }
@@ -296,10 +353,10 @@ mod tests {
     /// Results in which etcd always has the value 10.
     fn results(workload: &str, figure: &str, ours: &[f64]) -> Results {
         let mut results = Results::default();
-        results.about(OURS, "0.1.0, commit 1234567");
+        results.about(Quorate.name(), "0.1.0+1234567");
         for value in ours {
-            results.add(workload, figure, 0, 10.0);
-            results.add(workload, figure, 1, *value);
+            results.add(workload, figure, Etcd, 10.0);
+            results.add(workload, figure, Quorate, *value);
         }
         results
     }
@@ -314,7 +371,7 @@ mod tests {
             (&[10.01, 15.0, 20.0], "no clear difference"),
             (&[10.1, 9.9, 10.0], "equal"),
         ] {
-            let found = results("put-1", LATENCY, ours).ratio("put-1", LATENCY);
+            let found = results("put-1", LATENCY, ours).ratio(MAIN, "put-1", LATENCY);
             assert_eq!(found.as_deref(), Some(expected));
         }
     }
@@ -322,29 +379,42 @@ mod tests {
     #[test]
     fn the_summary_shows_what_limited_or_disturbed_the_measurement() {
         let mut results = results("get-linearizable", THROUGHPUT, &[50.0]);
-        results.add("get-linearizable", SERVER, 0, 4.0);
-        results.add("get-linearizable", SERVER, 1, 1.0);
-        results.add("get-linearizable", LOAD, 0, 60.0);
-        results.add("get-linearizable", LOAD, 1, 95.0);
+        results.add("get-linearizable", SERVER, Etcd, 4.0);
+        results.add("get-linearizable", SERVER, Quorate, 1.0);
+        results.add("get-linearizable", LOAD, Etcd, 60.0);
+        results.add("get-linearizable", LOAD, Quorate, 95.0);
         let summary = results.summary();
-        let row = "256 clients | at least 5.0x (5.0-5.0) | 0.25x (0.25-0.25) | - |";
+        let row = "256 clients | at least 5.0x | 0.25x | - |";
         assert!(summary.contains(row), "{summary}");
-        assert!(summary.starts_with("Quorate 0.1.0 relative"), "{summary}");
-        for system in [0, 1] {
+        assert!(summary.starts_with("Quorate 0.1.0+1234567 relative"), "{summary}");
+        for system in MAIN {
             results.add(ALL, OTHERS, system, 190.0);
         }
         assert!(results.summary().contains("must be repeated"));
     }
 
     #[test]
+    fn a_system_with_fewer_rounds_is_compared_within_these_rounds() {
+        let mut results = results("put-64", THROUGHPUT, &[40.0, 60.0, 80.0]);
+        results.add("put-64", THROUGHPUT, TunedEtcd, 20.0);
+        let table = results.brief(&REQUESTS, &[THROUGHPUT]);
+        assert!(table.starts_with("Commit 1234567:"), "{table}");
+        assert!(
+            table.contains("| etcd | tuned | Quorate | Quorate / etcd | Quorate / tuned |\n"),
+            "{table}"
+        );
+        assert!(table.ends_with("| 10.0 | 20.0 | 60.0 | 6.0x (4.0-8.0) | 2.0x |\n"), "{table}");
+    }
+
+    #[test]
     fn the_cost_of_tls_is_relative_to_the_same_round() {
         let mut results = Results::default();
         for (plain, tls) in [(10.0, 30.0), (20.0, 25.0)] {
-            results.add("get-linearizable", SERVER, 1, plain);
-            results.add("get-tls", SERVER, 1, tls);
-            results.add_cost_of_tls(1);
+            results.add("get-linearizable", SERVER, Quorate, plain);
+            results.add("get-tls", SERVER, Quorate, tls);
+            results.add_cost_of_tls(Quorate);
         }
-        let values = results.rounds("get-tls", TLS_COST, 1).unwrap();
+        let values = results.rounds("get-tls", TLS_COST, Quorate).unwrap();
         assert_eq!(values, [3.0, 1.25]);
     }
 
@@ -354,7 +424,8 @@ mod tests {
         let read = Results::parse(&results.text()).unwrap();
         assert_eq!(read, results);
         assert!(
-            read.all_figures().contains("| all | memory of the servers, MiB | 10.0 | 20.0 | no")
+            read.all_figures(&REQUESTS)
+                .contains("| all | memory of the servers, MiB | 10.0 | 20.0 | no")
         );
         assert!(Results::parse("put-1\trequests/s\tetcd").is_err());
         assert!(Results::parse("put-1\trequests/s\tetcd\tfast").is_err());

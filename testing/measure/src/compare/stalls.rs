@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::cluster::{Cluster, Shape};
 use super::results::{LATENCY, Results};
+use super::systems::System;
 use super::{Options, alternate};
 use crate::given::Given;
 
@@ -56,9 +57,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let shape = Shape { members: given.number("--members", 3)?, is_pinned: false, flags: &[] };
     ensure!(matches!(shape.members, 1 | 3), "--members must be 1 or 3");
     let revisions = given.number("--revisions", 1_000_000)?;
-    let options = Options::of(given, false, (5, 600))?;
+    let options = Options::of(given, false, (Some(5), 600))?;
     let results = alternate(&options, |system, programs, options, results| {
-        let cluster = Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
+        let cluster = Cluster::start(system, programs, options, &shape)?;
         std::thread::sleep(PAUSE);
         Run { cluster, system, results, seconds: 0, worst: [0.0; 2] }
             .measure(options.seconds, revisions)
@@ -115,7 +116,7 @@ fn compact(cluster: &Cluster, leader: &str) -> Result<()> {
 /// One round of one system.
 struct Run<'a> {
     cluster: Cluster,
-    system: usize,
+    system: System,
     results: &'a mut Results,
     /// The duration of the measured load so far, and its highest latencies.
     seconds: u64,
