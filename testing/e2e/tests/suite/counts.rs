@@ -42,7 +42,7 @@ const WORKLOADS: [Workload; 4] = [
         load: "range --clients=3 --no-fill --prefix=list/ --key-space=1000 --range-keys=1000",
         requests: 300,
         units_per_request: 1000,
-        allocations_max: 0.2,
+        allocations_max: 0.25,
     },
     Workload {
         unit: "put",
@@ -67,6 +67,8 @@ impl Workload {
         cluster: &Cluster,
         counters: impl Fn(&Server) -> Result<[f64; N]>,
     ) -> Result<[f64; N]> {
+        // This writes a checkpoint. Otherwise a timer would decide whether rows come from the memtable or from files.
+        run(&cluster.endpoints(), "defrag --command-timeout=5m")?;
         let read = || cluster.servers.iter().map(&counters).collect::<Result<Vec<_>>>();
         let before = read()?;
         bench(cluster, &format!("{} --total={}", self.load, self.requests))?;
