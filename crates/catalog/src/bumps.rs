@@ -77,3 +77,30 @@ pub(crate) fn remember(txn: &mut Transaction<'_>, keyspace: &Keyspace) -> Result
     }
     store(txn, &keys::numbered(keys::FLOORS, used_names::row_of(&keyspace.name)), &reached)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RangeRecovery;
+
+    /// The chosen replica can lead before the catalog has counted its recovery. It must already refuse the old fencing tokens then.
+    #[test]
+    fn a_recovery_counts_as_soon_as_a_replica_is_chosen() {
+        let keyspace = Keyspace { recoveries: 2, ..Keyspace::default() };
+        for (chosen, expected) in [(None, 2), (Some(0), 2), (Some(7), 3)] {
+            let recovery = chosen.map(|chosen| RangeRecovery { chosen, ..Default::default() });
+            let range = RangeDescriptor { recovery, ..RangeDescriptor::default() };
+            assert_eq!(keyspace.recoveries_with(&range), expected);
+        }
+    }
+
+    #[test]
+    fn every_variant_is_caught() {
+        let mut search = broken::Search::new("bumps");
+        search.variant("CountsOnlyEndedRecoveries", None, [0], |_| {
+            a_recovery_counts_as_soon_as_a_replica_is_chosen();
+            Ok(())
+        });
+        search.end();
+    }
+}
