@@ -66,7 +66,10 @@ pub use nodes::links::{Links, Relay};
 pub use nodes::observer::Contact;
 pub use nodes::quorum::{MissingMember, QuorumReport};
 pub use problems::list::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
-pub use reports::{LinkReport, Measured, NodeReport, RangeLoad, Usage, shard_address};
+pub use reports::{
+    LinkReport, Measured, NodeReport, RangeLoad, Replay, Usage, data_range_address,
+    keyspace_address, shard_address,
+};
 pub use view::{Marks, NodeView};
 
 /// A peer becomes distant when no shard has needed it for this many election timeouts. A starting or stalled shard has that long to
@@ -512,6 +515,7 @@ impl Control {
     /// Whether a task of any shard waits for space in the state engine, and the ids of the keyspaces that the shards refuse.
     pub fn set_refusals(&mut self, state_refuses: bool, mut keyspaces: Vec<u64>) {
         keyspaces.sort_unstable();
+        keyspaces.dedup();
         keyspaces.truncate(REFUSED_KEYSPACES_MAX);
         let view = &mut self.known.view;
         view.refused_keyspaces = keyspaces;

@@ -54,18 +54,35 @@ pub(crate) struct StuckShards {
 }
 
 impl StuckShards {
-    pub(crate) fn have(self, keyspace: KeyspaceId) -> bool {
-        let shard = shard_address(keyspace).checked_rem(self.of);
+    pub(crate) fn have(self, address: u64) -> bool {
+        let shard = address.checked_rem(self.of);
         shard.is_some_and(|shard| shard < u64::BITS.into() && self.bits >> shard & 1 == 1)
     }
 }
 
-/// A keyspace lives in the shard with this number, modulo the shards of the node. Keyspaces get their ids in sequence, so they take
-/// the shards in turn. The catalog and `default` are in the first.
+/// A range lives in the shard with this number, modulo the shards of the node. Keyspaces and ranges get their ids in sequence, so they
+/// take the shards in turn.
+#[must_use]
+pub fn shard_address(range: &catalog::RangeDescriptor) -> u64 {
+    if range.root().is_some() {
+        data_range_address(range.id())
+    } else {
+        keyspace_address(range.keyspace())
+    }
+}
+
+/// The [address](shard_address) of the only range or the root of a keyspace. The catalog and `default` are in the first shard.
 #[must_use]
 #[inline]
-pub fn shard_address(keyspace: KeyspaceId) -> u64 {
+pub fn keyspace_address(keyspace: KeyspaceId) -> u64 {
     keyspace.0.saturating_sub(KeyspaceId::DEFAULT.0)
+}
+
+/// The [address](shard_address) of a data range.
+#[must_use]
+#[inline]
+pub fn data_range_address(range: RangeId) -> u64 {
+    range.0
 }
 
 /// What a node tells its peers about its links. Both lists are usually empty.
@@ -137,8 +154,43 @@ pub struct Usage {
     pub is_behind: bool,
     /// Whether a range lacks entries that were committed before the process started.
     pub is_catching_up: bool,
-    /// Whether a range applies the entries that its log had at the start.
-    pub is_replaying: bool,
+    /// The ranges that apply the entries which their logs had at the start.
+    pub replay: Replay,
+}
+
+/// Which ranges replay their logs. A node that is killed meanwhile suspects them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Replay {
+    /// No range does.
+    #[default]
+    None,
+    /// All are in one keyspace.
+    OneKeyspace {
+        /// Its first range.
+        first: RangeId,
+        /// The only range that replays. One transaction can have a part in several ranges, so their root stands for them.
+        suspect: RangeId,
+        /// When the earliest has begun.
+        since: Duration,
+    },
+    /// They are in several keyspaces.
+    Several,
+}
+
+impl Replay {
+    /// The replays of these ranges and of other ones.
+    #[must_use]
+    #[inline]
+    pub fn and(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::None, only) | (only, Self::None) => only,
+            (
+                Self::OneKeyspace { first, since, .. },
+                Self::OneKeyspace { first: of, since: at, .. },
+            ) if first == of => Self::OneKeyspace { first, suspect: first, since: since.min(at) },
+            _ => Self::Several,
+        }
+    }
 }
 
 impl Usage {
@@ -156,7 +208,7 @@ impl Usage {
         self.is_resizing |= other.is_resizing;
         self.is_behind |= other.is_behind;
         self.is_catching_up |= other.is_catching_up;
-        self.is_replaying |= other.is_replaying;
+        self.replay = self.replay.and(other.replay);
     }
 
     /// Whether the other shards should not wait for the next regular report, because they still know an `earlier` usage. They
@@ -166,5 +218,6 @@ impl Usage {
         self.memtable_bytes.abs_diff(earlier.memtable_bytes) > tolerance_bytes
             || self.engine_writes != earlier.engine_writes
             || self.is_resizing != earlier.is_resizing
+            || self.replay != earlier.replay
     }
 }

@@ -101,6 +101,7 @@ mod layout;
 mod load;
 mod memtable;
 mod meta;
+mod mirror;
 #[cfg(test)]
 mod model;
 mod monitor;
@@ -128,6 +129,7 @@ pub use job::{Done, Job, run_together};
 pub use layout::{EventCommit, EventKey};
 pub use load::{Load, version_place};
 pub use meta::MetaScan;
+pub use mirror::Mirror;
 pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
 pub use resize::{Arrival, Heir, MovedKeys, Resize, Resizer, WriteRow};

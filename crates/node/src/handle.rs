@@ -88,7 +88,7 @@ pub(crate) struct NodeResources {
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) shared: Arc<NodeResources>,
-    /// That of the shard with the keyspace.
+    /// That of the shard with the range.
     pub(crate) inbox: Inbox,
     served: Arc<Served>,
     name: Arc<str>,
@@ -160,8 +160,28 @@ impl Handle {
     async fn submit(&self, command: Command) -> Result<Response, Error> {
         let request = &command.request;
         let bytes = encoded_len(request) + request.reach().operations * OPERATION_BYTES;
-        let input = |token| Input::Client(self.served.reference(), token, command);
-        self.ask_counting(1 + bytes / self.shared.request_unit_bytes, Reply::Response, input).await
+        let permits = Some(self.permits(1 + bytes / self.shared.request_unit_bytes)?);
+        let range = self.served.reference();
+        let answer = match self.inbox_for(request) {
+            Some(other) => other.ask_with(permits, Reply::Response, |token| {
+                Input::Write(self.id, range, token, command)
+            }),
+            None => self
+                .inbox
+                .ask_with(permits, Reply::Response, |token| Input::Client(range, token, command)),
+        };
+        answer.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// The shard whose data range has all keys of a request, unless it is stuck or has the root. An old layout only costs a detour.
+    fn inbox_for(&self, request: &Request) -> Option<Inbox> {
+        let shards = self.inbox.shards();
+        if shards == crate::core::ShardCount::ONE {
+            return None;
+        }
+        let shard = shards.of_data_range(self.served.layout.load().as_ref()?.only_range(request)?);
+        let other = (shard != shards.of(self.id)).then(|| self.inbox.of(shard))?;
+        other.stuck_since().is_none().then_some(other)
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -308,16 +328,7 @@ impl Handle {
         reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
-        self.ask_counting(1, reply, input).await
-    }
-
-    async fn ask_counting<T>(
-        &self,
-        count: usize,
-        reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
-        input: impl FnOnce(Token) -> Input<Engine>,
-    ) -> Result<T, Error> {
-        let permits = self.permits(count)?;
+        let permits = self.permits(1)?;
         self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))
     }
 

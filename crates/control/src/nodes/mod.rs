@@ -74,10 +74,10 @@ impl Nodes {
         self.get(id).is_some_and(|node| node.duty == Duty::Serving)
     }
 
-    /// Whether a node has reported that its shard with this keyspace is stuck.
-    pub fn is_stuck_for(&self, id: NodeId, keyspace: catalog::KeyspaceId) -> bool {
+    /// Whether a node has reported that its shard with this [address](crate::shard_address) is stuck.
+    pub fn is_stuck_for(&self, id: NodeId, address: u64) -> bool {
         let stuck = self.conditions.get(&id).and_then(|condition| condition.stuck_shards);
-        stuck.is_some_and(|shards| shards.have(keyspace))
+        stuck.is_some_and(|shards| shards.have(address))
     }
 
     /// The nodes whose last report has named stuck shards.

@@ -237,13 +237,13 @@ pub(super) fn find(
 
 /// Whether a range has a quorum of running nodes, but not of working shards.
 fn is_stopped_by(stuck: &BTreeMap<NodeId, StuckShards>, placed: &Placed, nodes: &[Node]) -> bool {
-    let has_keyspace = |shards: &StuckShards| shards.have(placed.keyspace.id());
-    if !stuck.values().any(has_keyspace) {
+    let address = crate::shard_address(&placed.range);
+    let has_range = |shards: &StuckShards| shards.have(address);
+    if !stuck.values().any(has_range) {
         return false;
     }
     let mut working = nodes.to_vec();
-    for node in
-        working.iter_mut().filter(|node| stuck.get(&NodeId(node.id)).is_some_and(has_keyspace))
+    for node in working.iter_mut().filter(|node| stuck.get(&NodeId(node.id)).is_some_and(has_range))
     {
         node.health = Health::Down;
     }

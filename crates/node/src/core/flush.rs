@@ -42,7 +42,7 @@ impl<E: Engine> Shard<E> {
             self.run_control(now)?;
         }
         self.move_replicas(now)?;
-        self.wake_heirs(now)?;
+        self.tend_loans(now)?;
         self.run_queries(now)?;
         self.run_jobs(now)?;
         self.run_backups(now)?;
@@ -60,8 +60,9 @@ impl<E: Engine> Shard<E> {
             self.report_node(now);
         }
         self.shared.output.crashes = self.isolation.flush();
-        if !self.shared.others.is_replaying {
-            self.shared.output.replayed_alone = self.isolation.replayed_alone(now);
+        if self.is_first() {
+            self.shared.output.replayed_alone =
+                self.isolation.replayed_alone(now, self.shared.others.replay);
         }
         self.shared.turn += 1;
         self.shared.ranges_awake = self.groups.len() + self.shared.others.ranges_awake;
@@ -115,7 +116,7 @@ impl<E: Engine> Shard<E> {
                 if let Some(mut turn) = self.turn(range) {
                     turn.begin_reads(now)?;
                     turn.begin_transfer(now)?;
-                    turn.shared.writes.mark(turn.group, turn.shared.config.node);
+                    turn.shared.mark_split(turn.group);
                 }
                 // Their consequences are output of the store.
                 self.touched.remove(range);

@@ -15,11 +15,16 @@ use raft::{FetchId, SnapshotOutcome};
 use super::{Loader, Output, Shard, ShardCount};
 use super::{ShardId, ShardMessage, SnapshotOut, Task, Token};
 
-/// An event for a shard. One that names a range goes to [the shard of its keyspace](ShardCount::of), and a result goes to the
+/// An event for a shard. One that names a range goes to [the shard of that range](ShardCount::of_range), and a result goes to the
 /// shard that has asked for it.
 pub enum Input<E: Engine> {
     /// A request of a local client to a range.
     Client(RangeRef, Token, Command),
+    /// The same for the root of this split keyspace, in any shard. That of the [data range](ShardCount::of_data_range) with its keys
+    /// does the least work for it.
+    Write(catalog::KeyspaceId, RangeRef, Token, Command),
+    /// One of the [`Output::redirects`] of another shard.
+    Redirected(Token, super::Redirect),
     /// A local client waits until it may read the newest state of a range.
     ReadIndex(RangeRef, Token),
     /// A question to any replica of a range, on any node. The result is in [`Output::answers`].

@@ -1,6 +1,6 @@
 //! The deterministic core of a node. It routes and evaluates requests, replicates and applies them, and answers.
 //!
-//! The core consists of one or more [`Shard`]s, each with some keyspaces and a thread of its own. The driver passes every event to
+//! The core consists of one or more [`Shard`]s, each with some ranges and a thread of its own. The driver passes every event to
 //! [`Shard::step`], and executes what [`Shard::flush`] returns. A shard uses no clock and no threads, and its only I/O is reading
 //! from the state engine. So a simulator can run a whole cluster from one seed.
 //!
@@ -123,6 +123,7 @@ pub use shards::address::{SHARDS_MAX, ShardCount, ShardId};
 pub use shards::{Counts, ShardMessage};
 pub use split::resize::READING_INTERVAL;
 pub(crate) use split::resize::heir_state;
+pub use split::write::Redirect;
 pub use task::{Task, TaskKind};
 
 /// A reason to stop this member. Its peers continue.
@@ -147,7 +148,7 @@ pub enum Fatal {
 enum Origin {
     /// A client of this member.
     Local(Token),
-    /// The router of this member, which has chosen the local replica of a data range.
+    /// A router of this member, which has chosen the local replica of a data range.
     Router(split::write::CallId),
     /// A peer that forwarded a request, the id that it gave to the request, and the last term in which it may be evaluated.
     Peer(NodeId, u64, raft::Term),
@@ -155,7 +156,7 @@ enum Origin {
     None,
 }
 
-/// Some keyspaces of a node, with their replicas. See the [module](self). A shard has no reference to another one.
+/// Some replicas of a node. See the [module](self). A shard has no reference to another one.
 pub struct Shard<E: Engine> {
     shared: ShardState<E>,
     /// The engine that stores all ranges.
@@ -476,6 +477,10 @@ impl<E: Engine> Shard<E> {
             Input::Client(range, token, request) => {
                 self.request(now, range, Origin::Local(token), request)?;
             }
+            Input::Write(keyspace, root, token, command) => {
+                self.write(now, keyspace, root, token, command)?
+            }
+            Input::Redirected(token, redirect) => self.redirected(now, token, redirect)?,
             Input::ReadIndex(range, token) => self.read_index(now, range, token)?,
             Input::Query(range, token, query) => self.query(now, range, token, query)?,
             Input::Open(range, token) => {
@@ -663,7 +668,7 @@ impl<E: Engine> ShardState<E> {
             store,
             node,
             others: Usage::default(),
-            writes: split::write::Writes::new(config),
+            writes: split::write::Writes::new(shard, config),
             resizing: split::resize::Resizing::default(),
             last_id: (u64::from(config.process) << 32) + shard.0 as u64,
             turn: 1,

@@ -140,6 +140,8 @@ pub struct Output<E: Engine> {
     pub writes: Vec<DurableWrite>,
     /// Frames to send immediately.
     pub send: Frames,
+    /// Requests that another shard must answer instead, as [`Input::Redirected`](super::Input::Redirected).
+    pub redirects: Vec<(ShardId, Token, super::Redirect)>,
     /// Responses to requests.
     pub replies: Vec<(Token, Result<Response, Error>)>,
     /// Results of linearizable reads: after `Ok` the client may read the current state or any later one. Also those of
@@ -195,6 +197,7 @@ impl<E: Engine> Default for Output<E> {
             messages: Vec::new(),
             writes: Vec::new(),
             send: Vec::new(),
+            redirects: Vec::new(),
             replies: Vec::new(),
             ready: Vec::new(),
             answers: Vec::new(),

@@ -95,7 +95,7 @@ impl Handle {
             return Err(Error::NoReplica);
         }
         let reply = |sender| Reply::Open(found.id(), sender);
-        let inbox = self.inbox.of(self.inbox.shards().of(found.keyspace()));
+        let inbox = self.inbox.of(self.inbox.shards().of_descriptor(found));
         let seen = self.shared.catalog.view().applied().index;
         let opening = Handle { inbox, name: name.into(), id: found.keyspace(), ..self.clone() };
         let served = opening

@@ -281,6 +281,10 @@ impl CoreThread {
                 let _ = reply.send(self.shard.ranges_led());
                 return Ok(None);
             }
+            Event::Attach(root, range) => {
+                self.attach(&root, range);
+                return Ok(None);
+            }
             Event::Fatal(reason) => return Ok(Some(Ended::Fatal(reason))),
             Event::Stop => {
                 self.stop_by.get_or_insert(now + STOP_MAX);
@@ -360,6 +364,14 @@ impl CoreThread {
                 let _ = reply.send(answer);
             }
         }
+        for (shard, token, redirect) in output.redirects.drain(..) {
+            if let Some(Asked { reply, permits }) = self.waiting.remove(&token) {
+                let other = self.inbox.of(shard);
+                other.send(
+                    other.question(permits, reply, |token| Input::Redirected(token, redirect)),
+                );
+            }
+        }
         for (token, answer) in output.ready.drain(..) {
             match self.waiting.remove(&token).map(|asked| asked.reply) {
                 Some(Reply::Ready(reply)) => drop(reply.send(answer)),
@@ -374,7 +386,7 @@ impl CoreThread {
             if let Some(Reply::Answer { root, range, recipient }) =
                 self.waiting.remove(&token).map(|asked| asked.reply)
             {
-                self.attach(root, range);
+                self.request_attachment(root, range);
                 results.add(recipient, answer);
             }
         }
@@ -425,7 +437,14 @@ impl CoreThread {
             }
         }
         for (range, status) in &output.statuses {
-            self.served.get(range).inspect(|served| served.set_status(*status));
+            let Some(served) = self.served.get(range) else { continue };
+            served.set_status(*status);
+            // The frontends choose the shard of each write with it.
+            if let Some(layout) = self.shard.machine_of(*range).and_then(etcd::Machine::layout)
+                && served.layout.load().as_ref().is_none_or(|known| !Arc::ptr_eq(known, layout))
+            {
+                served.layout.store(Some(Arc::clone(layout)));
+            }
         }
         let of_clients =
             output.published.iter().filter(|(range, _)| *range != catalog::SYSTEM_RANGE);
@@ -436,12 +455,25 @@ impl CoreThread {
     }
 
     /// A query for this range has ended. From now on, the frontends read a local replica of it themselves.
-    fn attach(&mut self, root: RangeId, range: RangeId) {
+    fn request_attachment(&mut self, root: RangeId, range: RangeId) {
         if root != range
-            && self.shard.sound_view(range).is_some()
-            && let Some(root) = self.served.get(&root).cloned()
+            && let Some(root) = self.served.get(&root)
             && root.layout.load().is_some()
+            && self.shard.is_served_locally(range)
             && root.attached.view(range).is_none()
+        {
+            let root = Arc::clone(root);
+            let owner = self.inbox.of(self.inbox.shards().of_data_range(range));
+            if owner.shard == self.inbox.shard {
+                self.attach(&root, range);
+            } else if owner.stuck_since().is_none() {
+                owner.send(Event::Attach(root, range));
+            }
+        }
+    }
+
+    fn attach(&mut self, root: &Served, range: RangeId) {
+        if self.shard.sound_view(range).is_some()
             && let Ok(served) = self.open(range)
         {
             root.attached.attach(served);

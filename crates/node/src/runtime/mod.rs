@@ -85,7 +85,7 @@ pub(crate) enum Reply {
 pub(crate) struct Asked {
     pub(crate) reply: Reply,
     /// A request counts as long as the core holds it, even if its client has gone.
-    _permits: Option<[Permit; 2]>,
+    permits: Option<[Permit; 2]>,
 }
 
 /// An event for a core thread.
@@ -99,6 +99,8 @@ pub(crate) enum Event {
     Describe(Vec<RangeId>, oneshot::Sender<Result<Vec<RangeReport>, Error>>, [Permit; 2]),
     /// A request for the ranges that this member leads.
     RangesLed(oneshot::Sender<Vec<RangeId>>),
+    /// The frontends of this root should read the local replica of a data range themselves.
+    Attach(Arc<Served>, RangeId),
     Fatal(String),
     Stop,
 }
@@ -108,11 +110,13 @@ impl Event {
     fn bytes(&self) -> usize {
         match self {
             Event::Frame(_, frame, _) => frame.len(),
-            Event::Input(Input::Client(.., command), _) => match &command.request {
-                Request::Put(put) => put.encoded_len(),
-                Request::Txn(txn) => txn.encoded_len(),
-                _ => 0,
-            },
+            Event::Input(Input::Client(.., command) | Input::Write(.., command), _) => {
+                match &command.request {
+                    Request::Put(put) => put.encoded_len(),
+                    Request::Txn(txn) => txn.encoded_len(),
+                    _ => 0,
+                }
+            }
             _ => 0,
         }
     }
@@ -237,7 +241,7 @@ impl Inbox {
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Event {
         let token = Token(self.queue().next_token.fetch_add(1, Ordering::Relaxed));
-        Event::Input(input(token), Some((token, Asked { reply, _permits: permits })))
+        Event::Input(input(token), Some((token, Asked { reply, permits })))
     }
 
     /// The current time of the core.

@@ -94,6 +94,9 @@ impl Site {
         let status = json(self.administer("status -w json"))?;
         let list = json(self.administer("keyspace list -w json"))?;
         let keyspaces = list["keyspaces"].as_array().context("no keyspaces")?;
+        let ranges = json(self.run(2, "big", "range list -w json"))?;
+        // The root is the first one.
+        let data_ranges = &ranges["ranges"].as_array().context("no ranges")?[1..];
         for (node, count) in counts.into_iter().enumerate() {
             let url = format!("{}/metrics", self.cluster.servers[node].settings.client_url());
             let metrics = output(Command::new("curl").args(["-sSk", &url]))?;
@@ -104,8 +107,11 @@ impl Site {
                 let mut replicas = u64::from(shard == 0);
                 for keyspace in keyspaces {
                     if (keyspace["id"].as_u64().unwrap() - 1) % count == shard {
-                        replicas += 1 + keyspace["data_ranges"].as_u64().unwrap();
+                        replicas += 1;
                     }
+                }
+                for range in data_ranges {
+                    replicas += u64::from(range["id"].as_u64().unwrap() % count == shard);
                 }
                 ensure!(
                     load["replicas"] == replicas && load["is_stuck"] == false,
@@ -182,6 +188,51 @@ fn a_node_refuses_an_invalid_number_of_shards() {
         let mut cluster = Cluster::spawn_with(&quorate()?, 1, |node| set_shards(node, count))?;
         refused(cluster.wait_ready().map(|()| String::new()), "must be between 1 and 16")
     }));
+}
+
+/// The key of the tenants is `counter`. Each split gives it to a new range, and so to another shard.
+fn resize_across_shards() -> Result<()> {
+    let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| set_shards(node, 4))?;
+    cluster.wait_ready()?;
+    let endpoints: Vec<_> = cluster.servers.iter().map(|one| one.settings.endpoint()).collect();
+    let all = endpoints.join(",");
+    run(&all, "keyspace create big")?;
+    let big = |line: &str| eventually(|| run(&all, &format!("--keyspace big {line}")));
+    let tenants = Tenants::start(&endpoints, &["big".to_owned()], Duration::from_millis(2))?;
+    let boundaries = ["a", "b", "c"];
+    for (key, (node, count)) in boundaries.into_iter().zip([(0, 4), (1, 3), (2, 2)]) {
+        big(&format!("range split {key}"))?;
+        let server = &mut cluster.servers[node];
+        server.kill()?;
+        tenants.outages()?;
+        set_shards(&mut server.settings, count);
+        server.restart()?;
+        cluster.wait_ready()?;
+    }
+    tenants.finish()?;
+
+    // A merge needs a compaction after the last write of its range.
+    for key in boundaries {
+        big(&format!("put {key} {key}"))?;
+    }
+    let revision = &json(big("put 0 0 -w json"))?["header"]["revision"];
+    big(&format!("compaction {revision}"))?;
+    let keys = big("get 0 --from-key")?;
+    for key in ["b", "c"] {
+        big(&format!("range merge {key}"))?;
+    }
+    cluster.servers.iter_mut().try_for_each(Server::kill)?;
+    cluster.servers.iter_mut().try_for_each(Server::restart)?;
+    for endpoint in &endpoints {
+        wait_for_text(&keys, || run(endpoint, "--keyspace big get 0 --from-key"))?;
+    }
+    cluster.check_alive()
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn the_ranges_of_a_keyspace_split_and_merge_across_shards() {
+    check(resize_across_shards());
 }
 
 const FREEZER: &str = "/sys/fs/cgroup/freezer";

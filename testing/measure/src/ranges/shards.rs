@@ -29,6 +29,7 @@ Needs root, and control groups of version 1. Measures QUORATE_BIN, or builds the
   --shards N       the number of shards to compare with one [default: 4]
   --nodes N        nodes of each cluster [default: 1]
   --keyspaces N    keyspaces that receive puts [default: 32]
+  --ranges N       data ranges of each keyspace; with 1, it is not split [default: 1]
   --millicores N   CPU time of each core thread, in thousandths of a core [default: 30]
   --clients N      concurrent clients, for any number of shards [default: 256]
   --rounds N       loads of each cluster; the table has their medians [default: 3]
@@ -39,10 +40,14 @@ Needs root, and control groups of version 1. Measures QUORATE_BIN, or builds the
 /// The length of an unmeasured load before each measured one. It wakes the ranges.
 const WARM_SECONDS: u64 = 1;
 
+/// The number of keys in all keyspaces together.
+const KEYS: u64 = 10_000;
+
 struct Options {
     shards: usize,
     nodes: usize,
     keyspaces: u64,
+    ranges: u64,
     millicores: u64,
     clients: u64,
     rounds: usize,
@@ -57,6 +62,7 @@ impl Options {
             shards: given.number("--shards", 4)?,
             nodes: given.number("--nodes", 1)?,
             keyspaces: given.number("--keyspaces", 32)?,
+            ranges: given.number("--ranges", 1)?,
             millicores: given.number("--millicores", 30)?,
             clients: given.number("--clients", 256)?,
             rounds: given.number("--rounds", 3)?,
@@ -97,10 +103,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         of_many.push(many.measure()?);
     }
 
-    let Options { shards, keyspaces, millicores, .. } = options;
+    let Options { shards, keyspaces, ranges, millicores, .. } = options;
     let mut table = Table(String::new());
     table.title(&format!(
-        "1 and {shards} shards, {keyspaces} keyspaces, {millicores} millicores for each core thread"
+        "1 and {shards} shards, {keyspaces} keyspaces of {ranges} ranges, {millicores} millicores for each core thread"
     ));
     let mut compare = |what: &str, figure: fn(&Figures) -> f64, digits| {
         let medians = [median(&of_one, figure), median(&of_many, figure)];
@@ -140,7 +146,9 @@ impl<'a> Testbed<'a> {
         cluster.wait_ready()?;
         let mut bed = Self { options, cluster, core_threads: Vec::new(), limits: Vec::new() };
         let names: Vec<_> = (1..=options.keyspaces).map(|nth| format!("bench-{nth}")).collect();
-        bed.call(&format!("keyspace create {}", names.join(" ")))?;
+        let boundary = |nth| format!(" --split-at bench/{:026}", KEYS * nth / options.ranges);
+        let boundaries: String = (1..options.ranges).map(boundary).collect();
+        bed.call(&format!("keyspace create {}{boundaries}", names.join(" ")))?;
         for server in &bed.cluster.servers {
             for shard in 0..shards {
                 let thread = server.core_thread(shard)?;
@@ -163,7 +171,7 @@ impl<'a> Testbed<'a> {
     fn put_for(&self, seconds: u64) -> Result<Value> {
         let Options { keyspaces, clients, .. } = self.options;
         let line = format!(
-            "bench put --keyspaces {keyspaces} --clients {clients} --duration {seconds}s --warm-up 0s --quiet -w json"
+            "bench put --keyspaces {keyspaces} --key-space {KEYS} --clients {clients} --duration {seconds}s --warm-up 0s --quiet -w json"
         );
         Ok(serde_json::from_str(&self.call(&line)?)?)
     }

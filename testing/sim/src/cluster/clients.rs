@@ -471,11 +471,10 @@ impl Cluster {
         let Some(process) = self.process(at) else { return Ok(()) };
         let (token, range) = (process.next_token(), Catalog::of(&process.core).reference(range));
         process.waiting.insert(token, number);
-        let input = match route {
-            Route::ReadIndex => Input::ReadIndex(range, token),
-            _ => Input::Client(range, token, request.into()),
-        };
-        self.step(at, input)
+        match route {
+            Route::ReadIndex => self.step(at, Input::ReadIndex(range, token)),
+            _ => self.step_write(at, range, token, request.into()),
+        }
     }
 
     /// Processes a response of a member.

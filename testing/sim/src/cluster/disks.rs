@@ -156,6 +156,7 @@ impl Cluster {
             }
             TaskKind::Resize => {
                 self.target_resize(id, "targeted: power failure before the write of a resize");
+                self.maybe_stall_resize(id);
                 return self.queue_job(id, shard, task);
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),

@@ -108,10 +108,12 @@ impl Cluster {
     }
 
     /// In a third of the runs: a shard that leads a range. The first shard cannot hide its failure, because it sends the heartbeats.
+    /// But the data ranges in the other shards must notice that they have lost its roots.
     fn choose_stuck_shard(&mut self, nodes: &[NodeId]) -> Option<(NodeId, ShardId)> {
+        let skipped = usize::from(self.plan.profile.boundaries == 0);
         let others = nodes
             .iter()
-            .flat_map(|&node| self.shards_of(node).skip(1).map(move |shard| (node, shard)));
+            .flat_map(|&node| self.shards_of(node).skip(skipped).map(move |shard| (node, shard)));
         let leading: Vec<_> = others
             .filter(|&(node, shard)| {
                 self.core(node).is_some_and(|core| core.shard(shard).counts().ranges_led > 0)

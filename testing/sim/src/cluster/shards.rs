@@ -24,6 +24,12 @@ const LATE_ONE_IN: u64 = 20;
 /// One in this many changes of the catalog stalls a shard, for up to two election timeouts.
 const STALL_ONE_IN: u64 = 40;
 
+/// One in this many writes to a split keyspace goes to any shard, as if its frontend had an old layout.
+const MISROUTED_ONE_IN: u64 = 10;
+
+/// One in this many writes of a split or a merge stalls a shard.
+const RESIZE_STALL_ONE_IN: u64 = 4;
+
 /// A shard and its thread.
 pub(super) struct Actor {
     pub(super) shard: Shard<Engine>,
@@ -71,7 +77,8 @@ impl Core {
     }
 
     pub(super) fn is_stalled_for(&self, keyspace: ::catalog::KeyspaceId) -> bool {
-        self.actors[self.count().of(keyspace).0].stalled.is_some()
+        let needed = [ShardId::FIRST, self.count().of(keyspace)];
+        needed.iter().any(|shard| self.actors[shard.0].stalled.is_some())
     }
 
     fn holder(&self, range: RangeId) -> Option<ShardId> {
@@ -119,8 +126,12 @@ impl Core {
     fn route(&mut self, input: &Input<Engine>) -> ShardId {
         match input {
             Input::Client(range, ..) | Input::ReadIndex(range, _) => self.owner(range.id),
-            Input::Query(range, ..)
-            | Input::Open(range, _)
+            // A frontend asks the shard of its keyspace.
+            Input::Query(range, ..) => {
+                let descriptor = self.first().catalog().descriptor(*range).ok().flatten();
+                self.owner(descriptor.and_then(|found| found.root()).unwrap_or(*range))
+            }
+            Input::Open(range, _)
             | Input::Watched(range, _)
             | Input::MoveLeader(range, ..)
             | Input::SnapshotOffered(range, _)
@@ -163,6 +174,41 @@ impl Cluster {
         input: impl Fn() -> Input<Engine>,
     ) -> Result<(), Finding> {
         self.shards_of(id).try_for_each(|shard| self.step_shard(id, shard, input()))
+    }
+
+    /// A frontend sends a request for the leader. In a split keyspace, it chooses the shard of the data range.
+    pub(super) fn step_write(
+        &mut self,
+        id: NodeId,
+        first: ::catalog::RangeRef,
+        token: Token,
+        command: etcd::Command,
+    ) -> Result<(), Finding> {
+        let Some(core) = self.core(id) else { return Ok(()) };
+        let count = core.count();
+        let layout = core.machine_of(first.id).and_then(etcd::Machine::layout);
+        if let Some(range) = layout.and_then(|layout| layout.only_range(&command.request))
+            && let Some(root) = core.first().catalog().descriptor(first.id).map_err(unreadable)?
+        {
+            let is_misrouted = self.net.draw(MISROUTED_ONE_IN) == 0;
+            let shard = if is_misrouted {
+                ShardId(self.pick(count.get()))
+            } else {
+                count.of_data_range(range)
+            };
+            // Only a stall at the end of a run is long enough for a frontend to notice it.
+            let is_stuck =
+                self.healed && self.actor(id, shard).is_some_and(|actor| actor.stalled.is_some());
+            if shard != count.of(root.keyspace()) && !is_stuck {
+                self.tally.count("write sent to a shard without its root");
+                return self.step_shard(
+                    id,
+                    shard,
+                    Input::Write(root.keyspace(), first, token, command),
+                );
+            }
+        }
+        self.step(id, Input::Client(first, token, command))
     }
 
     /// A frontend opens a range that it has found in the catalog.
@@ -209,7 +255,16 @@ impl Cluster {
 
     /// The catalog of a node has changed. Sometimes one of its shards misses that for a while.
     pub(super) fn maybe_stall(&mut self, id: NodeId) {
-        if !self.healed && self.shards_of(id).count() > 1 && self.net.draw(STALL_ONE_IN) == 0 {
+        self.stall_one_in(id, STALL_ONE_IN);
+    }
+
+    /// A node begins the write of a split or a merge. Sometimes the shard of the old range or of the heir continues much later.
+    pub(super) fn maybe_stall_resize(&mut self, id: NodeId) {
+        self.stall_one_in(id, RESIZE_STALL_ONE_IN);
+    }
+
+    fn stall_one_in(&mut self, id: NodeId, one_in: u64) {
+        if !self.healed && self.shards_of(id).count() > 1 && self.net.draw(one_in) == 0 {
             let shard = ShardId(self.pick(self.shards_of(id).count()));
             self.stall(id, shard);
             let at = self.now + self.draw_us(2 * self.plan.profile.election_us);

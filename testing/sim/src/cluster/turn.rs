@@ -376,6 +376,10 @@ impl Cluster {
             self.commit_wait_answered(id, token, reply.as_ref().err())?;
             self.replied(id, token, reply);
         }
+        for (to, token, redirect) in output.redirects {
+            self.tally.count("write redirected to the shard of its root");
+            self.step_shard(id, to, Input::Redirected(token, redirect))?;
+        }
         for (token, loader) in output.loaders {
             self.restore_data(id, token, loader);
         }

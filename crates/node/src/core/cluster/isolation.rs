@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use control::Replay;
 use multiraft::RangeId;
 use raft::LogIndex;
 
@@ -67,8 +68,15 @@ impl Isolation {
         self.replay_ends.insert(range, end);
     }
 
-    pub(in crate::core) fn is_replaying(&self) -> bool {
-        !self.replaying.is_empty()
+    pub(in crate::core) fn replay(&self) -> Replay {
+        let mut all = Replay::None;
+        for (&suspect, &(first, since)) in &self.replaying {
+            all = all.and(Replay::OneKeyspace { first, suspect, since });
+            if all == Replay::Several {
+                break;
+            }
+        }
+        all
     }
 
     pub(in crate::core) fn has_crashed(&self, range: RangeId) -> bool {
@@ -114,6 +122,11 @@ impl Isolation {
         self.replaying.remove(&range);
     }
 
+    /// A replica in another shard has ended. That shard tells the driver.
+    pub(in crate::core) fn forget_copy(&mut self, range: RangeId) {
+        self.crashes.remove(&range);
+    }
+
     /// Ends a turn. Returns what the driver must store before the next one.
     pub(in crate::core) fn flush(&mut self) -> Vec<(RangeId, Option<Crashes>)> {
         self.released.append(&mut self.waiting);
@@ -152,13 +165,12 @@ impl Isolation {
         }
     }
 
-    /// The only range that is replaying its log, if it has done so for [`REPLAY_MIN`]. One transaction can have a part in several
-    /// ranges, so their root stands for them.
-    pub(in crate::core) fn replayed_alone(&self, now: Duration) -> Option<RangeId> {
-        let (&range, &(first, _)) = self.replaying.first_key_value()?;
-        let is_alone = self.replaying.values().all(|&(other, _)| other == first);
-        let is_long = self.replaying.values().any(|&(_, since)| now >= since + REPLAY_MIN);
-        (is_alone && is_long).then_some(if self.replaying.len() == 1 { range } else { first })
+    /// The suspect, if only one keyspace is replaying its logs in this shard and the `others`, and has done so for [`REPLAY_MIN`].
+    pub(in crate::core) fn replayed_alone(&self, now: Duration, others: Replay) -> Option<RangeId> {
+        let Replay::OneKeyspace { suspect, since, .. } = self.replay().and(others) else {
+            return None;
+        };
+        (now >= since + REPLAY_MIN).then_some(suspect)
     }
 }
 
@@ -205,13 +217,17 @@ mod tests {
         for ranges in [(ROOT, ROOT), (DATA, ROOT), (other, other)] {
             isolation.observe(start, ranges, LogIndex(3), true);
         }
-        assert_eq!(isolation.replayed_alone(REPLAY_MIN), None);
+        assert_eq!(isolation.replayed_alone(REPLAY_MIN, Replay::None), None);
         isolation.observe(start, (other, other), LogIndex(3), false);
-        assert_eq!(isolation.replayed_alone(REPLAY_MIN), Some(ROOT));
+        assert_eq!(isolation.replayed_alone(REPLAY_MIN, Replay::None), Some(ROOT));
         isolation.observe(start, (ROOT, ROOT), LogIndex(9), true);
         assert_eq!(
-            [start, REPLAY_MIN].map(|now| isolation.replayed_alone(now)),
+            [start, REPLAY_MIN].map(|now| isolation.replayed_alone(now, Replay::None)),
             [None, Some(DATA)]
         );
+        for (first, expected) in [(ROOT, Some(ROOT)), (other, None)] {
+            let in_other_shard = Replay::OneKeyspace { first, suspect: other, since: start };
+            assert_eq!(isolation.replayed_alone(REPLAY_MIN, in_other_shard), expected);
+        }
     }
 }

@@ -41,6 +41,7 @@ use crate::core::problems::is_near_quota;
 use crate::core::range::Group;
 use crate::core::range::replicas;
 use crate::core::range::table::state_error;
+use crate::core::split::SplitMessage;
 use crate::core::{Address, ShardCount};
 use crate::core::{CoreConfig, Fatal, LogChange, Origin, Reads, Shard};
 
@@ -109,6 +110,8 @@ impl Lifecycle {
 pub(in crate::core) struct CatalogChanges {
     pub(in crate::core) ranges: BTreeSet<RangeId>,
     pub(in crate::core) keyspaces: BTreeSet<KeyspaceId>,
+    /// The roots of changed data ranges that are in a recovery, which pauses their backups.
+    pub(in crate::core) recovering: BTreeSet<RangeId>,
     jobs: BTreeSet<u64>,
     pub(in crate::core) nodes: bool,
     pub(in crate::core) events: bool,
@@ -122,6 +125,7 @@ impl CatalogChanges {
     pub(in crate::core) const ALL: Self = Self {
         ranges: BTreeSet::new(),
         keyspaces: BTreeSet::new(),
+        recovering: BTreeSet::new(),
         jobs: BTreeSet::new(),
         nodes: true,
         events: true,
@@ -142,6 +146,7 @@ impl CatalogChanges {
     /// The part that every shard must follow.
     pub(in crate::core) fn without_ranges(&self) -> Self {
         Self {
+            recovering: self.recovering.clone(),
             jobs: self.jobs.clone(),
             others: true,
             is_replaced: self.is_replaced,
@@ -152,6 +157,7 @@ impl CatalogChanges {
     /// Adds changes that the first shard has passed on.
     pub(in crate::core) fn merge(&mut self, later: Self) {
         self.ranges.extend(later.ranges);
+        self.recovering.extend(later.recovering);
         self.jobs.extend(later.jobs);
         self.others |= later.others;
         self.is_replaced |= later.is_replaced;
@@ -246,16 +252,13 @@ impl<E: Engine> Shard<E> {
         self.backups
             .follow_catalog(&view, changes.is_replaced, &self.ranges.led)
             .map_err(state_error)?;
+        for &root in &changes.recovering {
+            self.backups.range_changed(root);
+        }
         for range in ranges {
             self.backups.range_changed(range);
             match view.placed(range).map_err(state_error)? {
-                Some(placed) => {
-                    // The recovery of a data range pauses the backup of its root.
-                    if let (Some(root), Some(_)) = (placed.range.root(), &placed.range.recovery) {
-                        self.backups.range_changed(root);
-                    }
-                    self.range_exists(now, &placed)?;
-                }
+                Some(placed) => self.range_exists(now, &placed)?,
                 None if view.was_deleted(range).map_err(state_error)? => self.delete(range),
                 None => {}
             }
@@ -275,11 +278,11 @@ impl<E: Engine> Shard<E> {
     }
 
     fn owns(&self, placed: &Placed) -> bool {
-        self.shared.config.settings.shards.of(placed.keyspace.id()) == self.shared.shard
+        self.shared.config.settings.shards.of_descriptor(&placed.range) == self.shared.shard
     }
 
     fn range_exists(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
-        assert!(self.owns(placed), "a keyspace lives in one shard");
+        assert!(self.owns(placed), "a range lives in one shard");
         let (range, placement) = (placed.range.id(), &placed.range.placement);
         self.moves.placement_changed(range);
         let serves = self.serves(placement);
@@ -483,7 +486,7 @@ impl<E: Engine> Shard<E> {
             raft.share_membership(previous.raft());
         }
         self.shared.store.add(range, raft, nodes);
-        self.ranges.addresses.insert(range, Address::of(placed.keyspace.id()));
+        self.ranges.addresses.insert(range, Address::of_descriptor(&placed.range));
         self.shared.store.prefer_leader(range, NodeId(placement.leader));
         if is_founded && self.has_begun {
             self.shared.store.begin_range(now, range);
@@ -521,6 +524,13 @@ impl<E: Engine> Shard<E> {
         self.shared.subscriptions.forget(range);
 
         self.ranges.forget(range);
+        if self.isolation.has_crashed(range) {
+            for shard in
+                self.shared.config.settings.shards.all().filter(|&shard| shard != self.shared.shard)
+            {
+                self.shared.writes.exchange.send(shard, SplitMessage::CrashesForgotten(range));
+            }
+        }
         self.isolation.forget(range);
         self.shared.checks.forget(range);
         self.shared.holds.forget(range);
@@ -530,9 +540,9 @@ impl<E: Engine> Shard<E> {
         self.shared.output.truncate.retain(|&(other, _)| other != range);
     }
 
-    /// Whether the driver writes a snapshot or a copy into the partitions of a range.
+    /// Whether the driver writes a snapshot, a copy or a split into the partitions of a range.
     pub(in crate::core) fn is_written_to(&self, range: RangeId) -> bool {
-        self.is_loading(range) || self.incoming.concerns(range)
+        self.is_loading(range) || self.incoming.concerns(range) || self.backlog.is_lent(range)
     }
 
     /// The error for a request to a range of which this member has no usable replica.
@@ -651,7 +661,7 @@ impl<E: Engine> Shard<E> {
         from: NodeId,
         envelope: Envelope,
     ) -> Result<(), Fatal> {
-        let is_splitting = self.awaited_heirs().any(|heir| heir == envelope.range);
+        let is_splitting = self.is_inheriting(envelope.range);
         let (heirs, timeout) =
             (&mut self.shared.resizing.heirs, self.shared.config.replica.election_timeout);
         let Some(envelope) = heirs.intercept(now, (from, envelope), is_splitting, timeout) else {

@@ -39,6 +39,7 @@ use self::recovery::{RecoveryStep, must_remove};
 use self::stalls::Progress;
 use crate::core::range::table::state_error;
 use crate::core::shards::Notice;
+use crate::core::split::resize::Examined;
 use crate::core::{Fatal, Problem, ProblemKind, Shard, Token};
 
 impl<E: Engine> Shard<E> {
@@ -132,7 +133,7 @@ impl<E: Engine> Shard<E> {
     fn take_step(&mut self, now: Duration, range: RangeId) -> Result<bool, Fatal> {
         let Some(placed) = self.placed(range)? else { return Ok(true) };
         if placed.range.recovery.is_some() {
-            return self.recover_range(now, &placed);
+            return self.recover_range(now, &placed, None);
         }
         Ok(self.take_resize_step(now, &placed)? & self.take_move_step(now, &placed)?)
     }
@@ -248,11 +249,16 @@ impl<E: Engine> Shard<E> {
 
     /// Reports the end of this node's log, or removes the lost replicas if the catalog has chosen this node. Returns whether
     /// the range needs no further check before its descriptor changes.
-    pub(super) fn recover_range(&mut self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {
+    pub(super) fn recover_range(
+        &mut self,
+        now: Duration,
+        placed: &Placed,
+        examined: Option<Examined>,
+    ) -> Result<bool, Fatal> {
         let range = &placed.range;
         let (id, Some(recovery)) = (range.id(), &range.recovery) else { return Ok(true) };
         if range.heirs > 0 && self.replica_with_data(id).is_none() {
-            let Some(log) = self.blank_heir(now, placed)? else { return Ok(false) };
+            let Some(log) = self.blank_heir(placed, examined) else { return Ok(false) };
             if recovery.logs.get(&log.node) != Some(&log) {
                 self.moves.report(id, range.placement.generation, RangeStep::LogEnd(log));
             }

@@ -18,7 +18,8 @@
 //!
 //! No decision visits all ranges, because there may be a hundred thousand.
 //!
-//! INVARIANT: At most one of these uses a partition: the state of a range with its job, an import, or its clearing.
+//! INVARIANT: At most one of these uses a partition: the state of a range with its job, an import, its clearing, or the split
+//! to which it is lent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -97,6 +98,8 @@ pub(in crate::core) struct Backlog {
     reloaded_last: Option<RangeId>,
     /// The partitions that the current task uses. Empty if there is no task.
     busy: BTreeSet<u64>,
+    /// The blank heirs whose partitions a split may be writing, from any shard.
+    lent: BTreeSet<RangeId>,
     /// A token for each range of the current task. The task sees it vanish when its range is closed.
     open: BTreeMap<RangeId, Arc<()>>,
     /// The last flush that found no task running. So the current one began then.
@@ -153,8 +156,24 @@ impl Backlog {
 
     /// Whether a task uses a partition of this range, or is about to.
     pub(in crate::core) fn concerns(&self, range: RangeId) -> bool {
-        let is_used = |number| self.busy.contains(number) || self.superseded.contains(number);
-        partitions_of(range).iter().any(is_used) || self.staged.contains(range)
+        partitions_of(range).into_iter().any(|number| self.uses(number))
+            || self.staged.contains(range)
+            || self.is_lent(range)
+    }
+
+    /// The same for one partition.
+    pub(in crate::core) fn uses(&self, partition: u64) -> bool {
+        self.busy.contains(&partition) || self.superseded.contains(&partition)
+    }
+
+    pub(in crate::core) fn is_lent(&self, heir: RangeId) -> bool {
+        self.lent.contains(&heir)
+    }
+
+    /// Leaves the partition of a blank heir to a split, until [`Shard::end_loan`].
+    pub(in crate::core) fn lend(&mut self, heir: RangeId) {
+        let is_new = self.lent.insert(heir);
+        assert!(is_new, "a partition has one loan at a time");
     }
 
     /// A range has woken. It may take the turn of a range with an old snapshot, so one more reload is needed.
@@ -163,12 +182,15 @@ impl Backlog {
     }
 
     /// Reserves a partition for a snapshot, if no task uses it and the import `may_begin`. The import clears the partition itself.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(in crate::core) fn reserve(
         &mut self,
         partition: u64,
         may_begin: impl FnOnce() -> bool,
     ) -> bool {
-        let is_free = !self.busy.contains(&partition) && may_begin();
+        let is_lent = self.is_lent(range_of(partition));
+        // broken ImportsIntoLentHeir: let is_lent = false;
+        let is_free = !self.busy.contains(&partition) && !is_lent && may_begin();
         if is_free {
             self.superseded.remove(&partition);
         }
@@ -201,7 +223,7 @@ impl<E: Engine> Shard<E> {
             if self.backlog.round.is_empty() && self.has_resize_to_apply() {
                 self.next_round(now);
             }
-            self.schedule_resize()?;
+            self.schedule_resize();
         }
         let has_time =
             self.memtable_bytes() < self.shared.config.checkpoints.memtable_bytes_max / 2;
@@ -389,6 +411,7 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Adds jobs for up to `count_max` ranges that may have an old snapshot. A range that has a job needs no second one.
+    #[cfg_attr(feature = "broken", broken::variants)]
     fn add_reloads(&mut self, jobs: &mut Jobs<E>, count_max: usize) {
         assert!(self.backlog.stale <= self.groups.len(), "only awake ranges have a snapshot");
         let count = self.backlog.stale.min(count_max);
@@ -397,7 +420,13 @@ impl<E: Engine> Shard<E> {
             later.chain(self.groups.iter()).map(|(range, _)| range).take(count).collect();
         self.backlog.stale -= count;
         self.backlog.reloaded_last = ranges.last().copied();
-        jobs.extend(ranges.into_iter().filter_map(|range| self.job_of(range, State::reload)));
+        for range in ranges {
+            let is_lent = self.backlog.is_lent(range);
+            // broken ReloadsLentHeir: let is_lent = false;
+            if !is_lent {
+                jobs.extend(self.job_of(range, State::reload));
+            }
+        }
     }
 
     /// Adds a task to the output that removes rows from the partitions `clears`, and runs the jobs.
@@ -415,7 +444,13 @@ impl<E: Engine> Shard<E> {
                 RANGES_IN_MAINTENANCE
             },
         );
-        assert!(!self.backlog.busy.is_empty(), "a task uses a partition");
+        if self.backlog.busy.is_empty() {
+            assert!(
+                !self.backlog.lent.is_empty(),
+                "a task uses a partition, unless its ranges are lent"
+            );
+            return;
+        }
         assert_eq!(self.backlog.busy.len(), jobs.len() + clears.len(), "one task runs at a time");
         let in_parts = jobs.iter().filter(|(_, job)| !job.is_one_write());
         let needs_in_log =
@@ -503,17 +538,20 @@ impl<E: Engine> Shard<E> {
             self.job_of(range, State::freeze).map(|job| Held { jobs: vec![job], durable: 0 });
     }
 
-    /// Starts a task that writes these partitions, and ends with [`Shard::jobs_done`].
-    pub(in crate::core) fn start_write(
-        &mut self,
-        task: Task<E>,
-        partitions: impl Iterator<Item = u64>,
-    ) {
+    /// Starts a task that writes this partition, and ends with [`Shard::jobs_done`].
+    pub(in crate::core) fn start_write(&mut self, task: Task<E>, partition: u64) {
         assert!(self.backlog.busy.is_empty(), "one task runs at a time");
-        self.backlog.busy.extend(partitions);
+        self.backlog.busy.insert(partition);
         self.backlog.is_writing = true;
         self.engine_changes();
         self.shared.output.tasks.push(task);
+    }
+
+    /// A split has returned the partition of an heir, which has missed its reloads meanwhile.
+    pub(in crate::core) fn end_loan(&mut self, heir: RangeId) {
+        let was_lent = self.backlog.lent.remove(&heir);
+        assert!(was_lent, "a loan ends once");
+        self.engine_changes();
     }
 
     /// Closes the state of a range, if it is awake. A running task ends without it.
@@ -665,4 +703,28 @@ fn run<E: Engine>(
         }
         core.jobs_done(now, done, &cleared)
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lent_heir_stays_awake_and_imports_no_snapshot() {
+        let mut backlog = Backlog::default();
+        backlog.lend(RangeId(7));
+        assert!(backlog.concerns(RangeId(7)));
+        let may_import = |id| backlog.reserve(partitions_of(RangeId(id))[1], || true);
+        assert_eq!([7, 8].map(may_import), [false, true]);
+    }
+
+    #[test]
+    fn every_variant_is_caught() {
+        let mut search = broken::Search::new("backlog");
+        search.variant("ImportsIntoLentHeir", None, [0], |_| {
+            a_lent_heir_stays_awake_and_imports_no_snapshot();
+            Ok(())
+        });
+        search.end();
+    }
 }

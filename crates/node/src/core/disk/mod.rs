@@ -156,11 +156,18 @@ impl<E: Engine> Shard<E> {
         let growth = &mut self.growth;
         for (range, group) in self.groups.iter_mut() {
             if group.keyspace_id != KeyspaceId::SYSTEM {
-                let bytes = group.size_bytes_near(|bytes| growth.needs_exact_size(range, bytes))?;
+                // A split keyspace grows in all shards, so each allows it an equal part.
+                let weight = if group.is_data_range() {
+                    self.shared.config.settings.shards.get() as u64
+                } else {
+                    1
+                };
+                let bytes = group
+                    .size_bytes_near(|bytes| growth.needs_exact_size(range, weight * bytes))?;
                 let size = ReplicaSize {
                     keyspace: group.keyspace_id,
                     span_version: group.machine.view().span_version(),
-                    bytes: bytes - group.uncounted_bytes(),
+                    bytes: weight * (bytes - group.uncounted_bytes()),
                 };
                 growth.observe(range, size);
             }

@@ -233,9 +233,9 @@ impl<E: Engine> Shard<E> {
             .role_of(permit.range)
             .map_err(|error| self.load_ended(permit.range, Err(error.into())))
             .ok()?;
-        // The shard of the keyspace founds the replica on this partition, or clears it.
+        // The shard of the range founds the replica on this partition, or clears it.
         let [partition, _] = partitions_of(permit.range);
-        match self.shared.config.settings.shards.of(KeyspaceId(permit.load.keyspace)) {
+        match self.shared.config.settings.shards.of_range(&self.catalog(), permit.range) {
             ShardId::FIRST => self.ranges.partitions.insert(partition),
             owner => self.siblings.assign(permit.range, owner).partitions.insert(partition),
         };

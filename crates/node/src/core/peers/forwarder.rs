@@ -135,6 +135,9 @@ impl Forwarder {
         let of_range = sent.by_range.get(&to.range).copied().unwrap_or(0);
         let of_keyspace =
             to.root.map_or(of_range, |root| sent.by_root.get(&root).copied().unwrap_or(0));
+        // Each shard routes writes of a split keyspace, so each has an equal part of its limit. Only one has its coordinator.
+        let is_shared = to.root.is_some() && !matches!(request, Request::Subrequest(_));
+        let of_keyspace = if is_shared { of_keyspace * self.shards.get() } else { of_keyspace };
         if of_keyspace < FORWARDED_BYTES_MAX / SPARED_FRACTION {
             return true;
         }

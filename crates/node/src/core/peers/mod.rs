@@ -38,7 +38,7 @@ use self::contacts::Heard;
 use self::forwarder::{Forward, Outcome};
 pub(super) use self::received::Received;
 use super::shards::slots::Slot;
-use super::split::write::SplitMessage;
+use super::split::SplitMessage;
 use super::{Fatal, Frames, ImportTarget, Lane, Origin, Shard, SnapshotOut, Token};
 use crate::boot::partitions_of;
 use crate::wire::{self, pb};
@@ -220,7 +220,10 @@ impl<E: Engine> Shard<E> {
             self.forwarded(now, (from, process), forward)?;
         }
         for pb::WriteReport { root, report } in section.write_reports {
-            self.shared.writes.send(SplitMessage::Report(RangeId(root), from, report));
+            self.shared
+                .writes
+                .exchange
+                .send(self.shared.shard, SplitMessage::Report(RangeId(root), from, report));
         }
         for reply in section.forward_replies {
             let range = RangeId(reply.range);

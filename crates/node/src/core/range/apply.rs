@@ -101,7 +101,7 @@ impl<E: Engine> Turn<'_, E> {
         let before = std::mem::replace(&mut self.group.leader, leader);
         self.group.role = role;
         self.group.term = term;
-        self.shared.writes.mark_data_ranges_of(self.group.range);
+        self.shared.writes.audiences.concern_all(self.group.range);
         if let Some(before) = before.filter(|&before| Some(before) != leader) {
             self.read_indexes_lost(now, before);
         }
@@ -252,7 +252,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         if let Some(root) = self.group.range_role.root_mut() {
             root.is_unsettled |= applied.compacted.is_some();
-            self.shared.writes.root_applied(range, &applied);
+            self.shared.writes.audiences.root_applied(range, &applied);
         }
         if let Some(commit) = applied.commit {
             if range == catalog::SYSTEM_RANGE {

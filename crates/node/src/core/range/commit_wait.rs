@@ -7,8 +7,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use control::{Problem, ProblemKind};
+use control::{NodeView, Problem, ProblemKind};
 use etcd::{Command, Error, Request, Response, Route, times};
+use multiraft::NodeId;
+use mvcc::View;
 use mvcc::engine::Engine;
 use raft::{Entry, LogIndex, Payload};
 
@@ -99,19 +101,28 @@ impl<E: Engine> Turn<'_, E> {
         if self.group.serving {
             return self.group.machine.clock_refusal(now).map_or(Ok(()), Err);
         }
-        let node = &self.shared.node;
         let view = self.group.machine.view();
-        let latest = Duration::from_millis(times::latest(&view)?);
-        let error = if self.group.leader.is_some_and(|leader| !node.nodes.has_clock(leader)) {
-            Error::ClockUnbounded
-        } else if node.clock.interval(now).is_some_and(|own| latest > own.latest + times::WAIT_MAX)
-        {
-            Error::CommitTimeAhead
-        } else {
-            return Ok(());
-        };
-        if self.group.commit_wait.applies(&view)? { Err(error) } else { Ok(()) }
+        match expected_refusal(now, &self.shared.node, self.group.leader, &view)? {
+            Some(error) if self.group.commit_wait.applies(&view)? => Err(error),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Why the leader of a root with commit-wait will find no time for a write, as far as this node can tell.
+pub(in crate::core) fn expected_refusal(
+    now: Duration,
+    node: &NodeView,
+    leader: Option<NodeId>,
+    root: &View,
+) -> Result<Option<Error>, Error> {
+    if leader.is_some_and(|leader| !node.nodes.has_clock(leader)) {
+        return Ok(Some(Error::ClockUnbounded));
+    }
+    let latest = Duration::from_millis(times::latest(root)?);
+    let is_ahead =
+        node.clock.interval(now).is_some_and(|own| latest > own.latest + times::WAIT_MAX);
+    Ok(is_ahead.then_some(Error::CommitTimeAhead))
 }
 
 impl<E: Engine> Shard<E> {

@@ -6,7 +6,7 @@
 //!
 //! | in flight | new requests for keys wait |
 //! |---|---|
-//! | the limit, in one keyspace | in this keyspace |
+//! | the limit, in one keyspace; if it is split, each shard has an equal part | in this keyspace |
 //! | [`NODE_FACTOR`] times the limit, in all keyspaces; each shard has an equal part | in each keyspace with more than a [small part](SPARED_FRACTION) of the limit |
 //!
 //! The part of a transaction stays in flight until its other parts are committed. So the subrequests of transactions have room for one
@@ -66,11 +66,14 @@ pub(super) struct Class {
     pub(super) keyspace: RangeId,
     /// Whether they are subrequests of transactions.
     pub(super) are_subrequests: bool,
+    pub(super) is_split: bool,
 }
 
 /// See the [module](self).
 pub(in crate::core) struct Flight {
     bytes_max: usize,
+    /// The share of this shard in the limit of a split keyspace.
+    split_bytes_max: usize,
     /// The share of this shard in the limit of the node.
     shard_bytes_max: usize,
     transaction_bytes_max: usize,
@@ -93,6 +96,7 @@ impl Flight {
             .saturating_add(limits.write_batch_bytes_max.saturating_mul(4));
         Self {
             bytes_max,
+            split_bytes_max: bytes_max.div_ceil(shards.get()),
             shard_bytes_max: bytes_max.saturating_mul(NODE_FACTOR) / shards.get(),
             transaction_bytes_max,
             node: Total::default(),
@@ -121,13 +125,13 @@ impl Flight {
         true
     }
 
-    fn has_room(&self, Class { keyspace, are_subrequests }: Class) -> bool {
+    fn has_room(&self, Class { keyspace, are_subrequests, is_split }: Class) -> bool {
+        let bytes_max = if is_split { self.split_bytes_max } else { self.bytes_max };
         let own = self.keyspaces.get(&keyspace).map_or(0, Total::bytes);
         let extra = if are_subrequests { self.transaction_bytes_max } else { 0 };
         let node_bytes_max = self.shard_bytes_max.saturating_add(extra);
-        let is_spared = own <= self.bytes_max / SPARED_FRACTION;
-        own < self.bytes_max.saturating_add(extra)
-            && (is_spared || self.node.bytes() < node_bytes_max)
+        let is_spared = own <= bytes_max / SPARED_FRACTION;
+        own < bytes_max.saturating_add(extra) && (is_spared || self.node.bytes() < node_bytes_max)
     }
 
     fn class_with_room(&self) -> Option<Class> {
@@ -172,7 +176,16 @@ mod tests {
     }
 
     fn requests(keyspace: u64) -> Class {
-        Class { keyspace: RangeId(keyspace), are_subrequests: false }
+        Class { keyspace: RangeId(keyspace), are_subrequests: false, is_split: false }
+    }
+
+    #[test]
+    fn a_split_keyspace_has_a_part_of_its_limit_in_each_shard() {
+        let mut flight =
+            Flight::new(4 << 20, &etcd::Limits::default(), ShardCount::new(4).unwrap());
+        let _held = flight.charge(RangeId(1), 1 << 20);
+        assert!(flight.has_room(requests(1)));
+        assert!(!flight.has_room(Class { is_split: true, ..requests(1) }));
     }
 
     #[test]

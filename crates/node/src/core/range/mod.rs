@@ -178,7 +178,11 @@ impl<E: Engine> Group<E> {
 
     /// Names the shard with this range on any node.
     pub(super) fn address(&self) -> Address {
-        Address::of(self.keyspace_id)
+        if self.is_data_range() {
+            Address::of_data_range(self.range)
+        } else {
+            Address::of(self.keyspace_id)
+        }
     }
 
     pub(super) fn status(&self, replica: &multiraft::Replica) -> RangeStatus {

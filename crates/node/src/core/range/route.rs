@@ -14,7 +14,7 @@ use crate::core::peers::forwarder::{Destination, Forward, Outcome};
 use crate::core::range::propose::InFlight;
 use crate::core::range::reads::is_scan;
 use crate::core::range::{ShardState, Turn};
-use crate::core::split::write::SplitMessage;
+use crate::core::split::SplitMessage;
 use crate::core::{Origin, Waiting};
 use crate::transport::frame;
 use crate::wire::{self, pb};
@@ -324,6 +324,13 @@ impl<E: Engine> Turn<'_, E> {
             return;
         }
         self.shared.writes.router.term_begins(self.group.range);
+        // The coordinator uses the router in the shard of the root, which may not see this replica.
+        if let Some((data, leader)) = self.group.range_role.data().zip(self.group.leader) {
+            self.shared.writes.tell_root(
+                data.root,
+                SplitMessage::Leader { root: data.root, range: self.group.range, node: leader },
+            );
+        }
         for (forward, outcome) in self.shared.forwarder.overtaken(self.group.range, applied) {
             match forward.origin {
                 Origin::Router(call) => self.shared.writes.router.forward_ended(now, call, outcome),
@@ -415,7 +422,9 @@ impl<E: Engine> ShardState<E> {
         answer: Result<Response, Error>,
     ) {
         match origin {
-            Origin::Router(call) => self.writes.send(SplitMessage::Answer(call, answer)),
+            Origin::Router(call) => {
+                self.writes.exchange.send(call.shard(), SplitMessage::Answer(call, answer))
+            }
             Origin::Local(token) => {
                 self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
                 self.output.replies.push((token, answer));

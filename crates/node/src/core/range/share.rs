@@ -117,6 +117,7 @@ impl<E: Engine> Turn<'_, E> {
         let class = Class {
             keyspace: self.group.first_range(),
             are_subrequests: matches!(request, Request::Subrequest(_)),
+            is_split: self.group.is_split(),
         };
         request.concerns_keys() && self.shared.flight.holds_back(self.group.range, class)
     }

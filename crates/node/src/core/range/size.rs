@@ -100,8 +100,12 @@ impl<E: Engine> Group<E> {
 
     /// The active alarms of one kind.
     pub(in crate::core) fn alarms(&self, alarm: AlarmType) -> Result<Vec<AlarmMember>, Error> {
+        self.alarms_in(&self.machine.view(), alarm)
+    }
+
+    fn alarms_in(&self, state: &mvcc::View, alarm: AlarmType) -> Result<Vec<AlarmMember>, Error> {
         let request = Request::Alarm(AlarmRequest { alarm: alarm.into(), ..Default::default() });
-        match etcd::read(&self.machine.view(), &request, &self.machine.config().limits)? {
+        match etcd::read(state, &request, &self.machine.config().limits)? {
             Response::Alarm(list) => Ok(list.alarms),
             _ => unreachable!("a response has the type of its request"),
         }
@@ -124,13 +128,12 @@ impl<E: Engine> Shard<E> {
             (group.machine.state(), group.machine.config().limits.quota_bytes);
         let is_unwritten = state.collected() < state.compacted() && !state.has_garbage();
         let Some(quota_bytes) = quota_bytes.filter(|_| is_unwritten) else { return Ok(()) };
-        let root = self.groups.get(group.first_range()).filter(|root| root.is_root());
-        let in_data_ranges = root.map(|root| Totals::of(&root.machine.view())).transpose()?;
-        let has_alarm = root.unwrap_or(group).has_alarm(AlarmType::Nospace)?;
+        let first = group.first_view(&self.shared.writes).unwrap_or_else(|| state.view());
+        let has_alarm = !group.alarms_in(&first, AlarmType::Nospace)?.is_empty();
         let is_large = |bytes| bytes >= quota_bytes / 2;
         let group = self.groups.get_mut(range).expect("the range is awake");
         if has_alarm
-            || in_data_ranges.is_some_and(|all| is_large(all.size_bytes))
+            || is_large(Totals::of(&first)?.size_bytes)
             || is_large(group.size_bytes_near(is_large)?)
         {
             self.write_soon(range);

@@ -150,7 +150,12 @@ impl<E: Engine> Shard<E> {
         range: RangeId,
     ) -> Result<(), Fatal> {
         let [own, staging] = partitions_of(range).map(|n| self.ranges.partitions.contains(&n));
-        if own || staging || self.shared.store.priority(range) == multiraft::RangePriority::High {
+        let is_followed = self.shared.writes.audiences.contains(range);
+        if own
+            || staging
+            || is_followed
+            || self.shared.store.priority(range) == multiraft::RangePriority::High
+        {
             self.wake(now, range)?;
         }
         if staging {

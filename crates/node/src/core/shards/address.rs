@@ -1,9 +1,9 @@
-//! Which shard has a keyspace, and which one gets a reply.
+//! Which shard has a range, and which one gets a reply.
 //!
 //! Nodes can have different numbers of shards. So a sender names an [`Address`], and the receiver takes it modulo its own number.
 //! Nothing on disk depends on that number.
 
-use catalog::{Catalog as _, KeyspaceId};
+use catalog::{Catalog as _, KeyspaceId, RangeDescriptor};
 use multiraft::RangeId;
 
 /// The maximum number of shards of a node. They share one log thread, which suffices for five to ten.
@@ -29,14 +29,23 @@ impl ShardId {
 pub(crate) struct Address(pub(crate) u64);
 
 impl Address {
+    /// The address of the first range of a keyspace.
     pub(crate) fn of(keyspace: KeyspaceId) -> Self {
-        Self(control::shard_address(keyspace))
+        Self(control::keyspace_address(keyspace))
+    }
+
+    pub(crate) fn of_data_range(range: RangeId) -> Self {
+        Self(control::data_range_address(range))
+    }
+
+    pub(crate) fn of_descriptor(range: &RangeDescriptor) -> Self {
+        Self(control::shard_address(range))
     }
 
     /// The address of a range in the catalog. Any other range belongs to the first shard.
     pub(crate) fn of_range(catalog: &mvcc::View, range: RangeId) -> Self {
         let descriptor = catalog.descriptor(range).ok().flatten();
-        Self::of(descriptor.map_or(KeyspaceId::SYSTEM, |found| found.keyspace()))
+        descriptor.as_ref().map_or(Self::of(KeyspaceId::SYSTEM), Self::of_descriptor)
     }
 
     /// Where the reply to the request with this id goes.
@@ -77,13 +86,23 @@ impl ShardCount {
         (0..self.0).map(ShardId)
     }
 
-    /// The shard that has all replicas of a keyspace.
+    /// The shard with the only range or the root of a keyspace.
     #[must_use]
     pub fn of(self, keyspace: KeyspaceId) -> ShardId {
         self.at(Address::of(keyspace))
     }
 
-    /// The shard of a range's keyspace, or the first shard if the catalog has no descriptor of it.
+    /// The shard with a data range.
+    #[must_use]
+    pub fn of_data_range(self, range: RangeId) -> ShardId {
+        self.at(Address::of_data_range(range))
+    }
+
+    pub(crate) fn of_descriptor(self, range: &RangeDescriptor) -> ShardId {
+        self.at(Address::of_descriptor(range))
+    }
+
+    /// The shard of a range, or the first shard if the catalog has no descriptor of it.
     #[must_use]
     pub fn of_range(self, catalog: &mvcc::View, range: RangeId) -> ShardId {
         if self == Self::ONE { ShardId::FIRST } else { self.at(Address::of_range(catalog, range)) }

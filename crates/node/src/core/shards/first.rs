@@ -285,6 +285,13 @@ impl<E: Engine> Shard<E> {
                 }
             }
         }
+        for &range in &changes.ranges {
+            if let Some(found) = catalog.descriptor(range).map_err(state_error)?
+                && found.recovery.is_some()
+            {
+                changes.recovering.extend(found.root());
+            }
+        }
         if self.siblings.is_empty() {
             return Ok(());
         }
@@ -311,7 +318,7 @@ impl<E: Engine> Shard<E> {
         for range in changed {
             let descriptor = catalog.descriptor(range).map_err(state_error)?;
             let handover = match descriptor
-                .map(|found| self.shared.config.settings.shards.of(found.keyspace()))
+                .map(|found| self.shared.config.settings.shards.of_descriptor(&found))
             {
                 Some(ShardId::FIRST) => None,
                 Some(owner) => Some(self.siblings.assign(range, owner)),

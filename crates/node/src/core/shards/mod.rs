@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!     first shard                                          each other shard
-//!     catalog, default, control,   ---- Bulletin ---->     its keyspaces
+//!     catalog, default, control,   ---- Bulletin ---->     its ranges
 //!     store liveness               <---- Report ------
 //! ```
 //!
@@ -12,9 +12,10 @@
 //!
 //! | part | work |
 //! |---|---|
-//! | `address` | which shard has a keyspace, and which gets a reply |
+//! | `address` | which shard has a range, and which gets a reply |
 //! | `siblings` | in the first shard: what each other shard knows, and whether it is stuck |
 //! | `uplink` | in each other shard: the last bulletin, and when to report |
+//! | `exchange` | carries the messages between the ranges of a split keyspace |
 //! | `slots` | lets the shards take turns where a node does one thing at a time |
 //! | `first` | connects the first shard with control |
 //!
@@ -24,6 +25,7 @@
 //! cause before its effect: the creation of a keyspace precedes its first entry.
 
 pub(super) mod address;
+pub(super) mod exchange;
 mod first;
 pub(super) mod siblings;
 pub(super) mod slots;
@@ -83,6 +85,7 @@ pub(super) enum Body {
     },
     /// What would be a part of a frame if the receiver were on another node.
     Section(Box<pb::Section>),
+    Parcel(exchange::Parcel<super::split::SplitMessage>),
 }
 
 /// What a shard tells the first one again and again, so that it may be dropped.
@@ -277,7 +280,7 @@ impl<E: Engine> Shard<E> {
             is_resizing: !self.shared.resizing.applying.is_empty(),
             is_behind: !self.ranges.behind.is_empty(),
             is_catching_up: !self.catch_up.is_over(),
-            is_replaying: self.isolation.is_replaying(),
+            replay: self.isolation.replay(),
         }
     }
 
@@ -360,6 +363,7 @@ impl<E: Engine> Shard<E> {
                 }
             }
             Body::Granted(slot) => self.slots.granted(slot),
+            Body::Parcel(parcel) => self.receive_parcel(from, parcel),
             Body::ReadSource { job, range } => self.read_source(now, job, range)?,
             Body::Source { job, result } => self.shared.node.control_mut().source_read(job, result),
             Body::Section(section) => {
@@ -472,9 +476,17 @@ impl<E: Engine> Shard<E> {
         for request in self.slots.take_requests() {
             messages.push((ShardId::FIRST, ShardMessage(Body::Slot(request))));
         }
+        let exchange = &mut self.shared.writes.exchange;
+        for (to, parcel) in exchange.take_parcels(now) {
+            messages.push((to, ShardMessage(Body::Parcel(parcel))));
+        }
         for section in self.shared.frames.take_sections(self.shared.config.node) {
             let to = self.shared.config.settings.shards.at(address::Address(section.address));
-            messages.push((to, ShardMessage(Body::Section(section.into()))));
+            // Like a frame, a section may be lost.
+            exchange.watch(to);
+            if !exchange.is_silent(to) {
+                messages.push((to, ShardMessage(Body::Section(section.into()))));
+            }
         }
     }
 }

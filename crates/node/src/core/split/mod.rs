@@ -6,9 +6,11 @@
 //! | `write` | routes writes to data ranges, passes their reports to the root, and proposes its decisions |
 //! | `query` | sends reads to any replica of a data range, and answers those of other nodes |
 //! | `resize` | splits and merges |
+//! | `messages` | what the ranges on one node tell each other, in the same shard or not |
 
 #![warn(clippy::needless_bitwise_bool, clippy::manual_let_else, clippy::match_bool)]
 
+mod messages;
 pub(super) mod query;
 pub(super) mod resize;
 pub(super) mod write;
@@ -16,6 +18,7 @@ pub(super) mod write;
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 
+pub(super) use self::messages::SplitMessage;
 use self::write::{DataReplica, RootReplica};
 use super::range::Group;
 
@@ -56,6 +59,14 @@ impl<E: Engine> Group<E> {
 
     pub(super) fn is_split(&self) -> bool {
         !matches!(self.range_role, RangeRole::Whole)
+    }
+
+    /// The state of the [first range](Self::first_range), as far as this shard knows it.
+    pub(super) fn first_view(&self, writes: &write::Writes) -> Option<mvcc::View> {
+        match self.range_role.data() {
+            Some(data) => writes.root_view(data.root).cloned(),
+            None => Some(self.machine.view()),
+        }
     }
 
     /// The root for a data range, and otherwise the range itself. All ranges of a keyspace have the same.

@@ -79,7 +79,7 @@ impl<E: Engine> Shard<E> {
             None => Ok(Vec::new()),
         };
         for (node, asked) in self.outgoing_queries.poll(now, replicas) {
-            // A copy asks the ranges of another keyspace, which may be in another shard.
+            // The local replica may be in another shard.
             let address =
                 self.query_routes.get(&catalog, asked.range).map_err(state_error)?.address;
             if node == self.shared.config.node && self.shared.is_own(address) {
@@ -137,6 +137,13 @@ impl<E: Engine> Shard<E> {
         (!group.is_damaged && group.machine.applied().index > 0).then(|| group.machine.view())
     }
 
+    /// Whether the catalog wants the clients of this node to use a local replica of a range, in any shard.
+    pub fn is_served_locally(&mut self, range: RangeId) -> bool {
+        let own = self.shared.config.node.0;
+        let placement = self.route(range).ok().and_then(|route| route.placement.as_ref());
+        placement.is_some_and(|placement| placement.serving().any(|one| one.node == own))
+    }
+
     fn route(&mut self, range: RangeId) -> Result<&Route, Fatal> {
         let catalog = self.catalog();
         self.query_routes.get(&catalog, range).map_err(state_error)
@@ -157,9 +164,7 @@ impl<E: Engine> Shard<E> {
         }
         match view {
             // A blank replica is about to inherit its keys.
-            None if self.awaited_heirs().any(|heir| heir == range) => {
-                self.postpone_query(now, from, asked)
-            }
+            None if self.is_inheriting(range) => self.postpone_query(now, from, asked),
             None => self.reply_to_query(now, from, id, Reply::Refused),
             Some(view) if !asked.query.is_answerable_in(&view) => {
                 self.postpone_query(now, from, asked)
@@ -180,7 +185,7 @@ impl<E: Engine> Shard<E> {
         // A data range applies a write only when its root has the decision.
         if let Some(root) = self.groups.get(asked.range).map(|group| group.first_range()) {
             self.subscribe(now, asked.range);
-            self.subscribe(now, root);
+            self.shared.writes.await_root(root, self.shared.config.node);
         }
         if !self.incoming_queries.hold(now, from, asked) {
             self.reply_to_query(now, from, id, Reply::Refused);

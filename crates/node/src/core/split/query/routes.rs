@@ -30,7 +30,7 @@ impl Route {
         Ok(match catalog.descriptor(range)? {
             Some(descriptor) => Self {
                 first_range: descriptor.root().unwrap_or(range),
-                address: Address::of(descriptor.keyspace()),
+                address: Address::of_descriptor(&descriptor),
                 placement: Some(descriptor.placement),
             },
             None => Self {

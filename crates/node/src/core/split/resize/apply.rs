@@ -1,7 +1,8 @@
 //! Applies an entry that changes the span of its range (P4, P5).
 //!
 //! 1. The range stops before the entry. Reads continue.
-//! 2. As soon as the engine is free, it writes a checkpoint of the range, and then the entry, both without a budget.
+//! 2. It [borrows](super::loans) the partition of the heir. As soon as the engine is free, it writes a checkpoint of the range, and then
+//!    the entry, both without a budget.
 //! 3. The blank replica of the heir receives its state like a snapshot. If this node leads the old range, it campaigns at once.
 //!
 //! INVARIANT: One write takes the keys from the old range and gives them to the heir. So no crash separates the two.
@@ -9,15 +10,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::{Catalog as _, RangeDescriptor};
+use catalog::RangeDescriptor;
 use etcd::split::WriteId;
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, Done, Heir, State};
 use raft::multi::Hosted as _;
-use raft::{LogIndex, LogPosition, Membership, ReplicaId, Restored};
+use raft::{LogPosition, Membership, ReplicaId, Restored};
 
+use super::loans::Destination;
 use crate::boot::partitions_of;
 use crate::core::range::size::RowBytes;
 use crate::core::range::table::state_error;
@@ -36,71 +38,9 @@ pub(crate) fn heir_state(range: &RangeDescriptor) -> Heir {
     }
 }
 
-/// Where the keys go that a range gives away.
-enum Destination {
-    /// The replica of the heir does not exist yet.
-    Unknown,
-    /// This node drops them. If it needs them, it gets a snapshot of the heir.
-    Nowhere,
-    Heir(Box<RangeDescriptor>),
-}
-
 impl<E: Engine> Shard<E> {
-    /// The heirs of the entries that wait.
-    pub(in crate::core) fn awaited_heirs(&self) -> impl Iterator<Item = RangeId> {
-        self.shared.resizing.applying.iter().filter_map(|&range| self.heir_of(range))
-    }
-
-    fn heir_of(&self, range: RangeId) -> Option<RangeId> {
-        let (_, resize) = self.groups.get(range)?.applying.resize.as_ref()?;
-        resize.heir_id()
-    }
-
-    /// Wakes those heirs, because they must not open their states during the write. The core calls this in each turn.
-    pub(in crate::core) fn wake_heirs(&mut self, now: Duration) -> Result<(), Fatal> {
-        for heir in self.awaited_heirs().collect::<Vec<_>>() {
-            self.wake(now, heir)?;
-        }
-        Ok(())
-    }
-
-    #[cfg_attr(feature = "broken", broken::variants)]
-    fn destination(&self, range: RangeId) -> Result<Destination, etcd::Error> {
-        let Some(id) = self.heir_of(range) else { return Ok(Destination::Nowhere) };
-        if self.groups[range].is_damaged {
-            return Ok(Destination::Nowhere);
-        }
-        let catalog = self.catalog();
-        let Some(heir) = catalog.descriptor(id)? else {
-            // The heir was merged again, or the local catalog lags.
-            return Ok(if catalog.was_deleted(id)? {
-                Destination::Nowhere
-            } else {
-                Destination::Unknown
-            });
-        };
-        // Only the first replicas of the heir inherit. A late node may have lost its replica since, or may have got another one.
-        let own = heir.placement.on(self.shared.config.node.0);
-        let inherits = own.is_some_and(|own| {
-            heir.heir_ids().contains(&own.id) && own.state() != placement::ReplicaState::Removed
-        });
-        if !inherits
-            || self.erasures.is_running(id)
-            || heir.root() != Some(self.groups[range].first_range())
-        {
-            return Ok(Destination::Nowhere);
-        }
-        if !self.groups.contains(id) {
-            return Ok(Destination::Unknown);
-        }
-        // A snapshot of the heir is newer than the keys of this split (P4).
-        let is_blank = self.raft_of(id).last().index == LogIndex(0);
-        // broken OverwritesNewerHeir: let is_blank = true;
-        Ok(if is_blank { Destination::Heir(heir.into()) } else { Destination::Nowhere })
-    }
-
     /// Starts the checkpoint or the write for one waiting entry. The engine must be free.
-    pub(in crate::core) fn schedule_resize(&mut self) -> Result<(), Fatal> {
+    pub(in crate::core) fn schedule_resize(&mut self) {
         for range in self.shared.resizing.applying.clone() {
             let Some((entry, resize)) =
                 self.groups.get(range).and_then(|group| group.applying.resize.clone())
@@ -109,40 +49,38 @@ impl<E: Engine> Shard<E> {
                 self.shared.resizing.applying.remove(&range);
                 continue;
             };
-            let heir = match self.destination(range).map_err(state_error)? {
-                Destination::Unknown => continue,
-                Destination::Nowhere => None,
-                Destination::Heir(heir) => Some(heir),
+            let heir = match self.destination(range) {
+                None => continue,
+                Some(Destination::Nowhere) => None,
+                Some(Destination::Heir(heir)) => Some(heir),
             };
+            let lender = heir.as_ref().and(resize.heir_id());
             let machine = &mut self.groups.get_mut(range).expect("the range is awake").machine;
             let id = WriteId { term: entry.term.0, index: entry.index.0 };
             let own = machine.state().engine().number();
-            let Some(write) = machine.begin_resize(id, *resize, heir.as_deref().map(heir_state))
-            else {
+            let Some(write) = machine.begin_resize(id, *resize, heir) else {
                 // The write renumbers files, so a checkpoint must first empty the memtable (P5).
                 self.write_now(range);
                 break;
             };
-            let heir = heir.map(|heir| heir.id());
+            if let Some(heir) = lender {
+                self.use_loan(heir);
+            }
             let task = Task::new(TaskKind::Resize, move || {
                 let _blame = crate::core::Blame::on(range);
                 let done = write()?;
                 Ok(Box::new(move |core: &mut Shard<E>, now| {
                     core.jobs_done(now, Vec::new(), &[])?;
                     core.resized(now, range, done)?;
-                    if let Some(heir) = heir {
-                        core.found_heir(now, range, heir)?;
+                    if let Some(heir) = lender {
+                        core.return_loan(range, heir);
                     }
                     Ok(())
                 }) as Then<E>)
             });
-            self.start_write(
-                task,
-                heir.map(|heir| partitions_of(heir)[0]).into_iter().chain([own]),
-            );
+            self.start_write(task, own);
             break;
         }
-        Ok(())
     }
 
     pub(in crate::core) fn has_resize_to_apply(&self) -> bool {
@@ -185,15 +123,16 @@ impl<E: Engine> Shard<E> {
         turn.applied_up_to(now, entry.index)
     }
 
-    /// Starts the blank replica of an heir from the state that the write has given to it.
-    fn found_heir(&mut self, now: Duration, parent: RangeId, heir: RangeId) -> Result<(), Fatal> {
+    /// Starts the blank replica of an heir from the state that the write has given to it. This node `leads` the old range, or not.
+    pub(super) fn found_heir(
+        &mut self,
+        now: Duration,
+        heir: RangeId,
+        leads: bool,
+    ) -> Result<(), Fatal> {
         let partition = Partition::new(Arc::clone(&self.engine), partitions_of(heir)[0]);
-        let leads = self.ranges.led.contains(&parent);
-        // A snapshot may have arrived during the write. It then replaces these rows.
-        let Some(mut turn) = self.turn(heir).filter(|turn| turn.raft().last().index == LogIndex(0))
-        else {
-            return Ok(());
-        };
+        // The catalog may have deleted the heir during the write.
+        let Some(mut turn) = self.turn(heir) else { return Ok(()) };
         let state = State::open_with(partition.into(), turn.shared.limits(heir).state)
             .map_err(state_error)?;
         let membership = stored_membership(&state.view()).map_err(Fatal::State)?;

@@ -85,8 +85,8 @@ impl<E: Engine> Shard<E> {
     /// Begins the next sample of a hot range, and returns the boundaries at which it should split.
     fn find_boundaries(&mut self, placed: &Placed) -> Result<Vec<Bytes>, Obstacle> {
         let range = placed.range.id();
-        let first = self.groups.get(self.groups[range].first_range());
-        let revision = first.map_or(0, |first| first.machine.state().revision().0);
+        let first = self.groups[range].first_view(&self.shared.writes);
+        let revision = first.map_or(0, |first| first.revision().0);
         let group = self.groups.get_mut(range).expect("a hot range is awake");
         if group.split_policy.range_bytes.is_none() {
             return Err(Obstacle::Manual);

@@ -8,13 +8,17 @@
 //! | `saturation`, `sample`, `load` | whether a shard is saturated; which boundaries divide the writes; the splits for load |
 //! | this module | reports to the catalog; on the leader of a root, begins the change |
 //! | `apply` | applies the entry, and founds the replica of the heir |
+//! | `loans` | lets the old range write the partition of the heir, in any shard |
+//! | `recovery` | finds out whether a node has the keys of a blank heir |
 //! | `heirs` | keeps the messages for a replica that is about to inherit its keys |
 
 mod apply;
 mod heirs;
 mod load;
+mod loans;
 mod merges;
 mod policy;
+mod recovery;
 mod requests;
 mod sample;
 mod saturation;
@@ -22,17 +26,19 @@ mod saturation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catalog::{Catalog as _, Keyspace, LogEnd, Placed, RangeStep, ResizeReport};
-use etcd::split::{DataSpan, RangeRow, Totals};
+use catalog::{Catalog as _, Keyspace, Placed, RangeStep, ResizeReport};
+use etcd::split::{RangeRow, Totals};
 use etcd::{Error, Request};
-use multiraft::{NodeId, RangeId};
+use multiraft::RangeId;
 use mvcc::View;
 use mvcc::engine::Engine;
 use placement::{Disk, Node};
 
 pub(crate) use self::apply::heir_state;
+pub(in crate::core) use self::loans::HeirMessage;
 pub(in crate::core) use self::merges::MergePolicy;
 pub(in crate::core) use self::policy::SplitPolicy;
+pub(in crate::core) use self::recovery::Examined;
 pub use self::saturation::READING_INTERVAL;
 pub(in crate::core) use self::saturation::WritesAhead;
 use crate::core::range::table::state_error;
@@ -57,6 +63,7 @@ pub(in crate::core) struct Resizing {
     /// The hot range with the most requests in that interval, and why it has asked for no split.
     hottest: Option<(RangeId, Option<load::Obstacle>)>,
     pub(in crate::core) heirs: heirs::Heirs,
+    loans: loans::Loans,
     /// By the first range of each keyspace that has a queue.
     queued: BTreeMap<RangeId, QueueProgress>,
 }
@@ -144,7 +151,8 @@ impl<E: Engine> Shard<E> {
             ..ResizeReport::default()
         };
         if resizes.unprepared.contains(&own) && resizes.concerns(range) {
-            // Before the change, each node confirms that it knows of it, and has the blank replica of the heir.
+            // Before the change, each node confirms that it knows of it, and has the blank replica of the heir. Only the shard of
+            // the heir can see that.
             if resizes.reserved().is_some_and(|heir| self.shared.store.replica(heir).is_none()) {
                 return Ok(true);
             }
@@ -195,55 +203,6 @@ impl<E: Engine> Shard<E> {
             is_parent && state.span_version() > range.span_version
         };
         state.span_version() > 0 && self.placed(range).ok().flatten().is_none_or(is_incomplete)
-    }
-
-    /// For a recovery: the report on a replica that a split has created, and that has no data. `None` while its left neighbour may
-    /// still apply that split.
-    pub(in crate::core) fn blank_heir(
-        &mut self,
-        now: Duration,
-        placed: &Placed,
-    ) -> Result<Option<LogEnd>, Fatal> {
-        let Placed { keyspace, range } = placed;
-        let nodes = &self.shared.node.nodes;
-        let mut log = LogEnd { node: self.shared.config.node.0, ..LogEnd::default() };
-        let remaining =
-            range.placement.wanted().filter(|one| nodes.get(NodeId(one.node)).is_some());
-        log.has_quorum = keyspace.resizes.reserved() == Some(range.id())
-            && 2 * remaining.count() as u64 > range.heirs;
-        // The running split can still end by itself.
-        if log.has_quorum {
-            return Ok(Some(log));
-        }
-        // Another node has the keys, so the split stays. The neighbour here may need a snapshot, which waits for this recovery (P4).
-        let mut reported = range.recovery.iter().flat_map(|recovery| recovery.logs.values());
-        if reported.any(|other| other.node != log.node && other.term > 0) {
-            return Ok(Some(log));
-        }
-        // The keys can only be in the left neighbour, which needs the root to continue.
-        let catalog = self.catalog();
-        let usable = |id: Option<RangeId>| {
-            catalog.descriptor(id?).ok()?.filter(|one| !one.placement.is_lost(&nodes.all))
-        };
-        let Some(left) = usable(range.root()).and(usable(keyspace.range_before(range.id()))) else {
-            return Ok(Some(log));
-        };
-        if left.recovery.is_some() {
-            return Ok(None);
-        }
-        self.wake(now, left.id())?;
-        let Some(state) = self.sound_view(left.id()) else { return Ok(Some(log)) };
-        let has_split = state.span_version() >= range.span_version;
-        if has_split || !self.serves(&left.placement) {
-            return Ok(Some(log));
-        }
-        // If the neighbour has applied an entry of its new leader without the split, it keeps the keys. The catalog then undoes the split.
-        let group = &self.groups[left.id()];
-        let has_leader =
-            group.leader.is_some_and(|leader| self.shared.node.nodes.get(leader).is_some());
-        let span = DataSpan::of(&state).map_err(state_error)?.unwrap_or_default();
-        log.is_covered = !group.is_root() && span.keys().contains(&range.start);
-        Ok((has_leader && state.applied().term == group.term.0).then_some(log))
     }
 
     /// The keyspaces that this node leads, and whose splits or merges have waited for long.

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use etcd::Request;
 use etcd::split::{LeaderFacts, Report, WriteId};
-use multiraft::{NodeId, RangeId};
+use multiraft::RangeId;
 use mvcc::engine::Engine;
 use raft::multi::Hosted as _;
 use raft::{LogIndex, LogPosition, Payload, RoleKind, Term};
 
+use super::news::{LocalRoot, RootLeader};
 use super::patience;
 use crate::core::Fatal;
 use crate::core::range::table::state_error;
@@ -44,34 +45,6 @@ impl DataReplica {
             has_waiting: false,
             forgotten_at: None,
             voiding: None,
-        }
-    }
-}
-
-/// One leadership of a root. It knows only the reports that it has received itself.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct RootLeader {
-    pub(super) node: NodeId,
-    term: Term,
-}
-
-/// What the replica of a root tells the data ranges on its node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::core) struct LocalRoot {
-    pub(super) leader: Option<RootLeader>,
-    applied: LogIndex,
-    /// The index of its last checkpoint.
-    durable: LogIndex,
-}
-
-impl LocalRoot {
-    pub(super) fn of<E: Engine>(root: &Group<E>, own: NodeId) -> Self {
-        // A leader drops reports until it serves. If it is on this node, the reports can wait for that.
-        let leader = root.leader.filter(|&leader| leader != own || root.serving);
-        Self {
-            leader: leader.map(|node| RootLeader { node, term: root.term }),
-            applied: LogIndex(root.machine.applied().index),
-            durable: LogIndex(root.machine.state().durable().index),
         }
     }
 }

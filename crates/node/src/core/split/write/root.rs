@@ -130,7 +130,7 @@ impl<E: Engine> Turn<'_, E> {
         root.rounds = Default::default();
         // A root may wake several times in a term, and each earlier attempt has caused a call.
         root.coordinator.lead(self.group.term.0, self.shared.writes.router.calls_begun());
-        self.shared.writes.mark_data_ranges_of(self.group.range);
+        self.shared.writes.audiences.concern_all(self.group.range);
     }
 
     /// Proposes decisions, and answers the clients of transactions. Returns the subrequests for data ranges.

@@ -7,22 +7,32 @@
 //! INVARIANT: The router sends a write again only with a [proof](crate::core::peers::forwarder) that it has had no effect (W9).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use etcd::split::Layout;
 use etcd::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::Revision;
 use raft::Term;
 
 use crate::core::peers::forwarder::Outcome;
+use crate::core::{SHARDS_MAX, ShardId};
 
 /// The first and the longest pause before a call is sent again.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Identifies a call in its router. Later calls have greater ids.
+/// Identifies a call on its node. Later calls of a router have greater ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::core) struct CallId(u64);
+
+impl CallId {
+    /// The shard of its router.
+    pub(in crate::core) fn shard(self) -> ShardId {
+        ShardId::of_request(self.0)
+    }
+}
 
 /// A request for a data range. `C` identifies its client.
 pub(super) struct Call<C> {
@@ -35,7 +45,7 @@ pub(super) struct Call<C> {
 struct Pending<C> {
     call: Call<C>,
     began: Duration,
-    /// Its entry in the timers. The forwarder and the replicas on this node have their own deadlines.
+    /// Its entry in the timers. The forwarder and the replicas in this shard have their own deadlines.
     timer: Option<Duration>,
     /// The nodes that have refused since the last pause.
     refused: Vec<NodeId>,
@@ -76,10 +86,10 @@ pub(in crate::core) struct Router<C> {
 
 impl<C> Router<C> {
     /// Calls fail after `timeout`.
-    pub(super) fn new(timeout: Duration) -> Self {
+    pub(super) fn new(shard: ShardId, timeout: Duration) -> Self {
         Self {
             timeout,
-            last_id: CallId(0),
+            last_id: CallId(shard.0 as u64),
             calls: BTreeMap::new(),
             counts: BTreeMap::new(),
             timers: BTreeSet::new(),
@@ -114,7 +124,7 @@ impl<C> Router<C> {
 
     /// Adds a call, unless its range has `calls_max` already. So a range that is down leaves room for the others.
     pub(super) fn begin(&mut self, now: Duration, call: Call<C>, calls_max: usize) {
-        self.last_id.0 += 1;
+        self.last_id.0 += SHARDS_MAX as u64;
         let count = self.counts.entry(call.range).or_default();
         if *count >= calls_max {
             self.ended.push((call, Err(Error::TooManyRequests)));
@@ -137,7 +147,7 @@ impl<C> Router<C> {
 
     /// The number of calls so far. Each attempt of a coordinator causes at least one.
     pub(in crate::core) fn calls_begun(&self) -> u64 {
-        self.last_id.0
+        self.last_id.0 / SHARDS_MAX as u64
     }
 
     pub(super) fn call(&self, id: CallId) -> &Call<C> {
@@ -179,6 +189,11 @@ impl<C> Router<C> {
         assert!(matches!(before, Place::Unsent), "W9: at most one node has a write");
         let pending = &self.calls[&id];
         (pending.call.command.clone(), pending.began + self.timeout)
+    }
+
+    /// A call is in another shard of this node, which would never answer if it became stuck.
+    pub(super) fn limit_wait(&mut self, now: Duration, id: CallId, own: NodeId) {
+        self.set_place(id, Place::Node(own, None), Some(now + self.timeout));
     }
 
     /// Returns the previous place, and removes the call from its indexes.
@@ -242,7 +257,8 @@ impl<C> Router<C> {
         id: CallId,
         answer: Result<Response, Error>,
     ) {
-        let pending = &self.calls[&id];
+        // Another shard may answer after the timeout.
+        let Some(pending) = self.calls.get(&id) else { return };
         let Place::Node(node, _) = pending.place else { unreachable!("W9: a node answers once") };
         let Call { root, range, .. } = pending.call;
         // Only a leader gives a definite answer.
@@ -285,6 +301,19 @@ impl<C> Router<C> {
     /// The local replica of a range has applied the first entry of a term, so it knows the leader better than the router does.
     pub(in crate::core) fn term_begins(&mut self, range: RangeId) {
         self.leaders.remove(&range);
+    }
+
+    /// The next call for a range tries this node first.
+    pub(in crate::core) fn suggest(&mut self, range: RangeId, leader: NodeId) {
+        self.leaders.insert(range, leader);
+    }
+
+    /// Removes the roots from a set that have calls.
+    pub(super) fn remove_busy_roots(&self, roots: &mut BTreeSet<RangeId>) {
+        let ended = self.ended.iter().map(|(call, _)| call);
+        for call in self.calls.values().map(|pending| &pending.call).chain(ended) {
+            roots.remove(&call.root);
+        }
     }
 
     /// Ends the calls whose responses have waited for this revision of a root.
@@ -337,6 +366,18 @@ impl<C> Router<C> {
         self.stalled.keys().copied().collect()
     }
 
+    /// Forgets the ranges that a `new` layout lacks. The catalog reports a deletion only to the shard of the range.
+    pub(super) fn forget_ranges(&mut self, old: &Arc<Layout>, new: Option<&Arc<Layout>>) {
+        if new.is_some_and(|new| Arc::ptr_eq(old, new)) {
+            return;
+        }
+        for span in old.ranges() {
+            if new.is_none_or(|new| new.range(span.id()).is_none()) {
+                self.forget(span.id());
+            }
+        }
+    }
+
     /// A range was deleted.
     pub(in crate::core) fn forget(&mut self, range: RangeId) {
         self.leaders.remove(&range);
@@ -356,6 +397,7 @@ mod tests {
     const RANGE: RangeId = RangeId(4);
     const TIMEOUT: Duration = Duration::from_secs(7);
     const NOW: Duration = Duration::ZERO;
+    const CALL: CallId = CallId(SHARDS_MAX as u64);
 
     fn begin(router: &mut Router<()>) {
         let command = Request::Put(PutRequest::default()).into();
@@ -374,13 +416,13 @@ mod tests {
 
     #[test]
     fn a_write_finds_the_leader_and_its_response_waits_for_the_root() {
-        let mut router = Router::new(TIMEOUT);
+        let mut router = Router::new(ShardId::FIRST, TIMEOUT);
         begin(&mut router);
         assert_eq!(send(&mut router), Some(1));
-        router.answered(NOW, CallId(1), Err(Error::NotLeader));
+        router.answered(NOW, CALL, Err(Error::NotLeader));
         assert_eq!(send(&mut router), Some(2));
         let header = Some(ResponseHeader { revision: 41, ..ResponseHeader::default() });
-        router.answered(NOW, CallId(1), Ok(Response::Put(PutResponse { header, prev_kv: None })));
+        router.answered(NOW, CALL, Ok(Response::Put(PutResponse { header, prev_kv: None })));
         router.root_reached(ROOT, Revision(40));
         assert!(router.ended.is_empty());
         router.root_reached(ROOT, Revision(41));
@@ -401,17 +443,29 @@ mod tests {
 
     #[test]
     fn a_write_that_may_have_arrived_is_not_sent_again() {
-        let mut router = Router::new(TIMEOUT);
+        let mut router = Router::new(ShardId::FIRST, TIMEOUT);
         begin(&mut router);
         send(&mut router);
-        router.forward_ended(NOW, CallId(1), Outcome::Unknown(Error::TimeoutDueToConnectionLost));
+        router.forward_ended(NOW, CALL, Outcome::Unknown(Error::TimeoutDueToConnectionLost));
         assert!(router.unsent.is_empty());
         assert_eq!(router.ended[0].1, Err(Error::TimeoutDueToConnectionLost));
     }
 
     #[test]
+    fn a_call_in_a_stuck_shard_times_out_and_is_not_sent_again() {
+        let mut router = Router::new(ShardId::FIRST, TIMEOUT);
+        begin(&mut router);
+        send(&mut router);
+        router.limit_wait(NOW, CALL, NodeId(1));
+        router.tick(TIMEOUT);
+        router.answered(TIMEOUT, CALL, Err(Error::NotLeader));
+        assert!(router.unsent.is_empty());
+        assert!(matches!(router.ended[..], [(_, Err(Error::Timeout))]));
+    }
+
+    #[test]
     fn bytes_calls_and_time_are_limited() {
-        let mut router = Router::new(TIMEOUT);
+        let mut router = Router::new(ShardId::FIRST, TIMEOUT);
         for expected in [Some(1), None] {
             begin(&mut router);
             assert_eq!(send(&mut router), expected);
@@ -420,7 +474,7 @@ mod tests {
         assert_eq!(router.ended.pop().unwrap().1, Err(Error::TooManyRequests));
         assert_eq!(router.stalled(TIMEOUT, TIMEOUT), [RANGE]);
         router.tick(TIMEOUT);
-        router.forward_ended(TIMEOUT, CallId(1), Outcome::MayRepeat);
+        router.forward_ended(TIMEOUT, CALL, Outcome::MayRepeat);
         assert!(
             router.ended.len() == 2
                 && router.ended.iter().all(|(_, end)| *end == Err(Error::Timeout))
