@@ -88,7 +88,7 @@ pub(crate) struct NodeResources {
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) shared: Arc<NodeResources>,
-    /// That of the shard with the keyspace.
+    /// That of the shard with the range.
     pub(crate) inbox: Inbox,
     served: Arc<Served>,
     name: Arc<str>,
@@ -164,16 +164,38 @@ impl Handle {
 
     async fn submit(&self, command: Command) -> Result<Response, Error> {
         let (reply, response) = oneshot::channel();
-        self.inbox.send(self.command_event(command, Reply::Response(reply))?);
+        let (shard, event) = self.command_event(command, Reply::Response(reply))?;
+        self.inbox.of(shard).send(event);
         response.await.unwrap_or(Err(Error::Stopped))
     }
 
-    fn command_event(&self, command: Command, reply: Reply) -> Result<Event, Error> {
+    /// The event for a command, and the shard that must receive it.
+    fn command_event(&self, command: Command, reply: Reply) -> Result<(ShardId, Event), Error> {
         let request = &command.request;
         let bytes = encoded_len(request) + request.reach().operations * OPERATION_BYTES;
-        let permits = self.permits(1 + bytes / self.shared.request_unit_bytes)?;
-        let input = |token| Input::Client(self.served.reference(), token, command);
-        Ok(self.inbox.question(Some(permits), reply, input))
+        let permits = Some(self.permits(1 + bytes / self.shared.request_unit_bytes)?);
+        let range = self.served.reference();
+        Ok(match self.inbox_for(request) {
+            Some(other) => {
+                let input = |token| Input::Write(self.id, range, token, command);
+                (other.shard(), other.question(permits, reply, input))
+            }
+            None => {
+                let input = |token| Input::Client(range, token, command);
+                (self.inbox.shard(), self.inbox.question(permits, reply, input))
+            }
+        })
+    }
+
+    /// The shard whose data range has all keys of a request, unless it is stuck or has the root. An old layout only costs a detour.
+    fn inbox_for(&self, request: &Request) -> Option<Inbox> {
+        let shards = self.inbox.shards();
+        if shards == crate::core::ShardCount::ONE {
+            return None;
+        }
+        let shard = shards.of_data_range(self.served.layout.load().as_ref()?.only_range(request)?);
+        let other = (shard != shards.of(self.id)).then(|| self.inbox.of(shard))?;
+        other.stuck_since().is_none().then_some(other)
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{spawn_local, yield_now};
 
 use super::Handle;
-use crate::core::Input;
+use crate::core::{Input, ShardId};
 use crate::runtime::{Event, Reply};
 
 /// A batch waits for further requests as long as this many arrive at a time. A connection starts only some of its calls in each turn.
@@ -112,8 +112,8 @@ async fn deliver(mut groups: mpsc::UnboundedReceiver<Vec<Delivery>>) {
 /// Collects the requests of one thread for one keyspace, so that they share the wake-ups of threads and the frames to peers.
 pub struct Batcher {
     node: Handle,
-    /// They already count as pending requests, so their number is limited.
-    unsent: RefCell<Vec<Event>>,
+    /// For each shard. They already count as pending requests, so their number is limited.
+    unsent: RefCell<Vec<Vec<Event>>>,
     /// The channel for the results of the pending requests. All batches share it, so that their results share groups.
     results: RefCell<Option<mpsc::WeakUnboundedSender<Vec<Delivery>>>>,
 }
@@ -122,7 +122,8 @@ impl Batcher {
     /// A batcher for the keyspace of `node`.
     #[must_use]
     pub fn new(node: Handle) -> Rc<Self> {
-        Rc::new(Self { node, unsent: RefCell::default(), results: RefCell::default() })
+        let unsent = RefCell::new(node.inbox.shards().all().map(|_| Vec::new()).collect());
+        Rc::new(Self { node, unsent, results: RefCell::default() })
     }
 
     /// Like [`Handle::query`]. The query joins the next batch at once, even if the caller never waits for its result.
@@ -136,7 +137,7 @@ impl Batcher {
     ) -> impl Future<Output = Result<Answer, Error>> + use<> {
         let (recipient, result) = Recipient::new(self.thread());
         if let Some(event) = self.node.query_event(range, query, recipient) {
-            self.add(event);
+            self.add(self.node.inbox.shard(), event);
         }
         result
     }
@@ -160,7 +161,8 @@ impl Batcher {
         command: Command,
     ) -> Result<impl Future<Output = Result<Response, Error>> + use<>, Error> {
         let (recipient, result) = Recipient::new(self.thread());
-        self.add(self.node.command_event(command, Reply::Batched(recipient))?);
+        let (shard, event) = self.node.command_event(command, Reply::Batched(recipient))?;
+        self.add(shard, event);
         Ok(result)
     }
 
@@ -174,12 +176,11 @@ impl Batcher {
         })
     }
 
-    fn add(self: &Rc<Self>, event: Event) {
-        let mut unsent = self.unsent.borrow_mut();
-        if unsent.is_empty() {
+    fn add(self: &Rc<Self>, shard: ShardId, event: Event) {
+        if self.unsent_len() == 0 {
             spawn_local(Rc::clone(self).send_batch());
         }
-        unsent.push(event);
+        self.unsent.borrow_mut()[shard.0].push(event);
     }
 
     /// This task begins after all tasks that were ready when the first request of the batch arrived.
@@ -191,11 +192,15 @@ impl Batcher {
             yield_now().await;
             yield_now().await;
         }
-        self.node.inbox.send_all(self.unsent.take());
+        for (shard, events) in self.unsent.borrow_mut().iter_mut().enumerate() {
+            if !events.is_empty() {
+                self.node.inbox.of(ShardId(shard)).send_all(std::mem::take(events));
+            }
+        }
     }
 
     fn unsent_len(&self) -> usize {
-        self.unsent.borrow().len()
+        self.unsent.borrow().iter().map(Vec::len).sum()
     }
 }
 
