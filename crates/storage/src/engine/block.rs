@@ -372,32 +372,16 @@ pub(super) struct Stored<'a> {
 impl Stored<'_> {
     /// Returns `None` if the content is invalid.
     pub(super) fn decompress(self, dictionary: Option<&Dictionary>) -> Option<Vec<u8>> {
+        thread_local! {
+            static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::default();
+        }
         let mut out = Vec::with_capacity(self.expanded);
-        let len = with_decompressor(dictionary.map(|one| one.id), |zstd| match dictionary {
+        let len = DECOMPRESSOR.with_borrow_mut(|zstd| match dictionary {
             Some(one) => zstd.decompress_using_ddict(&mut out, self.content, &one.decoder),
             None => zstd.decompress(&mut out, self.content),
         });
         (len == Ok(self.expanded)).then_some(out)
     }
-}
-
-/// A decompressor is slower after a change of its dictionary. So each thread has one for each of its last few dictionaries.
-fn with_decompressor<T>(dictionary: Option<u64>, work: impl FnOnce(&mut DCtx<'_>) -> T) -> T {
-    const RECENT_MAX: usize = 3;
-    thread_local! {
-            static RECENT: RefCell<Vec<(Option<u64>, DCtx<'static>)>> = RefCell::default();
-    }
-    RECENT.with_borrow_mut(|recent| {
-        let found = recent.iter().position(|(id, _)| *id == dictionary);
-        if found.is_none() && recent.len() < RECENT_MAX {
-            recent.push(Default::default());
-        }
-        let index = found.unwrap_or(recent.len() - 1);
-        recent[..=index].rotate_right(1);
-        let (id, zstd) = &mut recent[0];
-        *id = dictionary;
-        work(zstd)
-    })
 }
 
 /// Returns `None` if the block is damaged.
