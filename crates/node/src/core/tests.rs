@@ -12,6 +12,7 @@ mod quota;
 mod range_snapshots;
 mod range_work;
 mod refusals;
+mod spread;
 mod throttle;
 mod versions;
 
@@ -116,6 +117,15 @@ fn new_core(config: CoreConfig, raft: &raft::Config, ranges: u64) -> Shard<MemEn
 }
 
 fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -> Shard<MemEngine> {
+    shards_on(store, config, raft, ranges).remove(0)
+}
+
+fn shards_on(
+    store: Store,
+    config: CoreConfig,
+    raft: &raft::Config,
+    ranges: u64,
+) -> Vec<Shard<MemEngine>> {
     let members = NODES.map(|id| FoundingMember {
         id,
         name: format!("n{id}"),
@@ -137,9 +147,7 @@ fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -
     let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
     let system = Raft::new(Duration::ZERO, raft.clone(), restored).unwrap();
     let config = CoreConfig { replica: raft.clone(), high_replica: raft.clone(), ..config };
-    Shard::open_all(Duration::ZERO, &config, store, &engine, system, BTreeMap::new())
-        .unwrap()
-        .remove(0)
+    Shard::open_all(Duration::ZERO, &config, store, &engine, system, BTreeMap::new()).unwrap()
 }
 
 fn config(node: u64, limits: etcd::Limits) -> CoreConfig {

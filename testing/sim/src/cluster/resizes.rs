@@ -255,6 +255,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// An heir inherits a revision without a commit. Its shard installs that state some time after the write of the split.
+    pub(super) fn observe_heirs(&mut self, id: NodeId, replaced: &[RangeId]) {
+        for &range in replaced {
+            let raft = self.hosts[&id].raft_of(range);
+            if raft.is_some_and(|raft| raft.truncated() == raft::Restored::FOUNDED_AT)
+                && let Some(view) = self.view(id, range)
+            {
+                self.rules.entry(range).or_default().applied_revision(view.revision().0);
+            }
+        }
+    }
+
     /// Counts the merges of several steps, and lets the power of any node fail between two steps.
     fn observe_steps(&mut self, id: NodeId, range: RangeId, view: &mvcc::View) {
         if let Some(staged) = view.staged() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ::catalog::Catalog as _;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::partition::Partition;
-use node::core::{Input, Shard, ShardCount, ShardId, ShardMessage, Token};
+use node::core::{Input, Shard, ShardCount, ShardId, ShardMessage, TaskKind, Token};
 
 use super::host::Engine;
 use super::{Cluster, ProcessAction};
@@ -286,7 +286,12 @@ impl Cluster {
         };
         self.trace.story(self.now, format_args!("shard {} of n{:x} continues", shard.0, id.0));
         for input in inputs {
+            let is_resize =
+                matches!(&input, Input::TaskDone(task) if task.kind == TaskKind::Resize);
             self.step_shard(id, shard, input)?;
+            if is_resize {
+                self.observe_resized(id)?;
+            }
         }
         self.flush(id, shard)
     }

@@ -361,7 +361,9 @@ impl Cluster {
         self.check_jobs(id, shard)?;
         self.observe_backups(id, shard)?;
         self.observe_commit_times(id, &output)?;
+        let replaced = output.replaced.clone();
         self.publish(id, &mut output)?;
+        self.observe_heirs(id, &replaced);
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
         output.writes.into_iter().for_each(|write| process.log_queue.write(write));
