@@ -173,6 +173,22 @@ mod every_variant_is_caught {
         search.end();
     }
 
+    /// A recovery brings back the key of a former holder, and the guard ignores the token floor.
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn the_rule_about_fencing_tokens_works() {
+        let mut search = Search::new("fencing");
+        search.variant("RevivesOldTokens", None, 37..=436, |seed| {
+            match sim::run(&Plan::draw_split(seed), Detail::Nothing).violation {
+                Some(found) if found.rule == "an old fencing token stays invalid" => {
+                    Err(found.to_string())
+                }
+                _ => Ok(()),
+            }
+        });
+        search.end();
+    }
+
     /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
     /// checkpoint notices it with an assertion.
     #[test]
