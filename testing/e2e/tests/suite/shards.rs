@@ -111,7 +111,7 @@ impl Site {
                     }
                 }
                 for range in data_ranges {
-                    replicas += u64::from(range["id"].as_u64().unwrap() % count == shard);
+                    replicas += u64::from(range["range"].as_u64().unwrap() % count == shard);
                 }
                 ensure!(
                     load["replicas"] == replicas && load["is_stuck"] == false,

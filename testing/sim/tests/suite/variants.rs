@@ -203,6 +203,18 @@ mod every_variant_is_caught {
         search.end();
         assert_eq!(violation(last.get()).map(|violation| violation.to_string()), None);
     }
+
+    /// The shard of a blank heir reads the engine after another shard has written the keys. The state notices that with an assertion.
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn lent_heir_keeps_its_snapshot() {
+        let mut search = Search::new("loans");
+        search.variant("ReloadsLentHeir", None, 1..=60, |seed| {
+            let violation = sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+            violation.map_or(Ok(()), |violation| Err(violation.to_string()))
+        });
+        search.end();
+    }
 }
 
 /// Adds the names of all variants in the sources below `directory`.
