@@ -340,6 +340,8 @@ impl<E: Engine> Shard<E> {
         self.shared.writes.exchange.watch(needed);
         if self.shared.writes.exchange.is_silent(needed)
             && let Some(mut turn) = self.turn(range).filter(|turn| turn.group.transfers.is_empty())
+            // Before that, a leader does not know which follower has its log.
+            && turn.raft().is_term_committed()
         {
             turn.step_down(now, Origin::None)?;
         }
