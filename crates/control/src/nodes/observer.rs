@@ -157,6 +157,13 @@ impl Observer {
         view.nodes.conditions.insert(own, view.nodes.own);
         self.disks.insert(own, self.own_disk);
 
+        // A peer whose first shard is stuck cannot say so, and the messages of its other shards keep it up. Its next report ends this.
+        for (&peer, &at) in &self.alive_at {
+            if now >= at + 2 * settle {
+                view.nodes.declining.insert(peer);
+            }
+        }
+
         // Frames must pass in both directions, directly or through a relay. So a node is only down if no peer can relay.
         let reaches = |id| match contacts.get(&id) {
             _ if id == own => true,
