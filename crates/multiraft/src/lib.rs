@@ -319,30 +319,6 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the end of a write under way may let anything continue ([`Hosted::awaits_log`](raft::multi::Hosted::awaits_log)).
-    #[must_use]
-    pub fn awaits_log(&self) -> bool {
-        /// With more writes of groups, asking each would cost more than it can save.
-        const ASKED_MAX: usize = 8;
-
-        let mut asked = 0;
-        self.writes.iter().any(|write| {
-            asked += write.groups.len();
-            let mut replicas =
-                write.groups.iter().filter_map(|(range, _)| self.replicas.get(*range));
-            write.liveness.is_some()
-                || write.groups.is_empty()
-                || asked > ASKED_MAX
-                || replicas.any(|replica| replica.raft.awaits_log())
-        })
-    }
-
-    /// Whether a write is under way.
-    #[must_use]
-    pub fn is_writing(&self) -> bool {
-        !self.writes.is_empty()
-    }
-
     /// The number of heartbeats to other stores that were sent late ([`Liveness::late_heartbeats`]).
     #[must_use]
     pub fn late_heartbeats(&self) -> u64 {

@@ -114,10 +114,6 @@ pub trait Hosted: Sized + sealed::Sealed {
     /// leader.
     fn has_withdrawn_support(&self) -> bool;
 
-    /// Whether the replica could continue if its writes were durable. If not, it needs a message first, and its driver can save a
-    /// wake-up: it reports their end together with that message.
-    fn awaits_log(&self) -> bool;
-
     /// Whether this replica campaigns, and at least one voter has refused its vote. It can still win.
     fn has_refused_vote(&self) -> bool;
 
@@ -199,10 +195,6 @@ impl Hosted for Raft {
 
     fn has_withdrawn_support(&self) -> bool {
         Raft::has_withdrawn_support(self)
-    }
-
-    fn awaits_log(&self) -> bool {
-        Raft::awaits_log(self)
     }
 
     fn has_refused_vote(&self) -> bool {

@@ -75,20 +75,6 @@ impl<E: Engine> Shard<E> {
         Ok(std::mem::take(&mut self.shared.output))
     }
 
-    /// For how long after a turn the driver may hold back [`Input::LogWritten`](super::Input::LogWritten), unless it has another input.
-    ///
-    /// A leader usually needs an acknowledgement in addition to its own sync, and a follower needs the commit index. So the end of
-    /// their write can share the turn of that message. Consensus cannot tell this from a slow disk.
-    #[must_use]
-    pub fn log_patience(&self) -> Duration {
-        let store = &self.shared.store;
-        if store.is_writing() && !store.awaits_log() {
-            self.shared.config.message_delay() / 4
-        } else {
-            Duration::ZERO
-        }
-    }
-
     #[cfg_attr(feature = "broken", broken::variants)]
     fn settle(&mut self, now: Duration) {
         while let Some(range) = self.stepped.pop_first() {

@@ -188,8 +188,7 @@ impl CoreThread {
         let idle_from = self.now();
         self.inbox.queue().meter.turn_ends(idle_from);
         let wait = deadline.saturating_sub(idle_from);
-        let patience = self.shard.log_patience();
-        let first = match self.events.recv_patiently(wait, patience) {
+        let first = match self.events.recv_timeout(wait) {
             Ok(event) => Some(event),
             Err(Nothing::Timeout) => None,
             Err(Nothing::Disconnected) => return Ok(Some(Ended::Stopped)),

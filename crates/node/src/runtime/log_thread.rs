@@ -135,7 +135,7 @@ impl Writer {
             self.transport.send(frame);
         }
         for (shard, id) in written {
-            self.inbox.log_written(shard, id);
+            self.inbox.input_for(shard, Input::LogWritten(id));
         }
         Ok(())
     }

@@ -187,11 +187,6 @@ impl Inbox {
         let _ = self.queues[shard.0].sender.send(Event::Input(input, None));
     }
 
-    /// Reports the end of a write, which may [wait](crate::core::Shard::log_patience) for the next event.
-    fn log_written(&self, shard: ShardId, id: multiraft::WriteId) {
-        let _ = self.queues[shard.0].sender.send_lazily(Event::Input(Input::LogWritten(id), None));
-    }
-
     /// Sends an input that concerns the whole node, and has no answer.
     pub(crate) fn node_input(&self, input: NodeInput) {
         self.input_for(ShardId::FIRST, input.into());

@@ -16,8 +16,6 @@ struct State<T> {
     senders: usize,
     is_received: bool,
     sleeps: bool,
-    /// Whether the sleeping receiver will look at the queue soon, so that it need not be woken for [`Sender::send_lazily`].
-    is_patient: bool,
     /// When a sender has woken the receiver, until that has noticed.
     woken_at: Option<Instant>,
 }
@@ -60,7 +58,6 @@ pub(crate) fn queue<T>() -> (Sender<T>, Receiver<T>) {
         senders: 1,
         is_received: true,
         sleeps: false,
-        is_patient: false,
         woken_at: None,
     };
     let shared = Arc::new(Channel { state: Mutex::new(state), wake: Condvar::new() });
@@ -76,19 +73,6 @@ impl<T> Sender<T> {
         }
         state.items.push_back(item);
         self.wake_receiver(state);
-        Ok(())
-    }
-
-    /// Like [`Sender::send`], but does not wake a [patient](Receiver::recv_patiently) receiver.
-    pub(crate) fn send_lazily(&self, item: T) -> Result<(), T> {
-        let mut state = self.0.lock();
-        if !state.is_received {
-            return Err(item);
-        }
-        state.items.push_back(item);
-        if !state.is_patient {
-            self.wake_receiver(state);
-        }
         Ok(())
     }
 
@@ -153,25 +137,12 @@ impl<T> Receiver<T> {
 
     /// Waits for the next item.
     pub(crate) fn recv(&mut self) -> Result<T, Nothing> {
-        self.wait(None, false)
+        self.wait(None)
     }
 
     /// Waits for the next item, but not longer than `timeout`.
     pub(crate) fn recv_timeout(&mut self, timeout: Duration) -> Result<T, Nothing> {
-        self.wait(Some(timeout), false)
-    }
-
-    /// Like [`Receiver::recv_timeout`]. For the first `patience`, items of [`Sender::send_lazily`] wait for the next other one.
-    pub(crate) fn recv_patiently(
-        &mut self,
-        timeout: Duration,
-        patience: Duration,
-    ) -> Result<T, Nothing> {
-        if patience.is_zero() {
-            return self.recv_timeout(timeout);
-        }
-        self.wait(Some(timeout.min(patience)), true)
-            .or_else(|_| self.recv_timeout(timeout.saturating_sub(patience)))
+        self.wait(Some(timeout))
     }
 
     /// The time since the arrival of the item that has ended the last sleep. It is zero from the second call on.
@@ -179,7 +150,7 @@ impl<T> Receiver<T> {
         self.woken_at.take().map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    fn wait(&mut self, timeout: Option<Duration>, is_patient: bool) -> Result<T, Nothing> {
+    fn wait(&mut self, timeout: Option<Duration>) -> Result<T, Nothing> {
         if let Some(item) = self.taken.pop_front() {
             return Ok(item);
         }
@@ -190,7 +161,6 @@ impl<T> Receiver<T> {
                 return Err(Nothing::Disconnected);
             }
             state.sleeps = true;
-            state.is_patient = is_patient;
             let Some(timeout) = timeout else {
                 state = self.shared.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
@@ -292,25 +262,5 @@ mod tests {
         sender.send(Arc::clone(&item)).unwrap();
         drop(receiver);
         assert_eq!(Arc::strong_count(&item), 1);
-    }
-
-    #[test]
-    fn a_lazy_item_waits_for_another_one_or_for_the_end_of_the_patience() {
-        let long = Duration::from_secs(600);
-        for patience in [Duration::ZERO, Duration::from_millis(10), long] {
-            let (sender, mut receiver) = queue();
-            let receiving = std::thread::spawn(move || receiver.recv_patiently(long, patience));
-            while !sender.0.lock().sleeps {
-                std::thread::yield_now();
-            }
-            let began = Instant::now();
-            sender.send_lazily(1).unwrap();
-            if patience == long {
-                assert!(sender.0.lock().sleeps);
-                sender.send(2).unwrap();
-            }
-            assert_eq!(receiving.join().unwrap(), Ok(1));
-            assert!(began.elapsed() < long / 2);
-        }
     }
 }

@@ -8,7 +8,7 @@ use crate::types::{
     AfterSync, Body, Entry, HardState, Message, Persist, ReplicaId, RoleKind, WriteToken,
 };
 
-use super::{Raft, Role};
+use super::Raft;
 
 impl Raft {
     /// Sends a message without waiting for a write.
@@ -89,34 +89,12 @@ impl Raft {
         (ballot_changed || has_promised || commit_changed).then_some(current)
     }
 
-    /// See [`Hosted::awaits_log`](crate::multi::Hosted::awaits_log).
-    pub(crate) fn awaits_log(&self) -> bool {
-        let last = self.log.last_index();
-        if !self.writes.is_durable(self.term, self.vote) || self.log.handed_out() < last {
-            return true;
-        }
-        // The acknowledgement of a follower is part of its write.
-        let Role::Leader(leader) = &self.role else { return false };
-        let matched = |id| {
-            if id == self.config.id {
-                Some(last)
-            } else {
-                leader.peers.get(id).map(|peer| peer.matched)
-            }
-        };
-        self.quorums().reached(matched).value() > Some(self.log.committed())
-    }
-
     pub(super) fn on_log_written(&mut self, token: WriteToken) {
-        let is_unawaited = cfg!(debug_assertions) && !self.awaits_log();
-        let before = (self.log.committed(), self.role.kind());
         if let Some(index) = self.writes.complete(token) {
             assert!(index <= self.log.last_index(), "removed entries do not count as durable");
             self.log.durable_to(index);
             self.maybe_commit();
         }
         self.count_own_vote();
-        let after = (self.log.committed(), self.role.kind());
-        assert!(!is_unawaited || after == before, "a write that nothing awaits decides nothing");
     }
 }

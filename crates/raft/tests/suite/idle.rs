@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_raft::multi::Hosted as _;
-
 use crate::cluster::{Cluster, data};
 use crate::replaced::fortified;
 
@@ -43,18 +41,4 @@ fn entries_can_leave_the_memory_as_soon_as_all_peers_have_them() {
     }
     assert_eq!(cluster.raft(3).applied(), cluster.raft(1).applied());
     assert_eq!(has_entries(&cluster), [false; 3]);
-}
-
-#[test]
-fn only_a_write_that_completes_a_quorum_is_awaited() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    cluster.propose(1, vec![data("a")]).unwrap();
-    cluster.deliver(1, 2);
-    assert!(!cluster.raft(1).awaits_log() && !cluster.raft(2).awaits_log());
-    cluster.sync(2);
-    cluster.deliver(2, 1);
-    assert!(cluster.raft(1).awaits_log());
-    cluster.sync(1);
-    assert!(!cluster.raft(1).awaits_log());
 }
