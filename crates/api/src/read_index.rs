@@ -78,7 +78,9 @@ impl Round {
 
     fn end(&self, outcome: Result<(), Error>) {
         self.outcome.set(outcome).expect("a round has one request");
-        self.wakers.take().into_iter().for_each(Waker::wake);
+        for waker in self.wakers.take() {
+            waker.wake();
+        }
     }
 }
 

@@ -186,6 +186,10 @@ impl Cluster {
                 return Err(("a correct clock is never refuted", format!("n{:x}", id.0)));
             }
         }
+        // The thread of the first shard reads the clock itself, so a reading never waits for the end of a stall.
+        if self.actor(id, node::core::ShardId::FIRST).is_some_and(|actor| actor.stalled.is_some()) {
+            return Ok(());
+        }
         let clock = self.hosts[&id].clock;
         self.step(id, NodeInput::WallTime(clock.unix_time(self.now), clock.bound))
     }
