@@ -144,9 +144,16 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn hand_over_if_full(&mut self, now: Duration) -> Result<bool, Fatal> {
         let recently = self.group.handed_over.is_some_and(|before| now < before.at + before.kept);
         let leads = self.group.serving && self.group.transfers.is_empty();
-        let Some(reason) = self.shared.cannot_write(now).filter(|_| leads && !recently) else {
+        let Some(reason) = self.shared.cannot_write(now) else {
+            // A leader that can write has not been elected for lack of others. If its disk fills again, it must yield at once.
+            if leads {
+                self.group.handed_over = None;
+            }
             return Ok(false);
         };
+        if !leads || recently {
+            return Ok(false);
+        }
         let Some(to) = self.successor().filter(|&to| self.has_space(to)) else { return Ok(false) };
         assert_ne!(to, self.raft().id(), "leadership goes to another replica");
         if self.is_logged() {
