@@ -350,7 +350,7 @@ flags! {
             peer_handshakes_max: "peer-handshakes-max" "QUORATE_PEER_HANDSHAKES_MAX" u16;
             /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]
             max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" u16;
-            /// Number of threads that evaluate and apply writes, from 1 to 16. Each runs one shard, and a keyspace lives in one shard.
+            /// Number of threads that evaluate and apply writes, from 1 to 16. Each runs one shard, and each range lives in one shard.
             /// It may differ between nodes, and after a restart [default: 1 below 4 cores, else a quarter of them, from 2 to 8]
             core_threads: "core-threads" "QUORATE_CORE_THREADS" u16;
             /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1

@@ -65,7 +65,13 @@ pub(super) fn of_leader(keyspace: &Keyspace, nodes: &[Node]) -> String {
 /// For example `0 on a, 3 on b`.
 pub(super) fn homes_text(keyspace: &Keyspace, nodes: &[Node]) -> String {
     let homes = homes(keyspace, nodes).into_iter();
-    homes.map(|(node, shard)| format!("{shard} on {node}")).collect::<Vec<_>>().join(", ")
+    let text =
+        homes.map(|(node, shard)| format!("{shard} on {node}")).collect::<Vec<_>>().join(", ");
+    if keyspace.data_ranges > 0 && !text.is_empty() {
+        format!("{text} for the root; the data ranges take all shards in turn")
+    } else {
+        text
+    }
 }
 
 pub(super) fn homes_json(keyspace: &Keyspace, nodes: &[Node]) -> Json {

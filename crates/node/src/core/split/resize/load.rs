@@ -178,7 +178,7 @@ fn explain(obstacle: Option<Obstacle>, keyspace: &str) -> (String, String) {
         ),
         Some(Obstacle::FewNodes(needed)) => (
             format!("a gain needs {needed} nodes"),
-            "add nodes: the keyspace then splits and spreads by itself".to_owned(),
+            "add nodes: the keyspace then splits and spreads by itself. If other shards are idle, use `quorate range split`".to_owned(),
         ),
         Some(Obstacle::Spread) => (
             "the keyspace has enough ranges for its nodes".to_owned(),
