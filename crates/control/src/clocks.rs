@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(run(&mut clocks, 1, 100, &[900, 100]), 100);
         assert_eq!(run(&mut clocks, 1, 100, &[100, 100]), 100);
         assert_eq!(run(&mut clocks, 1, 900, &[]), 100);
-        assert_eq!(run(&mut clocks, 1, 900, &[900, 100]), 900, "two clocks are a majority");
+        assert_eq!(run(&mut clocks, 2, 900, &[900, 100]), 900, "two clocks are a majority");
     }
 
     #[test]
