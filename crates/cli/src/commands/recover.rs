@@ -14,6 +14,10 @@ use crate::print::{print, print_text};
 const REPORT_PATIENCE: Duration = Duration::from_secs(30);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// No remaining node knows of a lost write, so only the operator can repeat it.
+const LOST_PROTECTION: &str = "The lost writes may include new guards, and changes of users and roles. A prefix whose guard is lost \
+                               accepts old fencing tokens. Check `quorate guard list`, the users and the roles of these keyspaces.";
+
 /// Continue after so many nodes are lost for ever that keyspaces have no quorum
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
@@ -97,14 +101,14 @@ impl RecoverArgs {
             ),
             (true, _) => eprintln!(
                 "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate recover \
-                 --lost {down}`. Writes that only they had will be lost."
+                 --lost {down}`. Writes that only they had will be lost, including new guards and changes of users."
             ),
             (false, _) if forced == 0 => {
                 eprintln!("No keyspace had to continue from a single replica.")
             }
             (false, _) => eprintln!(
                 "Recovered keyspaces: {forced}. They receive new replicas now: see `quorate top`. Their watches have ended, so \
-                 clients list again. {}.",
+                 clients list again. {}.\n{LOST_PROTECTION}",
                 super::backup::AFTER_BUMP
             ),
         }

@@ -7,12 +7,15 @@
 use std::collections::BTreeMap;
 
 use etcd::{Error, Request, Response};
+use multiraft::{NodeId, RangeId};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::quoratepb::Guard;
+use raft::LogIndex;
 
 use super::catalog::Keyspace;
 use super::clients::op;
+use super::ranges::placed_replicas;
 use super::{Action, CONVERGE_WITHIN, Cluster};
 use crate::check::Finding;
 
@@ -56,8 +59,38 @@ impl Cluster {
                 self.former_holders.tokens.insert(keyspace, token);
             }
         }
-        // A recovery may lose a guard like any other write, so all replicas must have it.
-        self.converge()
+        // A recovery may lose a guard like any other write, and `quorate recover` says so. So all replicas must have it.
+        self.converge()?;
+        self.wait_until_applied_is_durable()
+    }
+
+    /// A replica applies what a quorum has stored, even if its own disk lags. It forgets these entries in a crash.
+    fn wait_until_applied_is_durable(&mut self) -> Result<(), Finding> {
+        let deadline = self.now + CONVERGE_WITHIN;
+        for id in self.running() {
+            let replicas = self.core(id).into_iter().flat_map(placed_replicas);
+            let applied: Vec<_> =
+                replicas.map(|(range, own)| (range, own.raft().applied())).collect();
+            for (range, applied) in applied {
+                while let Some(durable) = self.durable_index(id, range)
+                    && durable < applied
+                {
+                    let lag =
+                        format!("n{:x}, {range:?}: applied {applied}, durable {durable}", id.0);
+                    if self.now > deadline {
+                        return Err(("applied entries become durable", lag));
+                    }
+                    self.trace.story(self.now, format_args!("the disaster waits for {lag}"));
+                    self.run_for(self.plan.profile.election())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn durable_index(&self, id: NodeId, range: RangeId) -> Option<LogIndex> {
+        let (_, own) = placed_replicas(self.core(id)?).find(|(other, _)| *other == range)?;
+        Some(own.raft().durable())
     }
 
     /// Returns `None` if a request has failed, for example because of the quota.
