@@ -150,12 +150,12 @@ impl Oracle {
         let mut changes = Vec::new();
         for place in 0..=commit.changes.len() {
             for one in deletions.spans.iter().filter(|one| one.place == place) {
-                let deleted = live.extract_if(.., |key, _| one.span.contains(key));
-                changes.extend(deleted.map(|(key, _)| Change {
-                    key,
-                    record: None,
-                    position: one.position,
-                }));
+                let deleted: Vec<_> =
+                    live.keys().filter(|key| one.span.contains(key)).cloned().collect();
+                for key in deleted {
+                    live.remove(&key);
+                    changes.push(Change { key, record: None, position: one.position });
+                }
             }
             changes.extend(commit.changes.get(place).cloned());
         }

@@ -114,7 +114,8 @@ impl<E: Engine> Turn<'_, E> {
     fn log_leader(&mut self, term: raft::Term, leader: Option<NodeId>) {
         if leader.is_some() && leader != self.group.leader {
             self.group.leader_changes += 1;
-            let leader = format_args!("{:x}", leader.map_or(0, |node| node.0));
+            let leader = leader.map_or(0, |node| node.0);
+            let leader = format_args!("{leader:x}");
             if self.is_logged() {
                 tracing::info!(range = self.group.range.0, leader, term = term.0, "leader elected");
             }

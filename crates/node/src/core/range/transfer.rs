@@ -157,7 +157,8 @@ impl<E: Engine> Turn<'_, E> {
         let Some(to) = self.successor().filter(|&to| self.has_space(to)) else { return Ok(false) };
         assert_ne!(to, self.raft().id(), "leadership goes to another replica");
         if self.is_logged() {
-            let to = format_args!("{:x}", self.node_of(to).0);
+            let to = self.node_of(to).0;
+            let to = format_args!("{to:x}");
             tracing::warn!(to, "{reason}: transferring leadership");
         }
         self.group.handed_over = Some(HandedOver::again(self.group.handed_over, now));
