@@ -2,23 +2,20 @@
 
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 #[cfg(any(target_os = "linux", target_os = "android"))]
+const CLOCK: ClockId = ClockId::Boottime;
+/// On macOS this clock continues during sleep, unlike that of the standard library.
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+const CLOCK: ClockId = ClockId::Monotonic;
+
 fn monotonic() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    let time = clock_gettime(CLOCK);
     let (Ok(seconds), Ok(nanos)) = (u64::try_from(time.tv_sec), u32::try_from(time.tv_nsec)) else {
         return Duration::ZERO;
     };
     Duration::new(seconds, nanos)
-}
-
-/// The monotonic clock of the standard library continues during sleep on Windows, but not on macOS. So reads ask a
-/// quorum by default on macOS.
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-fn monotonic() -> Duration {
-    use std::sync::OnceLock;
-    use std::time::Instant;
-    static FIRST: OnceLock<Instant> = OnceLock::new();
-    FIRST.get_or_init(Instant::now).elapsed()
 }
 
 /// Measures the time since it was started.
