@@ -12,7 +12,7 @@ use crate::passed::{Checkout, Memory};
 use crate::run::{Steps, Task, cargo, installed, program};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
-use crate::{crates, e2e, links, metadata, night, package, sources};
+use crate::{crates, e2e, features, links, metadata, night, package, readme, sources};
 
 /// The options of the simulator, and the number of new seeds for each change.
 const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--resize"], 30)];
@@ -75,12 +75,18 @@ pub(crate) fn run() -> Result<()> {
     steps.run("documentation tests", suite::documentation)?;
     let suite = steps.run("optimized build", || suite.optimize())?;
     passed += steps.run("slow tests", || {
-        let tests = suite.select(|test| test.tier == Tier::Ci && !test.is_end_to_end());
+        // Only the optimized build has the unit tests of `e2e`.
+        let is_due = |test: &Test| test.tier == Tier::Ci || test.package() == "e2e";
+        let tests = suite.select(|test| is_due(test) && !test.is_end_to_end());
         run_changed(&checkout, &Runner::default(), tests)
     })?;
-    steps.run("the binary without features", || e2e::plain_binary_serves(&suite, "dev"))?;
+    // All other builds enable the features of the tests, so they would not notice code that depends on one of them.
+    steps.run("the binary without features", || {
+        cargo(&["check", "--locked", "--package=quorate"]).run()
+    })?;
     steps.run("new simulator seeds", || new_seeds(&suite))?;
     if e2e::wanted() {
+        steps.run("the README's commands", || readme::run(readme::Extent::Quick))?;
         steps.run("licenses", licenses)?;
         steps.run("links in the documentation", || {
             let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
@@ -112,13 +118,12 @@ pub(crate) fn run() -> Result<()> {
 /// `cargo xtask test`: the quick tests of all crates, or all tests whose names contain one of the words.
 pub(crate) fn test(words: &[String]) -> Result<()> {
     if !words.is_empty() {
-        return named_tests(|test| words.iter().any(|word| test.name().contains(word)));
+        return named_tests(words);
     }
     let mut steps = Steps::new();
-    let (suite, passed) = quick_tests(&mut steps)?;
+    let (_, passed) = quick_tests(&mut steps)?;
     steps.summary();
-    let others = suite.select(|test| test.tier > Tier::Test).len();
-    println!("\n{others} more tests search for seeds or need other software: see `cargo xtask`.");
+    println!("\nMore tests search for seeds or need other software: see `cargo xtask`.");
     println!("{passed} passed, 0 failed");
     Ok(())
 }
@@ -132,9 +137,14 @@ fn quick_tests(steps: &mut Steps) -> Result<(Suite, usize)> {
 }
 
 /// Runs the tests that a developer has named, whichever task they belong to.
-pub(crate) fn named_tests(is_named: impl Fn(&Test) -> bool) -> Result<()> {
+fn named_tests(words: &[String]) -> Result<()> {
+    let is_named = |test: &Test| words.iter().any(|word| test.name().contains(word));
     let mut suite = Suite::quick()?;
-    if suite.select(&is_named).iter().any(|test| test.tier > Tier::Test) {
+    // A word that this build does not know may name an end-to-end test.
+    let is_unknown = |word: &String| suite.select(|test| test.name().contains(word)).is_empty();
+    if words.iter().any(is_unknown)
+        || suite.select(is_named).iter().any(|test| test.tier > Tier::Test)
+    {
         suite = suite.optimize()?;
     }
     let tests = suite.select(is_named);
@@ -221,6 +231,7 @@ fn format() -> Result<()> {
 
 fn static_checks() -> Result<()> {
     crates::check()?;
+    features::check()?;
     sources::check()?;
     links::check()
 }

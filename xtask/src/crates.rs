@@ -14,8 +14,8 @@ use crate::run::{cargo, root};
 
 /// Crates that may use an async runtime.
 const TOKIO: &[&str] = &[
-    "net", "driver", "node", "objects", "api", "consul", "server", "daemon", "page", "client",
-    "bench", "cli", "e2e",
+    "net", "driver", "node", "objects", "api", "consul", "server", "daemon", "page", "terminal",
+    "client", "bench", "cli", "e2e", "features",
 ];
 /// Crates that may use gRPC.
 const TONIC: &[&str] = &["server", "client", "bench", "cli", "e2e"];

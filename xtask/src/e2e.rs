@@ -8,22 +8,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::ci;
 use crate::run::{self, Task, cargo, installed, target_dir};
 use crate::runner::{Environment, Runner};
-use crate::suite::{self, FEATURES, Suite};
+use crate::suite::{self, Suite};
 
 /// Asks `cargo xtask ci` to include a part of these tests.
 const WANTED: &str = "QUORATE_PEERS";
 pub(crate) const SERVER: &str = "QUORATE_BIN";
 const SIMULATOR: &str = "QUORATE_SIM_BIN";
+const LAB: &str = "QUORATE_LAB_BIN";
 const PORCUPINE: &str = "QUORATE_PORCUPINE_DIR";
 
 /// These tests mostly wait, so many can run together. Each needs one of eight blocks of ports.
 const AT_ONCE: usize = 6;
-
-/// A test that needs only a server: it writes, kills the server, and reads after the restart.
-const SMOKE_TEST: &str = "e2e::restarts::the_first_response_after_a_restart_contains_all_writes";
 
 /// Whether `cargo xtask ci` has to run a part of these tests.
 pub(crate) fn wanted() -> bool {
@@ -53,8 +50,10 @@ pub(crate) fn tools() -> Result<Environment> {
 pub(crate) fn runner(suite: &Suite, server: &Path) -> Result<Runner> {
     let mut environment = tools()?;
     environment.push((SERVER, server.into()));
-    if variable(SIMULATOR).is_none() {
-        environment.push((SIMULATOR, suite.program("quorate-sim")?.into()));
+    for (name, program) in [(SIMULATOR, "quorate-sim"), (LAB, "quorate-lab")] {
+        if variable(name).is_none() {
+            environment.push((name, suite.program(program)?.into()));
+        }
     }
     Ok(Runner { at_once: AT_ONCE, environment, ..Runner::default() })
 }
@@ -69,31 +68,25 @@ pub(crate) fn server(suite: &Suite) -> Result<PathBuf> {
 
 /// `cargo xtask e2e [WORD...]`: the end-to-end tests whose names contain one of the words.
 pub(crate) fn task(words: &[String]) -> Result<()> {
-    ci::named_tests(|test| {
+    let suite = Suite::optimized()?;
+    let tests = suite.select(|test| {
         let is_named = words.is_empty() || words.iter().any(|word| test.name().contains(word));
         test.is_end_to_end() && is_named
-    })
+    });
+    ensure!(!tests.is_empty(), "no test has such a name; names look like e2e::etcdctl::FUNCTION");
+    runner(&suite, &server(&suite)?)?.check(tests).map(drop)
 }
 
-/// Builds the binary as the README does, without features, and checks that it serves.
-///
-/// All other builds enable the features that tests need, so they would not notice code that depends on one of them.
-pub(crate) fn plain_binary_serves(suite: &Suite, profile: &str) -> Result<()> {
-    plain_build(profile).run()?;
-    let directory = if profile == "dev" { "debug" } else { profile };
-    let server = target_dir().join(directory).join("quorate");
-    let mut runner = runner(suite, &server)?;
-    // As in the README, the server chooses its number of shards.
-    runner.environment.push(("QUORATE_CORE_THREADS", OsString::new()));
-    runner.check(vec![suite.test(SMOKE_TEST)?]).map(drop)
+/// The command that builds what `cargo install` installs.
+pub(crate) fn release_build() -> Task {
+    // `packaging/build` also puts the commit into the version, so both use the same compiled crates.
+    let commit =
+        run::program("git", &["rev-parse", "--short", "HEAD"]).output().unwrap_or_default();
+    cargo(&["build", "--release", "--locked", "--package=quorate"])
+        .env("QUORATE_COMMIT", commit.trim())
 }
 
-/// The command that builds the binary without features.
-pub(crate) fn plain_build(profile: &str) -> Task {
-    cargo(&["build", "--locked", "--profile", profile])
-}
-
-/// The server with the profile of our packages, built now unless `QUORATE_BIN` names another.
+/// A release of the server, built now unless `QUORATE_BIN` names another.
 ///
 /// # Errors
 /// If the build fails.
@@ -101,26 +94,7 @@ pub fn published_server() -> Result<PathBuf> {
     if let Some(path) = variable(SERVER) {
         return Ok(path.into());
     }
-    cargo(&[
-        "build",
-        "--profile",
-        "dist",
-        "--locked",
-        "--package",
-        "quorate",
-        "--features",
-        FEATURES,
-    ])
-    .run()?;
-    Ok(target_dir().join("dist/quorate"))
-}
-
-/// Builds the server as the README does, but with `quorate bench`.
-///
-/// # Errors
-/// If the build fails.
-pub fn release_server() -> Result<PathBuf> {
-    cargo(&["build", "--release", "--locked", "--features", "bench"]).run()?;
+    release_build().run()?;
     Ok(target_dir().join("release/quorate"))
 }
 
@@ -174,13 +148,14 @@ pub(crate) fn program(name: &str, args: &[String]) -> Result<()> {
     let task = run::program(&path.to_string_lossy(), &[]).args(args);
     match args.first().map(String::as_str) {
         Some("judge" | "help" | "--help" | "-h") => task.run(),
+        _ if name == "lab_speed" => task.env(LAB, suite::optimized_program("quorate-lab")?).run(),
         _ => task.env(SERVER, published_server()?).run(),
     }
 }
 
 /// Runs one test with its output, and passes it options as `QUORATE_<OPTION>`.
 fn one(module: &str, test: &str, options: &[(String, String)]) -> Result<()> {
-    let suite = Suite::full()?;
+    let suite = Suite::optimized()?;
     let mut command = suite.test(&format!("e2e::{module}::{test}"))?.command();
     command.env(SERVER, published_server()?);
     for (name, value) in options {

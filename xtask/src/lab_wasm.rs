@@ -1,4 +1,4 @@
-//! `cargo xtask lab-wasm`: compiles the lab to WebAssembly, for `quorate lab export --wasm`.
+//! `cargo xtask lab-wasm`: compiles the lab to WebAssembly, for `quorate-lab export --wasm`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,11 +13,14 @@ pub(crate) fn run() -> Result<()> {
     // The compiler may differ from that of the other builds, so it gets its own directory.
     let directory = target_dir().join("lab-wasm");
     let build = ["rustc", "--locked", "--package=quorate-lab-page", "--lib", "--crate-type=cdylib"];
-    cargo(&[&build[..], &["--profile=wasm", "--target", TARGET]].concat())
+    cargo(&[&build[..], &["--release", "--target", TARGET]].concat())
+        // Each visitor downloads the module.
+        .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s")
+        .env("CARGO_PROFILE_RELEASE_STRIP", "true")
         .env("RUSTC", compiler()?)
         .env("CARGO_TARGET_DIR", &directory)
         .run_quietly()?;
-    println!("{}", directory.join(TARGET).join("wasm/lab_page.wasm").display());
+    println!("{}", directory.join(TARGET).join("release/lab_page.wasm").display());
     Ok(())
 }
 

@@ -7,15 +7,18 @@
 mod ci;
 mod crates;
 pub mod e2e;
+mod features;
 mod fuzz;
 mod idioms;
 mod lab_wasm;
 mod links;
+mod macos;
 mod metadata;
 mod night;
 mod package;
 pub mod page;
 mod passed;
+mod readme;
 pub mod run;
 mod runner;
 mod scan;
@@ -48,11 +51,13 @@ Checks and tests:
   differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--split default] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared
   package                      packages the libraries, builds a store from them outside the repository, and kills it
+  readme [--quick]             runs the commands of the README and of getting started (--quick: no release, no tests)
+  macos                        checks that all crates compile for macOS, with the oldest supported Rust
   crates, sources, links, licenses
                                single checks of `ci`
 
 Builds:
-  lab-wasm                     compiles the lab to WebAssembly for `quorate lab export --wasm`, and prints the file
+  lab-wasm                     compiles the lab to WebAssembly for `quorate-lab export --wasm`, and prints the file
 
 Measurements:
   compare [--write] [OPTION VALUE]...
@@ -72,6 +77,7 @@ Environment:
   CARGO_TARGET_DIR      the build directory; default: target
   QUORATE_PEERS=1       `ci` also runs a part of the end-to-end tests; a missing tool is an error
   QUORATE_BIN           the server under test; default: the binary of this workspace; `night` refuses it
+  QUORATE_LAB_BIN       the lab under test; default: the one of this workspace
   QUORATE_SIM_BIN       the simulator whose traces the lab shows; default: the one of this workspace
   QUORATE_ETCD_37_DIR, QUORATE_ETCD_35_DIR, QUORATE_ETCD_34_DIR
                         directories with etcd, etcdctl and etcdutl; default: where .ci/install puts them
@@ -98,7 +104,7 @@ pub fn dispatch(args: &[String]) -> Result<()> {
     let (task, rest) = args.split_first().map_or(("help", &[][..]), |(task, rest)| (task, rest));
     match task {
         "test" | "e2e" if rest.iter().any(|word| word.starts_with('-')) => refuse(task, rest),
-        "ci" | "crates" | "sources" | "links" | "package" | "licenses" | "lab-wasm"
+        "ci" | "crates" | "sources" | "links" | "package" | "licenses" | "lab-wasm" | "macos"
             if !rest.is_empty() =>
         {
             refuse(task, rest)
@@ -121,7 +127,11 @@ pub fn dispatch(args: &[String]) -> Result<()> {
             let write = rest.iter().any(|arg| arg == "--write");
             variants::run(&Suite::full()?, write).map(drop)
         }
-        "crates" => crates::check(),
+        "crates" => crates::check().and_then(|()| features::check()),
+        "macos" => macos::check().map(drop),
+        "readme" if rest.is_empty() => readme::run(readme::Extent::All).map(drop),
+        "readme" if rest == ["--quick"] => readme::run(readme::Extent::Quick).map(drop),
+        "readme" => refuse(task, rest),
         "sources" => sources::check(),
         "links" => links::check(),
         "package" => package::run(),

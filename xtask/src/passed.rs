@@ -12,9 +12,14 @@ use anyhow::{Context, Result};
 
 use crate::run::{program, target_dir};
 
-/// The pages in `docs` that a test reads or executes.
-const TESTED_PAGES: [&str; 3] =
-    ["docs/guides/runbooks.md", "docs/internals/post-mortems.md", "docs/lessons.md"];
+/// The pages that a test reads or executes.
+const TESTED_PAGES: [&str; 5] = [
+    "README.md",
+    "docs/getting-started.md",
+    "docs/guides/runbooks.md",
+    "docs/internals/post-mortems.md",
+    "docs/lessons.md",
+];
 
 /// The directories whose pages are part of their crates.
 const CRATES: [&str; 2] = ["crates/", "lab/"];
@@ -133,7 +138,7 @@ mod tests {
     fn only_tested_pages_count_as_code() {
         assert!(is_code(&" M crates/raft/src/lib.rs") && is_code(&" M docs/guides/runbooks.md"));
         assert!(is_code(&"100644 blob 12ab\tlab/protocols/src/flp/essay.md"));
-        assert!(!is_code(&" M docs/internals/verification.md") && !is_code(&" M README.md"));
+        assert!(!is_code(&" M docs/internals/verification.md") && !is_code(&" M STYLE.md"));
         assert!(TESTED_PAGES.iter().all(|page| crate::run::root().join(page).exists()));
     }
 

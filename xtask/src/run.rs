@@ -58,7 +58,11 @@ pub struct Task {
 
 /// Cargo, the one that started this task, building in [`target_dir`].
 pub(crate) fn cargo(args: &[&str]) -> Task {
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
+    builder(std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")), args)
+}
+
+/// A program that is cargo or starts it, building in [`target_dir`].
+pub(crate) fn builder(program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> Task {
     let mut command = Command::new(program);
     command.args(args).current_dir(root()).env("CARGO_TARGET_DIR", target_dir());
     // Cargo describes this package in variables. Build scripts of other crates read variables with the same names: if
@@ -83,6 +87,11 @@ impl Task {
     pub(crate) fn env(mut self, key: &str, value: impl AsRef<std::ffi::OsStr>) -> Self {
         self.command.env(key, value);
         self
+    }
+
+    /// The command, for a caller that starts it in its own way.
+    pub(crate) fn into_command(self) -> Command {
+        self.command
     }
 
     /// Adds arguments.

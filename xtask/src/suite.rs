@@ -24,11 +24,8 @@ use serde_json::Value;
 
 use crate::run::{Task, cargo, target_dir};
 
-/// The optional commands of the binary, which tests need.
-pub(crate) const FEATURES: &str = "quorate/bench,quorate/lab";
-
-/// The packages of the build without optimization.
-const QUICK: &[&str] = &["--workspace"];
+/// The packages of the build without optimization. The end-to-end tests take long to compile, and need the optimized programs anyway.
+pub(crate) const QUICK: &[&str] = &["--workspace", "--exclude=quorate-e2e"];
 
 /// The profile and the packages of the optimized build: those with the programs under test, and those whose tests are too slow
 /// without optimization. The slow tests of other packages come from the quick build.
@@ -42,6 +39,7 @@ const OPTIMIZED: &[&str] = &[
     "--package=quorate-history",
     "--package=quorate-http2",
     "--package=quorate-lab",
+    "--package=quorate-lab-protocols",
     "--package=quorate-multiraft",
     "--package=quorate-mvcc",
     "--package=quorate-raft",
@@ -51,7 +49,7 @@ const OPTIMIZED: &[&str] = &[
 ];
 
 fn cargo_for(build: &[&str], command: &[&str]) -> Task {
-    cargo(&[command, build, &["--locked", "--features", FEATURES]].concat())
+    cargo(&[command, build, &["--locked"]].concat())
 }
 
 /// The first task that runs a test.
@@ -194,9 +192,14 @@ pub(crate) struct Suite {
 }
 
 impl Suite {
-    /// Builds all tests and programs without optimization.
+    /// Builds the tests and programs without optimization, except for those of `e2e`.
     pub(crate) fn quick() -> Result<Self> {
         Self::build(QUICK)
+    }
+
+    /// Builds only the optimized programs and their tests, which include the end-to-end tests.
+    pub(crate) fn optimized() -> Result<Self> {
+        Self::build(OPTIMIZED)
     }
 
     /// Like [`Suite::quick`], but the programs and the slow tests are optimized.
@@ -204,9 +207,9 @@ impl Suite {
         Self::quick()?.optimize()
     }
 
-    /// Replaces the programs and the slow tests with optimized ones.
+    /// Replaces the programs and the slow tests with optimized ones, and adds the tests of `e2e`.
     pub(crate) fn optimize(mut self) -> Result<Self> {
-        let Self { tests, programs } = Self::build(OPTIMIZED)?;
+        let Self { tests, programs } = Self::optimized()?;
         self.programs.extend(programs);
         let mut optimized: BTreeMap<String, Test> =
             tests.into_iter().map(|test| (test.name(), test)).collect();
@@ -215,6 +218,8 @@ impl Suite {
                 *test = faster;
             }
         }
+        self.tests.extend(optimized.into_values().filter(|test| test.package() == "e2e"));
+        self.tests.sort_by_cached_key(Test::name);
         Ok(self)
     }
 
@@ -284,9 +289,9 @@ pub(crate) fn fast_simulator_build() -> Task {
     cargo(&["build", "--locked", "--profile=seeds", "--package=quorate-sim"])
 }
 
-/// Runs the examples in the documentation, except for those of the lab's copy of `raft`, which would be the same.
+/// Runs the examples in the documentation.
 pub(crate) fn documentation() -> Result<()> {
-    cargo_for(QUICK, &["test", "--doc", "--quiet", "--exclude", "quorate-lab-raft"]).run()
+    cargo_for(QUICK, &["test", "--doc", "--quiet"]).run()
 }
 
 /// The package's name without its prefix: `raft` in `path+file:///.../crates/raft#quorate-raft@0.1.0`. Cargo leaves the

@@ -128,7 +128,7 @@ fn directory(archive: ArchiveId) -> String {
     format!("{archive}/index")
 }
 
-fn name(archive: ArchiveId, number: u64) -> String {
+pub(crate) fn name(archive: ArchiveId, number: u64) -> String {
     format!("{}/{:016x}", directory(archive), !number)
 }
 

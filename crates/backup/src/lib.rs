@@ -30,6 +30,8 @@ mod chain;
 mod error;
 mod expiry;
 mod format;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod index;
 mod indexer;
 mod memory;

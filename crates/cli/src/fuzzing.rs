@@ -51,18 +51,3 @@ pub fn command_text_samples() -> Vec<Vec<u8>> {
     ];
     texts.map(<[u8]>::to_vec).to_vec()
 }
-
-/// A recording that the lab's page can show.
-#[must_use]
-pub fn lab_trace(data: &[u8]) -> bool {
-    match lab_page::Trace::read("trace.json".to_owned(), data.to_vec()) {
-        Ok(_) => true,
-        Err(error) => {
-            assert!(
-                error.to_string().contains("quorate-sim trace"),
-                "an error names the expected format"
-            );
-            false
-        }
-    }
-}

@@ -2,7 +2,7 @@
 //!
 //! - The crate `daemon` runs a node. It accepts the options of `quorate start`, and those of etcd if the binary has the name
 //!   `etcd`.
-//! - `commands` implements the commands of etcdctl with the same options, output formats and exit codes, and the lab.
+//! - `commands` implements the commands of etcdctl with the same options, output formats and exit codes.
 //! - `demo` runs a small cluster and shows its state in the terminal.
 //!
 //! Commands print their results to stdout and errors to stderr.
@@ -24,7 +24,6 @@ use daemon::{Defaults, Settings, ignore_variables, is_empty_variable};
 use commands::Global;
 use commands::auth::{AuthCommand, RoleCommand, UserCommand};
 use commands::backup::BackupCommand;
-#[cfg(feature = "bench")]
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
 use commands::clients::ClientCommand;
@@ -34,14 +33,10 @@ use commands::inspect::InspectArgs;
 use commands::job::JobCommand;
 use commands::keyspace::KeyspaceCommand;
 use commands::kv::{CompactArgs, DelArgs, GetArgs, PutArgs};
-#[cfg(feature = "lab")]
-use commands::lab::LabArgs;
 use commands::lease::LeaseCommand;
 use commands::lock::{ElectArgs, LockArgs};
 use commands::maintenance::{AlarmCommand, DefragArgs, MoveLeaderArgs};
 use commands::member::MemberCommand;
-#[cfg(not(all(feature = "bench", feature = "lab")))]
-use commands::missing::MissingArgs;
 use commands::node::NodeCommand;
 use commands::placement::PlacementCommand;
 use commands::range::RangeCommand;
@@ -71,7 +66,6 @@ First steps:
   quorate get colour               read the key
   quorate status                   see whether anything is wrong
   quorate demo                     run five members, and stop one in their console
-  quorate lab                      explore consensus protocols in the browser
   quorate COMMAND --help           explain a command, with examples"
 )]
 struct Cli {
@@ -104,11 +98,6 @@ Example for a further node, with a token from `quorate node token`:
     )]
     Start(Box<Settings>),
     Demo(DemoArgs),
-    #[cfg(feature = "lab")]
-    Lab(LabArgs),
-    /// Show and test consensus protocols (this binary was built without the lab)
-    #[cfg(not(feature = "lab"))]
-    Lab(MissingArgs),
     Put(PutArgs),
     Get(GetArgs),
     Del(DelArgs),
@@ -163,11 +152,7 @@ Example for a further node, with a token from `quorate node token`:
     Elect(ElectArgs),
     #[command(subcommand)]
     Guard(GuardCommand),
-    #[cfg(feature = "bench")]
     Bench(BenchArgs),
-    /// Measure the throughput and latency of a cluster (this binary was built without it)
-    #[cfg(not(feature = "bench"))]
-    Bench(MissingArgs),
     Cert(CertArgs),
     /// Print the version of Quorate, and the version of etcd's API that it supports
     Version,
@@ -189,8 +174,7 @@ fn version() -> &'static str {
     TEXT.get_or_init(|| format!("{}\netcd API: {}", server::version(), server::API_VERSION))
 }
 
-/// Builds the command line. The help of `lab` and `inspect` hides the options that concern a cluster, because they need
-/// none.
+/// Builds the command line. The help of `inspect` hides the options that concern a cluster, because it needs none.
 fn command_line() -> clap::Command {
     let command = commands::inherited::with_fallbacks(Cli::command());
     let global: Vec<clap::Arg> =
@@ -206,7 +190,7 @@ fn command_line() -> clap::Command {
         }))
     };
     let command = join_paragraphs(command);
-    command.mut_subcommand("lab", without_cluster).mut_subcommand("inspect", without_cluster)
+    command.mut_subcommand("inspect", without_cluster)
 }
 
 /// Joins the lines of each paragraph after the options, so that they wrap only at the width of the terminal. Indented lines
@@ -272,12 +256,7 @@ fn run(cli: Cli) -> Result<()> {
     let Cli { global, command } = cli;
     match command {
         Command::Start(settings) => Ok(daemon::run(&settings.check(Defaults::Quorate)?)?),
-        #[cfg(feature = "bench")]
         Command::Bench(bench) => bench.run(&global),
-        #[cfg(not(feature = "bench"))]
-        Command::Bench(missing) => missing.run("bench"),
-        #[cfg(not(feature = "lab"))]
-        Command::Lab(missing) => missing.run("lab"),
         Command::Inspect(inspect) => inspect.run(global.style()),
         Command::Repair(repair) => repair.run(&global),
         Command::Cert(cert) => cert.run(),
@@ -295,8 +274,6 @@ fn run(cli: Cli) -> Result<()> {
             runtime.block_on(async {
                 match command {
                     Command::Demo(demo) => tokio::task::LocalSet::new().run_until(demo.run()).await,
-                    #[cfg(feature = "lab")]
-                    Command::Lab(lab) => lab.run(&global).await,
                     command => run_on_cluster(&global, command).await,
                 }
             })
@@ -345,7 +322,6 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         | Command::Inspect(_)
         | Command::Repair(_)
         | Command::Demo(_)
-        | Command::Lab(_)
         | Command::Bench(_)
         | Command::Cert(_)
         | Command::Version
@@ -367,23 +343,6 @@ mod tests {
         let text = command_line().render_version();
         assert!(text.starts_with(&format!("quorate {}", server::VERSION)), "{text}");
         assert!(text.contains(&format!("\netcd API: {}", server::API_VERSION)), "{text}");
-    }
-
-    #[test]
-    #[cfg(feature = "lab")]
-    fn the_help_of_the_lab_hides_the_options_for_clusters() {
-        let mut command = command_line().term_width(80);
-        command.build();
-        let lab = command.find_subcommand_mut("lab").unwrap();
-        let mut helps = vec![lab.render_long_help().to_string()];
-        helps.extend(lab.get_subcommands_mut().map(|sub| sub.render_long_help().to_string()));
-        for help in helps {
-            for option in ["--endpoints", "--hex", "--dial-timeout", "--command-timeout"] {
-                assert!(!help.contains(option), "{option} in {help}");
-            }
-            let long = help.lines().find(|line| line.chars().count() > 80);
-            assert_eq!(None, long);
-        }
     }
 
     /// A wrapped example could not be pasted.

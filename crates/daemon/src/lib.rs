@@ -28,6 +28,8 @@ mod systemd;
 mod tls;
 mod unattended;
 
+use rustix::process::{Signal, getpid, kill_process};
+
 pub use config::{Defaults, StartConfig};
 pub use error::{DaemonError, Result};
 pub use files::create_secret;
@@ -35,30 +37,33 @@ pub use flags::{Flags, go_bool};
 pub use run::{full_node_config, node_config};
 pub use settings::{Settings, ignore_variables, is_empty_variable};
 
-/// The environment variable with which `demo` passes its process id to the nodes. They must end with this process.
-pub const PARENT_VARIABLE: &str = "QUORATE_PARENT";
+/// If this environment variable is set, a node stops at the end of its standard input. `demo` gives each node a pipe, which the system
+/// closes even if the demo is killed.
+pub const STOP_WITH_STDIN_VARIABLE: &str = "QUORATE_STOP_WITH_STDIN";
+
+/// What a build without optimization says about itself, or `None` in a release.
+pub const QUICK_BUILD_WARNING: Option<&str> = if cfg!(debug_assertions) {
+    Some(
+        "this build is not optimized, so it is not for measurements or production. To get one that is, run \
+         `cargo install --locked --path crates/cli`",
+    )
+} else {
+    None
+};
 
 /// Runs a node until SIGTERM or SIGINT.
 ///
 /// # Errors
 /// If the node cannot start, or fails later.
 pub fn run(config: &StartConfig) -> Result<()> {
-    end_with_parent()?;
+    if std::env::var_os(STOP_WITH_STDIN_VARIABLE).is_some() {
+        let thread = std::thread::Builder::new().name("stdin".to_owned());
+        thread.spawn(stop_at_end_of_stdin).map_err(DaemonError::io)?;
+    }
     run::run(config)
 }
 
-/// If the variable contains the id of a parent process, asks the system to send SIGTERM to this node when the parent
-/// ends.
-fn end_with_parent() -> Result<()> {
-    let Some(parent) = std::env::var_os(PARENT_VARIABLE) else {
-        return Ok(());
-    };
-    let signal = Some(rustix::process::Signal::TERM);
-    rustix::process::set_parent_process_death_signal(signal).map_err(DaemonError::failed)?;
-    // The parent may have ended before this call.
-    let now = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());
-    if now.as_deref() == parent.to_str() {
-        return Ok(());
-    }
-    Err(DaemonError::failed("the process that started this member has ended"))
+fn stop_at_end_of_stdin() {
+    let _an_error_also_ends_it = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+    let _a_process_may_signal_itself = kill_process(getpid(), Signal::TERM);
 }

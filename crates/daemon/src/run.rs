@@ -34,6 +34,9 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
         data_dir = %config.node.data_dir.display(),
         "starting Quorate"
     );
+    if let Some(warning) = crate::QUICK_BUILD_WARNING {
+        tracing::warn!("{warning}");
+    }
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }

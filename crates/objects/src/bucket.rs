@@ -66,26 +66,16 @@ fn client(address: &BucketAddress, access: &Access) -> Result<Box<dyn Client>, S
             with_bucket_name,
             "give both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         ),
-        #[cfg(feature = "gcs")]
         Provider::Google => build!(
             object_store::gcp::GoogleCloudStorageBuilder,
             with_bucket_name,
             "give the JSON key of a service account"
         ),
-        #[cfg(feature = "azure")]
         Provider::Azure => build!(
             object_store::azure::MicrosoftAzureBuilder,
             with_container_name,
             "give the account and its credentials"
         ),
-        #[cfg(not(feature = "gcs"))]
-        Provider::Google => {
-            Err("gs:// needs a binary from `cargo build --release --features gcs`".to_owned())
-        }
-        #[cfg(not(feature = "azure"))]
-        Provider::Azure => {
-            Err("az:// needs a binary from `cargo build --release --features azure`".to_owned())
-        }
     }
 }
 

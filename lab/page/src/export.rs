@@ -75,7 +75,7 @@ pub fn export(
         let path = directory.join(path);
         path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, bytes))
     };
-    write(MARKER, b"quorate lab export replaces the page and the directory recordings\n")?;
+    write(MARKER, b"quorate-lab export replaces the page and the directory recordings\n")?;
     // A lesson that its author has withdrawn must not stay public.
     let recordings = directory.join("recordings");
     fs::create_dir_all(&recordings).and_then(|()| fs::remove_dir_all(&recordings))?;

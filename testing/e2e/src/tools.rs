@@ -167,6 +167,14 @@ pub fn quorate() -> Result<Program> {
     Ok(program)
 }
 
+/// Returns the lab under test, from `QUORATE_LAB_BIN`.
+pub fn lab() -> Result<PathBuf> {
+    let Some(path) = variable("QUORATE_LAB_BIN") else {
+        bail!("QUORATE_LAB_BIN is not set: `cargo xtask e2e` builds the lab and sets it")
+    };
+    Ok(path)
+}
+
 fn version_of(path: &Path) -> Result<Version> {
     let output = std::process::Command::new(path).arg("--version").output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -208,6 +208,24 @@ pub const TARGETS: &[Target] = &[
         bytes_max: 500,
     },
     Target {
+        name: "backup_timeline",
+        reads: "the base and segments of a backup, with corrected hashes, which are then restored",
+        check: backup::fuzzing::timeline,
+        samples: backup::fuzzing::timeline_samples,
+        has_checksums: false,
+        memory: SERVED,
+        bytes_max: 1_000,
+    },
+    Target {
+        name: "backup_index",
+        reads: "the index of a backup, whose timelines are then verified and restored",
+        check: backup::fuzzing::index,
+        samples: backup::fuzzing::index_samples,
+        has_checksums: false,
+        memory: SERVED,
+        bytes_max: 500,
+    },
+    Target {
         name: "connection",
         reads: "the HTTP/2 connection of a client",
         check: http2::fuzzing::connection,
@@ -327,8 +345,8 @@ pub const TARGETS: &[Target] = &[
     },
     Target {
         name: "lab_trace",
-        reads: "a trace of the simulator, as `quorate lab` opens it",
-        check: cli::fuzzing::lab_trace,
+        reads: "a trace of the simulator, as `quorate-lab` opens it",
+        check: lab_trace,
         samples: lab_trace_samples,
         has_checksums: false,
         memory: DECODED,
@@ -373,6 +391,20 @@ fn broken(data: &[u8]) -> bool {
                 3 => rest.len() > 12,
                 _ => panic!("the search has found the word"),
             }
+        }
+    }
+}
+
+/// A recording that the lab's page can show.
+fn lab_trace(data: &[u8]) -> bool {
+    match lab_page::Trace::read("trace.json".to_owned(), data.to_vec()) {
+        Ok(_) => true,
+        Err(error) => {
+            assert!(
+                error.to_string().contains("quorate-sim trace"),
+                "an error names the expected format"
+            );
+            false
         }
     }
 }

@@ -100,7 +100,7 @@ fn the_corpus_is_small_and_contains_only_existing_targets() {
         assert!(TARGETS.iter().any(|target| target.name == name), "there is no target {name}");
         bytes += file.metadata().unwrap().len();
     }
-    assert!(bytes <= 300 << 10, "{bytes} bytes");
+    assert!(bytes <= TARGETS.len() as u64 * (15 << 10), "{bytes} bytes");
 }
 
 /// The search must find the known bugs of a decoder.

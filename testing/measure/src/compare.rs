@@ -63,10 +63,9 @@ After each round, the build directory has a file with the results so far. If a p
   --render           do not measure, but write these tables again from the stored results
 
   --parts A,B        requests, objects, benchmark, keyspaces [default: all]
-  --systems A,B      etcd, tuned, Quorate, release [default: all]
-  --ours PATH        the binary to measure [default: $QUORATE_BIN, or quorate, built now with the profile dist]
-  --release PATH     the same code, built with `--release --features bench` [default: built now]
-  --commit HASH      the commit of these binaries [default: HEAD, if they are built now]
+  --systems A,B      etcd, tuned, Quorate [default: all]
+  --ours PATH        the binary to measure [default: $QUORATE_BIN, or quorate, built now with --release]
+  --commit HASH      the commit of this binary [default: HEAD, if it is built now]
   --tuning WORDS     flags and NAME=VALUE for the tuned etcd [default: those in the documentation]
   --theirs PATH      the binary to compare it with [default: etcd in $QUORATE_ETCD_37_DIR, where .ci/install puts it,
                      or in $PATH]
@@ -95,7 +94,6 @@ struct Options {
     ours: Option<PathBuf>,
     theirs: Option<PathBuf>,
     load: Option<PathBuf>,
-    release: Option<PathBuf>,
     commit: Option<String>,
     tuning: String,
     rounds: Option<usize>,
@@ -128,7 +126,6 @@ impl Options {
             ours: given.take("--ours").map(PathBuf::from),
             theirs: given.take("--theirs").map(PathBuf::from),
             load: given.take("--load").map(PathBuf::from),
-            release: given.take("--release").map(PathBuf::from),
             commit: given.take("--commit").map(ToOwned::to_owned),
             tuning: given.take("--tuning").unwrap_or(systems::TUNING).to_owned(),
             rounds: given
@@ -231,9 +228,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let options = Options::parse(args)?;
     systems::go_programs()?;
-    let needs_release =
-        options.parts().any(|part| options.turns(part.rounds, 0).contains(&System::Release));
-    let programs = Programs::find(&options, needs_release)?;
+    let programs = Programs::find(&options)?;
     let description = machine::describe(&programs, &options)?;
     let mut failed = Vec::new();
     for part in options.parts() {
@@ -286,7 +281,7 @@ fn alternate(
     options: &Options,
     measure: impl Fn(System, &Programs, &Options, &mut Results) -> Result<()>,
 ) -> Result<Results> {
-    let programs = Programs::find(options, false)?;
+    let programs = Programs::find(options)?;
     let mut results = machine::describe(&programs, options)?;
     for round in 0..options.rounds.unwrap_or(1) {
         for system in options.turns(&[(System::Etcd, 1), (System::Quorate, 1)], round) {
@@ -398,17 +393,23 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_names_the_measured_commit() {
-        let commit = format!("commit {}", stored(REQUESTS.file).unwrap().commit());
+    fn the_claim_of_the_readme_holds_in_every_round() {
         let readme = std::fs::read_to_string(run::root().join("README.md")).unwrap();
-        assert!(readme.contains(&commit), "update the figures in README.md to those of {commit}");
+        let claim = readme.split_once("| at least ").unwrap().1.split_once('x').unwrap().0;
+        for workload in ["put-64", "put-1000", "update-64"] {
+            let lowest = stored(REQUESTS.file).unwrap().lowest_throughput(workload).unwrap();
+            assert!(
+                lowest >= claim.parse().unwrap(),
+                "README.md claims too much: {workload} has {lowest}x"
+            );
+        }
     }
 
     #[test]
     fn the_order_alternates_and_variants_have_fewer_rounds() {
         let turns =
-            |round| parse("--systems etcd,Quorate,release").unwrap().turns(OBJECTS.rounds, round);
-        assert_eq!(turns(0), [System::Etcd, System::Quorate, System::Release]);
+            |round| parse("--systems etcd,Quorate,tuned").unwrap().turns(OBJECTS.rounds, round);
+        assert_eq!(turns(0), [System::TunedEtcd, System::Etcd, System::Quorate]);
         assert_eq!(turns(1), [System::Quorate, System::Etcd]);
         assert_eq!(turns(3), []);
     }

@@ -28,7 +28,7 @@ Usage: cargo xtask large [OPTION VALUE]...
   --value-size N     size of a value in bytes [default: 1024]
   --list-keys N      number of keys in a list [default: 100000]
   --page N           number of keys in a page [default: 500]
-  --ours PATH        the binary to measure [default: quorate, built with the profile dist]
+  --ours PATH        the binary to measure [default: quorate, built with --release]
   --theirs PATH      the binary to compare it with [default: etcd in $PATH]; none: measure only --ours
   --dir PATH         parent directory of the data [default: the system's temporary directory]
   --port N           first of two consecutive ports [default: 23890]
@@ -64,7 +64,7 @@ struct Options {
 impl Options {
     fn parse(args: &[String]) -> Result<Self> {
         let mut given = Given::parse(args, HELP)?;
-        let ours = || xtask::run::target_dir().join("dist/quorate");
+        let ours = || xtask::run::target_dir().join("release/quorate");
         let options = Self {
             gib: given.number("--gib", 10)?,
             value_bytes: given.number("--value-size", 1024)?,

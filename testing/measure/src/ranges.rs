@@ -48,7 +48,7 @@ Usage: cargo xtask ranges [OPTION VALUE]...
   --load N,N...      run one load for each N, on N ranges; none: no load [default: 1,1000,10000]
   --load-seconds N   length of each load [default: 10]
   --clients N        concurrent clients of the load [default: 256]
-  --ours PATH        the binary to measure [default: quorate, built with the profile dist]
+  --ours PATH        the binary to measure [default: quorate, built with --release]
   --dir PATH         parent directory of the data [default: the system's temporary directory]
   --out FILE         also write the table to this file
 ";
@@ -90,7 +90,7 @@ impl Options {
             loads,
             load_seconds: given.number("--load-seconds", 10)?,
             clients: given.number("--clients", 256)?,
-            ours: given.path("--ours", || xtask::run::target_dir().join("dist/quorate")),
+            ours: given.path("--ours", || xtask::run::target_dir().join("release/quorate")),
             dir: given.path("--dir", std::env::temp_dir),
             out: given.take("--out").map(PathBuf::from),
         };

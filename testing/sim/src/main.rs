@@ -26,7 +26,7 @@ Usage: quorate-sim COMMAND
   hash SEED|FILE                prints the hash of all events
   plan SEED                     prints the plan of a seed as JSON
   shrink SEED|FILE [--runs N]   prints the smallest plan that violates the same rule as JSON; its story goes to stderr
-  trace SEED|FILE [--out FILE]  writes all events as JSON; quorate lab --trace FILE shows them
+  trace SEED|FILE [--out FILE]  writes all events as JSON; quorate-lab --trace FILE shows them
   costs [--nodes N]             counts the frames, Raft messages and syncs of 3, 9, 27 and 50 nodes without faults
 
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.

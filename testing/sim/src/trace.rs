@@ -6,7 +6,7 @@
 //! [`TraceEvent`]s ordered by time. Each event has the fields `at_us` and `kind` (a [`TraceEventKind`] in snake case),
 //! and the fields of its kind. Founding members are named `n1`, `n2` and so on. Names of members that were added later
 //! contain their 64-bit id in hexadecimal. A member exists from its first `status` event. The lab shows such a file
-//! with `quorate lab --trace FILE`.
+//! with `quorate-lab --trace FILE`.
 //!
 //! A frame is on the network from its `message` events until its `arrives` event. A lost frame has no `arrives` event,
 //! and `lost_us` is the time at which it would have arrived. A duplicated frame has two. Frames without consensus

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::passed::{Checkout, Memory};
-use crate::run::{Task, cores, program, root, target_dir};
+use crate::run::{Task, cargo, cores, program, root, target_dir};
 use crate::runner::{self, Finished, Runner};
 use crate::suite::{self, Suite, Test, Tier};
-use crate::{ci, e2e, fuzz, package, variants};
+use crate::{ci, e2e, fuzz, macos, package, readme, variants};
 
 const HELP: &str = "\
 Usage: cargo xtask night [--only TEXT,...] [--minutes N]
@@ -52,8 +52,8 @@ const FOR_PUBLISHED_BINARY: [&str; 4] = ["differential", "etcdctl", "gateway", "
 /// The name of a job, and a function that does it and returns what it has covered.
 type Job = (&'static str, fn(&Night<'_>) -> Result<String>);
 
-/// The jobs that need only the two builds of the [`Suite`]. The jobs that consist of tests are in [`test_jobs`].
-const JOBS: [Job; 7] = [
+/// The jobs that need no long build. The jobs that consist of tests are in [`test_jobs`].
+const JOBS: [Job; 8] = [
     ("broken variants", |night| Ok(format!("{} caught", variants::run(night.suite, true)?))),
     ("seeds of the Raft core", |night| night.raft_seeds()),
     ("faults on real processes", |night| night.faults(&["--members", "3"], "3 members")),
@@ -63,7 +63,12 @@ const JOBS: [Job; 7] = [
     ("faults in a split keyspace", |night| {
         night.faults(&["--members", "6", "--ranges", "12"], "12 ranges on 6 nodes")
     }),
-    ("the README's tests", |_| ci::test(&[]).map(|()| "cargo xtask test".to_owned())),
+    ("plain cargo test", |_| {
+        // Here the tests of a crate share one process, unlike in all other tasks.
+        cargo(&["test", "--locked", "--quiet"]).supervised(PROGRAM_TIME_MAX).run()?;
+        Ok("the store and the libraries".to_owned())
+    }),
+    ("macOS", |_| macos::check().map(|compiler| format!("cargo check with {compiler}"))),
     ("packaged libraries", |_| package::run().map(|()| "a store that is killed".to_owned())),
 ];
 
@@ -95,10 +100,9 @@ const LONG_BUILDS: [LongBuild; 4] = [
         })],
     },
     LongBuild {
-        task: || e2e::plain_build("release"),
-        jobs: &[("the README's start", |night| {
-            e2e::plain_binary_serves(night.suite, "release")?;
-            Ok("builds and serves".to_owned())
+        task: e2e::release_build,
+        jobs: &[("the README and getting started", |_| {
+            Ok(format!("{} commands", readme::run(readme::Extent::All)?))
         })],
     },
     LongBuild {
@@ -362,7 +366,7 @@ impl<'a> Night<'a> {
         Ok(())
     }
 
-    /// All other jobs test a server with the profile `checked`. This one tests the static binary with the profile `dist`.
+    /// All other jobs test a server with the profile `checked`. This one tests the static binary of the packages.
     fn published_binary(&self) -> Result<String> {
         packaging("build").run()?;
         let runner = e2e::runner(self.suite, &target_dir().join("packages/quorate"))?;

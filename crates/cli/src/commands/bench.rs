@@ -252,6 +252,9 @@ impl BenchArgs {
     /// # Errors
     /// If the configuration is invalid, or if no request succeeded.
     pub(crate) fn run(self, global: &Global) -> Result<()> {
+        if let Some(warning) = daemon::QUICK_BUILD_WARNING {
+            eprintln!("Warning: {warning}");
+        }
         let report = match self.command {
             BenchCommand::Put(load) => load.run("put", Operation::Put, global),
             BenchCommand::Txn(load) => load.run("txn", Operation::Update, global),

@@ -2,7 +2,6 @@
 
 pub(crate) mod auth;
 pub(crate) mod backup;
-#[cfg(feature = "bench")]
 pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod clients;
@@ -14,14 +13,10 @@ pub(crate) mod inspect;
 pub(crate) mod job;
 pub(crate) mod keyspace;
 pub(crate) mod kv;
-#[cfg(feature = "lab")]
-pub(crate) mod lab;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod member;
-#[cfg(not(all(feature = "bench", feature = "lab")))]
-pub(crate) mod missing;
 pub(crate) mod node;
 mod password;
 pub(crate) mod placement;
@@ -267,7 +262,6 @@ impl Global {
     }
 
     /// Whether the output format is JSON.
-    #[cfg(any(feature = "bench", feature = "lab"))]
     pub(crate) fn wants_json(&self) -> bool {
         self.write_out == Format::Json
     }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use client::Endpoint;
-use daemon::PARENT_VARIABLE;
+use daemon::STOP_WITH_STDIN_VARIABLE;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -135,8 +135,8 @@ impl Members {
             .args(["--advertise-client-urls", &url(ports.client)])
             .args(["--listen-peer-urls", &url(ports.peer)])
             .args(["--initial-advertise-peer-urls", &url(ports.peer)])
-            .env(PARENT_VARIABLE, std::process::id().to_string())
-            .stdin(Stdio::null())
+            .env(STOP_WITH_STDIN_VARIABLE, "1")
+            .stdin(Stdio::piped())
             .stdout(log.try_clone().map_err(failed)?)
             .stderr(log)
             .spawn()

@@ -3,6 +3,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -74,6 +75,40 @@ fn only_sigterm_and_sigint_stop_a_member() {
         status.is_some()
     });
     assert!(status.unwrap().success(), "{status:?}");
+}
+
+/// Returns when the member is ready. Its log is the file `log`.
+fn start_like_the_demo(dir: &Path) -> Member {
+    let child = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["start", "--log-outputs", "log"])
+        .args(["--listen-client-urls", "http://127.0.0.1:0"])
+        .args(["--listen-peer-urls", "http://127.0.0.1:0"])
+        .current_dir(dir)
+        .env(daemon::STOP_WITH_STDIN_VARIABLE, "1")
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let member = Member(child);
+    let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
+    wait_for("the member is ready", || log().contains("ready to serve"));
+    member
+}
+
+#[test]
+fn a_member_of_the_demo_stops_when_its_pipe_closes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = start_like_the_demo(dir.path());
+    drop(member.0.stdin.take());
+    wait_for("the member stops", || member.0.try_wait().unwrap().is_some());
+    assert!(member.0.wait().unwrap().success());
+}
+
+#[test]
+fn a_quick_build_says_once_that_it_is_not_for_measurements() {
+    let dir = tempfile::tempdir().unwrap();
+    let _member = start_like_the_demo(dir.path());
+    let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+    assert_eq!(log.matches("not for measurements").count(), usize::from(cfg!(debug_assertions)));
 }
 
 #[test]

@@ -31,7 +31,7 @@ function sentLines(recording, sent, keptBack) {
   return groupReceivers([...said, ...unsaid]).map(({ to, text }) => `→ ${to}  ${text}`);
 }
 
-// The effects of an event, in the same form as in the output of `quorate lab run`.
+// The effects of an event, in the same form as in the output of `quorate-lab run`.
 function effectLines(recording, event) {
   const gone = event.sort === "missed" ? [] : (event.lost ?? []).map((id) => recording.messages[id]);
   const lost = gone.map(({ to, text, end }) => ({ to, text: `(${LOSS_REASONS[end?.lost] ?? LOSS_REASONS.chance}): ${text}` }));

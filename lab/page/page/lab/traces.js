@@ -89,7 +89,7 @@ export class Traces {
     const name = response?.headers.get("x-trace-name") ?? "";
     const trace = response?.status === 200 ? parse(name, await response.text()) : null;
     if (!trace || (hash && trace.hash !== hash)) {
-      throw new Error(`This address belongs to the trace ${hash}. Open its file here, or start "quorate lab --trace FILE".`);
+      throw new Error(`This address belongs to the trace ${hash}. Open its file here, or start "quorate-lab --trace FILE".`);
     }
     this.show(record(name, trace), k, hash ? false : "replace");
     return true;

@@ -3,7 +3,7 @@
 import { ENGINE } from "./engine.js";
 import { askWorker } from "./wasm.js";
 
-// The default port of `quorate lab`.
+// The default port of `quorate-lab`.
 const PORT = "2389";
 
 // Replaces the browser's error message if the server does not respond, because that message does not help the user.
@@ -13,7 +13,7 @@ export async function reach(path, options = {}) {
   } catch (error) {
     if (options.signal?.aborted) throw error;
     const at = location.port === PORT ? "" : ` --listen ${location.host}`;
-    throw new Error(`The lab is not running. Start it again in a terminal with "quorate lab${at}", and continue here.`);
+    throw new Error(`The lab is not running. Start it again in a terminal with "quorate-lab${at}", and continue here.`);
   }
 }
 

@@ -22,7 +22,7 @@ function execute(lab, method, body) {
   try {
     return lab.lab_handle() ? { text: read() } : { error: read() };
   } catch (trap) {
-    throw new Error(`This run has stopped the lab in the browser, but "quorate lab" can show it: ${read() || trap.message}`);
+    throw new Error(`This run has stopped the lab in the browser, but "quorate-lab" can show it: ${read() || trap.message}`);
   }
 }
 

@@ -135,7 +135,7 @@ fn resolve(
     let run = runs.get(&panel.run).ok_or_else(|| no_run(&panel.run, runs))?;
     let at = reached.entry(panel.run.clone()).or_default();
     let hint = |error| {
-        format!("{error}. To see what happens: quorate lab lesson FILE --events {}", panel.run)
+        format!("{error}. To see what happens: quorate-lab lesson FILE --events {}", panel.run)
     };
     let find = |after, text: &Option<String>| {
         text.as_ref().map_or(Ok(after), |text| facts::find(run, after, text).map_err(hint))

@@ -31,7 +31,7 @@ fn found(subject: &dyn Subject, variant: &str) -> lab::check::Found {
     found
 }
 
-/// Searches some of the seeds that `quorate lab shrink` uses. If a variant breaks a promise, its text is outdated.
+/// Searches some of the seeds that `quorate-lab shrink` uses. If a variant breaks a promise, its text is outdated.
 #[test]
 #[ignore = "night: takes minutes"]
 fn some_variants_break_only_rules_of_the_mechanism() {

@@ -9,7 +9,7 @@ const HELP: &str = "\
 Usage: cargo xtask lab-speed [--seconds N] [--speed N] [--events N] [--jumps N] [--seed S]
                              [--frames-min N] [--jump-ms-max N] [--format text|json]
 
-Measures the page of `quorate lab` in headless Chromium. First the page plays a run with more than 500 messages in
+Measures the page of `quorate-lab` in headless Chromium. First the page plays a run with more than 500 messages in
 flight. Then the timeline of a long run jumps to random moments. Fails if there are too few frames per second, or if
 jumps take too long.
 

@@ -1,4 +1,4 @@
-//! Runs `quorate lab` and provides functions for tests and measurements of its page in a browser.
+//! Runs `quorate-lab` and provides functions for tests and measurements of its page in a browser.
 
 pub mod speed;
 
@@ -18,7 +18,7 @@ pub const SOON: Duration = Duration::from_secs(60);
 /// The maximum time for long actions, such as a search.
 pub const LATER: Duration = Duration::from_secs(600);
 
-/// A process of `quorate lab`. Dropping it ends the process.
+/// A process of `quorate-lab`. Dropping it ends the process.
 #[derive(Debug)]
 pub struct Lab {
     process: Child,
@@ -38,9 +38,9 @@ impl Lab {
     }
 
     fn with(args: &[&OsStr]) -> Result<Lab> {
-        let program = crate::tools::subject()?.path;
+        let program = crate::tools::lab()?;
         let process = Command::new(program)
-            .args(["lab", "--listen", "127.0.0.1:0"])
+            .args(["--listen", "127.0.0.1:0"])
             .args(args)
             .stdout(Stdio::piped())
             .spawn()?;

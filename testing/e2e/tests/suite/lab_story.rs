@@ -493,7 +493,7 @@ fn a_page_whose_lab_has_ended_says_how_to_start_it() -> Result<()> {
         browser.click(button)?;
         browser.wait("a word", SOON, "!document.getElementById('fault').hidden")?;
         let told = text(&browser, "fault")?;
-        let how = format!("quorate lab --listen {}", at.as_str().unwrap_or_default());
+        let how = format!("quorate-lab --listen {}", at.as_str().unwrap_or_default());
         assert!(told.contains("is not running") && told.contains(&how), "{told}");
     }
     Ok(())

@@ -191,7 +191,7 @@ fn a_trace_with_a_broken_rule_is_shown() -> Result<()> {
     check_console(&browser)
 }
 
-/// `quorate lab --trace` opens a trace. The address of the page contains the trace and the moment. The page marks
+/// `quorate-lab --trace` opens a trace. The address of the page contains the trace and the moment. The page marks
 /// crashed members and cut links. At the end, it says that no rule was broken.
 #[test]
 #[ignore = "night: needs Chromium"]
@@ -355,7 +355,7 @@ fn invalid_traces_are_rejected() -> Result<()> {
     ))?;
     ready(&browser)?;
     assert!(
-        text(&browser, "fault")?.contains("quorate lab --trace"),
+        text(&browser, "fault")?.contains("quorate-lab --trace"),
         "{}",
         text(&browser, "fault")?
     );
@@ -377,15 +377,15 @@ fn invalid_traces_are_rejected() -> Result<()> {
     check_console(&browser)
 }
 
-/// `quorate lab --trace` rejects a file that is not a trace before it starts the server.
+/// `quorate-lab --trace` rejects a file that is not a trace before it starts the server.
 #[test]
-#[ignore = "night: needs the server's binary"]
+#[ignore = "night: needs the lab's binary"]
 fn the_command_line_rejects_an_invalid_trace() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("plan.json");
     std::fs::write(&path, "{\"seed\": 1}")?;
-    let mut command = Command::new(tools::subject()?.path);
-    let ran = command.args(["lab", "--listen", "127.0.0.1:0", "--trace"]).arg(&path).output()?;
+    let mut command = Command::new(tools::lab()?);
+    let ran = command.args(["--listen", "127.0.0.1:0", "--trace"]).arg(&path).output()?;
     let why = String::from_utf8_lossy(&ran.stderr);
     assert!(!ran.status.success() && why.contains("quorate-sim trace SEED"), "{why}");
     Ok(())

@@ -121,10 +121,10 @@ fn play_all(
     is_quiet(browser).map(|()| names.len())
 }
 
-/// Runs `quorate lab export` with an option that takes a file.
+/// Runs `quorate-lab export` with an option that takes a file.
 fn export(option: &str, file: &Path, directory: &Path) -> Result<Output> {
-    let mut command = Command::new(e2e::tools::subject()?.path);
-    Ok(command.args(["lab", "export", option]).arg(file).arg(directory).output()?)
+    let mut command = Command::new(e2e::tools::lab()?);
+    Ok(command.args(["export", option]).arg(file).arg(directory).output()?)
 }
 
 /// Serves the files of a directory until the test ends.

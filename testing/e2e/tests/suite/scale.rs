@@ -1,4 +1,4 @@
-//! Measures what many keyspaces and moving replicas cost. Use a binary of the profile `dist`.
+//! Measures what many keyspaces and moving replicas cost. Use a release build.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};

@@ -56,7 +56,7 @@ impl Cluster {
         options: &Options,
         shape: &Shape,
     ) -> Result<Self> {
-        let load = programs.load(system);
+        let load = &programs.load;
         let mut program = programs.server(system).with(shape.flags);
         if shape.is_pinned {
             program = program.under(&["taskset", "-c", &options.server_core.to_string()]);

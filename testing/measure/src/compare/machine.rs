@@ -21,7 +21,7 @@ pub(super) fn describe(programs: &Programs, options: &Options) -> Result<Results
     let mut results = Results::default();
     results.about(System::Etcd.name(), &version(&programs.theirs)?);
     let mut commit = options.commit.clone();
-    if commit.is_none() && programs.ours == target_dir().join("dist/quorate") {
+    if commit.is_none() && programs.ours == target_dir().join("release/quorate") {
         commit =
             Some(program("git", &["describe", "--always", "--dirty", "--exclude=*"]).output()?);
     }

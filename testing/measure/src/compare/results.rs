@@ -6,14 +6,14 @@ use std::fmt::Write as _;
 use anyhow::{Context, Result, ensure};
 
 use super::chart::{self, Panel, Row};
-use super::systems::System::{self, Etcd, Quorate, Release, TunedEtcd};
+use super::systems::System::{self, Etcd, Quorate, TunedEtcd};
 use super::workloads::{Generator, Pace, Part, REQUESTS, Workload};
 
 /// A ratio divides the value of the second system by that of the first.
 type Pair = [System; 2];
 
 const MAIN: Pair = [Etcd, Quorate];
-const PAIRS: [Pair; 4] = [MAIN, [TunedEtcd, Quorate], [Etcd, Release], [Quorate, Release]];
+const PAIRS: [Pair; 2] = [MAIN, [TunedEtcd, Quorate]];
 
 const DISTURBED: &str = "Other programs disturbed the last measurement. It must be repeated.\n";
 
@@ -174,18 +174,24 @@ impl Results {
             let _infallible =
                 writeln!(out, "\nMemory of the servers after these workloads: {ratio}.");
         }
-        if self.has(TunedEtcd) && self.has(Release) {
-            out.push_str("\nWith [etcd's best settings and the profile `release`](#systems):\n\n");
-            let shared = REQUESTS.workloads.iter().filter(|one| !one.omitted.contains(&Release));
+        if self.has(TunedEtcd) {
+            out.push_str("\nWith [etcd's best settings](#systems):\n\n");
+            let shared = REQUESTS.workloads.iter().filter(|one| !one.omitted.contains(&TunedEtcd));
             out.push_str(&self.table(shared.map(|one| (one.name, one.title)), &[THROUGHPUT]));
         }
         out
     }
 
+    /// The lowest ratio of all rounds, against the default and the tuned etcd.
+    pub(super) fn lowest_throughput(&self, workload: &str) -> Option<f64> {
+        let pairs = PAIRS.iter().filter_map(|&pair| self.both(pair, workload, THROUGHPUT));
+        pairs.map(|both| Spread::of_ratios(both).low).reduce(f64::min)
+    }
+
     /// The chart of README.md. It leaves out TLS and JSON, for which etcd's defaults are especially slow.
     pub(super) fn chart(&self, control_planes: &Self) -> String {
         let throughput = |workload: &Workload| {
-            let ratio = Spread::of_ratios(self.both(MAIN, workload.name, THROUGHPUT)?).median;
+            let ratio = self.lowest_throughput(workload.name)?;
             let bound = if self.is_limited(workload.name, Quorate) { "≥ " } else { "" };
             let bars = [(1.0, "1x".to_owned()), (ratio, format!("{bound}{}x", number(ratio)))];
             let is_plain = matches!(workload.generator, Generator::Bench(_));
@@ -200,10 +206,7 @@ impl Results {
             ["etcd", "Quorate"],
             &[
                 Panel {
-                    title: &format!(
-                        "Throughput of three members, commit {} (more is better)",
-                        self.commit()
-                    ),
+                    title: "Throughput of three nodes, in our worst round (more is better)",
                     rows: REQUESTS.workloads.iter().filter_map(throughput).collect(),
                 },
                 Panel {

@@ -1,7 +1,7 @@
 //! The parts of the comparison, and their workloads.
 
 use super::cluster::Shape;
-use super::systems::System::{self, Etcd, Quorate, Release, TunedEtcd};
+use super::systems::System::{self, Etcd, Quorate, TunedEtcd};
 
 /// Workloads that run one after the other on a new cluster. Each part has its own file of results.
 pub(super) struct Part {
@@ -82,25 +82,24 @@ pub(super) const SMALL: &str = "--value-size 256 --prefix small/ --key-space 100
 pub(super) const LARGE: &str = "--value-size 1024 --prefix large/ --key-space 1000";
 
 const ON_SMALL: Generator = Generator::Bench(SMALL);
-const VARIANTS: &[System] = &[TunedEtcd, Release];
 
 #[rustfmt::skip]
 pub(super) const REQUESTS: Part = Part {
     name: "requests",
     file: "docs/measurements/comparison.tsv",
     shape: Shape { members: 3, is_pinned: true, flags: &[] },
-    rounds: &[(TunedEtcd, 3), (Etcd, 5), (Quorate, 5), (Release, 3)],
+    rounds: &[(TunedEtcd, 3), (Etcd, 5), (Quorate, 5)],
     data: &[SMALL, LARGE],
     keyspaces: 0,
     workloads: &[
         Workload::new("put-1", "put, one client", Pace::OneClient,
-            "put --clients 1 --connections 3", ON_SMALL).without(VARIANTS),
+            "put --clients 1 --connections 3", ON_SMALL).without(&[TunedEtcd]),
         Workload::new("put-64", "put, 64 clients", Pace::Maximum,
             "put --clients 64 --connections 6", ON_SMALL),
         Workload::new("put-1000", "put, 1,000 clients", Pace::Maximum,
             "put --clients 1000 --connections 30", ON_SMALL),
         Workload::new("put-rate", "put, 1,000 per second", Pace::Fixed,
-            "put --clients 200 --connections 6 --rate 1000", ON_SMALL).without(VARIANTS),
+            "put --clients 200 --connections 6 --rate 1000", ON_SMALL).without(&[TunedEtcd]),
         Workload::new("update-64", "update like Kubernetes, 64 clients", Pace::Maximum,
             "txn --clients 64 --connections 6", ON_SMALL),
         Workload::new("get-linearizable", "get, linearizable, 256 clients", Pace::Maximum,
@@ -111,14 +110,14 @@ pub(super) const REQUESTS: Part = Part {
         Workload::new("get-json", "get, linearizable, 64 clients with JSON", Pace::Maximum,
             "json-get", Generator::Go { periods: 1 }).without(&[TunedEtcd]),
         Workload::new("get-serializable", "get, serializable, 256 clients", Pace::Maximum,
-            "get --clients 256 --connections 15 --serializable", ON_SMALL).without(VARIANTS),
+            "get --clients 256 --connections 15 --serializable", ON_SMALL).without(&[TunedEtcd]),
         Workload::new("get-rate", "get, linearizable, 4,000 per second", Pace::Fixed,
-            "get --clients 200 --connections 6 --rate 4000", ON_SMALL).without(VARIANTS),
+            "get --clients 200 --connections 6 --rate 4000", ON_SMALL).without(&[TunedEtcd]),
         Workload::new("list-1000x1KiB", "list of 1,000 values of 1 KiB, 6 clients", Pace::Maximum,
             "range --clients 6 --connections 6 --range-keys 1000", Generator::Bench(LARGE)),
         Workload::new("watch-1000", "50 events per second for 1,000 watchers", Pace::Fixed,
             "watch --watchers 1000 --streams 30 --connections 6 --rate 50", Generator::Bench("--value-size 256"))
-            .without(VARIANTS),
+            .without(&[TunedEtcd]),
     ],
 };
 
@@ -126,7 +125,7 @@ pub(super) const OBJECTS: Part = Part {
     name: "objects",
     file: "docs/measurements/comparison-objects.tsv",
     shape: Shape { members: 1, is_pinned: true, flags: &["--quota-backend-bytes=100000000000"] },
-    rounds: &[(TunedEtcd, 1), (Etcd, 3), (Quorate, 3), (Release, 1)],
+    rounds: &[(TunedEtcd, 1), (Etcd, 3), (Quorate, 3)],
     data: &[],
     keyspaces: 0,
     workloads: &[
@@ -146,7 +145,7 @@ pub(super) const OBJECTS: Part = Part {
 pub(super) const BENCHMARK: Part = Part {
     name: "benchmark",
     file: "docs/measurements/comparison-benchmark.tsv",
-    rounds: &[(TunedEtcd, 1), (Etcd, 1), (Quorate, 1), (Release, 1)],
+    rounds: &[(TunedEtcd, 1), (Etcd, 1), (Quorate, 1)],
     data: &[SMALL],
     workloads: &[
         Workload::new("benchmark-put", "put, 1,000 clients", Pace::Maximum,

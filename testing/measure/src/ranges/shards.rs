@@ -24,7 +24,7 @@ use crate::process::{cpu_seconds, thread_cpu_seconds};
 const HELP: &str = "\
 Usage: cargo xtask shards [OPTION VALUE]...
 
-Needs root, and control groups of version 1. Measures QUORATE_BIN, or builds the server with the profile dist.
+Needs root, and control groups of version 1. Measures QUORATE_BIN, or builds the server with --release.
 
   --shards N       the number of shards to compare with one [default: 4]
   --nodes N        nodes of each cluster [default: 1]

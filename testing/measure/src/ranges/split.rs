@@ -39,7 +39,7 @@ Usage: cargo xtask split [OPTION VALUE]...
   --warm-seconds N    length of the first load, during which leaders spread [default: 30]
   --clients N         concurrent clients for each node [default: 256]
   --millicores N      the limit of each node [default: 100]
-  --ours PATH         the binary to measure [default: quorate, built with the profile dist]
+  --ours PATH         the binary to measure [default: quorate, built with --release]
   --dir PATH          parent directory of the data [default: the system's temporary directory]
   --out FILE          also write the table to this file
   --chart FILE        write a chart of the throughput, as SVG
@@ -96,7 +96,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         warm_seconds: given.number("--warm-seconds", 30)?,
         clients: given.number("--clients", 256)?,
         millicores: given.number("--millicores", 100)?,
-        ours: given.path("--ours", || xtask::run::target_dir().join("dist/quorate")),
+        ours: given.path("--ours", || xtask::run::target_dir().join("release/quorate")),
         dir: given.path("--dir", std::env::temp_dir),
     };
     let files = [given.take("--out"), given.take("--chart")];

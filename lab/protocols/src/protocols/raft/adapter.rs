@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lab_raft::{
+use raft::{
     Body, Config, Entry, Event, HardState, Input as CoreInput, LogIndex, LogPosition, Membership,
     MembershipChange, MembershipStep, Message, Payload, Persist, Raft as Core, Ready, ReplicaId,
     Restored, SnapshotMeta, SnapshotOutcome, Synced, Term,
@@ -560,7 +560,7 @@ impl Replica {
             log: log.values().skip(skip).map(cell).collect(),
             ..View::default()
         };
-        if matches!(core.role(), lab_raft::RoleKind::Candidate | lab_raft::RoleKind::Leader) {
+        if matches!(core.role(), raft::RoleKind::Candidate | raft::RoleKind::Leader) {
             let votes = 1 + self.votes.iter().filter(|(term, _)| *term == core.term()).count();
             view = view
                 .with("votes", format!("{votes} of {}", core.membership().voters.len().max(votes)));

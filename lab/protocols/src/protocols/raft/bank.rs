@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use lab_raft::LogIndex;
+use raft::LogIndex;
 
 use super::adapter::{Command, Disk, Output, Packet, Replica, Timer, value};
 use super::observer::Observer;
@@ -224,7 +224,7 @@ impl Protocol for Bank {
                 (View::default(), i128::from(FIRST_BALANCE) - i128::from(*spent))
             }
             Some(Branch::Replicated(replica)) => {
-                let committed = replica.core().map_or(LogIndex::ZERO, lab_raft::Raft::committed);
+                let committed = replica.core().map_or(LogIndex::ZERO, raft::Raft::committed);
                 (replica.view(disk), replay(disk, committed).0.into())
             }
         };

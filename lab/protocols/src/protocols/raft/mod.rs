@@ -5,9 +5,8 @@
 //!
 //! # Broken variants
 //!
-//! The package `lab_raft` compiles the sources of the store's crate `raft` a second time, for the lab only. In that
-//! copy, comments that describe known mistakes become code (see the crate `broken`). The copy behaves like the store's
-//! Raft until a run activates one of the mistakes. The store itself is built without them.
+//! The lab compiles the store's crate `raft` with the feature `broken`, which turns comments that describe known mistakes into code (see
+//! the crate `broken`). It behaves like the store's Raft until a run activates one of the mistakes. A release of the store is built without them.
 
 mod adapter;
 pub(crate) mod bank;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lab_raft::{Body, LogIndex, Membership, Restored};
+use raft::{Body, LogIndex, Membership, Restored};
 
 use super::adapter::{
     Command, Disk, Output, Packet, Replica, Settings, data, disk_view, replica, value,

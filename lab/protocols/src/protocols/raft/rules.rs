@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lab_raft::{
+use raft::{
     Body, Entry, LogIndex, LogPosition, Membership, Message, Payload, Raft as Core, ReplicaId, Term,
 };
 

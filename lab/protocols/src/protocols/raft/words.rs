@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use lab_raft::{
+use raft::{
     Body, LogPosition, Membership, MembershipStep, Message, Payload, Refused, ReplicaId, RoleKind,
     Stopped, Term,
 };

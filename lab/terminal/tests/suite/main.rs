@@ -1,4 +1,6 @@
-//! Tests the output of `quorate lab`, and runs the commands that it suggests.
+//! Tests the output of `quorate-lab`, and runs the commands that it suggests.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::process::Command;
 
@@ -11,15 +13,15 @@ fn lab(line: &str) -> (i32, String) {
 
 /// Runs a command. Returns the exit code, stdout and stderr.
 fn run(line: &str) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    let output = command.arg("lab").args(line.split_whitespace()).output().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-lab"));
+    let output = command.args(line.split_whitespace()).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// The commands that a text suggests, without `quorate lab`.
+/// The commands that a text suggests, without `quorate-lab`.
 fn commands(text: &str) -> Vec<&str> {
-    text.lines().filter_map(|line| line.strip_prefix("  quorate lab ")).collect()
+    text.lines().filter_map(|line| line.strip_prefix("  quorate-lab ")).collect()
 }
 
 /// Joins all lines, so that tests can search for sentences.

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use lab::distance::{self, Latency};
 
-use super::{invalid, json_line, print_text, wrap};
 use crate::exit::{Exit, Result};
+use crate::{invalid, json_line, print_text, wrap};
 
 /// The arguments of `tax`.
 #[derive(Debug, Clone, clap::Args)]
@@ -14,14 +14,14 @@ The leader acknowledges a write when a majority has stored it. So a write takes
 the round trip from the leader to the nearest majority. This command predicts
 the latency from the locations, and simulates it with the Raft implementation of
 Quorate. The round trips are rounded values of public clouds.")]
-pub(super) struct TaxArgs {
+pub(crate) struct TaxArgs {
     /// Write a chart to this file, too
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
 }
 
 impl TaxArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let latencies = distance::all().map_err(invalid)?;
         if let Some(path) = self.svg {
             std::fs::write(&path, distance::plot(&latencies))

@@ -1,7 +1,8 @@
-//! `lab`: runs consensus protocols under faults, and checks their rules after every event.
+//! The `quorate-lab` binary: runs consensus protocols under faults, and checks their rules after every event.
 
 mod check;
 mod compare;
+mod exit;
 mod generals;
 mod lessons;
 mod page;
@@ -10,41 +11,52 @@ mod tax;
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
+use std::process::ExitCode;
 
+use clap::Parser as _;
 use lab::check::setup_of;
 use lab::facade::{RunError, Subject};
 use lab::protocol::{RuleKind, Setup};
 use lab::registry;
 
-use super::Global;
 use crate::exit::{Exit, Result};
 
 /// Explore, break and check consensus protocols, in the browser or in this terminal
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, clap::Parser)]
+#[command(name = "quorate-lab", version, max_term_width = 100)]
 #[command(after_help = "\
 Without a command, this serves the lab's page, only on this machine and without
 a network. With a command, it runs in this terminal; -w json prints JSON.
 
 Examples:
-  quorate lab                            open the printed address in a browser
-  quorate lab list                       list the protocols
-  quorate lab list raft                  explain one, its rules and known mistakes
-  quorate lab run raft --example election
-  quorate lab check raft                 search 10,000 runs for a broken rule
-  quorate lab shrink raft --broken commit-old-term
+  quorate-lab                            open the printed address in a browser
+  quorate-lab list                       list the protocols
+  quorate-lab list raft                  explain one, its rules and known mistakes
+  quorate-lab run raft --example election
+  quorate-lab check raft                 search 10,000 runs for a broken rule
+  quorate-lab shrink raft --broken commit-old-term
                                          find a small run that shows a mistake
-  quorate lab compare raft paxos gossip  send the same requests to each protocol
-  quorate lab tax                        latency of writes by distance
-  quorate lab flp paxos                  find a schedule that never decides
-  quorate lab byzantine --n 3            three generals, one of them a traitor
-  quorate lab lesson mine.toml           check a lesson that you have written
-  quorate lab export site                write the lessons for a web server
-  quorate lab --trace FILE               show a recording of the simulator")]
-pub(crate) struct LabArgs {
+  quorate-lab compare raft paxos gossip  send the same requests to each protocol
+  quorate-lab tax                        latency of writes by distance
+  quorate-lab flp paxos                  find a schedule that never decides
+  quorate-lab byzantine --n 3            three generals, one of them a traitor
+  quorate-lab lesson mine.toml           check a lesson that you have written
+  quorate-lab export site                write the lessons for a web server
+  quorate-lab --trace FILE               show a recording of the simulator")]
+struct LabArgs {
+    /// Output format: simple is text, json is for programs
+    #[arg(short = 'w', long, global = true, value_name = "FORMAT", default_value = "simple")]
+    write_out: Format,
     #[command(subcommand)]
     command: Option<LabCommand>,
     #[command(flatten)]
     page: page::PageArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Format {
+    Simple,
+    Json,
 }
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -74,11 +86,22 @@ enum LabCommand {
     Export(lessons::ExportArgs),
 }
 
+fn main() -> ExitCode {
+    match LabArgs::try_parse() {
+        Ok(args) => args.run().map_or_else(Exit::report, |()| ExitCode::SUCCESS),
+        // This includes the help and the version.
+        Err(usage) => {
+            let _stdout_may_be_closed = usage.print();
+            if usage.use_stderr() { exit::BAD_ARGS.into() } else { ExitCode::SUCCESS }
+        }
+    }
+}
+
 impl LabArgs {
     /// Runs the command. Without a command, serves the page until the process receives a signal.
-    pub(crate) async fn run(self, global: &Global) -> Result<()> {
-        let json = global.wants_json();
-        let Some(command) = self.command else { return self.page.run().await };
+    fn run(self) -> Result<()> {
+        let json = self.write_out == Format::Json;
+        let Some(command) = self.command else { return self.page.run() };
         self.page.reject_with_command()?;
         match command {
             LabCommand::List { protocol } => list(protocol.as_deref(), json),
@@ -98,12 +121,12 @@ impl LabArgs {
 /// The protocol and its settings.
 #[derive(Debug, Clone, clap::Args)]
 struct SetupArgs {
-    /// Name of the protocol; `quorate lab list` shows all
+    /// Name of the protocol; `quorate-lab list` shows all
     protocol: String,
     /// Number of processes [default: depends on the protocol]
     #[arg(long, value_name = "N", value_parser = whole::<usize>(1..), allow_negative_numbers = true)]
     n: Option<usize>,
-    /// Build in a known mistake; `quorate lab list PROTOCOL` shows all
+    /// Build in a known mistake; `quorate-lab list PROTOCOL` shows all
     #[arg(long, value_name = "MISTAKE")]
     broken: Vec<String>,
     /// Change a setting of the protocol; can be repeated
@@ -179,7 +202,7 @@ impl SetupArgs {
 
 /// Suggests commands that find runs in which these mistakes have an effect. `what` is the beginning of the sentence.
 fn how_to_show(protocol: &str, mistakes: &BTreeSet<String>, what: &str) -> String {
-    let search = |mistake: &String| format!("  quorate lab shrink {protocol} --broken {mistake}\n");
+    let search = |mistake: &String| format!("  quorate-lab shrink {protocol} --broken {mistake}\n");
     let searches: String = mistakes.iter().map(search).collect();
     let names: Vec<&str> = mistakes.iter().map(String::as_str).collect();
     match names[..] {
@@ -318,7 +341,7 @@ fn list(protocol: Option<&str>, json: bool) -> Result<()> {
         );
     }
     if protocol.is_none() {
-        text += "\nTo explain a protocol, its rules and known mistakes: quorate lab list NAME\n";
+        text += "\nTo explain a protocol, its rules and known mistakes: quorate-lab list NAME\n";
     }
     print_text(&text)
 }

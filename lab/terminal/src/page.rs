@@ -5,16 +5,15 @@ use std::path::PathBuf;
 
 use lab_page::{HostNames, Trace, TraceError};
 
-use super::print_text;
-use crate::commands::signals::stop_signal;
 use crate::exit::{Exit, Result};
+use crate::print_text;
 
 /// The default address. The page contains it, too (`api.js`).
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2389);
 
 /// The options of the page.
 #[derive(Debug, Clone, clap::Args)]
-pub(super) struct PageArgs {
+pub(crate) struct PageArgs {
     /// Address at which to serve the page; port 0 selects a free port
     ///
     /// Everyone who can reach this address can start computations on this machine. By default, only programs on this
@@ -36,7 +35,7 @@ pub(super) struct PageArgs {
 
 impl PageArgs {
     /// Returns an error if these options are used with a command, which does not open the page.
-    pub(super) fn reject_with_command(&self) -> Result<()> {
+    pub(crate) fn reject_with_command(&self) -> Result<()> {
         let given = [
             ("--listen", self.listen.is_some()),
             ("--allow-host", !self.allow_host.is_empty()),
@@ -50,8 +49,8 @@ impl PageArgs {
         }
     }
 
-    /// Serves the page until the process receives a signal.
-    pub(super) async fn run(self) -> Result<()> {
+    /// Serves the page until a signal ends the process. The server stores nothing, so it needs no shutdown.
+    pub(crate) fn run(self) -> Result<()> {
         let trace = self.trace.map(open).transpose()?;
         let fragment = if trace.is_some() { "lab.html#trace" } else { "" };
         let address = self.listen.unwrap_or(ADDRESS);
@@ -64,10 +63,9 @@ impl PageArgs {
         print_text(&format!(
             "Open http://{address}/{fragment} in a browser. Press ctrl-c to stop the lab.\n"
         ))?;
-        tokio::select! {
-            served = lab_page::serve(listener, HostNames::new(self.allow_host), trace) => served.map_err(Exit::io),
-            () = stop_signal() => Ok(()),
-        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let server = lab_page::serve(listener, HostNames::new(self.allow_host), trace);
+        runtime.and_then(|runtime| runtime.block_on(server)).map_err(Exit::io)
     }
 }
 

@@ -8,8 +8,8 @@ use lab::script::{Act, Action, End, Network, Script};
 use lab::story::Events;
 use lab::{shrink, story};
 
-use super::{find, invalid, json_line, print_text, whole};
 use crate::exit::{Exit, Result};
+use crate::{find, invalid, json_line, print_text, whole};
 
 /// The number of runs that are tried in order to reduce a run without agreement.
 const SHRINK_RUNS_MAX: u64 = 2_000;
@@ -24,10 +24,10 @@ Exit status: 0 the loyal generals agreed in all runs, 1 they did not,
 128 invalid arguments.
 
 Examples:
-  quorate lab byzantine --n 4 --m 1 --traitors 1            they agree
-  quorate lab byzantine --n 3 --m 1 --traitors 1            three are too few
-  quorate lab byzantine --n 3 --m 1 --traitors 1 --signed   signatures help")]
-pub(super) struct GeneralsArgs {
+  quorate-lab byzantine --n 4 --m 1 --traitors 1            they agree
+  quorate-lab byzantine --n 3 --m 1 --traitors 1            three are too few
+  quorate-lab byzantine --n 3 --m 1 --traitors 1 --signed   signatures help")]
+pub(crate) struct GeneralsArgs {
     /// Number of generals, including the commander
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = whole::<usize>(1..), allow_negative_numbers = true)]
     n: usize,
@@ -46,7 +46,7 @@ pub(super) struct GeneralsArgs {
 }
 
 impl GeneralsArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let subject = find(if self.signed { "generals-signed" } else { "generals-oral" })?;
         let traitors = match self.traitors {
             1 => "1 traitor".to_owned(),

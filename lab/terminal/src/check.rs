@@ -8,9 +8,9 @@ use lab::facade::Detail;
 use lab::shrink;
 use lab::story::Events;
 
-use super::run::describe;
-use super::{SetupArgs, how_to_show, invalid, json_line, print_text, whole, wrap};
 use crate::exit::{Exit, Result};
+use crate::run::describe;
+use crate::{SetupArgs, how_to_show, invalid, json_line, print_text, whole, wrap};
 
 /// The number of runs that `shrink` tries in order to reduce a run.
 const SHRINK_RUNS_MAX: u64 = 5_000;
@@ -30,10 +30,10 @@ Exit status of shrink: 0 found a broken rule, 1 all rules hold.
 Both: 128 invalid arguments.
 
 Examples:
-  quorate lab check raft --seeds 10000
-  quorate lab check raft --broken forget-vote
-  quorate lab shrink paxos --broken forget-promise")]
-pub(super) struct CheckArgs {
+  quorate-lab check raft --seeds 10000
+  quorate-lab check raft --broken forget-vote
+  quorate-lab shrink paxos --broken forget-promise")]
+pub(crate) struct CheckArgs {
     #[command(flatten)]
     setup: SetupArgs,
     /// Maximum number of runs; each has its own seed
@@ -48,7 +48,7 @@ pub(super) struct CheckArgs {
 }
 
 impl CheckArgs {
-    pub(super) fn check(self, json: bool) -> Result<()> {
+    pub(crate) fn check(self, json: bool) -> Result<()> {
         let begun = Instant::now();
         let report = self.report()?;
         if json {
@@ -80,8 +80,8 @@ impl CheckArgs {
         );
         let arguments = self.setup.arguments(&found.broken.rule)?;
         text += &format!(
-            "To show this run, or a smaller one that breaks the rule:\n  quorate lab run {arguments} --seed \
-             {seed}\n  quorate lab shrink {arguments} --first {seed}\n"
+            "To show this run, or a smaller one that breaks the rule:\n  quorate-lab run {arguments} --seed \
+             {seed}\n  quorate-lab shrink {arguments} --first {seed}\n"
         );
         Ok(text)
     }
@@ -118,7 +118,7 @@ impl CheckArgs {
         wrap("", 0, &text)
     }
 
-    pub(super) fn shrink(self, json: bool) -> Result<()> {
+    pub(crate) fn shrink(self, json: bool) -> Result<()> {
         let subject = self.setup.subject()?;
         let report = self.report()?;
         let Some(found) = &report.found else {

@@ -9,8 +9,8 @@ use lab::protocol::{Broken, Setup};
 use lab::script::{End, Network, Script};
 use lab::story::{self, Events};
 
-use super::{SetupArgs, how_to_show, invalid, json_line, print_text, whole, wrap};
 use crate::exit::{Exit, Result};
+use crate::{SetupArgs, how_to_show, invalid, json_line, print_text, whole, wrap};
 
 /// The maximum number of configurations that the scheduler examines per stage.
 const CONFIGURATIONS_MAX: usize = 20_000;
@@ -19,15 +19,15 @@ const CONFIGURATIONS_MAX: usize = 20_000;
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Examples:
-  quorate lab run raft --seed 7
-  quorate lab run raft --example figure-8 --broken commit-old-term
-  quorate lab run paxos --faults none --set leader=1
-  quorate lab shrink paxos --broken forget-promise -w json > smallest.json
-  quorate lab run paxos --faults smallest.json    repeat exactly this run
+  quorate-lab run raft --seed 7
+  quorate-lab run raft --example figure-8 --broken commit-old-term
+  quorate-lab run paxos --faults none --set leader=1
+  quorate-lab shrink paxos --broken forget-promise -w json > smallest.json
+  quorate-lab run paxos --faults smallest.json    repeat exactly this run
 
 Exit status: 0 all rules hold, 1 a rule is broken, 3 the file is invalid, 6 the
 file cannot be read, 128 invalid arguments.")]
-pub(super) struct RunArgs {
+pub(crate) struct RunArgs {
     #[command(flatten)]
     setup: SetupArgs,
     /// Seed for all random decisions [default: 1]
@@ -48,7 +48,7 @@ pub(super) struct RunArgs {
 }
 
 impl RunArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let subject = self.setup.subject()?;
         let run = self.build_run(subject)?;
         let outcome = subject.run(&run, Detail::Trace).map_err(invalid)?;
@@ -142,7 +142,7 @@ fn example(subject: &dyn Subject, name: &str, setup: Setup) -> Result<Run> {
 }
 
 /// Describes the events of a run and the broken rule. The events include how the rule was broken.
-pub(super) fn describe(
+pub(crate) fn describe(
     run: &Run,
     outcome: &Outcome,
     broken: Option<&Broken>,
@@ -174,7 +174,7 @@ pub(super) fn describe(
 
 /// The arguments of `flp`.
 #[derive(Debug, Clone, clap::Args)]
-pub(super) struct FlpArgs {
+pub(crate) struct FlpArgs {
     /// The protocol to attack
     #[arg(value_parser = clap::builder::PossibleValuesParser::new(flp::TARGETS))]
     protocol: String,
@@ -187,7 +187,7 @@ pub(super) struct FlpArgs {
 }
 
 impl FlpArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let stages = usize::try_from(self.stages).unwrap_or(usize::MAX);
         let bounds = Bounds { stages, configurations: CONFIGURATIONS_MAX };
         let attack = flp::attack(&self.protocol, bounds).map_err(invalid)?;

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use lab_page::WasmModule;
 use lab_page::lesson::{FILE_BYTES_MAX, Lesson};
 
-use super::{json_line, print_text};
 use crate::exit::{Exit, Result};
+use crate::{json_line, print_text};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     after_help = "docs/lessons.md describes the format. To play the file, select \"Lessons\" and \"Load a lesson\" on the page."
 )]
-pub(super) struct LessonArgs {
+pub(crate) struct LessonArgs {
     /// The lesson, in TOML
     file: PathBuf,
     /// Print all events of this run instead, even if a caption is wrong
@@ -22,7 +22,7 @@ pub(super) struct LessonArgs {
 }
 
 impl LessonArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let Some(run) = self.events else {
             let lesson = read(&self.file, Lesson::record)?;
             return if json { json_line(&lesson) } else { print_text(&lesson.to_string()) };
@@ -33,7 +33,7 @@ impl LessonArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub(super) struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// A new or empty directory, or an earlier export
     directory: PathBuf,
     /// Add a lesson of your own; can be repeated. The name of its file becomes its address
@@ -45,7 +45,7 @@ pub(super) struct ExportArgs {
 }
 
 impl ExportArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let named = |path: &PathBuf| {
             Ok((
                 path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),

@@ -5,8 +5,8 @@ use lab::facade::Subject;
 use lab::protocol::Setup;
 use lab::script::{Act, Action, End, Network, Script};
 
-use super::{find, invalid, json_line, print_text, whole, wrap};
 use crate::exit::{Exit, Result};
+use crate::{find, invalid, json_line, print_text, whole, wrap};
 
 /// The arguments of `compare`.
 #[derive(Debug, Clone, clap::Args)]
@@ -17,9 +17,9 @@ that a request had to wait for one after the other, including the message with
 the result if another process sends it.
 
 Examples:
-  quorate lab compare raft paxos gossip
-  quorate lab compare raft gossip --faults seed --seed 3")]
-pub(super) struct CompareArgs {
+  quorate-lab compare raft paxos gossip
+  quorate-lab compare raft gossip --faults seed --seed 3")]
+pub(crate) struct CompareArgs {
     /// The protocols to compare, at least two
     #[arg(required = true, num_args = 2.., value_name = "PROTOCOL")]
     protocols: Vec<String>,
@@ -35,7 +35,7 @@ pub(super) struct CompareArgs {
 }
 
 impl CompareArgs {
-    pub(super) fn run(self, json: bool) -> Result<()> {
+    pub(crate) fn run(self, json: bool) -> Result<()> {
         let subjects = self.protocols.iter().map(|name| find(name)).collect::<Result<Vec<_>>>()?;
         let mut setup = Setup { n: self.n.unwrap_or(0), seed: self.seed, ..Setup::default() };
         let script = self.script(subjects[0], &mut setup)?;

@@ -1,0 +1,99 @@
+//! `cargo xtask readme`: runs the commands of the README and of getting started as they are written, and compares their output.
+//!
+//! Each page runs in one shell and in an empty directory. Its `PATH` has only Rust, a C compiler, and some programs of each Unix
+//! system. The servers use the ports that the pages name, so these must be free. [`transcript`] explains how to write an example.
+
+mod shell;
+mod transcript;
+
+use std::fs;
+use std::net::TcpStream;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::run::{builder, program, root, target_dir};
+use shell::Shell;
+
+const PAGES: [&str; 2] = ["README.md", "docs/getting-started.md"];
+
+/// The only programs that the commands and the quick tests find. Only macOS has `xcrun`, and only Linux the last two.
+const PROGRAMS: &str =
+    "cargo rustc rustdoc cc as ld ar xcrun bash sh env rm sleep touch setpriv timeout";
+
+/// The examples would write into a store that already listens at one of these addresses.
+const CLIENT_ADDRESSES: [&str; 4] =
+    ["127.0.0.1:2379", "127.0.0.1:3179", "127.0.0.1:3279", "127.0.0.1:3379"];
+
+const INSTALL: &str = "cargo install";
+const TESTS: &str = "cargo xtask test";
+
+/// Which commands run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    All,
+    /// The tests are left out, and the binary of `cargo quick` is installed instead of a release.
+    Quick,
+}
+
+/// Returns the number of commands that have run.
+pub(crate) fn run(extent: Extent) -> Result<usize> {
+    for address in CLIENT_ADDRESSES {
+        ensure!(TcpStream::connect(address).is_err(), "stop the server at {address} first");
+    }
+    let mut count = 0;
+    for page in PAGES {
+        count += run_page(page, extent).context(page)?;
+    }
+    println!("{count} commands work as they are written");
+    Ok(count)
+}
+
+fn run_page(page: &str, extent: Extent) -> Result<usize> {
+    let examples = transcript::parse(&fs::read_to_string(root().join(page))?)?;
+    // The directory is inside the workspace, so cargo finds the manifest and the aliases.
+    let directory = root().join("target/readme");
+    let bin = directory.join("bin");
+    prepare(&directory, &bin)?;
+    let mut bash = builder("bash", &[]).env("PATH", &bin).env("CARGO_INSTALL_ROOT", &directory);
+    bash = bash.env("WORKSPACE", root()).env("CARGO_TERM_COLOR", "never");
+    let mut shell = Shell::start(bash.into_command(), &directory)?;
+    let mut count = 0;
+    for mut example in examples {
+        println!("$ {}", example.command);
+        let installs = example.command.starts_with(INSTALL);
+        if extent == Extent::Quick && (installs || example.command.starts_with(TESTS)) {
+            println!("skipped: this command runs without --quick, and at night");
+            if installs {
+                symlink(target_dir().join("debug/quorate"), bin.join("quorate"))?;
+            }
+            continue;
+        }
+        if installs {
+            // Its path is relative to the workspace. With the commit, it reuses the crates of the night's other releases.
+            let commit = program("git", &["rev-parse", "--short", "HEAD"]).output()?;
+            let setup = format!("cd \"$WORKSPACE\"; export QUORATE_COMMIT={commit}");
+            example.command = format!("({setup}{}\n)", example.command);
+        }
+        shell.run(&example).with_context(|| format!("$ {}", example.command))?;
+        count += 1;
+    }
+    Ok(count)
+}
+
+fn prepare(directory: &Path, bin: &Path) -> Result<()> {
+    if directory.exists() {
+        fs::remove_dir_all(directory)?;
+    }
+    fs::create_dir_all(bin)?;
+    symlink(target_dir(), directory.join("target"))?;
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    for name in PROGRAMS.split(' ') {
+        let mut places = std::env::split_paths(&path).map(|directory| directory.join(name));
+        if let Some(found) = places.find(|file| file.is_file()) {
+            symlink(found, bin.join(name))?;
+        }
+    }
+    Ok(())
+}
