@@ -162,6 +162,9 @@ async fn show(
                 Some(screen) => {
                     let mut lines = view::lines(&sample, history);
                     lines[1].1 = format!(" {address}");
+                    if daemon::QUICK_BUILD_WARNING.is_some() {
+                        lines[0].1 += "   (not optimized, so it is slow)";
+                    }
                     screen.draw(&lines).map_err(Exit::io)?;
                 }
                 None => print_text(&view::plain(&sample, history))?,

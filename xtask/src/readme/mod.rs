@@ -10,6 +10,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
@@ -22,9 +23,11 @@ const PAGES: [&str; 2] = ["README.md", "docs/getting-started.md"];
 const PROGRAMS: &str =
     "cargo rustc rustdoc cc as ld ar xcrun bash sh env rm sleep touch setpriv timeout";
 
-/// The examples would write into a store that already listens at one of these addresses.
-const CLIENT_ADDRESSES: [&str; 4] =
-    ["127.0.0.1:2379", "127.0.0.1:3179", "127.0.0.1:3279", "127.0.0.1:3379"];
+/// The ports of the examples, which must not write into a store that already listens there.
+const PORTS: [u16; 10] = [2379, 2380, 2389, 3179, 3180, 3279, 3280, 3379, 3380, 7001];
+
+/// How long the killed servers of one page may need to close their ports.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(30);
 
 const INSTALL: &str = "cargo install";
 const TESTS: &str = "cargo xtask test";
@@ -39,11 +42,9 @@ pub(crate) enum Extent {
 
 /// Returns the number of commands that have run.
 pub(crate) fn run(extent: Extent) -> Result<usize> {
-    for address in CLIENT_ADDRESSES {
-        ensure!(TcpStream::connect(address).is_err(), "stop the server at {address} first");
-    }
     let mut count = 0;
     for page in PAGES {
+        wait_for_free_ports()?;
         count += run_page(page, extent).context(page)?;
     }
     println!("{count} commands work as they are written");
@@ -80,6 +81,20 @@ fn run_page(page: &str, extent: Extent) -> Result<usize> {
         count += 1;
     }
     Ok(count)
+}
+
+fn wait_for_free_ports() -> Result<()> {
+    let deadline = Instant::now() + CLOSE_TIME_MAX;
+    for port in PORTS {
+        while TcpStream::connect(("127.0.0.1", port)).is_ok() {
+            ensure!(
+                Instant::now() < deadline,
+                "the examples need port {port}: stop the program that listens there"
+            );
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+    Ok(())
 }
 
 fn prepare(directory: &Path, bin: &Path) -> Result<()> {

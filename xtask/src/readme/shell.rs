@@ -56,7 +56,7 @@ impl Shell {
         let report_status = format!("echo $? >{number}.status");
         if example.keeps_running() {
             let start = format!("{{ sh -c 'echo $PPID' >{number}.pid; exec {command}\n}} {files}");
-            self.send(&format!("{{ {start} & wait $!; {report_status}; }} &"))?;
+            self.send(&format!("{{ {start} & wait $!; {report_status}; }} 2>/dev/null &"))?;
         } else {
             self.send(&format!("{{ {command}\n}} {files}; {report_status}"))?;
         }
@@ -78,10 +78,12 @@ impl Shell {
             }
             if example.keeps_running() && example.accepts(&output) {
                 if self.has_server {
-                    self.send(&format!("kill $(<{number}.pid); wait $!"))?;
+                    let command = format!("kill $(<{number}.pid) && wait $!");
+                    return self.run(&Example { command, expected: String::new() });
                 }
                 self.has_server = true;
-                return Ok(());
+                // The jobs of one terminal are unknown in the other.
+                return self.send("disown");
             }
             if command.contains("cargo ") && !output.contains(" Running ") {
                 deadline = (Instant::now() + TIME_MAX).min(begun + BUILD_TIME_MAX);
