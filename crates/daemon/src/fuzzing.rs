@@ -23,13 +23,15 @@ fn check(config: &StartConfig) {
         assert_eq!(url.to_string().parse(), Ok(url.clone()), "a printed URL can be parsed again");
     }
     assert!(!config.server.listen_client_urls.is_empty() && !config.listen_peer_urls.is_empty());
+    // A node with data ignores the initial cluster, so only its first start refuses a wrong one.
+    let is_refused =
+        crate::node_config(config).validate().is_err() || config.invalid_cluster.is_some();
     assert!(
-        config.invalid_cluster.is_some() || config.initial_cluster.contains_key(&config.node.name),
+        is_refused || config.initial_cluster.contains_key(&config.node.name),
         "the initial cluster contains the member"
     );
     assert!(config.node.heartbeat_interval * 5 <= config.node.election_timeout);
     assert!(!config.logging.outputs.is_empty());
-    let _no_panic = crate::node_config(config).validate();
 }
 
 /// A command line of etcd without the program name. Zero bytes separate the arguments.
