@@ -472,8 +472,8 @@ fn the_command_line_and_the_page_compute_the_same_run() -> Result<()> {
     browser.wait("a mistake", SOON, "lab.setup.variants.length === 1")?;
     browser.eval("[...document.querySelectorAll('#examples button')].find(b => b.textContent.startsWith('change-too-soon')).click()")?;
     browser.wait("the example", SOON, "lab.run.script.acts.length > 0")?;
-    let line = "lab run raft --example change-too-soon --broken change-too-soon";
-    let program = e2e::tools::subject()?.path;
+    let line = "run raft --example change-too-soon --broken change-too-soon";
+    let program = e2e::tools::lab()?;
     let output = std::process::Command::new(program).args(line.split(' ')).output()?;
     let digest = text(&browser, "digest")?.replace("Equal runs have the same ", "");
     assert!(String::from_utf8(output.stdout)?.contains(&digest), "{digest}");
