@@ -36,8 +36,9 @@ const PACKAGE: &str = "quorate-fuzz";
 /// The binary that cargo-fuzz runs, and the environment variable that selects its target.
 const PROGRAM: &str = "decoder";
 const TARGET: &str = "QUORATE_FUZZ_TARGET";
-/// The target with the known bug, and the longest search for this bug in seconds.
-const BROKEN: (&str, u64) = ("broken", 60);
+/// The target with the known bug, and the longest search for this bug in seconds. The search ends at the bug, which can take
+/// more than 100,000 inputs, and so minutes on a slow machine.
+const BROKEN: (&str, u64) = ("broken", 30 * 60);
 /// Build options of cargo-fuzz: no sanitizer, and many codegen units per crate. With cargo-fuzz's default of one unit,
 /// the fuzzer runs faster, but the build takes minutes longer.
 const BUILD_OPTIONS: [&str; 6] =
