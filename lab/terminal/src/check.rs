@@ -1,4 +1,4 @@
-//! `lab check` and `lab shrink`: search many runs for a broken rule, and reduce the run to a small one.
+//! `quorate-lab check` and `quorate-lab shrink`: search many runs for a broken rule, and reduce the run to a small one.
 
 use std::io::IsTerminal as _;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! `lab compare`: sends the same requests to several protocols.
+//! `quorate-lab compare`: sends the same requests to several protocols.
 
 use lab::compare::{Row, compare};
 use lab::facade::Subject;

@@ -1,4 +1,4 @@
-//! `lab byzantine`: the Byzantine generals.
+//! `quorate-lab byzantine`: the Byzantine generals.
 
 use lab::check;
 use lab::facade::{Detail, Run};

@@ -31,7 +31,7 @@ a network. With a command, it runs in this terminal; -w json prints JSON.
 Examples:
   quorate-lab                            open the printed address in a browser
   quorate-lab list                       list the protocols
-  quorate-lab list raft                  explain one, its rules and known mistakes
+  quorate-lab list raft                  explain one, its rules and mistakes
   quorate-lab run raft --example election
   quorate-lab check raft                 search 10,000 runs for a broken rule
   quorate-lab shrink raft --broken commit-old-term
@@ -344,4 +344,22 @@ fn list(protocol: Option<&str>, json: bool) -> Result<()> {
         text += "\nTo explain a protocol, its rules and known mistakes: quorate-lab list NAME\n";
     }
     print_text(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    /// A wrapped example could not be pasted.
+    #[test]
+    fn examples_fit_into_the_width_of_the_output() {
+        let lab = LabArgs::command();
+        for help in lab.get_subcommands().chain([&lab]).filter_map(clap::Command::get_after_help) {
+            for example in help.to_string().lines().filter(|line| line.starts_with("  ")) {
+                assert!(example.chars().count() <= COLUMNS, "{example}");
+            }
+        }
+    }
 }

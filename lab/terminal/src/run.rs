@@ -1,4 +1,4 @@
-//! `lab run` and `lab flp`.
+//! `quorate-lab run` and `quorate-lab flp`.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! `lab tax`: how distance determines the latency of writes.
+//! `quorate-lab tax`: how distance determines the latency of writes.
 
 use std::path::PathBuf;
 
