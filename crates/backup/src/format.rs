@@ -114,12 +114,12 @@ pub(crate) struct Head {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-struct Part {
+pub(crate) struct Part {
     #[prost(bytes = "bytes", tag = "1")]
-    hash: Bytes,
+    pub(crate) hash: Bytes,
     /// The beginning of the key of its first change. Empty if that is a row.
     #[prost(bytes = "bytes", tag = "2")]
-    key_hint: Bytes,
+    pub(crate) key_hint: Bytes,
 }
 
 pub(crate) fn hash(content: &[u8]) -> Bytes {

@@ -11,12 +11,12 @@ use prost::Message;
 use proto::mvccpb::KeyValue;
 use proto::quoratepb::KeyspaceCreateRequest;
 
-use crate::format::{Change, Head, Position, hash, pack, unpack};
+use crate::format::{Change, Head, Part, Position, hash, pack, unpack};
 use crate::index::{Entry, Index, Tip};
 use crate::names::Directory;
 use crate::{
     Archive, ArchiveId, BackupError, BaseName, Io, Limits, MemoryStore, Moment, NewRange,
-    TimelineId, build_range,
+    TimelineId, build_range, summary,
 };
 
 const ARCHIVE: ArchiveId = ArchiveId(1);
@@ -24,12 +24,13 @@ const KEYSPACE: &str = "shop";
 const TIMELINE: TimelineId = TimelineId { range: 2, began_ms: 1, nonce: 3 };
 
 /// A packed list of heads: a base, and the segments after it. No search can guess their names and hashes, so these are corrected.
+/// In the input, a part has its content in the place of its hash. The first block of segments gets a summary.
 #[must_use]
 pub fn timeline(data: &[u8]) -> bool {
     store_with(data).is_ok_and(|mut store| store.run(read_all).is_ok())
 }
 
-/// A timeline with keys, a deletion, a lease and a role.
+/// A timeline with keys, a deletion, a lease and a role, and a longer one with parts and a summary.
 #[must_use]
 pub fn timeline_samples() -> Vec<Vec<u8>> {
     let put = |key: &'static str, revision, lease| {
@@ -58,7 +59,14 @@ pub fn timeline_samples() -> Vec<Vec<u8>> {
     pack(&mut heads, &head(3, &[lease, put("a", 2, 0), put("b", 3, 7)]));
     pack(&mut heads, &head(5, &[put("c", 4, 0), deletion]));
     pack(&mut heads, &head(6, &[row(etcd::restore::role_row(&role)), put("d", 6, 7)]));
-    vec![heads.to_vec()]
+    let short = heads.to_vec();
+    for revision in 7..=17 {
+        let mut head = head(revision, &[put("e", revision, 0)]);
+        let part = Part { hash: std::mem::take(&mut head.tail), key_hint: "e".into() };
+        head.parts = part.encode_length_delimited_to_vec().into();
+        pack(&mut heads, &head);
+    }
+    vec![short, heads.to_vec()]
 }
 
 /// The newest object of the index.
@@ -98,7 +106,7 @@ fn head(revision: i64, changes: &[Change]) -> Head {
         pack(&mut tail, change);
     }
     let description = Some(description.encode_to_vec().into());
-    Head { end, description, tail: tail.freeze(), ..Head::default() }
+    Head { end, description, bytes: tail.len() as u64, tail: tail.freeze(), ..Head::default() }
 }
 
 fn store_with(heads: &[u8]) -> Result<MemoryStore, BackupError> {
@@ -107,7 +115,14 @@ fn store_with(heads: &[u8]) -> Result<MemoryStore, BackupError> {
     let mut store = MemoryStore::default();
     let mut previous = Bytes::new();
     let mut number = 0;
-    while let Some(head) = unpack::<Head>(&mut heads, "the input")? {
+    while let Some(mut head) = unpack::<Head>(&mut heads, "the input")? {
+        let mut parts = BytesMut::new();
+        while let Some(Part { hash: content, key_hint }) = unpack(&mut head.parts, "the input")? {
+            let part = Part { hash: hash(&content), key_hint };
+            store.objects.insert(directory.part(number, &part.hash), content);
+            pack(&mut parts, &part);
+        }
+        head.parts = parts.freeze();
         let segment = Head { name: directory.segment(number), number, previous, ..head };
         let content = segment.encode_to_vec();
         previous = hash(&content);
@@ -119,6 +134,11 @@ fn store_with(heads: &[u8]) -> Result<MemoryStore, BackupError> {
             store.objects.insert(name, base.encode_to_vec().into());
         }
         number += 1;
+    }
+    if number > summary::FANOUT {
+        store.run(async move |io| {
+            summary::write(&io, &directory, 0, summary::FANOUT, &Limits::default()).await
+        })?;
     }
     Ok(store)
 }
@@ -152,4 +172,18 @@ async fn restore(io: &Io, archive: &Archive, moment: Moment) -> Result<(), Backu
         assert!(record.mod_revision <= view.revision(), "no key is newer than its state");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_long_sample_is_restored_from_parts_and_a_summary() {
+        let mut store = store_with(&timeline_samples()[1]).unwrap();
+        for kind in ["-part-", "-summary-"] {
+            assert!(store.objects.keys().any(|name| name.contains(kind)), "{kind}");
+        }
+        store.run(read_all).unwrap();
+    }
 }

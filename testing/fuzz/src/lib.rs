@@ -209,12 +209,12 @@ pub const TARGETS: &[Target] = &[
     },
     Target {
         name: "backup_timeline",
-        reads: "the base and segments of a backup, with corrected hashes, which are then restored",
+        reads: "the base, segments and parts of a backup, with corrected hashes, which are then restored",
         check: backup::fuzzing::timeline,
         samples: backup::fuzzing::timeline_samples,
         has_checksums: false,
         memory: SERVED,
-        bytes_max: 1_000,
+        bytes_max: 2_000,
     },
     Target {
         name: "backup_index",
