@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::client::{Call, Client, Failure, framed};
-use crate::support::{TestNode, until};
+use crate::support::{PATIENCE, TestNode, until};
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -496,9 +496,7 @@ async fn post(test: &TestServer, path: &str, body: &str) -> TcpStream {
 async fn read_until(socket: &mut TcpStream, wanted: &str) -> String {
     let mut text = Vec::new();
     while !String::from_utf8_lossy(&text).contains(wanted) {
-        let read =
-            tokio::time::timeout(std::time::Duration::from_secs(10), socket.read_buf(&mut text))
-                .await;
+        let read = tokio::time::timeout(PATIENCE, socket.read_buf(&mut text)).await;
         assert!(read.unwrap().unwrap() > 0, "{:.300}", String::from_utf8_lossy(&text));
     }
     String::from_utf8(text).unwrap()
