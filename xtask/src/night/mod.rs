@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::passed::{Checkout, Memory};
-use crate::run::{Task, cargo, cores, program, root, target_dir};
+use crate::run::{Task, builder, cargo, cores, program, root, target_dir};
 use crate::runner::{self, Finished, Runner};
 use crate::suite::{self, Suite, Test, Tier};
 use crate::{ci, e2e, fuzz, macos, package, readme, variants};
@@ -118,7 +118,7 @@ const LONG_BUILDS: [LongBuild; 4] = [
 ];
 
 fn packaging(script: &str) -> Task {
-    program(&root().join("packaging").join(script).to_string_lossy(), &[])
+    builder(root().join("packaging").join(script), &[])
 }
 
 fn seeds(options: &[&str], count: u64) -> Result<String> {
