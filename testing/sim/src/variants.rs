@@ -242,6 +242,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "StuckShardKeepsLeaders", mistake: None, prepare: with_moves },
     Variant { name: "TrustsOtherShardOfPeer", mistake: None, prepare: with_moves },
     Variant { name: "LeavesSilentShardBehind", mistake: None, prepare: with_resizes },
+    Variant { name: "StartsWithoutNodes", mistake: None, prepare: with_resizes },
     Variant { name: "FollowedRootSleeps", mistake: None, prepare: with_splits },
     Variant { name: "LeadsBesideStuckRoot", mistake: None, prepare: with_splits },
     Variant { name: "LendsPartitionInUse", mistake: None, prepare: with_resizes },

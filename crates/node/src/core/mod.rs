@@ -222,6 +222,7 @@ impl<E: Engine> Shard<E> {
     ///
     /// # Panics
     /// Panics if the store belongs to another node, or if the limit of the memtables is too low for the size of checkpoints.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub fn open_all(
         now: Duration,
         config: &CoreConfig,
@@ -242,8 +243,12 @@ impl<E: Engine> Shard<E> {
         // 1. The first shard begins with all that the disks have, and keeps what the catalog gives to no other.
         let catalog = boot::open_range(engine, SYSTEM_RANGE, config.high_priority.state)
             .map_err(state_error)?;
-        let control =
-            NodeAccess::Control(Control::new(config.for_control(), catalog.reader()).into());
+        let mut control = Control::new(config.for_control(), catalog.reader());
+        // A replica is lost if the list of nodes lacks its node, so no shard may see the catalog without that list. Control
+        // watches no peer until `begin`, because opening the ranges can take long.
+        control.read_nodes(now, &[]).map_err(state_error)?;
+        // broken StartsWithoutNodes: let control = Control::new(config.for_control(), catalog.reader());
+        let control = NodeAccess::Control(control.into());
         let mut first =
             Self::new(now, ShardState::new(ShardId::FIRST, config, store, control), engine);
         first.siblings = Siblings::new(config.settings.shards);

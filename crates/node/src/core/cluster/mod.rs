@@ -261,11 +261,6 @@ impl<E: Engine> Shard<E> {
     ) -> Result<bool, Fatal> {
         let range = &placed.range;
         let (id, Some(recovery)) = (range.id(), &range.recovery) else { return Ok(true) };
-        // After a start, a shard can have the catalog before it has the list of nodes. Every replica would seem lost meanwhile, and
-        // a report on that basis lets the catalog delete an heir that is about to receive its keys.
-        if self.shared.node.nodes.get(self.shared.config.node).is_none() {
-            return Ok(false);
-        }
         if range.heirs > 0 && self.replica_with_data(id).is_none() {
             let Some(log) = self.blank_heir(placed, examined) else { return Ok(false) };
             if recovery.logs.get(&log.node) != Some(&log) {

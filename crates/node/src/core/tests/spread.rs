@@ -248,6 +248,17 @@ fn requests_survive_a_broken_link_that_their_leader_notices_last() {
 }
 
 #[test]
+fn a_shard_takes_no_range_for_lost_before_its_first_turn() {
+    let mut config = config(1, etcd::Limits::default());
+    config.settings.shards = three();
+    let raft = config.replica.clone();
+    for shard in shards_on(Store::new(config.node), config, &raft, 1) {
+        let placed = catalog::Catalog::all_placed(&shard.catalog()).unwrap().remove(0);
+        assert!(!placed.range.placement.is_lost(&shard.shared.node.nodes.all), "a lost range");
+    }
+}
+
+#[test]
 #[ignore = "night: runs each test twice"]
 fn every_variant_is_caught() {
     let mut search = broken::Search::new("spread");
@@ -257,6 +268,7 @@ fn every_variant_is_caught() {
         ("LeadsBesideStuckRoot", a_leader_leaves_a_node_whose_root_is_stuck),
         ("RouterSleepsThroughElection", a_router_notices_an_election_in_a_sleeping_range),
         ("LendsPartitionInUse", a_split_waits_while_its_heir_imports_a_snapshot),
+        ("StartsWithoutNodes", a_shard_takes_no_range_for_lost_before_its_first_turn),
         ("AnswersFenceOnce", requests_survive_a_broken_link_that_their_leader_notices_last),
         (
             "AwaitsResponseOnBrokenLink",
