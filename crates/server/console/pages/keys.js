@@ -130,7 +130,8 @@ function Browser({ keyspace, spans, root, selected }) {
       <${Card} title="Live changes" tools=${feed.hasGaps && html`<small>Some were skipped.</small>`}>
         ${feed.error && html`<${Pending} poll=${feed} />`}
         ${delay && html`<p class="notice warn">${delay}</p>`}
-        <${Table} rows=${feed.changes} empty=${isLive ? 'No key has changed since you opened this page.' : 'Waiting for changes…'} columns=${[
+        <${Table} rows=${feed.changes} rowKey=${({ revision, key }) => `${revision} ${key}`}
+          empty=${isLive ? 'No key has changed since you opened this page.' : 'Waiting for changes…'} columns=${[
           ['Revision', (change) => change.revision, 'tight soft'],
           ['Change', ({ type }) => html`<${Badge} kind=${type && 'bad'}>${type ? 'delete' : 'put'}<//>`, 'tight'],
           ['Key', (change) => keyLink(keyspace, change.key, root), 'wide'],
