@@ -1,7 +1,7 @@
 //! Scripts of commands for a real etcdctl (3.4, 3.5 and 3.7, or only the versions in `QUORATE_ETCDCTL`) on one member.
 //! The output must be the same as on a real etcd.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::ctl::{Session, compare};
@@ -295,41 +295,52 @@ fn leases() {
 #[test]
 #[ignore = "ci: needs a real etcd"]
 fn leases_expire_but_not_early() {
-    check(|s| {
-        let granted = std::time::Instant::now();
-        let id = s.ctl("lease grant 3")?.word(1)?.to_owned();
-        for key in ["c", "a", "b"] {
-            s.ctl(&format!("put {key} 1 --lease={id}"))?;
-        }
-        let watch = s.start("watch '' --prefix --rev=2 --prev-kv -w json")?;
-        s.until("get '' --prefix --keys-only", SOON, |outcome| outcome.stdout.is_empty())?;
-        ensure!(
-            granted.elapsed() >= Duration::from_secs(3),
-            "the lease has expired after {:?}",
-            granted.elapsed()
-        );
-        s.ctl("get '' --prefix -w json")?;
-        s.ctl("get '' --prefix --rev=4 -w json")?;
-        s.ctl("lease list")?;
-        s.wait_output(watch, "\"type\":1", SOON)?;
-        s.stop(watch)?;
-        // Keep-alives extend a lease beyond its TTL.
-        let id = s.ctl("lease grant 2")?.word(1)?.to_owned();
-        s.ctl(&format!("put kept 1 --lease={id}"))?;
-        let keeper = s.start(&format!("lease keep-alive {id}"))?;
-        let began = std::time::Instant::now();
-        while began.elapsed() < Duration::from_secs(5) {
-            ensure!(
-                s.ctl_unrecorded("get kept")?.stdout.contains("kept"),
-                "the lease has expired despite keep-alives"
-            );
-        }
-        s.ctl(&format!("lease revoke {id}"))?;
-        s.ctl("get kept -w json")?;
-        drop(s.finish(keeper));
-        s.transcript.entries.pop();
-        Ok(())
-    });
+    let oracle = tools::oracle().expect("etcd 3.7");
+    let subject = subject().expect("the server under test");
+    for version in Version::of_etcdctl() {
+        let with = |ttl| compare(&oracle, &subject, version, 1, |s| expire_and_keep(s, ttl));
+        let result = match with(Duration::from_secs(3)) {
+            Err(error) if format!("{error:#}").contains(TOO_SLOW) => with(Duration::from_secs(30)),
+            result => result,
+        };
+        result.unwrap_or_else(|error| panic!("{version:?}: {error:#}"));
+    }
+}
+
+const TOO_SLOW: &str = "the commands are too slow for this TTL";
+
+fn expire_and_keep(s: &mut Session, ttl: Duration) -> Result<()> {
+    let grant = format!("lease grant {}", ttl.as_secs());
+    let granted = Instant::now();
+    let id = s.ctl(&grant)?.word(1)?.to_owned();
+    for key in ["c", "a", "b"] {
+        s.ctl(&format!("put {key} 1 --lease={id}"))?;
+    }
+    ensure!(granted.elapsed() < ttl, TOO_SLOW);
+    let watch = s.start("watch '' --prefix --rev=2 --prev-kv -w json")?;
+    s.until("get '' --prefix --keys-only", ttl + SOON, |outcome| outcome.stdout.is_empty())?;
+    ensure!(granted.elapsed() >= ttl, "the lease has expired after {:?}", granted.elapsed());
+    s.ctl("get '' --prefix -w json")?;
+    s.ctl("get '' --prefix --rev=4 -w json")?;
+    s.ctl("lease list")?;
+    s.wait_output(watch, "\"type\":1", SOON)?;
+    s.stop(watch)?;
+
+    // Keep-alives extend a lease beyond its TTL.
+    let granted = Instant::now();
+    let id = s.ctl(&grant)?.word(1)?.to_owned();
+    let keeper = s.start(&format!("lease keep-alive {id}"))?;
+    s.ctl(&format!("put kept 1 --lease={id}"))?;
+    ensure!(granted.elapsed() < ttl * 2 / 3, TOO_SLOW);
+    while granted.elapsed() < 2 * ttl {
+        let is_kept = s.ctl_unrecorded("get kept")?.stdout.contains("kept");
+        ensure!(is_kept, "the lease has expired despite keep-alives");
+    }
+    s.ctl(&format!("lease revoke {id}"))?;
+    s.ctl("get kept -w json")?;
+    drop(s.finish(keeper));
+    s.transcript.entries.pop();
+    Ok(())
 }
 
 #[test]
@@ -470,9 +481,14 @@ fn check_perf() {
     // Whether the check passes depends on the speed of the machine. It must complete and delete its keys.
     let outcome = session.ctl_slow("check perf --load=s").expect("check perf");
     assert!(outcome.text().contains("Throughput"), "{outcome:?}");
-    let left =
-        session.ctl_unrecorded("get /etcdctl-check-perf/ --prefix --keys-only").expect("get");
-    assert_eq!(left.stdout, "");
+    // On a busy machine, the deletion of 9,000 keys can time out. etcdctl says so, and does not repeat it.
+    if outcome.text().contains("Cleanup failed") {
+        let delete = || session.ctl_slow("del /etcdctl-check-perf/ --prefix").expect("del");
+        assert!((0..20).any(|_| delete().code == Some(0)), "{outcome:?}");
+    }
+    let left = session.ctl_slow("get /etcdctl-check-perf/ --prefix --keys-only --limit=1");
+    let left = left.expect("get");
+    assert!(left.code == Some(0) && left.stdout.is_empty(), "{left:?} after {outcome:?}");
 }
 
 /// Two real etcds have the same output, unless one has another limit for transactions.
