@@ -428,16 +428,18 @@ impl Store {
                 }
             }
             News::Late(node) => {
-                // Without heartbeats, the leader would never notice that an append was lost.
-                let mut lagging = raft
+                // Without heartbeats, the leader would never notice that an append was lost. And if it needs this peer for
+                // its quorum, it would step down.
+                let is_needed = raft.is_leader() && !raft.has_quorum_support();
+                let peer = raft
                     .peers()
-                    .filter(|peer| peer.matched < raft.last().index)
-                    .map(|peer| peer.id);
-                let Some(id) = lagging.find(|&id| replica.node_of(id) == Some(node)) else {
-                    return false;
-                };
-                drop(lagging);
-                quietly(replica.raft.step(now, Input::Support(SupportInput::PeerLate(id))));
+                    .filter(|peer| is_needed || peer.matched < raft.last().index)
+                    .map(|peer| peer.id)
+                    .find(|&id| replica.node_of(id) == Some(node));
+                let support = self.liveness.as_ref().and_then(|source| source.support_from(node));
+                let (Some(id), Some(Support { epoch, .. })) = (peer, support) else { return false };
+                let late = Input::Support(SupportInput::PeerLate { id, epoch });
+                quietly(replica.raft.step(now, late));
                 self.touched.insert(range);
             }
             News::Lapsed(node) | News::Gained(node, _) => {

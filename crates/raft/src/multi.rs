@@ -34,8 +34,14 @@ pub enum SupportInput {
     /// sends no heartbeats to the peer until the support returns or a message from the peer arrives.
     PeerAbsent(ReplicaId),
     /// The store of an absent peer has sent support that had already expired, so it is running. The peer relies on that support
-    /// and sends nothing by itself. The leader treats this input like a message from the peer.
-    PeerLate(ReplicaId),
+    /// and sends nothing by itself. The leader treats this input like a message from the peer, and like a response if the peer
+    /// has made its promise in this epoch.
+    PeerLate {
+        /// The peer.
+        id: ReplicaId,
+        /// The epoch of the expired support.
+        epoch: Epoch,
+    },
     /// The store of this peer supports this replica's store in this epoch.
     PeerPresent {
         /// The peer.

@@ -195,6 +195,16 @@ impl Progress {
         }
     }
 
+    /// The peer's store has sent support in this epoch, which has expired on its way.
+    pub(crate) fn on_store_late(&mut self, now: Duration, epoch: Epoch) {
+        self.on_message(now);
+        // The promise was valid when the support left. A response to a heartbeat proves no more, and the first one
+        // would take another round trip, for which check-quorum may not wait.
+        if self.support == Some(epoch) {
+            self.last_response = now;
+        }
+    }
+
     /// The peer's store supports the leader's store in this epoch.
     pub(crate) fn on_store_present(&mut self, epoch: Epoch) {
         self.absent_since = None;

@@ -304,6 +304,23 @@ fn a_follower_whose_support_is_always_late_gets_a_lost_append() {
     assert_eq!(cluster.raft(slow).committed(), cluster.raft(leader).last().index);
 }
 
+/// Support lasts for 700 ms. Raft's own timers would keep the leader on each of these networks.
+#[test]
+fn an_idle_leader_stays_while_all_support_expires_on_its_way() {
+    for latency in [300, 350, 450] {
+        let mut cluster = Cluster::new();
+        let (leader, others) = cluster.roles();
+        let term = cluster.raft(leader).term();
+        cluster.latency = ms(latency);
+        cluster.run(ms(10_000));
+        let found = (cluster.leader(), cluster.raft(leader).term());
+        assert_eq!(found, (Some(leader), term), "{latency} ms");
+        cluster.down.extend(others);
+        cluster.run(ms(3_000));
+        assert_eq!(cluster.leader(), None, "{latency} ms");
+    }
+}
+
 #[test]
 fn a_new_leader_does_not_rely_on_support_that_has_expired_before() {
     let mut cluster = Cluster::new();

@@ -85,6 +85,8 @@
 //! - Learners support the leader as well, because they can become voters.
 //! - A leader that loses the support of a quorum continues to lead for up to an election timeout, until check-quorum
 //!   ends its leadership. It has no lease during this time.
+//! - If a round trip takes about as long as the support lasts, the support expires on its way. The leader then has no
+//!   lease, and sends heartbeats as in the paper (`SupportInput::PeerLate`).
 //!
 //! # Sources
 //!
@@ -327,10 +329,10 @@ impl Raft {
         }
     }
 
-    pub(super) fn on_peer_late(&mut self, id: ReplicaId) {
+    pub(super) fn on_peer_late(&mut self, id: ReplicaId, epoch: Epoch) {
         let now = self.now;
         if let Some(peer) = self.peer_mut(id) {
-            peer.on_message(now);
+            peer.on_store_late(now, epoch);
         }
     }
 

@@ -249,7 +249,7 @@ impl Raft {
                 }
                 SupportInput::SupportWithdrawn { epoch } => self.on_support_withdrawn(epoch),
                 SupportInput::PeerAbsent(id) => self.on_peer_absent(id),
-                SupportInput::PeerLate(id) => self.on_peer_late(id),
+                SupportInput::PeerLate { id, epoch } => self.on_peer_late(id, epoch),
                 SupportInput::PeerPresent { id, epoch } => self.on_peer_present(id, epoch),
             },
             Input::Receive(_) | Input::Fetched { .. } => unreachable!("`step` processes these"),
