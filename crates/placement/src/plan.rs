@@ -366,7 +366,9 @@ impl<'a> Planner<'a> {
             0 if self.moves_for_load(range) => {
                 // Measurements vary. But with three equal ranges for each node, a node with four must give one to a node with two.
                 let margin = (range.load / 2).max(from.replicated_load / 10);
-                (to.replicated_load + range.load + margin < from.replicated_load)
+                // A count of n random requests varies by about its root. At low rates, that alone would keep a range moving.
+                let noise = (from.replicated_load + to.replicated_load).isqrt();
+                (to.replicated_load + range.load + margin + noise < from.replicated_load)
                     .then_some(Reason::Load)
             }
             // The range would only take most of the load to another node, and its new leader would have to measure it again.
