@@ -1,6 +1,6 @@
 //! Finds what an archive can restore. That needs only the store and its key (B4).
 //!
-//! The directories say which timelines exist, because the index may be an interval older. The index says which must exist.
+//! The directories say which chains exist, because the index may be an interval older. The index says which must exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use proto::quoratepb::KeyspaceCreateRequest;
 
-use crate::chain::Chain;
 use crate::format::{Changes, Head};
 use crate::index::Index;
 use crate::names::{Directory, last_component};
-use crate::{ArchiveId, BackupError, BaseName, Io, RestorePoint, TimelineId, expiry};
+use crate::walk::Walk;
+use crate::{ArchiveId, BackupError, BaseName, ChainId, Io, RestorePoint, expiry};
 
 /// A description with the most boundaries and rules is smaller.
 const DESCRIPTION_BYTES_MAX: usize = 4 << 20;
@@ -28,11 +28,11 @@ pub enum Moment {
     Time(u64),
 }
 
-/// A timeline that has a base. It can restore all moments from its first base to its end.
+/// A chain that has a base. It can restore all moments from its first base to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TimelineInfo {
+pub struct ChainInfo {
     /// Its id.
-    pub id: TimelineId,
+    pub id: ChainId,
     /// The oldest first. There is at least one.
     pub bases: Vec<BaseName>,
     /// The last revision.
@@ -50,13 +50,13 @@ pub struct TimelineInfo {
 pub struct Resolved {
     /// For [`StateReader`](crate::StateReader).
     pub point: RestorePoint,
-    /// The timeline that has it.
-    pub timeline: TimelineId,
+    /// The chain that has it.
+    pub chain: ChainId,
     /// A time at which the keyspace had this state, in milliseconds since 1970.
     pub time_ms: u64,
     /// Its settings, rules and boundaries at about this time. The caller must check them like those of a client (B8).
     pub description: KeyspaceCreateRequest,
-    /// The highest revision in any timeline with this name. Clients may have seen it.
+    /// The highest revision in any chain with this name. Clients may have seen it.
     pub highest_revision: i64,
     /// The size of the base and of the changes after it, without compression. The state is not larger.
     pub bytes: u64,
@@ -67,9 +67,9 @@ pub struct Resolved {
 pub struct Archive {
     id: ArchiveId,
     index: Index,
-    /// The timelines of the index that must have a base, by keyspace.
-    required: BTreeMap<String, Vec<TimelineId>>,
-    forgotten: BTreeSet<TimelineId>,
+    /// The chains of the index that must have a base, by keyspace.
+    required: BTreeMap<String, Vec<ChainId>>,
+    forgotten: BTreeSet<ChainId>,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type describes them")]
@@ -83,15 +83,12 @@ impl Archive {
     pub async fn open(io: &Io, id: ArchiveId) -> Result<Self, BackupError> {
         let index = Index::load(io, id).await?;
         let mut forgotten = BTreeSet::new();
-        let add = |name: &str| forgotten.extend(last_component(name).parse::<TimelineId>());
+        let add = |name: &str| forgotten.extend(last_component(name).parse::<ChainId>());
         io.list_all(&format!("{id}/forgotten"), None, add).await?;
         let mut required = BTreeMap::<String, Vec<_>>::new();
-        for (timeline, entry) in index.entries() {
-            if entry.tip.base.is_some()
-                && !index.has_expired(entry)
-                && !forgotten.contains(timeline)
-            {
-                required.entry(entry.tip.keyspace.clone()).or_default().push(*timeline);
+        for (chain, entry) in index.entries() {
+            if entry.tip.base.is_some() && !index.has_expired(entry) && !forgotten.contains(chain) {
+                required.entry(entry.tip.keyspace.clone()).or_default().push(*chain);
             }
         }
         Ok(Self { id, index, required, forgotten })
@@ -103,7 +100,7 @@ impl Archive {
         self.index.complete_ms
     }
 
-    /// Before this time, [`Archive::has_existed`] can miss keyspaces, because their timelines have expired.
+    /// Before this time, [`Archive::has_existed`] can miss keyspaces, because their chains have expired.
     #[must_use]
     pub fn expired_ms(&self) -> u64 {
         self.index.expired_ms
@@ -140,11 +137,7 @@ impl Archive {
         Ok(listed.into_iter().chain(self.required.keys().cloned()).collect())
     }
 
-    async fn timeline_ids(
-        &self,
-        io: &Io,
-        keyspace: &str,
-    ) -> Result<BTreeSet<TimelineId>, BackupError> {
+    async fn chain_ids(&self, io: &Io, keyspace: &str) -> Result<BTreeSet<ChainId>, BackupError> {
         let listed = io.directories(&format!("{}/keyspaces/{keyspace}", self.id)).await?;
         let required = self.required.get(keyspace).into_iter().flatten().copied();
         Ok(listed.iter().filter_map(|name| name.parse().ok()).chain(required).collect())
@@ -158,7 +151,7 @@ impl Archive {
         time_ms: Option<u64>,
     ) -> Result<bool, BackupError> {
         let time_ms = time_ms.unwrap_or(u64::MAX);
-        let ids = self.timeline_ids(io, keyspace).await?;
+        let ids = self.chain_ids(io, keyspace).await?;
         let latest =
             ids.difference(&self.forgotten).copied().filter(|id| id.began_ms <= time_ms).last();
         let Some(latest) = latest else { return Ok(false) };
@@ -171,8 +164,8 @@ impl Archive {
         Ok(!is_outdated && self.deleted_ms(latest).is_none_or(|deleted_ms| time_ms < deleted_ms))
     }
 
-    fn deleted_ms(&self, id: TimelineId) -> Option<u64> {
-        let of_range = |began_ms| TimelineId { range: id.range, began_ms, nonce: 0 };
+    fn deleted_ms(&self, id: ChainId) -> Option<u64> {
+        let of_range = |began_ms| ChainId { range: id.range, began_ms, nonce: 0 };
         match self.index.entries().range(of_range(0)..of_range(u64::MAX)).next_back() {
             Some((_, latest)) if latest.is_deleted => latest.ended_ms,
             Some(_) => None,
@@ -181,14 +174,14 @@ impl Archive {
         }
     }
 
-    /// The timelines of all keyspaces that have had a name, the oldest first. A timeline whose base or last segment is damaged is an error.
-    pub async fn timelines(
+    /// The chains of all keyspaces that have had a name, the oldest first. A chain whose base or last segment is damaged is an error.
+    pub async fn chains(
         &self,
         io: &Io,
         keyspace: &str,
-    ) -> Result<Vec<Result<TimelineInfo, BackupError>>, BackupError> {
-        let mut timelines = Vec::new();
-        for id in self.timeline_ids(io, keyspace).await? {
+    ) -> Result<Vec<Result<ChainInfo, BackupError>>, BackupError> {
+        let mut chains = Vec::new();
+        for id in self.chain_ids(io, keyspace).await? {
             let found = match self.extent(io, keyspace, id).await {
                 Ok(Some(extent)) => extent.with_end(io).await,
                 Ok(None) => continue,
@@ -196,20 +189,20 @@ impl Archive {
             };
             match found {
                 Err(error) if !error.is_damage() => return Err(error),
-                found => timelines.push(found),
+                found => chains.push(found),
             }
         }
-        Ok(timelines)
+        Ok(chains)
     }
 
-    /// What the listings and the index say of a timeline. Its revision is only that of its last base.
+    /// What the listings and the index say of a chain. Its revision is only that of its last base.
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn extent(
         &self,
         io: &Io,
         keyspace: &str,
-        id: TimelineId,
-    ) -> Result<Option<TimelineInfo>, BackupError> {
+        id: ChainId,
+    ) -> Result<Option<ChainInfo>, BackupError> {
         if self.forgotten.contains(&id) {
             return Ok(None);
         }
@@ -227,7 +220,7 @@ impl Archive {
         };
         let indexed = entry.map_or(0, |entry| entry.tip.segments.saturating_sub(1));
         // broken TrustsListedSegments: let indexed = 0;
-        Ok(Some(TimelineInfo {
+        Ok(Some(ChainInfo {
             id,
             bases,
             revision: newest.revision,
@@ -238,7 +231,7 @@ impl Archive {
         }))
     }
 
-    /// Finds a moment in the latest timeline that has it, or in the given one. Damage after the moment does no harm.
+    /// Finds a moment in the latest chain that has it, or in the given one. Damage after the moment does no harm.
     ///
     /// It fails with [`BackupError::Absent`] if the archive cannot prove which state the keyspace had.
     pub async fn resolve(
@@ -246,12 +239,12 @@ impl Archive {
         io: &Io,
         keyspace: &str,
         moment: Moment,
-        timeline: Option<TimelineId>,
+        chain: Option<ChainId>,
     ) -> Result<Resolved, BackupError> {
         let mut highest_revision = 0;
-        for id in self.timeline_ids(io, keyspace).await?.into_iter().rev() {
+        for id in self.chain_ids(io, keyspace).await?.into_iter().rev() {
             let is_later = matches!(moment, Moment::Time(time_ms) if time_ms < id.began_ms);
-            let is_wanted = timeline.is_none_or(|wanted| wanted == id) && !is_later;
+            let is_wanted = chain.is_none_or(|wanted| wanted == id) && !is_later;
             let extent = match self.extent(io, keyspace, id).await {
                 Ok(Some(extent)) => extent,
                 Err(error) if is_wanted || !error.is_damage() => return Err(error),
@@ -273,7 +266,7 @@ impl Archive {
         }
         let what = match moment {
             _ if highest_revision == 0 => "no complete state".to_owned(),
-            Moment::Newest => "no such timeline".to_owned(),
+            Moment::Newest => "no such chain".to_owned(),
             Moment::Revision(revision) => format!("no revision {revision}"),
             Moment::Time(_) => "no certain state at this time".to_owned(),
         };
@@ -287,9 +280,9 @@ impl Archive {
         )))
     }
 
-    /// Erases all timelines with a name, and returns their number. It can be repeated. No keyspace may still write one of them.
+    /// Erases all chains with a name, and returns their number. It can be repeated. No keyspace may still write one of them.
     pub async fn forget(&self, io: &Io, keyspace: &str) -> Result<usize, BackupError> {
-        let ids = self.timeline_ids(io, keyspace).await?;
+        let ids = self.chain_ids(io, keyspace).await?;
         for &id in &ids {
             // Otherwise the index would make readers report the objects as missing.
             io.create(&format!("{}/forgotten/{id}", self.id), Bytes::new()).await?;
@@ -300,7 +293,7 @@ impl Archive {
     }
 }
 
-impl TimelineInfo {
+impl ChainInfo {
     async fn with_end(self, io: &Io) -> Result<Self, BackupError> {
         let end = Head::get(io, &self.directory.segment(self.last_segment)).await?.end;
         Ok(Self {
@@ -310,7 +303,7 @@ impl TimelineInfo {
         })
     }
 
-    /// `None` if the moment is before or after this timeline.
+    /// `None` if the moment is before or after this chain.
     async fn resolve(&self, io: &Io, moment: Moment) -> Result<Option<Resolved>, BackupError> {
         // 1. Begin with the last base before the moment.
         let revision = if let Moment::Revision(revision) = moment { revision } else { i64::MAX };
@@ -335,9 +328,9 @@ impl TimelineInfo {
         let mut reached = head.end;
         let mut description = description_of(&head)?.unwrap_or_default();
         let mut bytes = head.bytes;
-        let mut chain = Chain::new(&point, &head);
+        let mut walk = Walk::new(&point, &head);
         while head.end.complete_ms < time_ms_max
-            && let Some(next) = chain.next(io).await?
+            && let Some(next) = walk.next(io).await?
         {
             head = next;
             bytes = bytes.saturating_add(head.bytes);
@@ -349,7 +342,7 @@ impl TimelineInfo {
             }
         }
 
-        // 3. Without a later change, the timeline may have ended before the moment.
+        // 3. Without a later change, the chain may have ended before the moment.
         let complete_ms = self.complete_ms.max(head.end.complete_ms);
         let is_certain = match moment {
             Moment::Newest => true,
@@ -380,7 +373,7 @@ impl TimelineInfo {
         };
         Ok(Some(Resolved {
             point,
-            timeline: self.id,
+            chain: self.id,
             time_ms,
             description,
             highest_revision: 0,

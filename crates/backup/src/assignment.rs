@@ -30,7 +30,7 @@ pub struct Assignment {
     pub target: Arc<Target>,
     /// The name of the keyspace.
     pub keyspace: String,
-    /// Each change of this number begins a new timeline.
+    /// Each change of this number begins a new chain.
     pub epoch: u64,
     /// Whether the keyspace has this setting.
     pub has_commit_wait: bool,

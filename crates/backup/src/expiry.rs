@@ -1,6 +1,6 @@
 //! Deletes the objects that no moment within the retention time needs (B5).
 //!
-//! A moment needs the last base before it, and the segments between them. So a timeline keeps the last base *before* the retention time,
+//! A moment needs the last base before it, and the segments between them. So a chain keeps the last base *before* the retention time,
 //! however old it is. Bases are deleted first, so an interrupted step leaves none whose segments are missing.
 
 use std::collections::BTreeSet;
@@ -10,8 +10,8 @@ use crate::names::{Directory, number_of};
 use crate::store::NAMES_MAX;
 use crate::{ArchiveId, BackupError, Io};
 
-/// The number of timelines in one step. The next object of the index waits for the step.
-const TIMELINES_AT_ONCE: usize = 4;
+/// The number of chains in one step. The next object of the index waits for the step.
+const CHAINS_AT_ONCE: usize = 4;
 
 /// Deletes some of the objects that only the moments before `oldest_ms` need, except in the `spared` keyspaces.
 pub(crate) async fn step(
@@ -27,19 +27,19 @@ pub(crate) async fn step(
             && (is_over(entry) || entry.second_base_ms.is_some_and(|ms| ms <= oldest_ms))
     };
     let due: Vec<Entry> =
-        index.entries().values().filter(is_due).take(TIMELINES_AT_ONCE).cloned().collect();
-    // Readers report a missing timeline, so the store must have the announcement first.
+        index.entries().values().filter(is_due).take(CHAINS_AT_ONCE).cloned().collect();
+    // Readers report a missing chain, so the store must have the announcement first.
     if due.iter().any(|entry| is_over(entry) && !index.has_expired(entry)) {
         index.expire_up_to(oldest_ms);
         return Ok(());
     }
     for entry in due {
-        let directory = Directory::new(archive, &entry.tip.keyspace, entry.tip.timeline);
+        let directory = Directory::new(archive, &entry.tip.keyspace, entry.tip.chain);
         if !is_over(&entry) {
             let second_base_ms = shorten(io, &directory, oldest_ms).await?;
             index.put(Entry { second_base_ms, ..entry });
         } else if delete_before(io, &directory, u64::MAX).await? {
-            index.remove(entry.tip.timeline);
+            index.remove(entry.tip.chain);
         }
     }
     Ok(())

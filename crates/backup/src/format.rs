@@ -71,7 +71,7 @@ pub(crate) struct Position {
     /// The time of its last change.
     #[prost(uint64, tag = "3")]
     pub(crate) commit_ms: u64,
-    /// When its leader has seen it. INVARIANT: This is at least `commit_ms`, and never decreases in a timeline.
+    /// When its leader has seen it. INVARIANT: This is at least `commit_ms`, and never decreases in a chain.
     #[prost(uint64, tag = "4")]
     pub(crate) seen_ms: u64,
     /// All later changes have a time after this one.

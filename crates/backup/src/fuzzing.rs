@@ -15,24 +15,24 @@ use crate::format::{Change, Head, Part, Position, hash, pack, unpack};
 use crate::index::{Entry, Index, Tip};
 use crate::names::Directory;
 use crate::{
-    Archive, ArchiveId, BackupError, BaseName, Io, Limits, MemoryStore, Moment, NewRange,
-    TimelineId, build_range, summary,
+    Archive, ArchiveId, BackupError, BaseName, ChainId, Io, Limits, MemoryStore, Moment, NewRange,
+    build_range, summary,
 };
 
 const ARCHIVE: ArchiveId = ArchiveId(1);
 const KEYSPACE: &str = "shop";
-const TIMELINE: TimelineId = TimelineId { range: 2, began_ms: 1, nonce: 3 };
+const CHAIN: ChainId = ChainId { range: 2, began_ms: 1, nonce: 3 };
 
 /// A packed list of heads: a base, and the segments after it. No search can guess their names and hashes, so these are corrected.
 /// In the input, a part has its content in the place of its hash. The first block of segments gets a summary.
 #[must_use]
-pub fn timeline(data: &[u8]) -> bool {
+pub fn chain(data: &[u8]) -> bool {
     store_with(data).is_ok_and(|mut store| store.run(read_all).is_ok())
 }
 
-/// A timeline with keys, a deletion, a lease and a role, and a longer one with parts and a summary.
+/// A chain with keys, a deletion, a lease and a role, and a longer one with parts and a summary.
 #[must_use]
-pub fn timeline_samples() -> Vec<Vec<u8>> {
+pub fn chain_samples() -> Vec<Vec<u8>> {
     let put = |key: &'static str, revision, lease| {
         let version = KeyValue {
             key: key.into(),
@@ -72,17 +72,17 @@ pub fn timeline_samples() -> Vec<Vec<u8>> {
 /// The newest object of the index.
 #[must_use]
 pub fn index(data: &[u8]) -> bool {
-    let mut store = store_with(&timeline_samples()[0]).expect("the sample is valid");
+    let mut store = store_with(&chain_samples()[0]).expect("the sample is valid");
     store.objects.insert(crate::index::name(ARCHIVE, 1), Bytes::copy_from_slice(data));
     store.run(read_all).is_ok()
 }
 
-/// An index with one timeline.
+/// An index with one chain.
 #[must_use]
 pub fn index_samples() -> Vec<Vec<u8>> {
     let tip = Tip {
         keyspace: KEYSPACE.to_owned(),
-        timeline: TIMELINE,
+        chain: CHAIN,
         segments: 3,
         base: Some(BaseName { number: 0, revision: 3, time_ms: 3 }),
         complete_ms: 6,
@@ -110,7 +110,7 @@ fn head(revision: i64, changes: &[Change]) -> Head {
 }
 
 fn store_with(heads: &[u8]) -> Result<MemoryStore, BackupError> {
-    let directory = Directory::new(ARCHIVE, KEYSPACE, TIMELINE);
+    let directory = Directory::new(ARCHIVE, KEYSPACE, CHAIN);
     let mut heads = Bytes::copy_from_slice(heads);
     let mut store = MemoryStore::default();
     let mut previous = Bytes::new();
@@ -148,8 +148,8 @@ async fn read_all(io: Io) -> Result<(), BackupError> {
     let archive = Archive::open(&io, ARCHIVE).await?;
     for keyspace in archive.keyspaces(&io).await? {
         archive.has_existed(&io, &keyspace, Some(4)).await?;
-        for timeline in archive.timelines(&io, &keyspace).await?.into_iter().flatten() {
-            timeline.verify(&io, |_, _| {}).await?;
+        for chain in archive.chains(&io, &keyspace).await?.into_iter().flatten() {
+            chain.verify(&io, |_, _| {}).await?;
         }
     }
     for moment in [Moment::Revision(4), Moment::Time(4)] {
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_long_sample_is_restored_from_parts_and_a_summary() {
-        let mut store = store_with(&timeline_samples()[1]).unwrap();
+        let mut store = store_with(&chain_samples()[1]).unwrap();
         for kind in ["-part-", "-summary-"] {
             assert!(store.objects.keys().any(|name| name.contains(kind)), "{kind}");
         }

@@ -1,4 +1,4 @@
-//! The index of an archive: how far each timeline reaches, and up to which time all keyspaces are complete (B3).
+//! The index of an archive: how far each chain reaches, and up to which time all keyspaces are complete (B3).
 //!
 //! Without it, a restore could not tell an idle keyspace from one whose last segments are lost. An index with thousands of keyspaces is large.
 //! So most of its objects have only the entries that have changed since the last *full* one, and a reader needs two objects.
@@ -10,7 +10,7 @@ use prost::Message;
 
 use crate::format::{pack, unpack};
 use crate::names::last_component;
-use crate::{ArchiveId, BackupError, BaseName, Io, TimelineId};
+use crate::{ArchiveId, BackupError, BaseName, ChainId, Io};
 
 /// The number of objects from one full object to the next.
 const FULL_EVERY: u64 = 64;
@@ -32,13 +32,13 @@ pub struct Author {
     pub process: u64,
 }
 
-/// How far a timeline reaches.
+/// How far a chain reaches.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Tip {
     #[prost(string, tag = "1")]
     pub(crate) keyspace: String,
     #[prost(message, required, tag = "2")]
-    pub(crate) timeline: TimelineId,
+    pub(crate) chain: ChainId,
     /// The number of segments that were uploaded.
     #[prost(uint64, tag = "3")]
     pub(crate) segments: u64,
@@ -53,18 +53,18 @@ pub(crate) struct Tip {
 }
 
 impl Tip {
-    /// Increases with each segment and each base of the timeline.
+    /// Increases with each segment and each base of the chain.
     pub(crate) fn progress(&self) -> u64 {
         self.segments.saturating_add(self.base.map_or(0, |base| base.number.saturating_add(1)))
     }
 
     /// Stands for all fields but the time.
     pub(crate) fn fingerprint(&self) -> u64 {
-        self.timeline.nonce.wrapping_add(self.progress())
+        self.chain.nonce.wrapping_add(self.progress())
     }
 }
 
-/// What the index knows of a timeline.
+/// What the index knows of a chain.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Entry {
     #[prost(message, required, tag = "1")]
@@ -72,7 +72,7 @@ pub(crate) struct Entry {
     /// Whether its keyspace still writes it. It is then also complete up to [`Index::complete_ms`].
     #[prost(bool, tag = "2")]
     pub(crate) is_current: bool,
-    /// When its keyspace was deleted, or got a base in a later timeline. The timeline expires a retention time later.
+    /// When its keyspace was deleted, or got a base in a later chain. The chain expires a retention time later.
     #[prost(uint64, optional, tag = "3")]
     pub(crate) ended_ms: Option<u64>,
     /// Whether its keyspace was deleted.
@@ -111,14 +111,14 @@ pub(crate) struct Index {
     number: u64,
     /// The number of the last full object. `None` if the next one must be full.
     full: Option<u64>,
-    changed: BTreeSet<TimelineId>,
+    changed: BTreeSet<ChainId>,
     is_unsaved: bool,
-    entries: BTreeMap<TimelineId, Entry>,
+    entries: BTreeMap<ChainId, Entry>,
     /// All keyspaces of the archive are complete up to this time.
     pub(crate) complete_ms: u64,
     /// The number of keyspaces that the cluster does not back up here.
     pub(crate) others: u64,
-    /// The timelines that have ended up to this time may be erased. The index does not know which keyspaces existed before then.
+    /// The chains that have ended up to this time may be erased. The index does not know which keyspaces existed before then.
     pub(crate) expired_ms: u64,
     /// Who has written the newest object, or writes the next one.
     pub(crate) author: Author,
@@ -176,24 +176,24 @@ impl Index {
             if !is_name || self.entries.len() >= ENTRIES_MAX {
                 return Err(BackupError::invalid(name, "it has an impossible entry"));
             }
-            self.entries.entry(entry.tip.timeline).or_insert(entry);
+            self.entries.entry(entry.tip.chain).or_insert(entry);
         }
         Ok(object)
     }
 
-    pub(crate) fn entries(&self) -> &BTreeMap<TimelineId, Entry> {
+    pub(crate) fn entries(&self) -> &BTreeMap<ChainId, Entry> {
         &self.entries
     }
 
-    /// The time up to which the timeline of an entry has all changes.
+    /// The time up to which the chain of an entry has all changes.
     pub(crate) fn complete_ms_of(&self, entry: &Entry) -> u64 {
         entry.tip.complete_ms.max(if entry.is_current { self.complete_ms } else { 0 })
     }
 
     pub(crate) fn put(&mut self, entry: Entry) {
-        let id = entry.tip.timeline;
+        let id = entry.tip.chain;
         if self.entries.get(&id) != Some(&entry) {
-            // An operator begins a new timeline after objects were lost. The last full one may be among them.
+            // An operator begins a new chain after objects were lost. The last full one may be among them.
             if self.entries.insert(id, entry).is_none() {
                 self.full = None;
             }
@@ -202,25 +202,25 @@ impl Index {
         }
     }
 
-    /// Notes that a timeline was idle up to this time. That is no reason for a new object.
-    pub(crate) fn confirm(&mut self, id: TimelineId, complete_ms: u64) {
+    /// Notes that a chain was idle up to this time. That is no reason for a new object.
+    pub(crate) fn confirm(&mut self, id: ChainId, complete_ms: u64) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.tip.complete_ms = entry.tip.complete_ms.max(complete_ms);
         }
     }
 
-    /// Announces that the timelines which have ended up to this time will be erased.
+    /// Announces that the chains which have ended up to this time will be erased.
     pub(crate) fn expire_up_to(&mut self, time_ms: u64) {
         self.expired_ms = time_ms;
         self.is_unsaved = true;
     }
 
-    /// Whether the objects of a timeline may be missing.
+    /// Whether the objects of a chain may be missing.
     pub(crate) fn has_expired(&self, entry: &Entry) -> bool {
         entry.ended_ms.is_some_and(|ended_ms| ended_ms <= self.expired_ms)
     }
 
-    pub(crate) fn remove(&mut self, id: TimelineId) {
+    pub(crate) fn remove(&mut self, id: ChainId) {
         self.entries.remove(&id);
         self.full = None;
         self.is_unsaved = true;

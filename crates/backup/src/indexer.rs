@@ -1,7 +1,7 @@
 //! Keeps the index of an archive, and removes what has expired. The leader of the catalog runs one [`Round`] in each interval.
 //!
 //! The leaders of the keyspaces send [`Report`]s, which may be lost, late or repeated. A report only says what is in the store, so it
-//! stays true until its timeline expires. The time of the index advances when *each* keyspace has confirmed it (B3).
+//! stays true until its chain expires. The time of the index advances when *each* keyspace has confirmed it (B3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use prost::Message;
 
 use crate::index::{Entry, Index, Tip};
 use crate::names::Directory;
-use crate::{ArchiveId, Author, BackupError, Io, TimelineId, expiry};
+use crate::{ArchiveId, Author, BackupError, ChainId, Io, expiry};
 
 /// Even an idle cluster reads its index again after a quarter of the retention time, but not before this time. So it notices a clone
-/// before that can expire its timelines.
+/// before that can expire its chains.
 const RELOAD_AFTER_MS_MIN: u64 = 3_600_000;
 
 /// How far the keyspaces that one shard leads have come in one archive.
@@ -41,7 +41,7 @@ pub struct Roster {
     pub loading: BTreeSet<u64>,
     /// The highest id of a range. The roster says nothing about later ones.
     pub last_range: u64,
-    /// The name of the keyspace that cannot be deleted. While a restore replaces it, its last timeline may be its only copy.
+    /// The name of the keyspace that cannot be deleted. While a restore replaces it, its last chain may be its only copy.
     pub permanent: &'static str,
     /// The names of the keyspaces whose backups running restores read. Nothing of them expires.
     pub restored: BTreeSet<String>,
@@ -89,7 +89,7 @@ impl Indexer {
     async fn load(&mut self, io: &Io, time_ms: u64) -> Result<(), BackupError> {
         self.loaded_ms = time_ms;
         let loaded = Index::load(io, self.archive).await;
-        // The reports rebuild a damaged index. Only the timelines that have ended then no longer expire.
+        // The reports rebuild a damaged index. Only the chains that have ended then no longer expire.
         if loaded.as_ref().is_err_and(BackupError::is_damage) {
             self.index = Some(Index::empty_after_newest(io, self.archive).await?);
         }
@@ -121,7 +121,7 @@ impl Indexer {
         let index = self.index.as_mut().expect("it was loaded");
         index.author = self.author;
 
-        // 1. Update the entries. A timeline that is no longer current must not share the new time of the index.
+        // 1. Update the entries. A chain that is no longer current must not share the new time of the index.
         for tip in round.reports.iter().flat_map(|report| &report.tips) {
             if !is_erased(io, archive, index, &round.roster, tip).await? {
                 add_tip(index, tip);
@@ -148,7 +148,7 @@ impl Indexer {
             self.unconfirmed_ms = None;
         }
 
-        // 3. The store now knows which timelines have ended, so no reader misses their objects.
+        // 3. The store now knows which chains have ended, so no reader misses their objects.
         expiry::step(
             io,
             archive,
@@ -160,9 +160,9 @@ impl Indexer {
     }
 }
 
-/// Whether a tip is so late that expiry has erased its timeline. A new entry would make readers report the base as missing.
+/// Whether a tip is so late that expiry has erased its chain. A new entry would make readers report the base as missing.
 ///
-/// The index forgets an erased timeline, so only the store can tell it from one whose first report is late.
+/// The index forgets an erased chain, so only the store can tell it from one whose first report is late.
 #[cfg_attr(feature = "broken", broken::variants)]
 async fn is_erased(
     io: &Io,
@@ -171,8 +171,8 @@ async fn is_erased(
     roster: &Roster,
     tip: &Tip,
 ) -> Result<bool, BackupError> {
-    // broken IndexesErasedTimeline: return Ok(false);
-    let id = tip.timeline;
+    // broken IndexesErasedChain: return Ok(false);
+    let id = tip.chain;
     let adds_first_base =
         tip.base.is_some() && index.entries().get(&id).is_none_or(|known| known.tip.base.is_none());
     let next = index.entries().range(id..).find(|(other, _)| **other != id);
@@ -185,23 +185,23 @@ async fn is_erased(
 }
 
 fn add_tip(index: &mut Index, tip: &Tip) {
-    let known = index.entries().get(&tip.timeline);
+    let known = index.entries().get(&tip.chain);
     if known.is_none_or(|known| known.tip.progress() < tip.progress()) {
         let mut entry = known.cloned().unwrap_or_default();
         // Reports may have skipped a base. So this takes the earliest possible time, and expiry corrects it.
         if entry.tip.base != tip.base && tip.base.is_some_and(|base| base.number > 0) {
             entry
                 .second_base_ms
-                .get_or_insert(entry.tip.base.map_or(tip.timeline.began_ms, |base| base.time_ms));
+                .get_or_insert(entry.tip.base.map_or(tip.chain.began_ms, |base| base.time_ms));
         }
         entry.tip = Tip { complete_ms: tip.complete_ms.max(entry.tip.complete_ms), ..tip.clone() };
         index.put(entry);
     }
-    index.confirm(tip.timeline, tip.complete_ms);
+    index.confirm(tip.chain, tip.complete_ms);
 }
 
 fn confirm_idle(index: &mut Index, reports: &[Report]) {
-    let known: BTreeMap<u64, TimelineId> =
+    let known: BTreeMap<u64, ChainId> =
         index.entries().iter().map(|(&id, entry)| (entry.tip.fingerprint(), id)).collect();
     for report in reports {
         for &id in report.idle.iter().filter_map(|fingerprint| known.get(fingerprint)) {
@@ -210,14 +210,14 @@ fn confirm_idle(index: &mut Index, reports: &[Report]) {
     }
 }
 
-/// Decides which timelines are current, and which have ended.
+/// Decides which chains are current, and which have ended.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
     let mut changed = Vec::new();
-    // The timelines of a keyspace are neighbours, and this loop begins with the latest.
+    // The chains of a keyspace are neighbours, and this loop begins with the latest.
     let mut range_of_previous = None;
     let mut names_with_base = BTreeSet::new();
-    for (&TimelineId { range, .. }, entry) in index.entries().iter().rev() {
+    for (&ChainId { range, .. }, entry) in index.entries().iter().rev() {
         let is_latest = range_of_previous.replace(range) != Some(range);
         let is_protected = round.roster.archives.get(&range) == Some(&Some(archive));
         let is_current =
@@ -225,7 +225,7 @@ fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
         let name = entry.tip.keyspace.as_str();
         let is_deleted = round.roster.is_deleted(range) && name != round.roster.permanent;
         let is_abandoned = !is_protected && round.roster.archives.contains_key(&range);
-        // B5: The last timeline with a base remains for as long as its keyspace exists.
+        // B5: The last chain with a base remains for as long as its keyspace exists.
         let has_ended = is_deleted || names_with_base.contains(name);
         // broken ExpiresBeforeNextBase: let has_ended = has_ended || !is_latest;
         if entry.tip.base.is_some() {

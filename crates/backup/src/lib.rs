@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!     leader of each keyspace              object store                      any process
-//!     Stream -- segments, bases, summaries --> timeline of "shop"  --.
-//!        | tips                                timeline of "default" -+--> Archive --> StateReader
+//!     Stream -- segments, bases, summaries --> chain of "shop"  -----.
+//!        | tips                                chain of "default" ----+--> Archive --> StateReader
 //!     leader of the catalog                                           |
 //!     Indexer ---------------------------------> index --------------'
 //! ```
@@ -11,22 +11,21 @@
 //! | term | meaning |
 //! |---|---|
 //! | *archive* | all that one cluster has written to one location |
-//! | *timeline* | an unbroken history of one keyspace. A restore, a recovery and a gap each begin a new one |
+//! | *chain* | an unbroken history of one keyspace. A restore, a recovery and a gap each begin a new one |
 //! | *segment* | the changes of one interval. Segments have consecutive numbers, and each names the hash of its predecessor |
 //! | *base* | the state after one segment |
 //! | *summary* | the last change of each key in consecutive segments. It only saves requests |
-//! | *index* | the last segment of each timeline, and the time up to which all keyspaces are complete |
+//! | *index* | the last segment of each chain, and the time up to which all keyspaces are complete |
 //!
 //! This crate does no I/O and reads no clock. Work with many steps is a [`Routine`], which returns each request to its driver. So a node,
 //! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B9, which the comments name.
 //!
 //! # Sources
 //!
-//! Timelines are from PostgreSQL, summaries in levels from Litestream, and the waiting compaction from CockroachDB's protected timestamps.
+//! Summaries in levels are from Litestream, and the waiting compaction from CockroachDB's protected timestamps.
 
 mod archive;
 mod assignment;
-mod chain;
 mod error;
 mod expiry;
 mod format;
@@ -48,20 +47,21 @@ mod summary;
 mod tests;
 mod upload;
 mod verify;
+mod walk;
 mod write_back;
 
-pub use archive::{Archive, Moment, Resolved, TimelineInfo, probe};
+pub use archive::{Archive, ChainInfo, Moment, Resolved, probe};
 pub use assignment::{Assignment, Leader, Target};
-pub use chain::RestorePoint;
 pub use error::BackupError;
 pub use format::Limits;
 pub use index::Author;
 pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;
-pub use names::{ArchiveId, BaseName, TimelineId};
+pub use names::{ArchiveId, BaseName, ChainId};
 pub use restore::{NewRange, StateReader, build_range};
 pub use routine::{Effect, EffectResult, Io, Routine, RoutineStep, Running};
 pub use stream::{Action, Finished, Status};
 pub use streams::Streams;
 pub use verify::Verified;
+pub use walk::RestorePoint;
 pub use write_back::{WriteBack, WriteBackStep};

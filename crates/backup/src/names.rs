@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!     ARCHIVE/index/NUMBER                                 counts down, so a listing begins with the newest
-//!     ARCHIVE/forgotten/TIMELINE                           an operator has erased this timeline
-//!     ARCHIVE/keyspaces/NAME/TIMELINE/bases/N-REVISION-MS  the state after segment N
-//!     ARCHIVE/keyspaces/NAME/TIMELINE/data/N               segment N
-//!     ARCHIVE/keyspaces/NAME/TIMELINE/data/N-summary-LEN   the LEN segments up to N
-//!     ARCHIVE/keyspaces/NAME/TIMELINE/data/N-part-HASH     a part of the base, the segment or a summary with this N
+//!     ARCHIVE/forgotten/CHAIN                              an operator has erased this chain
+//!     ARCHIVE/keyspaces/NAME/CHAIN/bases/N-REVISION-MS     the state after segment N
+//!     ARCHIVE/keyspaces/NAME/CHAIN/data/N                  segment N
+//!     ARCHIVE/keyspaces/NAME/CHAIN/data/N-summary-LEN      the LEN segments up to N
+//!     ARCHIVE/keyspaces/NAME/CHAIN/data/N-part-HASH        a part of the base, the segment or a summary with this N
 //! ```
 
 use std::fmt;
@@ -19,7 +19,7 @@ use crate::{BackupError, Io};
 /// The number of digits of a segment's number. It suffices for ten segments per second over 3,000 years.
 const DIGITS: usize = 12;
 
-/// A timeline with more bases is refused, because their names are kept in memory.
+/// A chain with more bases is refused, because their names are kept in memory.
 const BASES_MAX: usize = 1 << 20;
 
 /// Identifies what one cluster writes to one location. It is random, so clusters can share a URL. Its text has 16 hexadecimal digits.
@@ -41,9 +41,9 @@ impl FromStr for ArchiveId {
     }
 }
 
-/// Identifies a timeline. The later of two timelines with one name has the higher id.
+/// Identifies a chain. The later of two chains with one name has the higher id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
-pub struct TimelineId {
+pub struct ChainId {
     /// The first range of the keyspace.
     #[prost(uint64, tag = "1")]
     pub range: u64,
@@ -55,13 +55,13 @@ pub struct TimelineId {
     pub nonce: u64,
 }
 
-impl fmt::Display for TimelineId {
+impl fmt::Display for ChainId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{:x}", self.range, self.began_ms, self.nonce)
     }
 }
 
-impl FromStr for TimelineId {
+impl FromStr for ChainId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -75,7 +75,7 @@ impl FromStr for TimelineId {
         };
         parse()
             .filter(|id| id.to_string() == text)
-            .ok_or("a timeline looks like 7-1798722000000-9f3c51d07b22e6a4")
+            .ok_or("a chain looks like 7-1798722000000-9f3c51d07b22e6a4")
     }
 }
 
@@ -93,7 +93,7 @@ pub struct BaseName {
     pub time_ms: u64,
 }
 
-/// The directory of a timeline.
+/// The directory of a chain.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Directory {
     #[prost(string, tag = "1")]
@@ -101,8 +101,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    pub(crate) fn new(archive: ArchiveId, keyspace: &str, timeline: TimelineId) -> Self {
-        Self { path: format!("{archive}/keyspaces/{keyspace}/{timeline}") }
+    pub(crate) fn new(archive: ArchiveId, keyspace: &str, chain: ChainId) -> Self {
+        Self { path: format!("{archive}/keyspaces/{keyspace}/{chain}") }
     }
 
     pub(crate) fn keyspace(&self) -> &str {
@@ -175,7 +175,7 @@ pub(crate) fn last_component(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
-/// The segment to which an object of a timeline belongs.
+/// The segment to which an object of a chain belongs.
 pub(crate) fn number_of(name: &str) -> Option<u64> {
     last_component(name).get(..DIGITS)?.parse().ok()
 }

@@ -14,8 +14,8 @@ use etcd::split::{DataSpan, Layout};
 use mvcc::engine::Engine;
 use mvcc::{KeySpan, LeaseId, Record, Revision, State};
 
-use crate::chain::Chain;
 use crate::format::{Change, Changes, Head};
+use crate::walk::Walk;
 use crate::{BackupError, Io, Limits, RestorePoint};
 
 /// A page ends with the record at which it reaches this size.
@@ -146,8 +146,8 @@ impl StateReader {
     /// Collects the changes of the window, and shortens it until they fit.
     async fn collect(&mut self, io: &Io, mut rows: Option<&mut Newest>) -> Result<(), BackupError> {
         let mut keys = Newest::default();
-        let mut chain = Chain::new(&self.point, &self.base);
-        while let Some(head) = chain.next(io).await? {
+        let mut walk = Walk::new(&self.point, &self.base);
+        while let Some(head) = walk.next(io).await? {
             let mut changes = Changes::new(&self.point.directory, &head);
             while let Some(change) = changes.next(io).await? {
                 if !self.point.contains(&change) {

@@ -27,7 +27,7 @@ use crate::pace::Pace;
 use crate::routine::backoff;
 use crate::slots::TargetSlots;
 use crate::upload::Keyspace;
-use crate::{ArchiveId, BackupError, BaseName, Limits, Routine, Running, TimelineId, summary};
+use crate::{ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, summary};
 
 /// A keyspace with changes gets a new base after this time, or after its retention time if that is shorter. So old data expires.
 const BASE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -50,7 +50,7 @@ pub enum Action {
     Run(Arc<Target>, Routine<Finished>),
     /// Asks the catalog for new archives, because another cluster writes this one. The request may be lost.
     Leave(ArchiveId),
-    /// Logs that a new timeline begins, for this reason.
+    /// Logs that a new chain begins, for this reason.
     Log(&'static str),
 }
 
@@ -70,7 +70,7 @@ pub struct Status {
     pub epoch: Option<u64>,
     /// For how long the backup has lacked a change. It is 0 for an idle keyspace, and about one interval for a busy one.
     pub age_ms: u64,
-    /// The last revision that the current timeline can restore. `None` before its first base.
+    /// The last revision that the current chain can restore. `None` before its first base.
     pub revision: Option<i64>,
     /// Why the last attempt has failed, if it has.
     pub error: Option<String>,
@@ -99,7 +99,7 @@ struct Progress {
     #[prost(uint64, tag = "2")]
     epoch: u64,
     #[prost(message, required, tag = "3")]
-    timeline: TimelineId,
+    chain: ChainId,
     /// The number of uploaded segments. The first one has no changes, and only begins the chain.
     #[prost(uint64, tag = "4")]
     segments: u64,
@@ -132,10 +132,10 @@ struct Progress {
 }
 
 impl Progress {
-    /// What remains after the end of a backup. The next timeline must get a higher id, even if its leader's clock is behind.
+    /// What remains after the end of a backup. The next chain must get a higher id, even if its leader's clock is behind.
     /// Otherwise restores would prefer the old one, and the new one would expire.
     fn ended(&self) -> Self {
-        Self { timeline: self.timeline, ..Self::default() }
+        Self { chain: self.chain, ..Self::default() }
     }
 }
 
@@ -208,7 +208,7 @@ pub(crate) struct Stream {
     progress: Progress,
     /// A request that was not applied yet, and when it was last sent.
     proposal: Option<(ProtectRequest, Duration)>,
-    /// Why the timeline cannot continue.
+    /// Why the chain cannot continue.
     broken: Option<&'static str>,
     /// Whether the last upload has found the segment of another cluster, and the shard was not told yet.
     is_shared: bool,
@@ -252,12 +252,12 @@ impl Stream {
         self.assignment = assignment.map(Arc::new);
         self.settled = None;
         self.plan_at = Duration::ZERO;
-        if !self.has_wanted_timeline() {
+        if !self.has_wanted_chain() {
             self.cancel();
         }
     }
 
-    fn has_wanted_timeline(&self) -> bool {
+    fn has_wanted_chain(&self) -> bool {
         let Progress { archive, epoch, .. } = self.progress;
         self.assignment
             .as_ref()
@@ -305,7 +305,7 @@ impl Stream {
             return Ok(vec![Action::Propose(request.clone())]);
         }
 
-        // 3. End the protection, begin a timeline, or continue it.
+        // 3. End the protection, begin a chain, or continue it.
         let Some((wanted, slots)) = self.assignment.clone().zip(slots) else {
             let has_ended =
                 |row: &Protection| row.has_gap && self.progress == self.progress.ended();
@@ -317,8 +317,8 @@ impl Stream {
         };
         let mut visit =
             Visit { now, leader, state, view, wanted: &wanted, slots, actions: Vec::new() };
-        if self.broken.is_some() || !self.has_wanted_timeline() {
-            self.begin_timeline(&mut visit);
+        if self.broken.is_some() || !self.has_wanted_chain() {
+            self.begin_chain(&mut visit);
         } else if let Some(plan) = self.progress.plan {
             self.upload_segment(&mut visit, plan);
         } else {
@@ -338,7 +338,7 @@ impl Stream {
         let progress = row.as_ref().map(|row| row.progress.clone()).unwrap_or_default();
         if proposed.is_none_or(|own| own.progress != progress) {
             self.cancel();
-            // An invalid row belongs to no archive, so a new timeline begins.
+            // An invalid row belongs to no archive, so a new chain begins.
             let is_possible = |found: &Progress| {
                 found.segments < u64::MAX / 2
                     && (found.base.map_or(0, |base| base.number)..=found.segments)
@@ -402,21 +402,21 @@ impl Stream {
         self.nonce
     }
 
-    fn begin_timeline(&mut self, visit: &mut Visit<'_>) {
+    fn begin_chain(&mut self, visit: &mut Visit<'_>) {
         let time_ms = visit.leader.time_ms;
         let mut gap_ms = None;
         if let Some(reason) = self.broken.take()
-            && self.has_wanted_timeline()
+            && self.has_wanted_chain()
         {
             visit.actions.push(Action::Log(reason));
             gap_ms = Some(time_ms);
         }
         self.cancel();
-        let began_ms = time_ms.max(self.progress.timeline.began_ms.saturating_add(1));
+        let began_ms = time_ms.max(self.progress.chain.began_ms.saturating_add(1));
         self.progress = Progress {
             archive: visit.wanted.target.archive.0,
             epoch: visit.wanted.epoch,
-            timeline: TimelineId { range: self.range.0, began_ms, nonce: self.next_nonce(time_ms) },
+            chain: ChainId { range: self.range.0, began_ms, nonce: self.next_nonce(time_ms) },
             // With the revision 0, the keyspace keeps all from the entry of this proposal on.
             uploaded: Position {
                 index: visit.view.applied().index,
@@ -502,7 +502,7 @@ impl Stream {
     }
 
     fn directory(&self, visit: &Visit<'_>) -> Directory {
-        Directory::new(visit.wanted.target.archive, &visit.wanted.keyspace, self.progress.timeline)
+        Directory::new(visit.wanted.target.archive, &visit.wanted.keyspace, self.progress.chain)
     }
 
     fn upload_segment(&mut self, visit: &mut Visit<'_>, Plan { nonce, end }: Plan) {
@@ -617,7 +617,7 @@ impl Stream {
                 self.broken = Some("a range has not kept all changes for the store")
             }
             Err(error) if error.is_damage() => {
-                self.broken = Some("an object of the timeline is missing or damaged")
+                self.broken = Some("an object of the chain is missing or damaged")
             }
             _ => {}
         }
@@ -692,14 +692,14 @@ impl Stream {
         self.settled.is_some_and(|settled| settled == index || self.assignment.is_none())
     }
 
-    /// `None` while the store has nothing of the wanted timeline.
+    /// `None` while the store has nothing of the wanted chain.
     pub(crate) fn tip(&self) -> Option<Tip> {
-        let Progress { timeline, segments, base, .. } = self.progress;
+        let Progress { chain, segments, base, .. } = self.progress;
         let wanted = self.assignment.as_ref()?;
-        (self.has_wanted_timeline() && segments > 0).then_some(Tip {
+        (self.has_wanted_chain() && segments > 0).then_some(Tip {
             keyspace: wanted.keyspace.clone(),
             has_commit_wait: wanted.has_commit_wait,
-            timeline,
+            chain,
             segments,
             base,
             complete_ms: self.complete_ms,
@@ -711,7 +711,7 @@ impl Stream {
         Status {
             epoch: self.assignment.as_ref().map(|wanted| wanted.epoch),
             age_ms: behind_since_ms.map_or(0, |since_ms| time_ms.saturating_sub(since_ms)),
-            revision: (base.is_some() && self.has_wanted_timeline()).then_some(uploaded.revision),
+            revision: (base.is_some() && self.has_wanted_chain()).then_some(uploaded.revision),
             error: self.segment.error().or_else(|| self.background.error()),
             is_failing: self.background.failures > 1,
             upload_ms: plan.map_or(0, |plan| time_ms.saturating_sub(plan.end.seen_ms)),

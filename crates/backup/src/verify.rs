@@ -1,16 +1,16 @@
-//! Reads every object that a restore of any moment of a timeline could need.
+//! Reads every object that a restore of any moment of a chain could need.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::format::{Changes, Head};
-use crate::{BackupError, Io, TimelineInfo, summary};
+use crate::{BackupError, ChainInfo, Io, summary};
 
 /// A verification ends after this number of errors.
 const ERRORS_MAX: usize = 20;
 
-/// The result of [`TimelineInfo::verify`].
+/// The result of [`ChainInfo::verify`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Verified {
     /// The number of intact bases, segments and summaries.
@@ -34,7 +34,7 @@ impl Verified {
     }
 }
 
-impl TimelineInfo {
+impl ChainInfo {
     /// Checks the hashes, the chain and each change. It calls `progress` with the numbers of the checked and of all segments.
     ///
     /// # Errors

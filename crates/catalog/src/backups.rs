@@ -126,7 +126,7 @@ pub enum BackupAction {
     Enable = 0,
     /// Ends the backup. With a location, it only removes the targets with this URL whose keyspaces were deleted.
     Disable = 1,
-    /// Begins new timelines, for example after objects were lost.
+    /// Begins new chains, for example after objects were lost.
     Restart = 2,
     /// Begins new archives, because a clone of the cluster writes the given one. Only nodes ask for this.
     Leave = 3,
@@ -158,7 +158,7 @@ impl KeyspaceBackup {
         if action != BackupAction::Restart {
             self.is_disabled = action == BackupAction::Disable;
         }
-        // While the backup is disabled, an operator may erase the timeline. A leader that has missed that time must not continue it.
+        // While the backup is disabled, an operator may erase the chain. A leader that has missed that time must not continue it.
         if action != BackupAction::Enable {
             self.epoch = version;
         }

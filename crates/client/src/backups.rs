@@ -39,7 +39,7 @@ impl Client {
         response.map(|pb::BackupTargets { targets }| targets)
     }
 
-    /// Begins to list the timelines of one keyspace, or of all.
+    /// Begins to list the chains of one keyspace, or of all.
     ///
     /// # Errors
     /// If no member accepts the call.

@@ -1,9 +1,9 @@
-//! Lists, verifies or erases the timelines of keyspaces. Damage in one keyspace or archive does not stop the work on the others.
+//! Lists, verifies or erases the chains of keyspaces. Damage in one keyspace or archive does not stop the work on the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use backup::{BackupError, Io, Moment, TimelineInfo};
+use backup::{BackupError, ChainInfo, Io, Moment};
 use proto::quoratepb as pb;
 use proto::quoratepb::backup_event::Kind;
 use tokio::task::JoinSet;
@@ -14,11 +14,11 @@ use crate::failure::Failure;
 /// What to do with the backups of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inspection {
-    /// Reports its timelines.
+    /// Reports its chains.
     List,
     /// Reads all objects, and the newest state.
     Verify,
-    /// Erases its timelines. The caller has checked that no cluster writes them.
+    /// Erases its chains. The caller has checked that no cluster writes them.
     Forget,
 }
 
@@ -126,9 +126,9 @@ impl Visit {
         }));
     }
 
-    /// The timelines whose ends are intact.
-    async fn timelines(&mut self, io: &Io) -> Result<Vec<TimelineInfo>, BackupError> {
-        let all = self.open.archive.timelines(io, &self.name).await?;
+    /// The chains whose ends are intact.
+    async fn chains(&mut self, io: &Io) -> Result<Vec<ChainInfo>, BackupError> {
+        let all = self.open.archive.chains(io, &self.name).await?;
         if all.is_empty() {
             let text = format!("keyspace {} has no base, so it cannot be restored", self.name);
             if self.is_expected {
@@ -137,9 +137,9 @@ impl Visit {
             self.found.push(Kind::Warning(text));
         }
         let mut intact = Vec::new();
-        for timeline in all {
-            match timeline {
-                Ok(timeline) => intact.push(timeline),
+        for chain in all {
+            match chain {
+                Ok(chain) => intact.push(chain),
                 Err(error) => self.fail(&error),
             }
         }
@@ -147,35 +147,34 @@ impl Visit {
     }
 
     async fn list(&mut self, io: &Io) -> Result<(), BackupError> {
-        let mut previous: Option<TimelineInfo> = None;
-        for timeline in self.timelines(io).await? {
-            let first = timeline.bases[0];
-            let is_before_gap = |one: &TimelineInfo| {
-                one.id.range == timeline.id.range && one.complete_ms < first.time_ms
-            };
-            self.found.push(Kind::Timeline(pb::BackupTimeline {
+        let mut previous: Option<ChainInfo> = None;
+        for chain in self.chains(io).await? {
+            let first = chain.bases[0];
+            let is_before_gap =
+                |one: &ChainInfo| one.id.range == chain.id.range && one.complete_ms < first.time_ms;
+            self.found.push(Kind::Chain(pb::BackupChain {
                 archive: self.open.id.0,
                 keyspace: self.name.clone(),
-                id: timeline.id.to_string(),
+                id: chain.id.to_string(),
                 first_revision: first.revision,
-                last_revision: timeline.revision,
+                last_revision: chain.revision,
                 first_ms: first.time_ms,
-                last_ms: timeline.complete_ms.max(first.time_ms),
-                deleted_ms: timeline.deleted_ms,
+                last_ms: chain.complete_ms.max(first.time_ms),
+                deleted_ms: chain.deleted_ms,
                 gap_since_ms: previous.filter(is_before_gap).map(|one| one.complete_ms),
             }));
-            previous = Some(timeline);
+            previous = Some(chain);
         }
         Ok(())
     }
 
     async fn verify(&mut self, io: &Io) -> Result<(), BackupError> {
         let mut total = pb::BackupVerified { keyspace: self.name.clone(), ..Default::default() };
-        for timeline in self.timelines(io).await? {
+        for chain in self.chains(io).await? {
             let progress = |done, all| {
                 self.events.progress(|| format!("{}: {done} of {all} segments", self.name))
             };
-            let verified = timeline.verify(io, progress).await?;
+            let verified = chain.verify(io, progress).await?;
             total.objects += verified.objects;
             total.bytes = total.bytes.saturating_add(verified.bytes);
             for error in &verified.errors {
@@ -197,8 +196,8 @@ impl Visit {
     }
 
     async fn forget(&mut self, io: &Io) -> Result<(), BackupError> {
-        let timelines = self.open.archive.forget(io, &self.name).await?;
-        self.found.push(Kind::Forgotten(timelines as u64));
+        let chains = self.open.archive.forget(io, &self.name).await?;
+        self.found.push(Kind::Forgotten(chains as u64));
         Ok(())
     }
 }

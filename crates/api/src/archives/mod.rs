@@ -2,7 +2,7 @@
 //!
 //! - `store` drives the routines of the crate `backup` on threads of their own.
 //! - This module finds the archive and the state that an operator means.
-//! - `inspect` lists, verifies and erases timelines, and `state` reads one whole state.
+//! - `inspect` lists, verifies and erases chains, and `state` reads one whole state.
 //!
 //! Errors name the object that could not be used.
 
@@ -14,7 +14,7 @@ mod store;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use backup::{Archive, ArchiveId, BackupError, Moment, Resolved, TimelineId};
+use backup::{Archive, ArchiveId, BackupError, ChainId, Moment, Resolved};
 use etcd::Code;
 use proto::quoratepb::{self as pb, backup_selection};
 
@@ -172,17 +172,11 @@ impl OpenArchive {
             Some(backup_selection::Moment::Revision(revision)) => Moment::Revision(revision),
             Some(backup_selection::Moment::TimeMs(time_ms)) => Moment::Time(time_ms),
         };
-        let timeline = selection
-            .timeline
-            .as_deref()
-            .map(str::parse::<TimelineId>)
-            .transpose()
-            .map_err(refusal)?;
+        let chain =
+            selection.chain.as_deref().map(str::parse::<ChainId>).transpose().map_err(refusal)?;
         let archive = Arc::clone(&self.archive);
         let keyspace = keyspace.to_owned();
-        self.store
-            .run(async move |io| archive.resolve(&io, &keyspace, moment, timeline).await)
-            .await
+        self.store.run(async move |io| archive.resolve(&io, &keyspace, moment, chain).await).await
     }
 }
 
@@ -196,7 +190,7 @@ fn no_backup(keyspace: Option<&str>) -> Failure {
 pub(crate) fn restored(keyspace: &str, resolved: &Resolved) -> pb::BackupRestored {
     pb::BackupRestored {
         keyspace: keyspace.to_owned(),
-        timeline: resolved.timeline.to_string(),
+        chain: resolved.chain.to_string(),
         revision: resolved.point.revision,
         time_ms: Some(resolved.time_ms),
         ..Default::default()

@@ -248,7 +248,7 @@ fn backup_status(
             ..Default::default()
         },
         catalog::Coverage::Target(target) => {
-            // A leader reports its previous timeline until it has applied the last change of the catalog.
+            // A leader reports its previous chain until it has applied the last change of the catalog.
             let wanted = target.epoch_of(&placed.keyspace);
             let reported =
                 reported.filter(|status| status.epoch.is_none_or(|epoch| epoch == wanted));

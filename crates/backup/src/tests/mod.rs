@@ -134,7 +134,7 @@ fn a_missing_or_swapped_object_is_named_and_never_gives_wrong_data() {
     }
 }
 
-/// Two clusters with the same disks and timeline, which have then accepted different writes.
+/// Two clusters with the same disks and chain, which have then accepted different writes.
 fn original_and_clone() -> [World; 2] {
     let mut worlds = [World::new(3), World::new(3)];
     worlds[1].elect();
@@ -144,7 +144,7 @@ fn original_and_clone() -> [World; 2] {
 }
 
 #[test]
-fn a_clone_of_the_cluster_leaves_the_timeline() {
+fn a_clone_of_the_cluster_leaves_the_chain() {
     let [mut original, mut clone] = original_and_clone();
     original.idle(3);
     clone.store = original.store.clone();
@@ -167,7 +167,7 @@ fn a_cluster_leaves_the_index_that_a_clone_has_taken_over() {
 }
 
 #[test]
-fn a_new_timeline_repairs_an_erased_store() {
+fn a_new_chain_repairs_an_erased_store() {
     let mut world = World::new(1);
     world.busy(3);
     world.idle(5);
@@ -245,7 +245,7 @@ fn only_the_moments_before_the_retention_time_expire() {
 }
 
 #[test]
-fn a_timeline_remains_until_the_next_one_has_a_base() {
+fn a_chain_remains_until_the_next_one_has_a_base() {
     let mut world = with_short_retention();
     world.busy(3);
     world.idle(3);
@@ -261,13 +261,13 @@ fn a_timeline_remains_until_the_next_one_has_a_base() {
 }
 
 #[test]
-fn a_late_report_brings_no_erased_timeline_back() {
+fn a_late_report_brings_no_erased_chain_back() {
     let mut world = with_short_retention();
     world.epoch += 1;
     world.assign();
     world.idle(30);
     world.repeat_reports();
-    assert_eq!(world.verify(), Ok(1), "after a new timeline");
+    assert_eq!(world.verify(), Ok(1), "after a new chain");
 
     world.streams.remove(Duration::ZERO, RANGE);
     world.roster.archives.clear();
@@ -337,12 +337,12 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 #[test]
 fn every_variant_is_caught() {
     let variants: [(_, fn(u64)); 12] = [
-        ("IndexesErasedTimeline", |_| a_late_report_brings_no_erased_timeline_back()),
+        ("IndexesErasedChain", |_| a_late_report_brings_no_erased_chain_back()),
         ("SharesIndexWithClone", |_| a_cluster_leaves_the_index_that_a_clone_has_taken_over()),
         ("BacksUpOnlyKeys", failures_lose_no_moment),
         ("RestoresWholeSegments", failures_lose_no_moment),
         ("ReleasesHistoryBeforeUpload", failures_lose_no_moment),
-        ("TakesExistingObjectForOwn", |_| a_clone_of_the_cluster_leaves_the_timeline()),
+        ("TakesExistingObjectForOwn", |_| a_clone_of_the_cluster_leaves_the_chain()),
         ("IgnoresChainOfHashes", |_| a_segment_of_another_history_is_refused()),
         ("TrustsListedSegments", |_| {
             a_missing_or_swapped_object_is_named_and_never_gives_wrong_data()
@@ -352,7 +352,7 @@ fn every_variant_is_caught() {
         }),
         ("ExpiresBaseOfKeptMoment", |_| only_the_moments_before_the_retention_time_expire()),
         ("ConfirmsUncertainTime", |_| with_commit_wait_only_a_time_that_has_passed_is_complete()),
-        ("ExpiresBeforeNextBase", |_| a_timeline_remains_until_the_next_one_has_a_base()),
+        ("ExpiresBeforeNextBase", |_| a_chain_remains_until_the_next_one_has_a_base()),
     ];
     let mut search = broken::Search::new("backup");
     for (name, scenario) in variants {

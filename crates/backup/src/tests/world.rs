@@ -343,16 +343,16 @@ impl World {
         self.build(point, NewRange::Whole)
     }
 
-    /// The number of timelines, or the first damage.
+    /// The number of chains, or the first damage.
     pub(super) fn verify(&mut self) -> Result<usize, BackupError> {
         self.store.run(async |io| {
-            let timelines = Archive::open(&io, ARCHIVE).await?.timelines(&io, NAME).await?;
-            for timeline in timelines.clone() {
-                if let Some(error) = timeline?.verify(&io, |_, _| {}).await?.errors.first() {
+            let chains = Archive::open(&io, ARCHIVE).await?.chains(&io, NAME).await?;
+            for chain in chains.clone() {
+                if let Some(error) = chain?.verify(&io, |_, _| {}).await?.errors.first() {
                     return Err(error.clone());
                 }
             }
-            Ok(timelines.len())
+            Ok(chains.len())
         })
     }
 

@@ -80,7 +80,7 @@ fn a_constrained_prefix_needs_its_own_target_or_a_permission() {
 }
 
 #[test]
-fn only_a_restart_or_an_interruption_begins_a_new_timeline() {
+fn only_a_restart_or_an_interruption_begins_a_new_chain() {
     let mut leader = protected();
     let epoch = |leader: &Leader| assignment(leader, &record(leader, "shop")).unwrap().epoch;
     for (changes, is_new) in [

@@ -57,7 +57,7 @@ pub(crate) enum BackupCommand {
     },
     /// Upload the whole state again, after objects were lost or damaged
     ///
-    /// Each keyspace begins a new timeline. The old one remains for the retention time.
+    /// Each keyspace begins a new chain. The old one remains for the retention time.
     Restart {
         /// Only this keyspace
         #[arg(long, value_name = "KEYSPACE")]
@@ -70,7 +70,7 @@ pub(crate) enum BackupCommand {
     Status,
     /// Show the moments that can be restored
     ///
-    /// A timeline can restore each revision and time between its ends. With --from, the command needs no cluster.
+    /// A chain can restore each revision and time between its ends. With --from, the command needs no cluster.
     List(InspectArgs),
     /// Read and check all objects, and fail if one is missing or damaged
     ///

@@ -134,7 +134,7 @@ pub(crate) struct Report {
     warnings: Vec<String>,
     failures: Vec<pb::BackupFailure>,
     archives: Vec<pb::BackupArchive>,
-    timelines: Vec<pb::BackupTimeline>,
+    chains: Vec<pb::BackupChain>,
     verified: Vec<pb::BackupVerified>,
     restored: Vec<pb::BackupRestored>,
     forgotten: u64,
@@ -158,10 +158,10 @@ impl Report {
                 self.failures.push(failure);
             }
             Kind::Archive(archive) => self.archives.push(archive),
-            Kind::Timeline(timeline) => self.timelines.push(timeline),
+            Kind::Chain(chain) => self.chains.push(chain),
             Kind::Verified(verified) => self.verified.push(verified),
             Kind::Restored(restored) => self.restored.push(restored),
-            Kind::Forgotten(timelines) => self.forgotten += timelines,
+            Kind::Forgotten(chains) => self.forgotten += chains,
         }
     }
 
@@ -189,21 +189,21 @@ impl Report {
         Summary { text, object }
     }
 
-    pub(crate) fn timelines(&self) -> Summary {
+    pub(crate) fn chains(&self) -> Summary {
         let mut texts = Vec::new();
         let mut objects = Vec::new();
         for archive in &self.archives {
-            let mut timelines: Vec<_> =
-                self.timelines.iter().filter(|one| one.archive == archive.id).collect();
-            timelines.sort_by_key(|one| &one.keyspace);
-            let rows = timelines.iter().copied().flat_map(timeline_rows).collect();
-            let table = text::columns(&["KEYSPACE", "REVISIONS", "FROM", "TO", "TIMELINE"], rows);
+            let mut chains: Vec<_> =
+                self.chains.iter().filter(|one| one.archive == archive.id).collect();
+            chains.sort_by_key(|one| &one.keyspace);
+            let rows = chains.iter().copied().flat_map(chain_rows).collect();
+            let table = text::columns(&["KEYSPACE", "REVISIONS", "FROM", "TO", "CHAIN"], rows);
             texts.push(format!("{}\n{table}", archive_text(archive)));
             let object = Object::default()
                 .with("id", ArchiveId(archive.id).to_string())
                 .with("url", archive.url.as_str())
                 .with("complete_ms", archive.complete_ms)
-                .with("timelines", list(timelines.into_iter().map(timeline_object)));
+                .with("chains", list(chains.into_iter().map(chain_object)));
             objects.push(object);
         }
         self.summary(texts.join("\n"), "archives", list(objects))
@@ -230,8 +230,8 @@ impl Report {
 
     pub(crate) fn forgotten(&self) -> Summary {
         self.summary(
-            format!("Timelines erased: {}\n", self.forgotten),
-            "timelines",
+            format!("Chains erased: {}\n", self.forgotten),
+            "chains",
             self.forgotten.into(),
         )
     }
@@ -271,36 +271,31 @@ pub(crate) fn archive_text(
     format!("Archive {} at {url}, {complete}", ArchiveId(*id))
 }
 
-/// The row of a timeline, after that of the gap before it.
-fn timeline_rows(timeline: &pb::BackupTimeline) -> Vec<Vec<String>> {
+/// The row of a chain, after that of the gap before it.
+fn chain_rows(chain: &pb::BackupChain) -> Vec<Vec<String>> {
     let row = |revisions, from_ms, to_ms, id| {
-        vec![timeline.keyspace.clone(), revisions, format_time(from_ms), format_time(to_ms), id]
+        vec![chain.keyspace.clone(), revisions, format_time(from_ms), format_time(to_ms), id]
     };
     let mut rows = Vec::new();
-    if let Some(since_ms) = timeline.gap_since_ms {
-        rows.push(row("gap".to_owned(), since_ms, timeline.first_ms, "-".to_owned()));
+    if let Some(since_ms) = chain.gap_since_ms {
+        rows.push(row("gap".to_owned(), since_ms, chain.first_ms, "-".to_owned()));
     }
-    let revisions = format!("{} to {}", timeline.first_revision, timeline.last_revision);
-    let deleted = if timeline.deleted_ms.is_some() { " (deleted)" } else { "" };
-    rows.push(row(
-        revisions,
-        timeline.first_ms,
-        timeline.last_ms,
-        format!("{}{deleted}", timeline.id),
-    ));
+    let revisions = format!("{} to {}", chain.first_revision, chain.last_revision);
+    let deleted = if chain.deleted_ms.is_some() { " (deleted)" } else { "" };
+    rows.push(row(revisions, chain.first_ms, chain.last_ms, format!("{}{deleted}", chain.id)));
     rows
 }
 
-fn timeline_object(timeline: &pb::BackupTimeline) -> Object {
+fn chain_object(chain: &pb::BackupChain) -> Object {
     Object::default()
-        .with("keyspace", timeline.keyspace.as_str())
-        .with("id", timeline.id.as_str())
-        .with("first_revision", timeline.first_revision)
-        .with("last_revision", timeline.last_revision)
-        .with("first_ms", timeline.first_ms)
-        .with("last_ms", timeline.last_ms)
-        .with_nonzero("deleted_ms", timeline.deleted_ms)
-        .with_nonzero("gap_since_ms", timeline.gap_since_ms)
+        .with("keyspace", chain.keyspace.as_str())
+        .with("id", chain.id.as_str())
+        .with("first_revision", chain.first_revision)
+        .with("last_revision", chain.last_revision)
+        .with("first_ms", chain.first_ms)
+        .with("last_ms", chain.last_ms)
+        .with_nonzero("deleted_ms", chain.deleted_ms)
+        .with_nonzero("gap_since_ms", chain.gap_since_ms)
 }
 
 fn moment(state: &pb::BackupRestored) -> String {
@@ -335,7 +330,7 @@ fn restored_object(state: &pb::BackupRestored) -> Object {
         .with("keyspace", state.keyspace.as_str())
         .with("revision", state.revision)
         .with_nonzero("time_ms", state.time_ms)
-        .with_nonzero("timeline", state.timeline.as_str())
+        .with_nonzero("chain", state.chain.as_str())
         .with_nonzero("was_present", state.was_present);
     let Some(keys) = &state.written_back else { return object };
     object

@@ -67,7 +67,7 @@ pub mod backup_configure_request {
         Enable = 0,
         /// Ends the backup. With a URL, it removes a target whose keyspaces were all deleted.
         Disable = 1,
-        /// Begins new timelines.
+        /// Begins new chains.
         Restart = 2,
     }
     impl Action {
@@ -138,9 +138,9 @@ pub struct BackupSelection {
     /// Absent: the only archive that can have the keyspace.
     #[prost(fixed64, optional, tag = "3")]
     pub archive: ::core::option::Option<u64>,
-    /// Absent: the latest timeline that has the moment.
+    /// Absent: the latest chain that has the moment.
     #[prost(string, optional, tag = "4")]
-    pub timeline: ::core::option::Option<::prost::alloc::string::String>,
+    pub chain: ::core::option::Option<::prost::alloc::string::String>,
     /// Absent: the newest state.
     #[prost(oneof = "backup_selection::Moment", tags = "5, 6")]
     pub moment: ::core::option::Option<backup_selection::Moment>,
@@ -226,13 +226,13 @@ pub mod backup_event {
         /// An archive was opened.
         #[prost(message, tag = "4")]
         Archive(super::BackupArchive),
-        /// A timeline was found.
+        /// A chain was found.
         #[prost(message, tag = "5")]
-        Timeline(super::BackupTimeline),
+        Chain(super::BackupChain),
         /// The backups of a keyspace are intact.
         #[prost(message, tag = "6")]
         Verified(super::BackupVerified),
-        /// This number of timelines was erased.
+        /// This number of chains was erased.
         #[prost(uint64, tag = "7")]
         Forgotten(u64),
         /// Clients can use a restored state.
@@ -265,7 +265,7 @@ pub struct BackupArchive {
 }
 /// An unbroken history of a keyspace. Times are in milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupTimeline {
+pub struct BackupChain {
     /// The id of its archive.
     #[prost(fixed64, tag = "1")]
     pub archive: u64,
@@ -290,7 +290,7 @@ pub struct BackupTimeline {
     /// About when its keyspace was deleted, if it was.
     #[prost(uint64, optional, tag = "8")]
     pub deleted_ms: ::core::option::Option<u64>,
-    /// The end of the previous timeline, if the keyspace has existed between the two. Those moments cannot be restored.
+    /// The end of the previous chain, if the keyspace has existed between the two. Those moments cannot be restored.
     #[prost(uint64, optional, tag = "9")]
     pub gap_since_ms: ::core::option::Option<u64>,
 }
@@ -319,9 +319,9 @@ pub struct BackupRestored {
     /// The keyspace that has it now.
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The timeline from which it was read.
+    /// The chain from which it was read.
     #[prost(string, tag = "2")]
-    pub timeline: ::prost::alloc::string::String,
+    pub chain: ::prost::alloc::string::String,
     /// The revision that it has had.
     #[prost(int64, tag = "3")]
     pub revision: i64,
@@ -471,7 +471,7 @@ pub struct BackupStatus {
     /// if no leader has reported it.
     #[prost(uint64, optional, tag = "3")]
     pub age_ms: ::core::option::Option<u64>,
-    /// The last revision that its current timeline can restore. 0: the first base is not complete yet.
+    /// The last revision that its current chain can restore. 0: the first base is not complete yet.
     #[prost(int64, tag = "4")]
     pub revision: i64,
     /// Why the last upload has failed, if it has. The service Monitor leaves this field out.

@@ -233,8 +233,8 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
             secure.run(&format!("put x {value}"))?;
             secure.uploaded("default")?;
         }
-        let timelines = files.path(&format!("store/{}/keyspaces/default", secure.archive()?));
-        let segments = children(&children(&timelines)?[0].join("data"))?;
+        let chains = files.path(&format!("store/{}/keyspaces/default", secure.archive()?));
+        let segments = children(&children(&chains)?[0].join("data"))?;
         let [.., victim, last] = &segments[..] else {
             anyhow::bail!("too few segments: {segments:?}")
         };
@@ -271,7 +271,7 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
         )?;
 
         secure.run("backup restart --only=default")?;
-        wait_for("the new timeline", TIMEOUT, || {
+        wait_for("the new chain", TIMEOUT, || {
             secure.run("backup export default @default.db").ok()
         })?;
         fs::write(victim, intact)?;
@@ -307,7 +307,7 @@ fn two_clusters_share_a_url() {
         wait_for("the index", TIMEOUT, || first.prints("backup list", "complete up to").ok())?;
         refused(first.run(&forget), "still backed up")?;
         first.delete("shop")?;
-        first.prints(&forget, "Timelines erased: 1")?;
+        first.prints(&forget, "Chains erased: 1")?;
         refused(first.run("backup restore shop --reuse-name"), "no backup of keyspace shop")?;
         second.delete("shop")?;
         refused(second.run("backup restore shop"), "--reuse-name")?;
@@ -359,7 +359,7 @@ fn only_administrators_decide_where_data_goes() {
         refused(secure.run("backup disable --url=file://@own"), "no unused target")?;
         secure.prints(
             "keyspace delete shop copy --yes; backup forget shop --yes",
-            "Timelines erased: 3",
+            "Chains erased: 3",
         )?;
         secure.prints(
             "backup disable --url=file://@own; backup disable; backup status",

@@ -190,7 +190,7 @@ fn audited_selection(selection: &pb::BackupSelection) -> Value {
         "keyspace": selection.keyspace.as_deref().map(short),
         "location": selection.location.as_ref().map(audited_location),
         "archive": selection.archive.map(|id| ArchiveId(id).to_string()),
-        "timeline": selection.timeline.as_deref().map(short),
+        "chain": selection.chain.as_deref().map(short),
     });
     match selection.moment {
         Some(Moment::Revision(revision)) => arguments["revision"] = revision.into(),

@@ -127,7 +127,7 @@ impl Restore {
         {
             return Err(refusal(format!("--except: the backup has no keyspace {}", short(name))));
         }
-        let is_for_one = self.request.new_name.is_some() || self.selection.timeline.is_some();
+        let is_for_one = self.request.new_name.is_some() || self.selection.chain.is_some();
         match self.selection.moment {
             Some(Moment::TimeMs(time_ms)) if time_ms > open.archive.complete_ms() => Err(refusal(
                 format!("the backup is not complete up to this time. {}", choices(open)),
@@ -141,7 +141,7 @@ impl Restore {
                 choices(open)
             ))),
             None if !is_for_one => Ok(None),
-            _ => Err(refusal("a revision, a timeline or a new name needs one keyspace")),
+            _ => Err(refusal("a revision, a chain or a new name needs one keyspace")),
         }
     }
 
@@ -320,7 +320,7 @@ impl Restore {
         if let Some(Work::Load(Load { backup: Some(source), .. })) =
             self.handle.view().job(*job)?.and_then(|job| job.work)
             && self.selection.moment.is_none()
-            && source.point.has_timeline_of(&wanted.point)
+            && source.point.has_chain_of(&wanted.point)
         {
             begun.result.revision = source.point.revision;
             begun.result.time_ms = None;

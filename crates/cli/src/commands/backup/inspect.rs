@@ -47,9 +47,9 @@ impl InspectArgs {
         };
         if verifies {
             print(&report.verified(), *style)?;
-            report.check("could not verify", "If objects are missing or damaged, `quorate backup restart --only NAME` begins an intact timeline")
+            report.check("could not verify", "If objects are missing or damaged, `quorate backup restart --only NAME` begins an intact chain")
         } else {
-            print(&report.timelines(), *style)?;
+            print(&report.chains(), *style)?;
             report.check("could not list all of", "The lines above say why")
         }
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use backup::{ArchiveId, TimelineId};
+use backup::{ArchiveId, ChainId};
 use proto::quoratepb::{self as pb, backup_selection::Moment};
 
 use crate::commands::time::parse_time;
@@ -80,9 +80,9 @@ pub(super) struct MomentArgs {
     /// The state at this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
     #[arg(long, value_parser = parse_time, conflicts_with = "revision")]
     pub(super) time: Option<u64>,
-    /// The timeline from `quorate backup list` [default: the latest one that has the moment]
+    /// The chain from `quorate backup list` [default: the latest one that has the moment]
     #[arg(long, value_name = "ID")]
-    timeline: Option<TimelineId>,
+    chain: Option<ChainId>,
 }
 
 impl MomentArgs {
@@ -90,7 +90,7 @@ impl MomentArgs {
     pub(super) fn selection(&self, keyspace: Option<String>) -> pb::BackupSelection {
         pb::BackupSelection {
             keyspace,
-            timeline: self.timeline.map(|id| id.to_string()),
+            chain: self.chain.map(|id| id.to_string()),
             moment: self.revision.map(Moment::Revision).or(self.time.map(Moment::TimeMs)),
             ..Default::default()
         }

@@ -52,7 +52,7 @@ pub(crate) struct RestoreArgs {
     #[arg(value_name = "NAME")]
     others: Vec<String>,
     /// Restore all keyspaces. The command continues after an error, and succeeds only if the cluster has each of them in the end
-    #[arg(long, requires = "from", conflicts_with_all = ["name", "new_name", "revision", "timeline"])]
+    #[arg(long, requires = "from", conflicts_with_all = ["name", "new_name", "revision", "chain"])]
     all: bool,
     /// With --all: restore the last state of each keyspace, even if those with commit-wait then do not fit together
     #[arg(long, conflicts_with_all = ["name", "time"])]
@@ -210,7 +210,7 @@ impl RestoreArgs {
     async fn restore_directory(&self, cluster: &Cluster, dir: &Path) -> Result<()> {
         if self.moment != MomentArgs::default() || self.prefix.is_some() || self.replace {
             return Err(Exit::bad_args(
-                "--revision, --time, --timeline, --prefix and --replace need the URL of a continuous backup",
+                "--revision, --time, --chain, --prefix and --replace need the URL of a continuous backup",
             ));
         }
         DirectoryRestore { dir, args: self }.run(cluster).await

@@ -195,7 +195,7 @@ impl<E: Engine> Shard<E> {
                     tracing::warn!(
                         keyspace = self.groups[range].keyspace,
                         reason,
-                        "the backup has a gap, and begins a new timeline"
+                        "the backup has a gap, and begins a new chain"
                     );
                 }
             }

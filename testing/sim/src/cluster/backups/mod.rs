@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `store` | the object stores and their faults |
 //! | `operator` | changes the targets, and begins restores |
-//! | `samples` | verifies timelines, and restores random moments of them |
+//! | `samples` | verifies chains, and restores random moments of them |
 //! | `oracle` | compares these moments with the logs and the commits that the simulator has seen |
 //! | `settling` | what must happen after the faults have ended |
 //!

@@ -51,7 +51,7 @@ impl Cluster {
             self.trace.story(self.now, format_args!("FAULT: the stores are down for {lasts:?}"));
             self.backups.stores.down_until = self.now + lasts;
         }
-        self.sample_some_timeline()?;
+        self.sample_some_chain()?;
         let mut nodes = self.running();
         nodes.retain(|id| self.hosts[id].paused_until <= self.now);
         let Some(id) = self.backups.choose(nodes) else { return Ok(()) };
@@ -111,13 +111,13 @@ impl Cluster {
         if self.loses_disks() && self.repair.is_some() {
             return Ok(());
         }
-        let Some((place, timeline)) = self.backups.choose_timeline()? else { return Ok(()) };
+        let Some((place, chain)) = self.backups.choose_chain()? else { return Ok(()) };
         let moment = if self.backups.one_in(2) {
             Moment::Newest
         } else {
-            self.backups.draw_revision(&timeline)
+            self.backups.draw_revision(&chain)
         };
-        let (resolved, contents) = self.backups.sample(&place, &timeline, moment)?;
+        let (resolved, contents) = self.backups.sample(&place, &chain, moment)?;
         let origin = FIRST_ORIGIN + self.backups.restores.len() as u64;
         self.backups.restores.insert(origin, contents);
         let source = BackupSource {

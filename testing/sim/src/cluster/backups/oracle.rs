@@ -246,15 +246,15 @@ impl Cluster {
     pub(super) fn judge_samples(&mut self) -> Result<(), Finding> {
         let has_leases = self.has_valid_leases();
         for sample in std::mem::take(&mut self.backups.samples) {
-            let Sample { timeline, moment, .. } = sample;
-            let range = RangeId(timeline.range);
+            let Sample { chain, moment, .. } = sample;
+            let range = RangeId(chain.range);
             let Some(oracle) = self.backups.oracles.get(&range) else { continue };
             if oracle.end.is_some_and(|end| end < sample.contents.revision) {
                 continue;
             }
             oracle
                 .judge(&sample, has_leases)
-                .map_err(|(rule, what)| (rule, format!("{moment:?} of {timeline}: {what}")))?;
+                .map_err(|(rule, what)| (rule, format!("{moment:?} of {chain}: {what}")))?;
             self.tally.count(match moment {
                 Moment::Time(_) => "backup: time restored",
                 Moment::Revision(_) | Moment::Newest => "backup: revision restored",

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use backup::{
-    Archive, ArchiveId, BackupError, MemoryStore, Moment, NewRange, Resolved, TimelineId,
-    TimelineInfo,
+    Archive, ArchiveId, BackupError, ChainId, ChainInfo, MemoryStore, Moment, NewRange, Resolved,
 };
 use multiraft::RangeId;
 use mvcc::engine::mem::MemEngine;
@@ -14,10 +13,10 @@ use super::oracle::Contents;
 use crate::check::Finding;
 use crate::cluster::Cluster;
 
-/// How many revisions, and how many times, are restored of each timeline at the end.
+/// How many revisions, and how many times, are restored of each chain at the end.
 const FINAL_SAMPLES: usize = 6;
 
-/// Where the timelines of all keyspaces with one name are.
+/// Where the chains of all keyspaces with one name are.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     pub(super) url: String,
@@ -29,10 +28,10 @@ pub(super) struct Place {
 #[derive(Clone)]
 pub(super) struct Sample {
     place: Place,
-    pub(super) timeline: TimelineId,
+    pub(super) chain: ChainId,
     pub(super) moment: Moment,
     pub(super) contents: Contents,
-    /// Whether the timeline had no later revision. It may then have lacked the last changes of rows at this one.
+    /// Whether the chain had no later revision. It may then have lacked the last changes of rows at this one.
     pub(super) is_at_end: bool,
     /// When the retention of the moment begins. `None` if its keyspace may have been deleted before.
     time_ms: Option<u64>,
@@ -61,21 +60,21 @@ impl Backups {
         Ok(places)
     }
 
-    /// Verifies and returns the timelines.
-    fn timelines(&mut self, place: &Place) -> Result<Vec<TimelineInfo>, Finding> {
+    /// Verifies and returns the chains.
+    fn chains(&mut self, place: &Place) -> Result<Vec<ChainInfo>, Finding> {
         let Place { url, archive, name } = place.clone();
         let listed = self
             .store(&url)
-            .run(async move |io| Archive::open(&io, archive).await?.timelines(&io, &name).await);
+            .run(async move |io| Archive::open(&io, archive).await?.chains(&io, &name).await);
         let mut intact = Vec::new();
-        for timeline in listed.map_err(damaged)? {
+        for chain in listed.map_err(damaged)? {
             let verified = self.store(&url).run(async move |io| {
-                let timeline = timeline?;
-                timeline.verify(&io, |_, _| {}).await?.errors.pop().map_or(Ok(timeline), Err)
+                let chain = chain?;
+                chain.verify(&io, |_, _| {}).await?.errors.pop().map_or(Ok(chain), Err)
             });
-            let mut late = self.stores.with_late_base.iter().map(TimelineId::to_string);
+            let mut late = self.stores.with_late_base.iter().map(ChainId::to_string);
             match verified {
-                Ok(timeline) => intact.push(timeline),
+                Ok(chain) => intact.push(chain),
                 Err(BackupError::Object(name, backup::store::StoreError::NotFound))
                     if late.any(|id| name.contains(&id)) => {}
                 Err(error) => return Err(damaged(error)),
@@ -84,24 +83,24 @@ impl Backups {
         Ok(intact)
     }
 
-    pub(super) fn choose_timeline(&mut self) -> Result<Option<(Place, TimelineInfo)>, Finding> {
+    pub(super) fn choose_chain(&mut self) -> Result<Option<(Place, ChainInfo)>, Finding> {
         let places = self.places()?;
         let Some(place) = self.choose(places) else { return Ok(None) };
-        let timelines = self.timelines(&place)?;
-        Ok(self.choose(timelines).map(|timeline| (place, timeline)))
+        let chains = self.chains(&place)?;
+        Ok(self.choose(chains).map(|chain| (place, chain)))
     }
 
     pub(super) fn restore(
         &mut self,
         place: &Place,
-        timeline: Option<TimelineId>,
+        chain: Option<ChainId>,
         moment: Moment,
     ) -> Result<(Resolved, Contents), Finding> {
         let Place { url, archive, name } = place.clone();
         let limits = self.profile.limits();
         let restored = self.store(&url).run(async move |io| {
             let archive = Archive::open(&io, archive).await?;
-            let found = archive.resolve(&io, &name, moment, timeline).await?;
+            let found = archive.resolve(&io, &name, moment, chain).await?;
             let small = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
             let engine = (Arc::new(MemEngine::new()), small);
             let kind = NewRange::Whole;
@@ -110,7 +109,7 @@ impl Backups {
             Ok((found, view))
         });
         let (found, view) = restored.map_err(|error: BackupError| {
-            ("a listed moment can be restored", format!("{moment:?} of {timeline:?}: {error}"))
+            ("a listed moment can be restored", format!("{moment:?} of {chain:?}: {error}"))
         })?;
         let contents = Contents { revision: found.point.revision, ..Contents::of(&view)? };
         Ok((found, contents))
@@ -120,63 +119,61 @@ impl Backups {
     pub(super) fn sample(
         &mut self,
         place: &Place,
-        timeline: &TimelineInfo,
+        chain: &ChainInfo,
         moment: Moment,
     ) -> Result<(Resolved, Contents), Finding> {
-        let (resolved, contents) = self.restore(place, Some(timeline.id), moment)?;
-        let exists = !self.is_deleted(RangeId(timeline.id.range));
+        let (resolved, contents) = self.restore(place, Some(chain.id), moment)?;
+        let exists = !self.is_deleted(RangeId(chain.id.range));
         self.samples.push(Sample {
             place: place.clone(),
-            timeline: timeline.id,
+            chain: chain.id,
             moment,
             contents: contents.clone(),
-            is_at_end: contents.revision == timeline.revision,
+            is_at_end: contents.revision == chain.revision,
             time_ms: exists.then_some(resolved.time_ms),
         });
         Ok((resolved, contents))
     }
 
-    pub(super) fn draw_revision(&mut self, timeline: &TimelineInfo) -> Moment {
-        let first = timeline.bases[0].revision;
-        Moment::Revision(
-            first + self.rng.below(timeline.revision.abs_diff(first) + 1).cast_signed(),
-        )
+    pub(super) fn draw_revision(&mut self, chain: &ChainInfo) -> Moment {
+        let first = chain.bases[0].revision;
+        Moment::Revision(first + self.rng.below(chain.revision.abs_diff(first) + 1).cast_signed())
     }
 
-    /// Restores random revisions and times, and the last time that the timeline or the index claims.
+    /// Restores random revisions and times, and the last time that the chain or the index claims.
     fn sample_moments(
         &mut self,
         place: &Place,
-        timeline: &TimelineInfo,
+        chain: &ChainInfo,
         count: usize,
     ) -> Result<(), Finding> {
-        let mut moments: Vec<_> = (0..count).map(|_| self.draw_revision(timeline)).collect();
+        let mut moments: Vec<_> = (0..count).map(|_| self.draw_revision(chain)).collect();
         moments.push(Moment::Newest);
-        let first_ms = timeline.bases[0].time_ms;
-        if let Some(span_ms) = timeline.complete_ms.checked_sub(first_ms) {
-            moments.push(Moment::Time(timeline.complete_ms));
+        let first_ms = chain.bases[0].time_ms;
+        if let Some(span_ms) = chain.complete_ms.checked_sub(first_ms) {
+            moments.push(Moment::Time(chain.complete_ms));
             moments
                 .extend((0..count).map(|_| Moment::Time(first_ms + self.rng.below(span_ms + 1))));
         }
         for moment in moments {
-            self.sample(place, timeline, moment)?;
+            self.sample(place, chain, moment)?;
         }
         Ok(())
     }
 }
 
 impl Cluster {
-    pub(super) fn sample_some_timeline(&mut self) -> Result<(), Finding> {
-        if let Some((place, timeline)) = self.backups.choose_timeline()? {
-            self.backups.sample_moments(&place, &timeline, 1)?;
+    pub(super) fn sample_some_chain(&mut self) -> Result<(), Finding> {
+        if let Some((place, chain)) = self.backups.choose_chain()? {
+            self.backups.sample_moments(&place, &chain, 1)?;
         }
         self.check_retention()
     }
 
-    pub(super) fn sample_all_timelines(&mut self) -> Result<(), Finding> {
+    pub(super) fn sample_all_chains(&mut self) -> Result<(), Finding> {
         for place in self.backups.places()? {
-            for timeline in self.backups.timelines(&place)? {
-                self.backups.sample_moments(&place, &timeline, FINAL_SAMPLES)?;
+            for chain in self.backups.chains(&place)? {
+                self.backups.sample_moments(&place, &chain, FINAL_SAMPLES)?;
             }
         }
         self.check_retention()
@@ -189,7 +186,7 @@ impl Cluster {
             (clocks.latest_ms + clocks.skew_ms).saturating_sub(1000 * profile.retention_s);
         let kept = samples.iter().filter(|sample| sample.time_ms > Some(oldest_ms));
         let Some(sample) = kept.min_by_key(|sample| sample.time_ms).cloned() else { return Ok(()) };
-        match self.backups.restore(&sample.place, Some(sample.timeline), sample.moment) {
+        match self.backups.restore(&sample.place, Some(sample.chain), sample.moment) {
             Ok(_) => Ok(()),
             Err((_, what)) => Err(("a moment remains for its retention", what)),
         }

@@ -53,7 +53,7 @@ impl Cluster {
             return Ok(());
         }
         self.backups.stores.down_until = Duration::ZERO;
-        self.sample_all_timelines()?;
+        self.sample_all_chains()?;
         self.fit_delays_to_timeouts()?;
         if !self.is_after_disaster && self.has_close_clocks() && self.backups.one_in(OUTAGE_ONE_IN)
         {
@@ -66,7 +66,7 @@ impl Cluster {
             self.update_oracles()?;
             self.check_gaps()?;
         }
-        self.sample_all_timelines()?;
+        self.sample_all_chains()?;
         self.judge_samples()
     }
 
@@ -243,20 +243,19 @@ impl Cluster {
         })
     }
 
-    /// Only the operator, a full disk and the limit for the wait may end a timeline.
+    /// Only the operator, a full disk and the limit for the wait may end a chain.
     fn check_gaps(&mut self) -> Result<(), Finding> {
         let may_stop_waiting = self.backups.profile.wait_bytes.is_some()
             || self.tally.of("full disk") + self.tally.of("full disk noticed") > 0;
         for (&range, listed) in &self.backups.listed {
             let logged = self.backups.oracles.get(&range).map_or(0, |oracle| oracle.gaps);
             let permitted = if may_stop_waiting { logged } else { 0 };
-            let all = self.backups.stores.timelines.keys();
-            let timelines = all.filter(|id| id.range == range.0).count();
+            let all = self.backups.stores.chains.keys();
+            let chains = all.filter(|id| id.range == range.0).count();
             let has_gap = self.backup_status(range).is_some_and(|status| status.gap_ms.is_some());
             self.tally.add("backup: gap", has_gap.into());
-            if (has_gap && permitted == 0) || (!listed.has_changed && timelines > 1 + permitted) {
-                let what =
-                    format!("range {}: {timelines} timelines, {logged} ends of a wait", range.0);
+            if (has_gap && permitted == 0) || (!listed.has_changed && chains > 1 + permitted) {
+                let what = format!("range {}: {chains} chains, {logged} ends of a wait", range.0);
                 return Err(("each gap has a reason", what));
             }
         }

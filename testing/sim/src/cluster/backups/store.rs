@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use backup::store::{StoreError, StoreRequest, StoreResult};
-use backup::{MemoryStore, TimelineId};
+use backup::{ChainId, MemoryStore};
 use multiraft::{NodeId, RangeId};
 use node::core::{ShardId, StoreCall};
 
@@ -24,11 +24,11 @@ pub(super) struct Stores {
     pub(super) down_until: Duration,
     /// The last request of a node, and its time.
     pub(super) last_call: Option<(Duration, StoreCall)>,
-    /// All timelines that have ever had an object, with the name of the newest base.
-    pub(super) timelines: BTreeMap<TimelineId, Option<String>>,
-    /// The timelines that have got a base after a later one, or after the deletion of their keyspace. The retention of a simulation can
+    /// All chains that have ever had an object, with the name of the newest base.
+    pub(super) chains: BTreeMap<ChainId, Option<String>>,
+    /// The chains that have got a base after a later one, or after the deletion of their keyspace. The retention of a simulation can
     /// be shorter than a request, so the segments of such a base may have expired.
-    pub(super) with_late_base: BTreeSet<TimelineId>,
+    pub(super) with_late_base: BTreeSet<ChainId>,
 }
 
 /// A request on its way to a store.
@@ -95,26 +95,26 @@ impl Cluster {
 
     fn object_created(&mut self, url: &str, name: String) -> Result<(), Finding> {
         self.trace.story(self.now, format_args!("{url} creates {name}"));
-        let Some(Ok(timeline)) = name.split('/').nth(3).map(str::parse::<TimelineId>) else {
+        let Some(Ok(chain)) = name.split('/').nth(3).map(str::parse::<ChainId>) else {
             return Ok(());
         };
-        let range = RangeId(timeline.range);
+        let range = RangeId(chain.range);
         if !self.backups.listed.get(&range).is_some_and(|listed| listed.urls.contains(url)) {
             return Err(("a keyspace reaches only its permitted targets", format!("{url}/{name}")));
         }
         let is_deleted = self.backups.is_deleted(range);
         let stores = &mut self.backups.stores;
-        stores.timelines.entry(timeline).or_default();
+        stores.chains.entry(chain).or_default();
         if name.contains("/bases/") {
             self.tally.count("backup: base");
             let base = Some(name);
-            let is_later = |(&other, newest): (&TimelineId, &Option<String>)| {
-                other.range == range.0 && newest.is_some() && (other, newest) > (timeline, &base)
+            let is_later = |(&other, newest): (&ChainId, &Option<String>)| {
+                other.range == range.0 && newest.is_some() && (other, newest) > (chain, &base)
             };
-            if is_deleted || stores.timelines.iter().any(is_later) {
-                stores.with_late_base.insert(timeline);
+            if is_deleted || stores.chains.iter().any(is_later) {
+                stores.with_late_base.insert(chain);
             } else {
-                stores.timelines.insert(timeline, base);
+                stores.chains.insert(chain, base);
             }
         } else if name.contains("-summary-") {
             self.tally.count("backup: summary");

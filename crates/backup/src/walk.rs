@@ -9,7 +9,7 @@ use crate::format::{Change, Head, Position};
 use crate::names::Directory;
 use crate::{BackupError, BaseName, Io, summary};
 
-/// One state in an archive. It stays the same while its timeline grows, so several nodes can each read a part of it.
+/// One state in an archive. It stays the same while its chain grows, so several nodes can each read a part of it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RestorePoint {
     #[prost(message, required, tag = "1")]
@@ -41,7 +41,7 @@ impl RestorePoint {
         Cut { revision, compacted: revision }
     }
 
-    /// Identifies the archive, the timeline and the moment. It does not depend on the objects that have the state, which can change.
+    /// Identifies the archive, the chain and the moment. It does not depend on the objects that have the state, which can change.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let moment = Self { base: BaseName::default(), last: 0, ..self.clone() };
@@ -50,9 +50,9 @@ impl RestorePoint {
         )
     }
 
-    /// Whether both states are in one timeline.
+    /// Whether both states are in one chain.
     #[must_use]
-    pub fn has_timeline_of(&self, other: &Self) -> bool {
+    pub fn has_chain_of(&self, other: &Self) -> bool {
         self.directory == other.directory
     }
 
@@ -74,7 +74,7 @@ impl RestorePoint {
 }
 
 /// Returns the heads that follow a base. Only the last one can have changes after the point.
-pub(crate) struct Chain {
+pub(crate) struct Walk {
     point: RestorePoint,
     /// These three fields describe the last head.
     number: u64,
@@ -84,7 +84,7 @@ pub(crate) struct Chain {
     too_far: u64,
 }
 
-impl Chain {
+impl Walk {
     pub(crate) fn new(point: &RestorePoint, base: &Head) -> Self {
         Self {
             point: point.clone(),
