@@ -218,6 +218,7 @@ calls! {
     RenewalList = clients::RENEWALS, Unary;
     RevisionAt = times::REVISION_AT, Unary;
     CommitTimes = times::COMMIT_TIMES, Unary;
+    Timelines = times::TIMELINES, Unary;
     GuardAdd = guards::ADD, Unary;
     GuardRemove = guards::REMOVE, Unary;
     GuardList = guards::LIST, Unary;
@@ -270,7 +271,11 @@ impl Call {
             || self.describes_clients()
             || matches!(
                 self,
-                Call::Activity | Call::PrefixList | Call::RevisionAt | Call::CommitTimes
+                Call::Activity
+                    | Call::PrefixList
+                    | Call::RevisionAt
+                    | Call::CommitTimes
+                    | Call::Timelines
             )
             || matches!(
                 self,
@@ -323,7 +328,7 @@ impl Call {
                 self,
                 Activity | PrefixList | PeerCensus | PeerSamples | PeerPort | PeerClock
             )
-            || matches!(self, RevisionAt | CommitTimes | GuardList | FencingTokenCheck)
+            || matches!(self, RevisionAt | CommitTimes | Timelines | GuardList | FencingTokenCheck)
             || matches!(self, PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals)
             || self.describes_clients()
     }

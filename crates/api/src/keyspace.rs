@@ -161,9 +161,10 @@ impl Keyspaces {
 
 /// Sets the fields of a response header that identify this member and its term.
 pub(crate) fn fill_header(node: &Handle, header: &mut ResponseHeader) {
-    header.cluster_id = node.cluster_id();
+    let range = node.range_status();
+    header.cluster_id = etcd::timelines::client_cluster_id(node.cluster_id(), range.timeline);
     header.member_id = node.member_id();
-    header.raft_term = node.range_status().term;
+    header.raft_term = range.term;
 }
 
 /// Converts an error, and names the keyspace in it if it is about one.

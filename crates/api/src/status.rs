@@ -5,7 +5,7 @@ use node::Handle;
 /// The role of this node in the Raft group of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The id of the cluster.
+    /// The cluster id that the clients of the keyspace see.
     pub cluster_id: u64,
     /// The id of the member.
     pub member_id: u64,
@@ -25,7 +25,7 @@ impl RaftStatus {
         let member = node.status();
         let range = node.range_status();
         Self {
-            cluster_id: node.cluster_id(),
+            cluster_id: etcd::timelines::client_cluster_id(node.cluster_id(), range.timeline),
             member_id: node.member_id(),
             term: range.term,
             leader: range.leader.map(|leader| leader.0),

@@ -294,7 +294,7 @@ impl Watches {
 
     /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
     fn notify<T>(&self, keyspace: &Keyspace, outcome: Result<T, ReadError>) {
-        let term = keyspace.raft_status().term;
+        let crate::status::RaftStatus { term, cluster_id, .. } = keyspace.raft_status();
         if let Err(error) = outcome {
             tracing::error!(%error, "watches end because the state cannot be read");
             let revision = keyspace.node.view().revision();
@@ -307,6 +307,7 @@ impl Watches {
         }
         let mut hub = self.hub.borrow_mut();
         hub.set_term(term);
+        hub.set_cluster_id(cluster_id);
         self.notify_streams(&mut hub);
     }
 

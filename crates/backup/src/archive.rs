@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use proto::quoratepb::KeyspaceCreateRequest;
 
-use crate::format::{Changes, Head};
+use crate::format::{Changes, Description, Head, Role};
 use crate::index::Index;
 use crate::names::{Directory, last_component};
 use crate::walk::Walk;
@@ -54,8 +54,10 @@ pub struct Resolved {
     pub chain: ChainId,
     /// A time at which the keyspace had this state, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Its settings, rules and boundaries at about this time. The caller must check them like those of a client (B8).
-    pub description: KeyspaceCreateRequest,
+    /// Its description at about this time.
+    pub description: Description,
+    /// Its role at about this time.
+    pub role: Role,
     /// The highest revision in any chain with this name. Clients may have seen it.
     pub highest_revision: i64,
     /// The size of the base and of the changes after it, without compression. The state is not larger.
@@ -70,6 +72,8 @@ pub struct Archive {
     /// The chains of the index that must have a base, by keyspace.
     required: BTreeMap<String, Vec<ChainId>>,
     forgotten: BTreeSet<ChainId>,
+    /// The latest chain of each range in the index.
+    latest: BTreeMap<u64, ChainId>,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type describes them")]
@@ -91,7 +95,8 @@ impl Archive {
                 required.entry(entry.tip.keyspace.clone()).or_default().push(*chain);
             }
         }
-        Ok(Self { id, index, required, forgotten })
+        let latest = index.entries().keys().map(|&chain| (chain.range, chain)).collect();
+        Ok(Self { id, index, required, forgotten, latest })
     }
 
     /// The time up to which all keyspaces are complete, or 0. A restore of several keyspaces to one time can use at most this one (B3).
@@ -165,9 +170,8 @@ impl Archive {
     }
 
     fn deleted_ms(&self, id: ChainId) -> Option<u64> {
-        let of_range = |began_ms| ChainId { range: id.range, began_ms, nonce: 0 };
-        match self.index.entries().range(of_range(0)..of_range(u64::MAX)).next_back() {
-            Some((_, latest)) if latest.is_deleted => latest.ended_ms,
+        match self.latest.get(&id.range).map(|latest| &self.index.entries()[latest]) {
+            Some(latest) if latest.is_deleted => latest.ended_ms,
             Some(_) => None,
             // The time of the index would have waited for this keyspace, unless that was deleted before its first report.
             None => (id.began_ms < self.index.complete_ms).then_some(id.began_ms),
@@ -327,6 +331,7 @@ impl ChainInfo {
         // 2. Follow the chain to the first head with a later change, or to its end.
         let mut reached = head.end;
         let mut description = description_of(&head)?.unwrap_or_default();
+        let mut role = head.end.role();
         let mut bytes = head.bytes;
         let mut walk = Walk::new(&point, &head);
         while head.end.complete_ms < time_ms_max
@@ -336,6 +341,7 @@ impl ChainInfo {
             bytes = bytes.saturating_add(head.bytes);
             if point.covers(head.end) {
                 description = description_of(&head)?.unwrap_or(description);
+                role = head.end.role();
             }
             if !point.precedes(head.end) {
                 reached = head.end;
@@ -376,6 +382,7 @@ impl ChainInfo {
             chain: self.id,
             time_ms,
             description,
+            role,
             highest_revision: 0,
             bytes,
         }))
@@ -383,11 +390,13 @@ impl ChainInfo {
 }
 
 /// Takes only the fields that a stream writes. The others could copy another keyspace, or set a password (B8).
-pub(crate) fn description_of(head: &Head) -> Result<Option<KeyspaceCreateRequest>, BackupError> {
+pub(crate) fn description_of(head: &Head) -> Result<Option<Description>, BackupError> {
     let Some(encoded) = &head.description else { return Ok(None) };
     if encoded.len() > DESCRIPTION_BYTES_MAX {
         return Err(BackupError::invalid(&head.name, "its description is too large"));
     }
+    let Description { keyspace, follow } = Description::decode(&encoded[..])
+        .map_err(|error| BackupError::invalid(&head.name, error))?;
     let KeyspaceCreateRequest {
         settings,
         rules,
@@ -396,9 +405,8 @@ pub(crate) fn description_of(head: &Head) -> Result<Option<KeyspaceCreateRequest
         prefix_rules,
         automatic_boundaries,
         ..
-    } = KeyspaceCreateRequest::decode(&encoded[..])
-        .map_err(|error| BackupError::invalid(&head.name, error))?;
-    Ok(Some(KeyspaceCreateRequest {
+    } = keyspace;
+    let keyspace = KeyspaceCreateRequest {
         settings,
         rules,
         origin,
@@ -406,7 +414,8 @@ pub(crate) fn description_of(head: &Head) -> Result<Option<KeyspaceCreateRequest
         prefix_rules,
         automatic_boundaries,
         ..Default::default()
-    }))
+    };
+    Ok(Some(Description { keyspace, follow }))
 }
 
 /// Checks that a store permits all that backups need, with an object whose name contains the random `nonce`.

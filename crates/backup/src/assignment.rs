@@ -32,9 +32,13 @@ pub struct Assignment {
     pub keyspace: String,
     /// Each change of this number begins a new chain.
     pub epoch: u64,
+    /// See [`ChainId::era`](crate::ChainId::era). The epoch changes with it.
+    pub era: u64,
+    /// See [`ChainId::recoveries`](crate::ChainId::recoveries). The epoch changes with it.
+    pub recoveries: u64,
     /// Whether the keyspace has this setting.
     pub has_commit_wait: bool,
-    /// An encoded `KeyspaceCreateRequest` with the settings, rules and boundaries.
+    /// An encoded [`Description`](crate::Description).
     pub description: Bytes,
 }
 

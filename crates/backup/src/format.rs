@@ -77,6 +77,42 @@ pub(crate) struct Position {
     /// All later changes have a time after this one.
     #[prost(uint64, tag = "5")]
     pub(crate) complete_ms: u64,
+    #[prost(enumeration = "Role", tag = "6")]
+    pub(crate) role: i32,
+}
+
+/// Who may write a keyspace (L5).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum Role {
+    /// Its clients.
+    Primary = 0,
+    /// The job that follows its source.
+    Following = 1,
+    /// Nobody, because of the alarm `CORRUPT`. Another keyspace may have taken over.
+    Frozen = 2,
+}
+
+impl Role {
+    pub(crate) fn of(view: &mvcc::View) -> Result<Self, etcd::Error> {
+        Ok(if etcd::replay::is_copy(view)? {
+            Self::Following
+        } else if etcd::replay::is_frozen(view)? {
+            Self::Frozen
+        } else {
+            Self::Primary
+        })
+    }
+}
+
+/// What the catalog knows about a keyspace. A restore must check it like the request of a client (B8).
+#[derive(Clone, PartialEq, Message)]
+pub struct Description {
+    /// The settings, rules and boundaries.
+    #[prost(message, required, tag = "1")]
+    pub keyspace: proto::quoratepb::KeyspaceCreateRequest,
+    /// If it follows a source: an encoded record of that job, with only the source and its identity.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub follow: Option<Bytes>,
 }
 
 /// See the [module](self).
@@ -99,7 +135,7 @@ pub(crate) struct Head {
     pub(crate) nonce: u64,
     #[prost(message, required, tag = "6")]
     pub(crate) end: Position,
-    /// An encoded `KeyspaceCreateRequest`, if the settings, rules or boundaries have changed. A base always has it.
+    /// An encoded [`Description`], if that has changed. A base always has it.
     #[prost(bytes = "bytes", optional, tag = "7")]
     pub(crate) description: Option<Bytes>,
     /// The size of all its changes.

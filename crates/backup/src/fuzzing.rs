@@ -21,7 +21,7 @@ use crate::{
 
 const ARCHIVE: ArchiveId = ArchiveId(1);
 const KEYSPACE: &str = "shop";
-const CHAIN: ChainId = ChainId { range: 2, began_ms: 1, nonce: 3 };
+const CHAIN: ChainId = ChainId { era: 0, range: 2, recoveries: 0, began_ms: 1, nonce: 3 };
 
 /// A packed list of heads: a base, and the segments after it. No search can guess their names and hashes, so these are corrected.
 /// In the input, a part has its content in the place of its hash. The first block of segments gets a summary.
@@ -98,14 +98,21 @@ pub fn index_samples() -> Vec<Vec<u8>> {
 /// In the samples, each time equals its revision.
 fn head(revision: i64, changes: &[Change]) -> Head {
     let time = revision.cast_unsigned();
-    let end = Position { revision, index: time, commit_ms: time, seen_ms: time, complete_ms: time };
-    let description =
+    let end = Position {
+        revision,
+        index: time,
+        commit_ms: time,
+        seen_ms: time,
+        complete_ms: time,
+        ..Position::default()
+    };
+    let keyspace =
         KeyspaceCreateRequest { settings: Some(Default::default()), ..Default::default() };
     let mut tail = BytesMut::new();
     for change in changes {
         pack(&mut tail, change);
     }
-    let description = Some(description.encode_to_vec().into());
+    let description = Some(crate::Description { keyspace, follow: None }.encode_to_vec().into());
     Head { end, description, bytes: tail.len() as u64, tail: tail.freeze(), ..Head::default() }
 }
 

@@ -21,9 +21,12 @@ const ALWAYS_FULL_MAX: usize = if cfg!(test) { 0 } else { 64 };
 /// An index with more entries is refused.
 const ENTRIES_MAX: usize = 1 << 20;
 
-/// The leader of the catalog that writes an index. One cluster has one leader in each term.
+/// The leader of the catalog that writes an index. One cluster has one leader in each term of an era.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Author {
+    /// See [`ChainId::era`]. A recovery of the catalog can lower the term.
+    #[prost(uint64, tag = "3")]
+    pub era: u64,
     /// Its term.
     #[prost(uint64, tag = "1")]
     pub term: u64,

@@ -94,7 +94,8 @@ impl Indexer {
             self.index = Some(Index::empty_after_newest(io, self.archive).await?);
         }
         let index = loaded?;
-        let is_foreign = index.author.term >= self.author.term && index.author != self.author;
+        let order = |author: Author| (author.era, author.term);
+        let is_foreign = order(index.author) >= order(self.author) && index.author != self.author;
         // broken SharesIndexWithClone: let is_foreign = false;
         if is_foreign {
             return Err(BackupError::SharedArchive);
@@ -176,8 +177,9 @@ async fn is_erased(
     let adds_first_base =
         tip.base.is_some() && index.entries().get(&id).is_none_or(|known| known.tip.base.is_none());
     let next = index.entries().range(id..).find(|(other, _)| **other != id);
-    let may_have_ended =
-        roster.is_deleted(id.range) || next.is_some_and(|(next, _)| next.range == id.range);
+    let may_have_ended = roster.is_deleted(id.range)
+        || id.era < index.author.era
+        || next.is_some_and(|(next, _)| next.range == id.range);
     if !adds_first_base || !may_have_ended {
         return Ok(false);
     }
@@ -214,22 +216,30 @@ fn confirm_idle(index: &mut Index, reports: &[Report]) {
 #[cfg_attr(feature = "broken", broken::variants)]
 fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
     let mut changed = Vec::new();
-    // The chains of a keyspace are neighbours, and this loop begins with the latest.
-    let mut range_of_previous = None;
+    // This loop begins with the latest chain.
+    let mut ranges = BTreeSet::new();
+    let mut ranges_with_base = BTreeSet::new();
     let mut names_with_base = BTreeSet::new();
     for (&ChainId { range, .. }, entry) in index.entries().iter().rev() {
-        let is_latest = range_of_previous.replace(range) != Some(range);
+        let is_latest = ranges.insert(range);
         let is_protected = round.roster.archives.get(&range) == Some(&Some(archive));
         let is_current =
             is_latest && is_protected && index.complete_ms_of(entry) >= index.complete_ms;
         let name = entry.tip.keyspace.as_str();
         let is_deleted = round.roster.is_deleted(range) && name != round.roster.permanent;
         let is_abandoned = !is_protected && round.roster.archives.contains_key(&range);
-        // B5: The last chain with a base remains for as long as its keyspace exists.
-        let has_ended = is_deleted || names_with_base.contains(name);
+        // B5: The last chain with a base remains for as long as its keyspace exists. After a recovery of the catalog, a later
+        // chain with its name can belong to a keyspace that is lost.
+        let is_replaced = round.roster.is_deleted(range) && names_with_base.contains(name);
+        // broken ExpiresLiveChain: let is_replaced = names_with_base.contains(name);
+        let has_ended = is_deleted
+            || is_replaced
+            || ranges_with_base.contains(&range)
+            || index.has_expired(entry);
         // broken ExpiresBeforeNextBase: let has_ended = has_ended || !is_latest;
         if entry.tip.base.is_some() {
             names_with_base.insert(name);
+            ranges_with_base.insert(range);
         }
         let ended_ms = has_ended.then(|| entry.ended_ms.unwrap_or(round.time_ms));
         if is_current != entry.is_current

@@ -53,7 +53,7 @@ mod write_back;
 pub use archive::{Archive, ChainInfo, Moment, Resolved, probe};
 pub use assignment::{Assignment, Leader, Target};
 pub use error::BackupError;
-pub use format::Limits;
+pub use format::{Description, Limits, Role};
 pub use index::Author;
 pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;

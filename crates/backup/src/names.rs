@@ -42,11 +42,19 @@ impl FromStr for ArchiveId {
 }
 
 /// Identifies a chain. The later of two chains with one name has the higher id.
+///
+/// L4: A recovery can take each field back, but then raises one that precedes it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct ChainId {
+    /// Increases with each recovery of the catalog.
+    #[prost(uint64, tag = "4")]
+    pub era: u64,
     /// The first range of the keyspace.
     #[prost(uint64, tag = "1")]
     pub range: u64,
+    /// The number of recoveries of the keyspace.
+    #[prost(uint64, tag = "5")]
+    pub recoveries: u64,
     /// When it has begun, in milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub began_ms: u64,
@@ -57,7 +65,8 @@ pub struct ChainId {
 
 impl fmt::Display for ChainId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{:x}", self.range, self.began_ms, self.nonce)
+        let Self { era, range, recoveries, began_ms, nonce } = self;
+        write!(f, "{era}-{range}-{recoveries}-{began_ms}-{nonce:x}")
     }
 }
 
@@ -68,14 +77,16 @@ impl FromStr for ChainId {
         let parse = || {
             let mut fields = text.split('-');
             Some(Self {
+                era: fields.next()?.parse().ok()?,
                 range: fields.next()?.parse().ok()?,
+                recoveries: fields.next()?.parse().ok()?,
                 began_ms: fields.next()?.parse().ok()?,
                 nonce: u64::from_str_radix(fields.next()?, 16).ok()?,
             })
         };
         parse()
             .filter(|id| id.to_string() == text)
-            .ok_or("a chain looks like 7-1798722000000-9f3c51d07b22e6a4")
+            .ok_or("a chain looks like 0-7-0-1798722000000-9f3c51d07b22e6a4")
     }
 }
 

@@ -20,7 +20,7 @@ use mvcc::View;
 use prost::Message;
 
 use crate::assignment::{Assignment, Leader, Target};
-use crate::format::{Head, Position, Writer, hash};
+use crate::format::{Head, Position, Role, Writer, hash};
 use crate::index::Tip;
 use crate::names::Directory;
 use crate::pace::Pace;
@@ -416,7 +416,14 @@ impl Stream {
         self.progress = Progress {
             archive: visit.wanted.target.archive.0,
             epoch: visit.wanted.epoch,
-            chain: ChainId { range: self.range.0, began_ms, nonce: self.next_nonce(time_ms) },
+            // The catalog of this node may be older than that of the last leader.
+            chain: ChainId {
+                era: visit.wanted.era.max(self.progress.chain.era),
+                range: self.range.0,
+                recoveries: visit.wanted.recoveries.max(self.progress.chain.recoveries),
+                began_ms,
+                nonce: self.next_nonce(time_ms),
+            },
             // With the revision 0, the keyspace keeps all from the entry of this proposal on.
             uploaded: Position {
                 index: visit.view.applied().index,
@@ -473,6 +480,7 @@ impl Stream {
         let uploaded = self.progress.uploaded;
         let has_changes = visit.view.revision().0 > uploaded.revision
             || self.description != self.progress.description
+            || Role::of(&visit.view)? != uploaded.role()
             || protection::journal(&visit.view, uploaded.index)?.next().is_some();
         if begins_base {
             self.next_base = Some(NextBase::Planned(visit.view.clone()));
@@ -738,6 +746,7 @@ fn position_after(
         commit_ms,
         seen_ms: leader.time_ms.max(commit_ms).max(earlier.seen_ms),
         complete_ms,
+        role: Role::of(view)?.into(),
     })
 }
 

@@ -46,6 +46,9 @@ pub struct BackupSettings {
     /// A random number, which distinguishes the archives of this cluster from those of others. The id of a cluster is not random.
     #[prost(fixed64, tag = "3")]
     salt: u64,
+    /// Increases with each recovery of the catalog.
+    #[prost(uint64, tag = "4")]
+    pub era: u64,
 }
 
 /// The record of a target. It outlives a deleted keyspace, whose backups must still expire.
@@ -286,10 +289,19 @@ impl Backups {
             }
             description.split_at.push(range.start);
         }
+        let follow = catalog.job(keyspace.follow_job)?.and_then(|job| {
+            let migration::Follow { source, identity, .. } = job.follow()?.record.clone();
+            Some(
+                migration::Follow { source, identity, ..Default::default() }.encode_to_vec().into(),
+            )
+        });
+        let description = backup::Description { keyspace: description, follow };
         Ok(Some(Assignment {
             target: self.target(target),
             keyspace: keyspace.name.clone(),
             epoch: target.epoch_of(keyspace),
+            era: self.settings.era,
+            recoveries: keyspace.recoveries,
             has_commit_wait: keyspace.settings.commit_wait(),
             description: description.encode_to_vec().into(),
         }))
@@ -527,6 +539,21 @@ pub(crate) fn keyspace_deleted(
     };
     let Some(target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
     store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_sub(1), ..target })
+}
+
+/// Lets all keyspaces begin chains that follow those of the lost catalog.
+pub(crate) fn begin_era(txn: &mut Transaction<'_>, era: u64) -> Result<(), Error> {
+    let before = Backups::of(&*txn)?;
+    if before.settings.version == 0 {
+        return Ok(());
+    }
+    let mut backups = before.clone();
+    backups.settings.era = era;
+    backups.settings.version = before.settings.version.saturating_add(era);
+    for target in backups.targets.values_mut() {
+        target.epoch = backups.settings.version;
+    }
+    backups.store_changes(txn, &before)
 }
 
 /// Gives a cluster new archives, because the one that `node` has left may still write and expire the old ones (B1).

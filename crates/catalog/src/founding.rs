@@ -77,6 +77,11 @@ pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error>
         nodes::existing(txn, node)?;
     crate::backups::leave_archives(txn, node)?;
     let has_others = txn.nodes()?.iter().any(|other| other.id != node);
+    if has_others {
+        // The cluster has new archives, so no id must be ordered against those of another recovery.
+        crate::eras::begin(txn, 0)?;
+        crate::jobs::follow::inherit_all(txn, 0)?;
+    }
     for other in txn.node_records()? {
         nodes::put(txn, &other.removed())?;
     }

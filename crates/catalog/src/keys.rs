@@ -11,7 +11,6 @@ pub(crate) const COUNTS: Bytes = Bytes::from_static(b"counts");
 pub(crate) const SETTINGS: Bytes = Bytes::from_static(b"settings");
 pub(crate) const DISCOVERY: &str = "discovery/";
 pub(crate) const EVENTS: &str = "events/";
-pub(crate) const FLOORS: &str = "floors/";
 pub(crate) const FOUNDING_ROWS: &str = "founding-rows/";
 pub(crate) const PORTS: &str = "ports/";
 pub(crate) const ENDED_JOBS: &str = "jobs/ended/";

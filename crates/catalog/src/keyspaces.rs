@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use etcd::timelines::{Fork, TimelineCause};
 use etcd::{Error, Response, Transaction};
 use multiraft::RangeId;
 use placement::Rules;
@@ -15,7 +16,7 @@ use crate::change::Editor;
 use crate::read::{count, store};
 use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes};
 use crate::{
-    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, SplitMode, bumps, events,
+    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, SplitMode, events,
     following, jobs, keys, keyspace_settings, ranges, spans, used_names,
 };
 
@@ -59,7 +60,8 @@ pub struct Keyspace {
     /// Where its replicas should be.
     #[prost(message, required, tag = "6")]
     pub rules: Rules,
-    /// Identifies its history, also across clusters. It is random, unless the keyspace was restored from a backup.
+    /// The id of its [timeline](etcd::timelines) until its state has one: random, or 0 for the first `default`. The origin of a restored
+    /// keyspace identifies its state in the backup instead.
     #[prost(fixed64, tag = "7")]
     pub origin: u64,
     /// The id of the job that makes it ready, or 0.
@@ -80,12 +82,6 @@ pub struct Keyspace {
     /// The positions of the [automatic](RangeDescriptor::is_automatic) boundaries in `split_at`.
     #[prost(uint64, repeated, tag = "13")]
     pub(crate) automatic: Vec<u64>,
-    /// The revision at which its loaded data has begun to serve, or 0.
-    #[prost(uint64, tag = "14")]
-    pub(crate) first_revision: u64,
-    /// The last revision that its leader has [reported](crate::REVISION_REPORT_STEP), or 0.
-    #[prost(uint64, tag = "15")]
-    pub reported_revision: u64,
     /// The number of [recoveries](Self::recoveries) after which its root has bumped the revision. One range needs no such count,
     /// because its bump is part of the forced entry.
     #[prost(uint64, tag = "16")]
@@ -203,8 +199,8 @@ pub struct KeyspaceChange {
     /// The boundaries of a new keyspace that an automatic merge may remove.
     #[prost(bytes = "bytes", repeated, tag = "12")]
     pub automatic: Vec<Bytes>,
-    /// By how much the revision of a new keyspace is bumped. Without a value, that is [`etcd::REVISION_BUMP`] if clients have used
-    /// its name before, and otherwise 0. A bump needs a job, even without a `load`.
+    /// By how much the revision of a new keyspace is bumped. Without a value, the clock decides if clients have used its name before,
+    /// and otherwise there is no bump. A bump needs a job, even without a `load`.
     #[prost(uint64, optional, tag = "13")]
     pub bump_revision: Option<u64>,
     /// The lost data range for [`KeyspaceAction::Refill`].
@@ -213,7 +209,7 @@ pub struct KeyspaceChange {
     /// The first range of the `default` that a restore may replace, although that still has its data. 0: none.
     #[prost(uint64, tag = "15")]
     pub replaces: u64,
-    /// The source for [`KeyspaceAction::Follow`].
+    /// The source for [`KeyspaceAction::Follow`], or for a keyspace that is restored as its copy.
     #[prost(message, optional, boxed, tag = "16")]
     pub follow: Option<Box<migration::Follow>>,
     /// The job that asks for [`KeyspaceAction::Reload`].
@@ -222,6 +218,9 @@ pub struct KeyspaceChange {
     /// The epoch of that job.
     #[prost(uint64, tag = "18")]
     pub epoch: u64,
+    /// Whether clients have used the name of a new keyspace, even if this cluster does not know that.
+    #[prost(bool, tag = "19")]
+    pub had_clients: bool,
 }
 
 /// The kinds of changes.
@@ -321,7 +320,6 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     // No client has used an incomplete keyspace, so an interrupted load can be repeated.
     if keyspace.phase() == KeyspacePhase::Ready {
         used_names::add(txn, &keyspace.name)?;
-        bumps::remember(txn, &keyspace)?;
     }
     count(txn, |counts| counts.keyspaces = counts.keyspaces.saturating_sub(1))?;
     txn.delete(&keys::numbered(keys::KEYSPACES, keyspace.id))?;
@@ -494,7 +492,6 @@ fn take_name(
     {
         return Err(Error::KeyspaceExists);
     }
-    bumps::remember(editor.txn, &old)?;
     delete_ranges(editor.txn, &mut old)?;
     keyspace.id = old.id;
     keyspace.backup = old.backup;
@@ -537,21 +534,40 @@ pub(crate) fn prepare(
     Ok((keyspace, was_used))
 }
 
+/// How the loaded data begins its own timeline. A new name without data needs no fork.
+fn fork_of(txn: &Transaction<'_>, load: &Load, bump: Option<u64>) -> Result<Option<Fork>, Error> {
+    let mut fork = Fork { bump, ..load.fork.unwrap_or_default() };
+    if load.is_restore() {
+        fork.set_cause(TimelineCause::ByRestore);
+    } else if let Some(original) = txn.keyspace(KeyspaceId(load.source))? {
+        fork.set_cause(TimelineCause::ByCopy);
+        fork.first_timeline = Some(original.origin);
+    } else if bump == Some(0) {
+        return Ok(None);
+    }
+    Ok(Some(fork))
+}
+
 fn create(
     editor: &mut Editor<'_, '_>,
     change: KeyspaceChange,
     found: Option<Keyspace>,
 ) -> Result<Response, Error> {
     let (mut keyspace, was_used) = prepare(editor, &change, found)?;
-    let bump = change.bump_revision.unwrap_or(if was_used { etcd::REVISION_BUMP } else { 0 });
-    if change.load.is_some() || bump > 0 {
+    let keeps_revision = !was_used && !change.had_clients;
+    let bump = change.bump_revision.or(keeps_revision.then_some(0));
+    if change.load.is_some() || bump != Some(0) {
         let wanted = change.load.unwrap_or_default();
         if let Some(source) = &wanted.backup {
             crate::backups::keyspace_restored(editor.txn, &mut keyspace, source)?;
         }
+        let is_copy_of_source = change.follow.is_some();
+        if let Some(record) = change.follow {
+            jobs::follow::resume(editor, &mut keyspace, *record)?;
+        }
         let load = Load {
-            bump,
-            floor: bumps::floor(editor.txn, &keyspace.name)?.max(wanted.floor),
+            fork: if is_copy_of_source { None } else { fork_of(editor.txn, &wanted, bump)? },
+            is_copy_of_source,
             fits_quota_to_data: change.settings.quota_bytes.is_none()
                 && keyspace.settings.quota_bytes() > 0,
             ..wanted

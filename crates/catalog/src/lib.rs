@@ -17,7 +17,6 @@
 //! | `counts` | the [`Counts`] |
 //! | `discovery/` name | the name of a keyspace that is published in DNS, or may run health checks |
 //! | `events/` id | one of the recent [`Event`]s |
-//! | `floors/` number | the highest revision to which a deleted keyspace with one of some names was bumped |
 //! | `founding-rows/` id | the [first row](Catalog::founding_row) of a range whose span or layout has changed since |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
@@ -40,6 +39,7 @@ mod administrators;
 mod backups;
 mod bumps;
 mod change;
+mod eras;
 mod events;
 mod following;
 mod founding;
@@ -65,7 +65,7 @@ pub use backups::{
     BackupAction, BackupChange, BackupSettings, BackupSource, BackupTarget, Backups, Coverage,
     KeyspaceBackup, shown_rules,
 };
-pub use bumps::{OWES_BUMP, REVISION_REPORT_STEP};
+pub use bumps::OWES_BUMP;
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use following::rules_like_members;

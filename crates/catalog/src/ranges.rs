@@ -292,7 +292,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
     pub step: Option<RangeStep>,
 }
 
@@ -327,9 +327,6 @@ pub enum RangeStep {
     /// descriptor agrees.
     #[prost(enumeration = "Refusal", tag = "11")]
     Refuses(i32),
-    /// The leader of a keyspace [reports its revision](crate::REVISION_REPORT_STEP). The generation does not matter.
-    #[prost(uint64, tag = "12")]
-    Reached(u64),
     /// The leader of a root reports that it has bumped the revision after this number of recoveries. The generation does not matter.
     #[prost(uint64, tag = "13")]
     Bumped(u64),
@@ -512,7 +509,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
             Some(RangeStep::Stalled(_) | RangeStep::Isolated(_)) | None => continue,
             Some(RangeStep::Resize(_) | RangeStep::Refuses(_)) => continue,
-            Some(RangeStep::Reached(_) | RangeStep::Bumped(_)) => continue,
+            Some(RangeStep::Bumped(_)) => continue,
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;
@@ -531,7 +528,6 @@ fn report_without_generation(
 ) -> Result<bool, Error> {
     match step {
         Some(&RangeStep::Resize(report)) => resizes::report(editor, range, report)?,
-        Some(&RangeStep::Reached(revision)) => crate::bumps::report(editor.txn, range, revision)?,
         Some(&RangeStep::Bumped(count)) => crate::bumps::confirm(editor.txn, range, count)?,
         Some(&RangeStep::Refuses(refusal)) => {
             let Some(range) = editor.txn.descriptor(range)? else { return Ok(true) };

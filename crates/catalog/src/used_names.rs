@@ -15,7 +15,7 @@ const ROW_BYTES: usize = 256;
 const BITS_PER_NAME: usize = 8;
 
 /// The number of the row of a name.
-pub(crate) fn row_of(name: &str) -> u64 {
+fn row_of(name: &str) -> u64 {
     let [low, high, ..] = xxh3_128(name.as_bytes()).to_le_bytes();
     (u16::from_le_bytes([low, high]) % ROWS).into()
 }

@@ -20,6 +20,7 @@ use crate::keyspace::check::Check;
 use crate::limits::Limits;
 use crate::meta::{self, AuthRow, LeaseRow, UserRow};
 use crate::split::{DataSpan, HOLDERS_BYTES_MAX, Holders, Layout, RangeRow, Totals, rows};
+use crate::timelines::Lineage;
 
 /// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
 pub const IMPORTED_REVISION_MAX: i64 = 1 << 62;
@@ -186,6 +187,8 @@ impl Checker<'_> {
             decode::<u64>(key, value).map(drop)
         } else if key == meta::GUARDS {
             if Guards::is_valid_row(value) { Ok(()) } else { Err(malformed(key)) }
+        } else if key == meta::LINEAGE {
+            if Lineage::is_valid_row(value) { Ok(()) } else { Err(malformed(key)) }
         } else if key == meta::TOKEN_FLOOR {
             if TokenFloor::is_valid_row(value, self.view.revision()) {
                 Ok(())

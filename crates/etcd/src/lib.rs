@@ -36,6 +36,7 @@
 //! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`times`]: when each revision was written.
+//! - [`timelines`]: which history a keyspace has, and how it begins a new one.
 //! - [`guards`]: prefixes that only the holder of a lock can write.
 //! - [`protection`]: what a keyspace keeps for its backup.
 //! - [`replay`]: the writes of a keyspace that follows another store.
@@ -103,6 +104,7 @@ mod replicas;
 mod request;
 pub mod restore;
 pub mod split;
+pub mod timelines;
 pub mod times;
 mod transaction;
 mod urls;
@@ -123,7 +125,7 @@ pub use keyspace::lease::{lease_ttl, leases};
 pub use kv::range::keys_read_max;
 pub use kv::stream::RangeStream;
 pub use kv::txn::{is_read_only, is_serializable};
-pub use kv::write_batch::{MalformedWriteBatch, REVISION_BUMP, revision_bump};
+pub use kv::write_batch::MalformedWriteBatch;
 pub use limits::Limits;
 pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};

@@ -200,6 +200,7 @@ impl<E: Engine> Machine<E> {
                 decoded,
                 row,
                 (inserter.view().revision(), numbering),
+                || inserter.view().clone(),
             );
             InsertionDone(batch.and_then(|(mut batch, applied)| {
                 let view = inserter.view();
@@ -227,6 +228,7 @@ impl<E: Engine> Machine<E> {
         if !self.state.inserted(inserted) {
             return Ok(None);
         }
+        self.timeline = applied.timeline.or(self.timeline);
         if applied.is_proposal() {
             self.entry_applied(now, term, &applied);
         }

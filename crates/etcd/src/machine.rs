@@ -82,6 +82,8 @@ pub struct Applied {
     proposed: Option<Revision>,
     /// Whether the entry contained a write batch.
     evaluated: bool,
+    /// The id of the timeline, if the entry has set it.
+    pub(crate) timeline: Option<u64>,
 }
 
 impl Applied {
@@ -91,9 +93,16 @@ impl Applied {
         self.commit.as_ref().map_or(0, |commit| commit.changes.len())
     }
 
-    /// Whether the entry was a [`revision_bump`](crate::revision_bump).
-    pub(crate) fn is_bump(&self) -> bool {
-        !self.evaluated && self.compacted.is_some()
+    fn with_changes_of(self, batch: &Batch) -> Self {
+        let writes = |wanted: &[u8]| batch.meta.iter().any(|(key, _)| key == wanted);
+        Self {
+            commit: batch.commit.clone(),
+            compacted: batch.compact,
+            changes_check: batch.commit.is_none() && writes(meta::CHECK),
+            changes_users: writes(meta::AUTH),
+            timeline: crate::timelines::written_id(&batch.meta),
+            ..self
+        }
     }
 
     pub(crate) fn is_proposal(&self) -> bool {
@@ -112,24 +121,24 @@ pub(crate) enum Numbering {
 }
 
 /// Converts a log entry to a batch for a state at the revision `newest`. `row` is part of the batch, even if the write
-/// batch has no effect. The write batch may be empty. `decoded` is its content, if the caller knows it.
+/// batch has no effect. The write batch may be empty. `decoded` is its content, if the caller knows it. `before` returns the state.
 pub(crate) fn batch_of(
     (index, term): (u64, u64),
     write_batch: &Bytes,
     decoded: Option<WriteBatch>,
     row: Option<(Bytes, Option<Bytes>)>,
     (newest, numbering): (Revision, Numbering),
+    before: impl FnOnce() -> View,
 ) -> Result<(Batch, Applied), MalformedWriteBatch> {
     let nothing =
         |row: Option<_>| Batch { index, term, meta: row.into_iter().collect(), ..Batch::default() };
     if write_batch.is_empty() {
         return Ok((nothing(row), Applied::default()));
     }
-    if let Some(bump) = WriteBatch::of_bump(write_batch, newest)? {
-        let applied =
-            Applied { commit: bump.commit.clone(), compacted: bump.compact, ..Applied::default() };
-        let mut batch = bump.into_batch(index, term);
+    if let Some(fork) = WriteBatch::of_fork(write_batch, before)? {
+        let mut batch = fork.into_batch(index, term);
         batch.meta.extend(row);
+        let applied = Applied::default().with_changes_of(&batch);
         return Ok((batch, applied));
     }
     let decode = || WriteBatch::decode(write_batch);
@@ -166,13 +175,7 @@ pub(crate) fn batch_of(
     write_batch.check(newest, !matches!(numbering, Numbering::Dense))?;
     let mut batch = write_batch.into_batch(index, term);
     batch.meta.extend(row);
-    let applied = Applied {
-        commit: batch.commit.clone(),
-        compacted: batch.compact,
-        changes_check: batch.commit.is_none() && batch.meta.iter().any(|row| row.0 == meta::CHECK),
-        changes_users: batch.meta.iter().any(|row| row.0 == meta::AUTH),
-        ..applied
-    };
+    let applied = applied.with_changes_of(&batch);
     Ok((batch, applied))
 }
 
@@ -208,6 +211,7 @@ pub struct Machine<E: Engine> {
     pub(crate) leading: Option<Leading>,
     pub(crate) role: Role,
     pub(crate) time_source: TimeSource,
+    pub(crate) timeline: Option<u64>,
     pub(crate) recoveries: u64,
     times: Recorder,
 }
@@ -233,6 +237,7 @@ impl<E: Engine> Machine<E> {
             leading: None,
             role: Role::Whole,
             time_source: TimeSource::default(),
+            timeline: None,
             recoveries: 0,
             times: Recorder::default(),
         }
@@ -400,7 +405,9 @@ impl<E: Engine> Machine<E> {
             decoded,
             row,
             (self.state.revision(), self.numbering(index, term)),
+            || self.state.view(),
         )?;
+        self.timeline = applied.timeline.or(self.timeline);
         self.times
             .record(&mut batch, applied.time_ms, self.state.revision(), || self.state.view())?;
         add_journal(&mut batch, &applied, || self.state.view())?;
@@ -409,6 +416,12 @@ impl<E: Engine> Machine<E> {
             self.entry_applied(now, term, &applied);
         }
         Ok(applied)
+    }
+
+    /// The id of the stored [timeline](crate::timelines), if there is one. A new or replaced state needs [`Machine::read_role`] first.
+    #[must_use]
+    pub fn timeline(&self) -> Option<u64> {
+        self.timeline
     }
 
     pub(crate) fn numbering(&mut self, index: u64, term: u64) -> Numbering {

@@ -16,6 +16,7 @@
 //! | `kept/protection` | the [`Protection`](crate::protection::Protection) |
 //! | `kept/trimmed` | how far the journal is removed |
 //! | `lease/` lease | a [`LeaseRow`] |
+//! | `lineage` | the [`Lineage`](crate::timelines::Lineage); absent unless the keyspace has forked, or has followed a source |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
 //! | `time/head`, `time/page/` number | the table of [commit times](crate::times) |
 //! | `wait` | the last [`CommitWaitSetting`](crate::times::CommitWaitSetting); absent if the option was never changed |
@@ -44,6 +45,7 @@ pub(crate) const JOURNAL: &[u8] = b"kept/journal/";
 pub(crate) const PROTECTION: &[u8] = b"kept/protection";
 pub(crate) const TRIMMED: &[u8] = b"kept/trimmed";
 pub(crate) const LEASES: &[u8] = b"lease/";
+pub(crate) const LINEAGE: &[u8] = b"lineage";
 pub(crate) const TIMES: &[u8] = b"time/";
 pub(crate) const COMMIT_WAIT: &[u8] = b"wait";
 

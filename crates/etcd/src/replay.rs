@@ -9,19 +9,20 @@
 //! INVARIANT: A deposed job changes nothing. The row has the highest epoch that a request has named, and lower ones are refused.
 
 use bytes::Bytes;
-use mvcc::{LeaseId, Record, Revision, Values, View};
+use mvcc::{LeaseId, Record, Values, View};
 use prost::Message;
 use proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use crate::error::Error;
-use crate::guards::{Guards, floor};
+use crate::guards::Guards;
 pub use crate::keyspace::auth::Accounts;
 use crate::keyspace::{self, Executed, LeaseEvent, lease};
 use crate::kv::draft::Draft;
 use crate::kv::txn::lease_id;
 use crate::limits::Limits;
 use crate::request::Response;
-use crate::{REVISION_BUMP, meta, protection, restore};
+use crate::timelines::{Fork, Lineage};
+use crate::{meta, restore};
 
 /// The TTL of a lease that a replayed key names, until the job has asked the source. It matters only after a forced promotion.
 pub const UNKNOWN_LEASE_TTL_S: i64 = 60;
@@ -33,7 +34,7 @@ pub struct Replay {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// Without a change, the request only shuts out the lower epochs.
-    #[prost(oneof = "Replayed", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "Replayed", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
     pub change: Option<Replayed>,
 }
 
@@ -52,12 +53,18 @@ pub enum Replayed {
     /// Compacts at this revision.
     #[prost(int64, tag = "5")]
     Compaction(i64),
-    /// Makes the copy an ordinary keyspace. With `true`, it may lack writes that clients have seen, so its revision is bumped.
-    #[prost(bool, tag = "6")]
-    End(bool),
+    /// Makes the copy an ordinary keyspace.
+    #[prost(message, tag = "6")]
+    End(()),
     /// Replaces all guards.
     #[prost(message, tag = "7")]
     Guards(Guards),
+    /// Like `End`, for a copy that may lack writes which clients have seen.
+    #[prost(message, tag = "8")]
+    Fork(Fork),
+    /// Stores the timelines of the source, which a promotion continues.
+    #[prost(message, tag = "9")]
+    Lineage(Lineage),
 }
 
 /// One revision of the source.
@@ -93,6 +100,23 @@ pub fn is_copy(view: &View) -> Result<bool, Error> {
     Ok(view.meta_get(meta::COPY)?.is_some())
 }
 
+/// The row that makes a loaded state a frozen one. The id of its alarm belongs to no member and to no job.
+#[must_use]
+pub fn frozen_row() -> restore::Row {
+    restore::alarm_row(
+        proto::etcdserverpb::AlarmType::Corrupt.into(),
+        u64::from_be_bytes(*b"restored"),
+    )
+}
+
+/// Whether a view has the alarm `CORRUPT`, with which a promotion freezes its source.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn is_frozen(view: &View) -> Result<bool, Error> {
+    Ok(keyspace::alarm::active(&Draft::new(view, None))?.corrupt)
+}
+
 impl Replay {
     /// What counts for the quota. Deletions and compactions must work above it.
     pub(crate) fn growth_bytes(&self) -> u64 {
@@ -120,8 +144,13 @@ impl Replay {
             Some(Replayed::Accounts(accounts)) => accounts.write(draft, limits)?,
             Some(Replayed::Guards(guards)) => Guards::new(guards.list().to_vec())?.write(draft),
             Some(Replayed::Compaction(revision)) => drop(keyspace::compact(draft, *revision)?),
-            Some(Replayed::End(bumps)) => {
-                end(draft, *bumps)?;
+            Some(Replayed::Lineage(lineage)) => lineage.write(draft),
+            Some(Replayed::End(())) => {
+                draft.set(meta::COPY.into(), None);
+                return Ok((Response::Stored, Some(LeaseEvent::AllBegin)));
+            }
+            Some(Replayed::Fork(fork)) => {
+                Fork { spares_copy: false, ..*fork }.write(draft)?;
                 return Ok((Response::Stored, Some(LeaseEvent::AllBegin)));
             }
         }
@@ -131,18 +160,6 @@ impl Replay {
 
 fn set(draft: &mut Draft<'_>, (key, value): restore::Row) {
     draft.set(key, Some(value));
-}
-
-fn end(draft: &mut Draft<'_>, bumps: bool) -> Result<(), Error> {
-    draft.set(meta::COPY.into(), None);
-    if bumps {
-        let revision = Revision(draft.base().0.saturating_add_unsigned(REVISION_BUMP));
-        draft.bump_to(revision);
-        set(draft, restore::compacted_row(revision));
-        set(draft, floor::raised_row(revision));
-        protection::begin_gap(draft)?;
-    }
-    Ok(())
 }
 
 impl ReplayedRevision {

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use mvcc::View;
 use mvcc::engine::Engine;
 use prost::Message as _;
-use proto::etcdserverpb::AlarmType;
 
 use crate::error::Error;
 use crate::keyspace::{auth, check};
@@ -49,7 +48,7 @@ impl<E: Engine> Machine<E> {
     /// A write batch that separates the state from the replicas that it had, and removes the results of their checks.
     /// Only the single replica of a range may apply it. `term` is the term of its entry.
     ///
-    /// A new keyspace also loses the alarms about the quota, the key for simple tokens, and its source. Its guards refuse the
+    /// A new keyspace also loses its alarms, the key for simple tokens, and its source. Its guards refuse the
     /// fencing tokens of the original. If it gets a password for
     /// `root`, authentication is enabled, and a new user replaces the old one.
     ///
@@ -74,8 +73,7 @@ impl<E: Engine> Machine<E> {
                 draft.set(meta::COPY.into(), None);
             }
             root.map_or(Ok(()), |hash| auth::set_root(&mut draft, hash, &self.config.limits))?;
-            let no_space = [meta::ALARMS, &(AlarmType::Nospace as i32).to_be_bytes()].concat();
-            for key in draft.meta_scan(&no_space)?.into_keys() {
+            for key in draft.meta_scan(meta::ALARMS)?.into_keys() {
                 draft.set(key, None);
             }
         }

@@ -65,7 +65,7 @@ pub struct Gate<O> {
     /// Where the gate learns of the promotion.
     pub observer: O,
     dialer: Arc<dyn Dialer>,
-    /// Only its source and the id of that cluster are current.
+    /// Only its source and its identity are current.
     record: Follow,
     /// A member can limit the streams of a connection, so those that last must not keep the others out.
     for_lasting: Link,
@@ -86,8 +86,12 @@ impl<O: Observer> Gate<O> {
         }
     }
 
-    /// Where it passes calls to.
-    pub fn source(&self) -> &Source {
+    /// Whether it passes calls to the source of this record.
+    pub fn fits(&self, record: &Follow) -> bool {
+        self.record.source == record.source && self.record.identity == record.identity
+    }
+
+    fn source(&self) -> &Source {
         &self.record.source
     }
 
@@ -113,7 +117,9 @@ impl<O: Observer> Gate<O> {
                     let text = "users and alarms cannot change while the keyspace is being promoted: try again afterwards";
                     return Err(Error::Unsafe(text.to_owned()).into());
                 }
-                Stage::Following | Stage::Comparing | Stage::Freezing => {}
+                Stage::Following | Stage::Comparing | Stage::Freezing => {
+                    check_primary(before, kind)?
+                }
                 Stage::Promoted | Stage::Retiring => return self.served().await.map(|()| None),
             }
 
@@ -275,6 +281,17 @@ impl<O: Observer> Gate<O> {
         }
         Ok(())
     }
+}
+
+/// M10. The source refuses writes by itself.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn check_primary(position: Position, kind: CallKind) -> Result<(), CallError> {
+    // broken ReadsSupersededSource: return Ok(());
+    if position.is_superseded && matches!(kind, CallKind::Read | CallKind::Lasting) {
+        let text = "another keyspace may have taken over from it: see `quorate status`";
+        return Err(CallError::NotSent(text.to_owned()));
+    }
+    Ok(())
 }
 
 /// Whether the freeze that `frozen` shows has ended, in one way or the other. `now` may be the older position.

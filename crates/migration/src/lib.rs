@@ -26,16 +26,21 @@
 //! | M5 | A gate confirms the stage with a read index after a call has arrived, and before it passes the call on. | A frozen source still answers reads. If the takeover comes later, its state was current at some moment of the call. |
 //! | M6 | A gate repeats a write only if the source has certainly not applied it. | etcd's requests have no ids. |
 //! | M7 | A call without a valid token never has the identity or the access of the node's certificate. | That may name the user that copies. |
+//! | M8 | After a recovery or a restore, the job lifts no alarm from before, and promotes only on a new request. | The lost entries may have recorded a takeover. |
+//! | M9 | The job copies only from a source whose [history](History) contains that of the copy. | The copy may have the last of the data that the source has lost. |
+//! | M10 | While the source has a freeze that the job does not own, the gates refuse reads. | Another keyspace may have taken over, and has later writes. |
 //!
 //! # Caveats
 //!
 //! - The alarm does not stop changes of users. The job notices them until its last check, except a new password in etcd 3.4.
+//! - The job looks for the freeze of another keyspace once per second. Until then, reads can lack the writes of that keyspace.
 //! - The copy has one range. Its splits wait for the promotion.
 
 #![expect(async_fn_in_trait, reason = "each job and each gate stays on one thread")]
 
 mod gate;
 pub mod handover;
+mod identity;
 pub mod job;
 mod link;
 mod record;
@@ -43,6 +48,7 @@ pub mod source;
 mod time;
 
 pub use gate::{CallKind, Gate, Observer};
+pub use identity::{History, Identity};
 pub use link::WINDOW_BYTES;
-pub use record::{Action, Change, Follow, Position, Stage};
+pub use record::{Action, Change, Follow, Position, SUPERSEDED, Stage};
 pub use time::Clock;

@@ -31,7 +31,8 @@ pub(crate) struct AnyResponse {
 impl AnyResponse {
     /// The address of a member can pass to another etcd. Some headers name no cluster.
     pub(crate) fn is_of_other_cluster(self, record: &Follow) -> bool {
-        ![0, record.cluster_id].contains(&self.header.unwrap_or_default().cluster_id)
+        ![0, record.identity.client_cluster_id]
+            .contains(&self.header.unwrap_or_default().cluster_id)
     }
 }
 

@@ -11,6 +11,12 @@ use etcd::Error;
 use prost::Message;
 use proto::quoratepb::Source;
 
+use crate::Identity;
+
+/// The trouble of a job whose source [is superseded](Position::is_superseded).
+pub const SUPERSEDED: &str = "the source is frozen, so another keyspace may have taken over. Follow that one with `quorate keyspace follow`. \
+    If it is lost, run `quorate keyspace promote --force`. If there was none, run `etcdctl alarm disarm` at the source";
+
 /// The first copy, or a promotion, gives up after this number of failures.
 const FAILURES_MAX: u32 = 8;
 
@@ -30,7 +36,7 @@ pub enum Stage {
     Freezing = 3,
     /// The takeover is decided. Calls wait until the copy is an ordinary keyspace.
     Promoted = 4,
-    /// The keyspace serves the clients. The job waits until the source is gone.
+    /// The keyspace serves the clients. The job watches the former source, until an administrator ends that.
     Retiring = 5,
 }
 
@@ -68,6 +74,9 @@ pub struct Position {
     /// The revision at which the keyspace has taken over. A forced promotion has none.
     #[prost(int64, optional, tag = "4")]
     pub last_revision: Option<i64>,
+    /// Whether the source may have a freeze that this job does not own (M10).
+    #[prost(bool, tag = "5")]
+    pub is_superseded: bool,
 }
 
 /// The record of the job.
@@ -76,9 +85,9 @@ pub struct Follow {
     /// Where the source is. It names files, and contains no secret.
     #[prost(message, required, tag = "1")]
     pub source: Source,
-    /// The id of the source's cluster.
-    #[prost(fixed64, tag = "2")]
-    pub cluster_id: u64,
+    /// What the source is. The timeline is the one that the copy follows.
+    #[prost(message, required, tag = "2")]
+    pub identity: Identity,
     /// A random number. The alarm of an epoch has the sum of both as its member id.
     #[prost(fixed64, tag = "3")]
     pub alarm_base: u64,
@@ -115,6 +124,15 @@ pub struct Follow {
     /// The source has another history than the copy. So the job copies nothing any more.
     #[prost(bool, tag = "14")]
     pub is_halted: bool,
+    /// The job owns only the alarms from this epoch on (M8).
+    #[prost(uint64, tag = "15")]
+    pub first_epoch: u64,
+    /// Whether the copy comes from a backup, which has no events. It cannot replay before it has loaded a snapshot.
+    #[prost(bool, tag = "16")]
+    pub is_restored: bool,
+    /// When the present trouble has begun, in seconds since 1970. The catalog sets it.
+    #[prost(uint64, optional, tag = "17")]
+    pub behind_since_s: Option<u64>,
 }
 
 /// A request to change the record.
@@ -138,6 +156,9 @@ pub struct Change {
     /// The revision of the source.
     #[prost(int64, tag = "6")]
     pub source_revision: i64,
+    /// For [`Action::Identify`].
+    #[prost(message, required, tag = "7")]
+    pub identity: Identity,
 }
 
 /// The kinds of changes. An administrator asks for the first three, and the job for the others.
@@ -169,8 +190,14 @@ pub enum Action {
     TakeOver = 11,
     /// The copy has become an ordinary keyspace.
     Serve = 12,
-    /// The source is gone, so the job is done.
+    /// The source is deleted, so the job is done.
     Finish = 13,
+    /// The source has a new identity, and this revision.
+    Identify = 14,
+    /// The source has a freeze that the job does not own.
+    Superseded = 15,
+    /// The source has no such freeze.
+    Primary = 16,
 }
 
 impl From<Action> for Change {
@@ -213,7 +240,7 @@ impl Follow {
     pub fn status(&self) -> String {
         let lag = format!("at revision {}, {} behind", self.revision, self.lag());
         let mut parts = vec![self.stage().name(), &self.activity, &self.trouble];
-        if self.stage() == Stage::Following {
+        if self.stage() == Stage::Following && !self.position.is_superseded && !self.is_halted {
             parts.insert(1, &lag);
         } else if self.stage() == Stage::Retiring && self.trouble.is_empty() {
             parts.push("checking that the source stays away");
@@ -226,6 +253,33 @@ impl Follow {
     pub fn assign(&mut self, node: u64) {
         self.node = node;
         self.end_session();
+    }
+
+    /// M8: The record or the copy may have gone back in time. `epoch` must be above all that the job may have used.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub fn inherit(&mut self, epoch: u64) {
+        self.epoch = epoch;
+        // broken LiftsInheritedFreeze: return;
+        self.first_epoch = epoch;
+        match self.stage() {
+            Stage::Copying | Stage::Retiring => {}
+            Stage::Following | Stage::Comparing | Stage::Freezing => {
+                self.fail("a recovery has interrupted the promotion".to_owned(), true);
+                self.position.may_be_frozen = false;
+                // The next session finds out.
+                self.position.is_superseded = true;
+            }
+            // The keyspace may have served, and lost those writes.
+            Stage::Promoted => self.position.last_revision = None,
+        }
+    }
+
+    /// Continues with another store, whose history contains that of the copy. The next session checks that again.
+    pub fn change_store(&mut self, identity: Identity) {
+        self.identity = Identity { timeline: self.identity.timeline, ..identity };
+        self.source_revision = self.revision;
+        self.is_halted = false;
+        "the job changes to this source".clone_into(&mut self.trouble);
     }
 
     /// Applies a request.
@@ -270,8 +324,20 @@ impl Follow {
                 }
                 self.revision = change.revision;
                 self.source_revision = change.source_revision;
-                self.trouble = text;
+                self.trouble =
+                    if self.position.is_superseded { SUPERSEDED.to_owned() } else { text };
             }
+            (Action::Identify, _) => {
+                self.identity = change.identity;
+                self.source_revision = self.source_revision.max(change.source_revision);
+            }
+            (Action::Superseded, _) => {
+                self.position.is_superseded = true;
+                if !self.is_halted {
+                    SUPERSEDED.clone_into(&mut self.trouble);
+                }
+            }
+            (Action::Primary, _) => self.position.is_superseded = false,
             (Action::Retry | Action::GiveUp | Action::Halt, _) => {
                 if change.source_revision > self.source_revision {
                     self.revision = change.revision;

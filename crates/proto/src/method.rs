@@ -92,7 +92,9 @@ methods! {
         DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait", FINALIZE = "PeerFinalize",
     }
     /// Commit times. Only Quorate has this service.
-    times = "quoratepb.Times" { REVISION_AT = "RevisionAt", COMMIT_TIMES = "CommitTimes", }
+    times = "quoratepb.Times" {
+        REVISION_AT = "RevisionAt", COMMIT_TIMES = "CommitTimes", TIMELINES = "Timelines",
+    }
     /// Guarded prefixes. Only Quorate has this service.
     guards = "quoratepb.Guards" {
         ADD = "GuardAdd", REMOVE = "GuardRemove", LIST = "GuardList", CHECK = "FencingTokenCheck",

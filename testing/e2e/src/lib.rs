@@ -15,6 +15,7 @@
 //! - [`hostile`]: a tenant that tries to stop the nodes and the other tenants.
 //! - [`failover`]: measures how long clients wait for a new leader.
 //! - [`follow`]: a keyspace that follows an etcd or another cluster, and a proxy that delays its freeze.
+//! - [`lives`]: one accident after the other, with backups, recoveries and standbys.
 //! - [`browser`], [`lab_page`]: control a real browser, to test and measure the page of the lab.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
@@ -39,6 +40,7 @@ pub mod failover;
 pub mod follow;
 pub mod hostile;
 pub mod lab_page;
+pub mod lives;
 pub mod network;
 pub mod pods;
 pub mod random;

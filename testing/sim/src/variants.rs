@@ -269,6 +269,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "AlarmsForOneDeadNode", mistake: None, prepare: with_heartbeats },
     Variant { name: "HidesFullDisks", mistake: None, prepare: with_heartbeats },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },
+    Variant { name: "ReusesLostIds", mistake: None, prepare: with_splits },
     Variant { name: "BumpWaitsForAllRanges", mistake: None, prepare: with_splits },
     Variant { name: "CountsOnlyEndedRecoveries", mistake: None, prepare: with_splits },
     Variant { name: "RecoversFromAnyReplica", mistake: None, prepare: with_moves },

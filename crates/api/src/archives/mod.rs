@@ -180,6 +180,22 @@ impl OpenArchive {
     }
 }
 
+/// L7: A copy has the times at which the writes have arrived. Nothing proves what its clients had written to the source by then.
+pub(crate) fn check_time(
+    resolved: &Resolved,
+    selection: &pb::BackupSelection,
+) -> Result<(), Failure> {
+    let has_time = matches!(selection.moment, Some(backup_selection::Moment::TimeMs(_)));
+    if has_time && resolved.role == backup::Role::Following {
+        return Err(refusal(format!(
+            "at this time, keyspace {} followed a source, and may have lacked its writes. --revision {} restores what had arrived",
+            resolved.point.keyspace(),
+            resolved.point.revision
+        )));
+    }
+    Ok(())
+}
+
 fn no_backup(keyspace: Option<&str>) -> Failure {
     let whose =
         keyspace.map_or_else(|| "any keyspace".to_owned(), |name| format!("keyspace {name}"));

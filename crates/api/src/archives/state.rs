@@ -79,8 +79,9 @@ pub async fn export(
     events: Events,
 ) -> Result<pb::BackupRestored, Failure> {
     let resolved = open.resolve(selection.keyspace(), selection).await?;
+    super::check_time(&resolved, selection)?;
     let exported = restored(selection.keyspace(), &resolved);
-    if resolved.description.settings().commit_wait() {
+    if resolved.description.keyspace.settings().commit_wait() {
         let text = "the keyspace has commit-wait, which a snapshot for etcd cannot contain";
         events.send(pb::backup_event::Kind::Warning(text.to_owned())).await;
     }

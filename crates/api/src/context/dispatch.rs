@@ -176,6 +176,7 @@ async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failur
         Call::RevisionAt => unary(cx, message, times::revision_at).await,
         Call::FencingTokenCheck => unary(cx, message, guards::check_token).await,
         Call::CommitTimes => unary(cx, message, times::commit_times).await,
+        Call::Timelines => unary(cx, message, times::timelines).await,
         Call::HealthCheck => unary(cx, message, health::check).await,
         Call::Authenticate => unary(cx, message, auth::authenticate).await,
         Call::UserAdd => unary(cx, message, auth::user_add).await,

@@ -97,6 +97,12 @@ impl Dispatcher {
         self.unary(Call::AuthStatus, &pb::AuthStatusRequest {}).await
     }
 
+    /// Returns the timeline of the keyspace and its ancestors, as one replica knows them.
+    pub async fn timelines(&self) -> Result<proto::quoratepb::TimelinesResponse, Failure> {
+        self.unary(Call::Timelines, &proto::quoratepb::TimelinesRequest { serializable: true })
+            .await
+    }
+
     /// Returns the leader, the size and the alarms of the keyspace.
     pub async fn status(&self) -> Result<pb::StatusResponse, Failure> {
         self.unary(Call::Status, &pb::StatusRequest {}).await

@@ -25,7 +25,7 @@ const RESERVED_BYTES_MIN: usize = 64 << 10;
 /// Whether the source serves this method. The others concern this cluster, or read the copy.
 pub(crate) fn goes_to_source(call: Call) -> bool {
     !call.concerns_cluster()
-        && !call.is_extension()
+        && (!call.is_extension() || call == Call::Timelines)
         && !matches!(call, Call::MoveLeader | Call::HealthCheck | Call::HealthWatch)
 }
 
@@ -133,8 +133,11 @@ impl SourceCall<'_> {
         };
         // The source has checked the caller, but its members would lead the client back to it.
         if context.call == Call::MemberList {
+            let header =
+                source::decode::<proto::etcdserverpb::MemberListResponse>(&response)?.header;
+            let own = members::of_catalog(context, decode(request.clone())?).await?;
             return context
-                .encode(&members::of_catalog(context, decode(request.clone())?).await?)
+                .encode(&proto::etcdserverpb::MemberListResponse { header, ..own })
                 .map(Some);
         }
         context.count_sent(response.len());

@@ -147,10 +147,9 @@ impl Gates {
             else {
                 continue;
             };
-            let source = &follow.record.source;
             let known = self.by_keyspace.borrow().get(&job.keyspace).cloned();
             let gate = match known
-                .filter(|gate| gate.observer.job == job.id && gate.source() == source)
+                .filter(|gate| gate.observer.job == job.id && gate.fits(&follow.record))
             {
                 Some(gate) => gate,
                 None => {

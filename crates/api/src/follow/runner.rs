@@ -2,10 +2,12 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
 use catalog::{Catalog as _, JobAction, JobChange, JobState, KeyspaceId, KeyspacePhase};
 use etcd::replay::{Replay, Replayed};
+use etcd::timelines::{Fork, TimelineCause};
 use etcd::{Caller, Error, Request};
 use migration::job::{Host, Replica, Stop};
 use migration::source::Dialer;
@@ -108,6 +110,15 @@ impl Host for Runner {
 
     fn node(&self) -> u64 {
         self.catalog.member_id()
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.catalog.cluster_id()
+    }
+
+    fn fork(&self) -> Fork {
+        let time_ms = crate::monitor::unix_time().as_millis().try_into().unwrap_or(0);
+        Fork::new(TimelineCause::ByPromotion, time_ms, RandomState::new().hash_one(()))
     }
 
     fn dialer(&self) -> &dyn Dialer {

@@ -10,7 +10,7 @@ use catalog::{
 };
 use etcd::{Caller, Code, Command, Error};
 use migration::job::{Probed, Stop};
-use migration::{Action, Follow, Stage};
+use migration::{Action, Follow, History, Identity, Stage};
 use node::Handle;
 use prost::Message as _;
 use proto::etcdserverpb::RangeRequest;
@@ -160,11 +160,11 @@ async fn check_default(context: &Context, request: &pb::FollowRequest) -> Result
 fn check_probed(
     context: &Context,
     request: &pb::FollowRequest,
-    probed: Probed,
+    probed: &Probed,
 ) -> Result<(), Failure> {
     let create = request.create.clone().unwrap_or_default();
     let is_less_protected = !probed.has_authentication && context.keyspace.is_auth_enabled()?;
-    if probed.cluster_id == context.keyspace.node.cluster_id() {
+    if probed.history.identity.cluster_id == context.keyspace.node.cluster_id() {
         Err(refused(
             "the source has the id of this cluster: use `quorate keyspace copy` within a cluster, and give different clusters different \
              peer URLs or a different --initial-cluster-token",
@@ -183,6 +183,36 @@ fn check_probed(
     } else {
         Ok(())
     }
+}
+
+fn new_record(source: pb::Source, identity: Identity) -> Box<Follow> {
+    let alarm_base = RandomState::new().hash_one(());
+    Box::new(Follow { source, identity, alarm_base, ..Follow::default() })
+}
+
+/// The record for a copy that a backup restores at this revision. It checks the description like the request of a client (B8).
+pub(crate) fn restored_record(described: Bytes, revision: i64) -> Result<Box<Follow>, Failure> {
+    if described.len() > 2 * SOURCE_BYTES_MAX {
+        return Err(refused("the backup has an invalid source"));
+    }
+    let Follow { source, identity, .. } = Follow::decode(described).map_err(refused)?;
+    if let Some(mistake) = mistake(&pb::KeyspaceCreateRequest::default(), &source) {
+        return Err(refused(format!("the backup has an invalid source: {mistake}")));
+    }
+    Ok(Box::new(Follow { revision, source_revision: revision, ..*new_record(source, identity) }))
+}
+
+/// The identity of a source. If a keyspace with this name has a copy that the source continues, it has the timeline of that copy.
+fn identity_for(handle: &Handle, name: &str, history: &History) -> Result<Identity, Failure> {
+    let catalog = handle.view();
+    let job = catalog.job(catalog.keyspace_named(name)?.unwrap_or_default().follow_job)?;
+    let mut identity = history.identity;
+    if let Some(catalog::FollowJob { record, .. }) = job.as_ref().and_then(catalog::Job::follow)
+        && history.lineage.contains(record.identity.timeline, record.revision)
+    {
+        identity.timeline = record.identity.timeline;
+    }
+    Ok(identity)
 }
 
 pub(crate) async fn follow(
@@ -210,14 +240,9 @@ pub(crate) async fn follow(
     let (probed, of_others) =
         tokio::join!(probe(&context, &source), probe_from_others(&context, &source));
     let probed = probed?;
-    check_probed(&context, &request, probed).and(of_others)?;
-    let alarm_base = RandomState::new().hash_one(());
-    change.follow = Some(Box::new(Follow {
-        source,
-        cluster_id: probed.cluster_id,
-        alarm_base,
-        ..Follow::default()
-    }));
+    check_probed(&context, &request, &probed).and(of_others)?;
+    let identity = identity_for(&handle, &create.name, &probed.history)?;
+    change.follow = Some(new_record(source, identity));
     change.set_action(KeyspaceAction::Follow);
     let job =
         handle.begin_job(caller, change).await.map_err(|error| with_name(error, &create.name))?;
@@ -255,10 +280,11 @@ impl Followed {
         jobs::find(&self.handle, self.job)
     }
 
-    /// Whether the source answers, and has all that the copy has.
+    /// Whether the source answers, has all that the copy has, and is not superseded.
     async fn has_source(&self, context: &Context) -> bool {
-        let is_same = |probed: Probed| probed.cluster_id == self.record.cluster_id;
-        !self.record.is_halted && probe(context, &self.record.source).await.is_ok_and(is_same)
+        let Follow { source, identity, position, is_halted, .. } = &self.record;
+        let is_related = |probed: Probed| probed.history.is_related_to(*identity);
+        !is_halted && !position.is_superseded && probe(context, source).await.is_ok_and(is_related)
     }
 }
 
@@ -294,7 +320,7 @@ pub(crate) async fn unfollow(
     let has_copy = (Stage::Following..Stage::Promoted).contains(&followed.record.stage());
     if has_copy && !followed.has_source(&context).await {
         return Err(refused(
-            "the source does not answer, or has lost data, so the copy may be the last one: keep it with `quorate keyspace promote \
+            "the source does not answer, is frozen, or has lost data, so the copy may be the last one: keep it with `quorate keyspace promote \
              --force`, or delete it with --force",
         ));
     }

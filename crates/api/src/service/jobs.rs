@@ -86,6 +86,7 @@ fn describe(job: Job) -> pb::Job {
         promotions: record.promotions,
         failure: record.failure.clone(),
         may_be_frozen: record.position.may_be_frozen,
+        behind_since_s: record.behind_since_s,
     });
     let kind = job.kind().to_owned();
     let state = state.to_owned();

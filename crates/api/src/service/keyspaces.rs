@@ -16,7 +16,7 @@ use placement::Rules;
 use proto::quoratepb as pb;
 use serde_json::{Value, json};
 
-use super::peer::RANGES_AT_ONCE;
+use super::peer::{RANGES_AT_ONCE, REPORT_TIMEOUT};
 use super::ranges::{as_planned, describe_catalog, describe_keyspaces as describe};
 use crate::api::Api;
 use crate::audit::short;
@@ -133,6 +133,7 @@ pub(crate) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceCh
     Ok(KeyspaceChange {
         settings: checked_settings(request.settings())?,
         bump_revision: request.bump_revision,
+        had_clients: request.had_clients,
         rules: checked(request.rules.clone())?,
         reuse_name: request.reuse_name,
         split_at: request.split_at.clone(),
@@ -182,8 +183,11 @@ pub(crate) async fn create(
     super::clocks::check(&context, &change).await?;
     complete_boundaries(&mut change)?;
     // The catalog decides on a bump, which needs a job.
-    let may_bump =
-        change.bump_revision.map_or(change.reuse_name || name == DEFAULT_KEYSPACE, |bump| bump > 0);
+    let may_bump = change
+        .bump_revision
+        .map_or(change.had_clients || change.reuse_name || name == DEFAULT_KEYSPACE, |bump| {
+            bump > 0
+        });
     let created = match (source, access(&context, &request).await?) {
         (None, Access::Protected) => Err(Error::KeyspaceUnprotected.into()),
         (None, Access::Unchanged) if !may_bump => {
@@ -221,7 +225,16 @@ pub(crate) async fn get(
     if request.name == SYSTEM_KEYSPACE {
         return Ok(describe_catalog(&context.api, &handle).await);
     }
-    super::ranges::describe_boundaries(&context.api, &handle, &request.name).await
+    let mut keyspace =
+        super::ranges::describe_boundaries(&context.api, &handle, &request.name).await?;
+    // An operator needs the rest most when no replica answers.
+    if keyspace.is_ready && keyspace.revision > 0 {
+        let replica = crate::dispatcher::Dispatcher::of_node(&context.api, &request.name);
+        if let Ok(Ok(found)) = tokio::time::timeout(REPORT_TIMEOUT, replica.timelines()).await {
+            keyspace.timelines = found.timelines;
+        }
+    }
+    Ok(keyspace)
 }
 
 pub(crate) async fn list(

@@ -149,6 +149,7 @@ pub(crate) async fn list(
     let ages_ms: BTreeMap<_, _> =
         reports.values().flat_map(|report| report.backup_ages_ms.clone()).collect();
     Ok(pb::NodeListResponse {
+        cluster_id: handle.cluster_id(),
         backed_up: ages_ms.len() as u64,
         oldest_backups: oldest_backups(&handle.view(), ages_ms)?,
         nodes,

@@ -8,6 +8,7 @@
 use std::rc::Rc;
 
 use catalog::Catalog as _;
+use etcd::timelines::{Lineage, client_cluster_id};
 use etcd::{Caller, Code, Command, Error, Need, Request, times};
 use mvcc::{Revision, View};
 use node::{Cost, Handle};
@@ -58,6 +59,22 @@ pub(crate) async fn commit_times(
     let node = &context.keyspace.node;
     let has_commit_wait = commit_wait_of(node)?.applies(&node.view())?;
     Ok(pb::CommitTimesResponse { times_ms, has_commit_wait })
+}
+
+pub(crate) async fn timelines(
+    context: Rc<Context>,
+    request: pb::TimelinesRequest,
+) -> Result<pb::TimelinesResponse, Failure> {
+    let view = context.view(!request.serializable).await?;
+    context.require(Need::User).await?;
+    let node = &context.keyspace.node;
+    let origin = node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default().origin;
+    let timelines = Lineage::of(&view)?.or_first(origin).timelines().to_vec();
+    let cluster_id = node.cluster_id();
+    // The status of the replica can be a moment older than its view.
+    let mut header = context.keyspace.header(view.revision()).unwrap_or_default();
+    header.cluster_id = client_cluster_id(cluster_id, timelines[0].id);
+    Ok(pb::TimelinesResponse { header: Some(header), timelines, cluster_id })
 }
 
 /// A view in which the caller may search for a time. With commit-wait, it has all writes up to that time.

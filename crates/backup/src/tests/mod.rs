@@ -260,6 +260,36 @@ fn a_chain_remains_until_the_next_one_has_a_base() {
     assert_newest(&mut world);
 }
 
+/// The survivor has missed that its keyspace was deleted, and created again with a higher range.
+#[test]
+fn a_recovered_catalog_keeps_its_archive_and_its_live_chain() {
+    let mut lost = World::new(4);
+    lost.streams.remove(Duration::ZERO, RANGE);
+    lost.range.0 = 9;
+    lost.roster.archives = [(9, Some(ARCHIVE))].into();
+    lost.roster.last_range = 9;
+    lost.epoch += 1;
+    for _ in 0..5 {
+        lost.elect();
+    }
+    lost.put("lost");
+    lost.idle(5);
+
+    let mut survivor = with_short_retention();
+    survivor.store = lost.store;
+    survivor.era = 1000;
+    survivor.roster.last_range = 1000;
+    survivor.refused = Some("/bases/");
+    survivor.elect();
+    survivor.idle(40);
+    assert_newest(&mut survivor);
+    survivor.refused = None;
+    survivor.put("after");
+    survivor.idle(40);
+    assert_newest(&mut survivor);
+    assert!(!survivor.asks_to_leave);
+}
+
 #[test]
 fn a_late_report_brings_no_erased_chain_back() {
     let mut world = with_short_retention();
@@ -336,7 +366,8 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 
 #[test]
 fn every_variant_is_caught() {
-    let variants: [(_, fn(u64)); 12] = [
+    let variants: [(_, fn(u64)); 13] = [
+        ("ExpiresLiveChain", |_| a_recovered_catalog_keeps_its_archive_and_its_live_chain()),
         ("IndexesErasedChain", |_| a_late_report_brings_no_erased_chain_back()),
         ("SharesIndexWithClone", |_| a_cluster_leaves_the_index_that_a_clone_has_taken_over()),
         ("BacksUpOnlyKeys", failures_lose_no_moment),

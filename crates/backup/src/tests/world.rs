@@ -53,6 +53,8 @@ pub(super) struct World {
     pub(super) limits: Limits,
     pub(super) retention: Duration,
     pub(super) epoch: u64,
+    pub(super) era: u64,
+    pub(super) range: RangeId,
     /// With commit-wait: by how much the clock that the stream sees is ahead of that of the writes.
     pub(super) clock_ahead_ms: Option<u64>,
     pub(super) streams: Streams,
@@ -102,6 +104,8 @@ impl World {
             limits,
             retention: Duration::from_secs(1 << 20),
             epoch: 1,
+            era: 0,
+            range: RANGE,
             clock_ahead_ms: None,
             streams: Streams::new(seed, limits),
             routines: Vec::new(),
@@ -136,7 +140,7 @@ impl World {
         self.machine.follow();
         self.machine.skip(self.machine.applied().index + 1, self.term);
         self.machine.lead(self.now, self.term).unwrap();
-        self.indexer = Indexer::new(ARCHIVE, Author { term: self.term, process: 1 });
+        self.indexer = Indexer::new(ARCHIVE, Author { era: self.era, term: self.term, process: 1 });
         self.assign();
     }
 
@@ -151,11 +155,13 @@ impl World {
         let assignment = Assignment {
             target: target.into(),
             keyspace: NAME.into(),
-            epoch: self.epoch,
+            epoch: self.epoch + self.era,
+            era: self.era,
+            recoveries: 0,
             has_commit_wait: self.clock_ahead_ms.is_some(),
             description: Bytes::new(),
         };
-        self.streams.assign(self.now, RANGE, self.term, Some(assignment));
+        self.streams.assign(self.now, self.range, self.term, Some(assignment));
     }
 
     fn execute(&mut self, request: Request) {
@@ -255,7 +261,9 @@ impl World {
                     continue;
                 }
                 match routine.resume(result) {
-                    RoutineStep::Done(finished) => self.streams.finish(self.now, RANGE, finished),
+                    RoutineStep::Done(finished) => {
+                        self.streams.finish(self.now, self.range, finished)
+                    }
                     RoutineStep::Needs(effect) => {
                         let result = self.effect(effect);
                         self.routines.push((routine, result));

@@ -4,7 +4,7 @@
 //! - That node loads each snapshot with an ordinary [`Load`], which replaces the only range of the keyspace.
 //! - If the job ends without a takeover, the keyspace is deleted. Otherwise clients could write to both sides.
 
-use etcd::{Error, Response};
+use etcd::{Error, Response, Transaction};
 use migration::{Action, Follow, Stage};
 use placement::{Duty, Health, Node};
 use prost::Message;
@@ -53,9 +53,14 @@ fn running(editor: &Editor<'_, '_>, id: u64) -> Result<(Job, FollowJob), Error> 
 fn save(
     editor: &mut Editor<'_, '_>,
     mut job: Job,
-    follow: FollowJob,
+    mut follow: FollowJob,
     step: Step,
 ) -> Result<(), Error> {
+    let record = &mut follow.record;
+    if record.stage() < Stage::Promoted {
+        let since_s = record.behind_since_s.unwrap_or(editor.facts.unix_time_s);
+        record.behind_since_s = (!record.trouble.is_empty()).then_some(since_s);
+    }
     job.done = follow.record.revision.unsigned_abs();
     job.total = follow.record.source_revision.unsigned_abs();
     job.work = Some(Work::Follow(Box::new(follow)));
@@ -103,28 +108,73 @@ pub(crate) fn begin(
     save(editor, job, follow, step).map(|()| id)
 }
 
-/// A repeated request finds its job. It may name further endpoints of the same source, or other files.
+/// Lets a keyspace that is restored as a copy follow its source again. The caller stores the keyspace, and loads it.
+pub(crate) fn resume(
+    editor: &mut Editor<'_, '_>,
+    keyspace: &mut Keyspace,
+    mut record: Follow,
+) -> Result<(), Error> {
+    if keyspace.is_split() {
+        return Err(Error::Unsafe("the copy of a source has one range".to_owned()));
+    }
+    let job = super::begin(editor, &keyspace.name)?;
+    keyspace.follow_job = job.id;
+    record.position.set_stage(Stage::Following);
+    record.is_restored = true;
+    record.inherit(0);
+    "the copy is from a backup, and has not caught up yet".clone_into(&mut record.trouble);
+    let step = Step::Continues(record.status());
+    save(editor, job, FollowJob { record, keyspace: keyspace.id, ..FollowJob::default() }, step)
+}
+
+/// A recovery begins, so each job may have lost a takeover.
+pub(crate) fn inherit_all(txn: &mut Transaction<'_>, unix_time_s: u64) -> Result<(), Error> {
+    for mut job in txn.running_jobs()? {
+        if let Some(Work::Follow(follow)) = &mut job.work {
+            follow.record.inherit(crate::eras::skip(follow.record.epoch, unix_time_s));
+            super::put(txn, &job)?;
+        }
+    }
+    Ok(())
+}
+
+/// A repeated request finds its job. It may name further endpoints of the same source, other files, or a successor of the source. For a
+/// successor, the caller names the timeline of the copy.
 fn change_source(editor: &mut Editor<'_, '_>, id: u64, new: Follow) -> Result<u64, Error> {
     let (job, mut follow) = running(editor, id)?;
     let record = &mut follow.record;
     let shares_endpoint =
         new.source.endpoints.iter().any(|one| record.source.endpoints.contains(one));
-    if !shares_endpoint
-        || new.cluster_id != record.cluster_id
-        || new.source.keyspace != record.source.keyspace
-    {
+    // Two etcds can have one id.
+    let has_same_id = new.identity.cluster_id == record.identity.cluster_id;
+    let is_same = has_same_id && shares_endpoint && new.source.keyspace == record.source.keyspace;
+    let is_successor = !has_same_id
+        && new.identity.timeline == record.identity.timeline
+        && record.stage() == Stage::Following
+        && !record.position.may_be_frozen;
+    if !is_same && !is_successor {
         return Err(Error::Unsafe(format!(
-            "keyspace {} already follows {}: a new list of endpoints must be of that source, and keep one of these",
+            "keyspace {} already follows {}: a new list of endpoints must keep one of these, or be of a keyspace that has taken over \
+             from that source with all that the copy has",
             job.keyspace,
             record.shown_source()
         )));
     }
-    if record.source != new.source {
+    if is_successor {
+        record.change_store(new.identity);
+    }
+    if is_successor || record.source != new.source {
         record.source = new.source;
         record.assign(record.node);
+        describe_again(editor.txn, follow.keyspace)?;
     }
     let step = Step::Continues(record.status());
     save(editor, job, follow, step).map(|()| id)
+}
+
+/// The backup of a keyspace names its source. Its leader reads that again when the record of the keyspace is written.
+fn describe_again(txn: &mut Transaction<'_>, id: u64) -> Result<(), Error> {
+    txn.keyspace(KeyspaceId(id))?.map_or(Ok(()), |keyspace| keyspaces::put(txn, &keyspace))
 }
 
 /// Replaces the ranges of a keyspace by one that the session with this epoch loads. Returns the id of that job.
@@ -144,6 +194,7 @@ pub(crate) fn reload(
     let load =
         Load { is_copy_of_source: true, fits_quota_to_data: follow.fits_quota_to_data, ..load };
     follow.has_former_ranges = false;
+    follow.record.is_restored = false;
     let step = Step::Continues(job.status.clone());
     save(editor, job, follow, step)?;
     keyspaces::drop_copy(editor.txn, &mut keyspace)?;
@@ -161,7 +212,11 @@ pub(super) fn change(
         editor.txn.keyspace(KeyspaceId(follow.keyspace))?.ok_or(Error::KeyspaceNotFound)?;
     let record = &mut follow.record;
     let before = record.stage();
+    let identity = record.identity;
     record.apply(change)?;
+    if record.identity != identity {
+        describe_again(editor.txn, keyspace.id)?;
+    }
     if change.action() == Action::Force && !has_copy(editor, &keyspace)? {
         return Err(Error::KeyspaceNotReady);
     }

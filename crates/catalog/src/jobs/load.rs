@@ -15,6 +15,7 @@
 
 use etcd::Error;
 use etcd::split::history::Cut;
+use etcd::timelines::Fork;
 use placement::{Disk, Duty, Health, Node, Placement, Rules};
 use prost::Message;
 
@@ -78,12 +79,12 @@ pub struct Load {
     /// Identifies the history of the source at the beginning of the attempt.
     #[prost(uint64, tag = "15")]
     pub source_version: u64,
-    /// Unless this is 0, the first range begins so many revisions after its data or after `floor`, whichever is later.
-    #[prost(uint64, tag = "16")]
-    pub bump: u64,
-    /// About the revision to which an earlier keyspace with this name was bumped, or 0.
-    #[prost(uint64, tag = "17")]
-    pub floor: u64,
+    /// What the first range applies after its data. Its node adds the time and the nonce.
+    #[prost(message, optional, tag = "16")]
+    pub fork: Option<Fork>,
+    /// Whether the keyspace begins with the alarm `CORRUPT`, because another one may have taken over from it.
+    #[prost(bool, tag = "17")]
+    pub is_frozen: bool,
     /// Whether the keyspace has the default quota, which then becomes at least twice its size.
     #[prost(bool, tag = "18")]
     pub fits_quota_to_data: bool,
@@ -327,6 +328,12 @@ fn choose_node(
     if let Some(problem) = lost_source(&sources, nodes) {
         return Ok(Step::Failed(problem));
     }
+    let time_ms = editor.facts.unix_time_s.saturating_mul(1000);
+    if load.fork.is_some_and(|fork| Fork { time_ms, ..fork }.is_early(mvcc::Revision(0))) {
+        return Ok(Step::Continues(
+            "waiting until the clock has passed the revisions of the backup".to_owned(),
+        ));
+    }
     let unmet = keyspace.all_rules().find(|rules| allowed(rules, nodes).next().is_none());
     if let Some(rules) = unmet.filter(|_| keyspace.is_split()) {
         let constraints = rules.constraints.join(",");
@@ -396,7 +403,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
         }
         JobAction::Loaded if load.loaders.len() > load.written as usize + 1 => {
-            count_range(editor, &mut keyspace, &mut load, (change.revision, change.size_bytes))?;
+            count_range(editor, &mut keyspace, &mut load, change.size_bytes)?;
             (load.written, load.written_bytes, job.done) = (load.written + 1, done, done);
             (load.range, load.node, load.process) =
                 (load.range + 1, load.loaders[load.written as usize], None);
@@ -411,7 +418,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         JobAction::Loaded => {
             (load.is_loaded, job.done, job.total) = (true, done, done);
             keyspace.set_phase(KeyspacePhase::Replicating);
-            count_range(editor, &mut keyspace, &mut load, (change.revision, change.size_bytes))?;
+            count_range(editor, &mut keyspace, &mut load, change.size_bytes)?;
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
         }
         _ => (job.done, job.total) = (job.done.max(done), job.total.max(change.total)),
@@ -419,14 +426,13 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
     super::save(editor, Job { work: Some(Work::Load(load)), ..job }, step)
 }
 
-/// Takes over the revision and the size of a range that was written, and stores the keyspace.
+/// Takes over the size of a range that was written, and stores the keyspace.
 fn count_range(
     editor: &mut Editor<'_, '_>,
     keyspace: &mut Keyspace,
     load: &mut Load,
-    (revision, size_bytes): (u64, u64),
+    size_bytes: u64,
 ) -> Result<(), Error> {
-    keyspace.first_revision = keyspace.first_revision.max(revision);
     load.size_bytes = load.size_bytes.saturating_add(size_bytes);
     if load.fits_quota_to_data && keyspace.settings.quota_bytes() > 0 {
         let bytes = keyspace.settings.quota_bytes().max(load.size_bytes.saturating_mul(2));

@@ -155,10 +155,7 @@ pub struct JobChange {
     /// See [`Load::state`].
     #[prost(message, optional, tag = "10")]
     pub state: Option<LoadedState>,
-    /// For [`JobAction::Loaded`]: the revision of the written range.
-    #[prost(uint64, tag = "11")]
-    pub revision: u64,
-    /// For [`JobAction::Loaded`]: its size, as the quota counts it.
+    /// For [`JobAction::Loaded`]: the size of the written range, as the quota counts it.
     #[prost(uint64, tag = "12")]
     pub size_bytes: u64,
     /// The argument of [`JobAction::Follow`].

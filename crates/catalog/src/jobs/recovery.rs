@@ -76,7 +76,11 @@ pub(crate) fn notice_forced_removals(editor: &mut Editor<'_, '_>) -> Result<(), 
             Some(_) => {}
         }
     }
-    if lost.is_empty() { Ok(()) } else { begin(editor, &lost).map(drop) }
+    if lost.is_empty() {
+        return Ok(());
+    }
+    crate::eras::begin(editor.txn, editor.facts.unix_time_s)?;
+    begin(editor, &lost).map(drop)
 }
 
 fn remove(editor: &mut Editor<'_, '_>, node: &NodeRecord) -> Result<(), Error> {
@@ -95,6 +99,7 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, lost: &[u64]) -> Result<u64, Er
         }
         known.push(id);
     }
+    super::follow::inherit_all(editor.txn, editor.facts.unix_time_s)?;
     let mut job = match editor.txn.job(editor.txn.counts()?.recovery)? {
         Some(running) => running,
         None => super::begin(editor, "")?,

@@ -20,9 +20,7 @@ use server::archives::Inspection;
 
 use self::configure::EnableArgs;
 pub(super) use self::configure::wait_for_upload;
-pub(super) use self::directory::{
-    AFTER_BUMP, guards_of, had_commit_wait, keyspace_of, snapshot_of,
-};
+pub(super) use self::directory::{guards_of, had_commit_wait, keyspace_of, snapshot_of};
 use self::inspect::{ExportArgs, ForgetArgs, InspectArgs};
 use self::restore::RestoreArgs;
 use super::Cluster;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use client::{Client, User};
-use migration::Stage;
+use migration::{SUPERSEDED, Stage};
 use proto::quoratepb as pb;
 
 use super::keyspace::CreateArgs;
-use super::{Cluster, job};
+use super::{Cluster, forks, job};
 use crate::exit::{Exit, Result};
 use crate::print::job::JobList;
 use crate::print::{Format, Style, print, print_text};
@@ -21,7 +21,8 @@ pub(crate) enum FollowCommand {
     #[command(after_help = "\
 The copy has the same revisions, history, leases, users and roles. Until its promotion, the nodes pass all
 calls on to the source. So clients can move here one by one, and back. The command returns when the copy
-has caught up; `quorate job list` then shows its lag. Repeat it to change the endpoints or the files.
+has caught up; `quorate job list` then shows its lag. Repeat it to change the endpoints or the files,
+or to follow the keyspace that has taken over from the source.
 
 The files must exist on every node. The copy has one range: --split-at takes effect after the promotion.
 
@@ -43,7 +44,7 @@ Move all clients first, and stop the source afterwards: it refuses writes, but a
     Promote {
         /// The name of the keyspace
         name: String,
-        /// The source is lost: continue with what has arrived. The revision is raised by 1000000000, so that clients list again
+        /// The source is lost: continue with what has arrived. A new timeline begins at a much higher revision, so that clients list again
         #[arg(long)]
         force: bool,
     },
@@ -171,9 +172,13 @@ impl FollowArgs {
             clients.extend(self.later_administrator(client)?);
         }
         let id = repeated(async || client.follow(&request).await).await?.id;
-        let has_caught_up =
-            |job: &pb::Job| !is_in(job, Stage::Copying) && status(job).trouble.is_empty();
-        let job = job::wait_as_any(&clients, id, has_caught_up).await?;
+        let is_settled = |job: &pb::Job| {
+            !is_in(job, Stage::Copying) && ["", SUPERSEDED].contains(&status(job).trouble.as_str())
+        };
+        let job = job::wait_as_any(&clients, id, is_settled).await?;
+        if status(&job).trouble == SUPERSEDED {
+            return Err(Exit::failed(format!("keyspace {name} has a copy, but {SUPERSEDED}")));
+        }
         let text = format!(
             "Keyspace {name} follows {}, and has caught up at revision {}\n\
              Move the clients here one by one, and then run `quorate keyspace promote {name}`\n",
@@ -220,18 +225,35 @@ async fn promote(client: &Client, request: &pb::FollowEndRequest) -> Result<(pb:
         )));
     }
     let text = if request.force || !may_be_frozen {
+        forks::warn_of_random_bump(client, name).await;
+        let timelines = client.keyspace(name).await.unwrap_or_default().timelines;
+        let revision = timelines.first().map_or(job.done, |new| new.parent_revision.unsigned_abs());
         format!(
             "Keyspace {name} is promoted with what had arrived, and its revision is raised\n\
-             Make sure that {source} does not return: it is not frozen\n"
+             Writes after revision {revision} are lost. {}\n{}\n\
+             Make sure that {source} takes no more writes\n",
+            age_of_copy(&begun),
+            forks::LOST_PROTECTION
         )
     } else {
         format!(
             "Keyspace {name} has taken over at revision {}\n\
-             Now stop {source}: it is frozen, but answers reads with old data\n",
+             Now stop {source}: it is frozen, but answers reads with old data\n\
+             This cluster watches it until you run `quorate keyspace unfollow {name}`\n",
             job.done
         )
     };
     Ok((job, text))
+}
+
+fn age_of_copy(job: &pb::Job) -> String {
+    match status(job).behind_since_s {
+        Some(time_s) => {
+            let time = super::time::format_time(time_s.saturating_mul(1000));
+            format!("The copy has not kept up since about {time}")
+        }
+        None => "The copy has kept up until the last seconds".to_owned(),
+    }
 }
 
 async fn unfollow(client: &Client, request: &pb::FollowEndRequest) -> Result<(pb::Job, String)> {

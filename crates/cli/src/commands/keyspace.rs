@@ -133,7 +133,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     reuse_name: bool,
     /// Raise the revision by this number and compact the history, so that the clients of an earlier keyspace list again and miss no
-    /// write [default: 1000000000 if this cluster has had a keyspace with the name, or for the restore of guards; otherwise 0]
+    /// write [default: a revision from the clock if this cluster has had a keyspace with the name, or for the restore of guards; otherwise 0]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
     /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range. Write a comma as
@@ -223,6 +223,7 @@ impl CreateArgs {
             prefix_rules,
             name,
             bump_revision: self.bump_revision,
+            had_clients: false,
             copy_of,
             root_password,
             anonymous: self.anonymous,
@@ -500,7 +501,7 @@ async fn import(
 ) -> Result<pb::Keyspace> {
     catalog::check_keyspace_name(&request.name).map_err(Exit::bad_args)?;
     let dir = tempfile::tempdir().map_err(Exit::io)?;
-    request.bump_revision = restore::bump_for(file, request.bump_revision)?;
+    request.had_clients = restore::needs_bump(file, request.bump_revision)?;
     let view = restore::temporarily(file, skip_hash_check, dir.path())?;
     send(client, pb::KeyspaceImportRequest { create: Some(request), ..Default::default() }, &view)
         .await

@@ -7,6 +7,7 @@ pub(crate) mod cert;
 pub(crate) mod clients;
 pub(crate) mod endpoint;
 mod follow;
+mod forks;
 pub(crate) mod guard;
 pub(crate) mod inherited;
 pub(crate) mod inspect;

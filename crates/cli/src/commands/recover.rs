@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use proto::quoratepb as pb;
 
+use super::forks::{self, LOST_PROTECTION};
 use super::{Cluster, node, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::node::RecoveryList;
@@ -14,10 +15,6 @@ use crate::print::{print, print_text};
 const REPORT_PATIENCE: Duration = Duration::from_secs(30);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// No remaining node knows of a lost write, so only the operator can repeat it.
-const LOST_PROTECTION: &str = "The lost writes may include new guards, and changes of users and roles. A prefix whose guard is lost \
-                               accepts old fencing tokens. Check `quorate guard list`, the users and the roles of these keyspaces.";
-
 /// Continue after so many nodes are lost for ever that keyspaces have no quorum
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
@@ -25,7 +22,7 @@ Without --lost, the command only shows the keyspaces that have no quorum, and th
 of each. With --lost, it removes these nodes, and each of those keyspaces continues from that replica.
 
 Writes that only the lost nodes had are lost, even if they were acknowledged. So each of those
-keyspaces raises its revision by at least 1000000000 and compacts: its watches end, and clients list
+keyspaces begins a new timeline at a much higher revision: its watches end, and clients list
 again. If the nodes can come back, start them instead. Never start them after a recovery.
 
 If a split keyspace has lost all replicas of some data ranges, --refill replaces only these. The keys of
@@ -77,6 +74,7 @@ impl RecoverArgs {
             lost: named.collect::<Result<_>>()?,
             dry_run: self.lost.is_none(),
         };
+        let began_ms = super::time::parse_time("0s").map_err(Exit::failed)?;
         let ranges = waiting("asking all nodes", client.recover(&request)).await?;
         let down = nodes.iter().filter(|node| node.health != "up");
         let name = |node: &pb::Node| {
@@ -91,6 +89,12 @@ impl RecoverArgs {
         let has_lost_ranges = ranges.iter().any(|range| range.node == 0);
         if !request.dry_run && count > 0 {
             wait_until_no_outage_is_reported(client).await;
+            waiting("reading the backups", forks::compare_with_backups(client, &ranges, began_ms))
+                .await;
+            // All keyspaces share the clocks, and there may be thousands.
+            if let Some(last) = ranges.last() {
+                forks::warn_of_random_bump(client, &last.keyspace).await;
+            }
         }
         print(&RecoveryList { ranges, nodes }, *style)?;
         match (request.dry_run, count) {
@@ -108,8 +112,7 @@ impl RecoverArgs {
             }
             (false, _) => eprintln!(
                 "Recovered keyspaces: {forced}. They receive new replicas now: see `quorate top`. Their watches have ended, so \
-                 clients list again. {}.\n{LOST_PROTECTION}",
-                super::backup::AFTER_BUMP
+                 clients list again.\n{LOST_PROTECTION}"
             ),
         }
         if has_lost_ranges && !request.dry_run { Err(lost_ranges(client).await?) } else { Ok(()) }

@@ -73,8 +73,7 @@ pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Res
         }
     }
     print_text(&format!(
-        "Keyspace {name} continues at revision {revision}. Its watches have ended, so clients list again\n{}\n",
-        backup::AFTER_BUMP
+        "Keyspace {name} continues at revision {revision}. Its watches have ended, so clients list again\n"
     ))
 }
 
@@ -138,7 +137,6 @@ async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> R
 
 /// Waits until the root has taken over the new ranges, which bumps its revision. Returns that revision.
 async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
-    let bumped = before.saturating_add_unsigned(etcd::REVISION_BUMP);
     // Each node updates its problems at intervals. Until then, `quorate status` would advise another refill.
     let is_loss = |problem: &pb::Problem| {
         problem.kind == "lost_range" && problem.keyspaces.iter().any(|one| one == name)
@@ -147,7 +145,7 @@ async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
         let ranges = client.ranges(name, None).await.unwrap_or_default();
         // While other ranges were lost, the root may have bumped alone. The new ranges serve only after its last bump.
         if let Some(root) = ranges.first()
-            && root.revision >= bumped
+            && root.revision > before
             && !root.problems.iter().any(|problem| problem == catalog::OWES_BUMP)
             && ranges.iter().all(|range| range.leader != 0)
             && super::node::list(client).await.is_ok_and(|list| !list.problems.iter().any(is_loss))

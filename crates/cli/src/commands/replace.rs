@@ -248,7 +248,8 @@ impl RepairArgs {
                 "{error}. A majority of the other members must be running at --endpoints"
             ))
         })?;
-        let old = identify(&node_config, &stopped, &list)?;
+        let cluster_id = runtime.block_on(super::node::list(&client))?.cluster_id;
+        let old = identify(&node_config, &stopped, cluster_id, &list)?;
         let urls = &node_config.advertise_peer_urls;
         // A learner that has a name was one before. One without a name is left from an interrupted repair.
         let was_learner = old.is_some_and(|old| old.is_learner && !old.name.is_empty());
@@ -305,9 +306,9 @@ fn check_owner(dir: &Path) -> Result<()> {
 fn identify<'a>(
     config: &::node::Config,
     stopped: &Stopped,
+    cluster_id: u64,
     list: &'a pb::MemberListResponse,
 ) -> Result<Option<&'a pb::Member>> {
-    let cluster_id = list.header.unwrap_or_default().cluster_id;
     let owner = stopped.identity();
     if let Some(owner) = owner.filter(|owner| owner.cluster_id != cluster_id) {
         let own = owner.cluster_id;

@@ -24,6 +24,9 @@ use crate::print::{print_text, text};
 /// How often the command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The bump that etcd recommends. Each member restores on its own, and all need the same revision, so that cannot come from a clock.
+const OFFLINE_BUMP: u64 = 1_000_000_000;
+
 /// The snapshot, and the settings of the new member.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RestoreArgs {
@@ -89,7 +92,8 @@ impl RestoreArgs {
             etcd::check_password_cost(&user.password, self.bcrypt_cost_max)
                 .map_err(|error| Exit::failed(format!("user {name}: {error}")))?;
         }
-        let bump = bump_for(&self.file, self.bump_revision)?.unwrap_or(0);
+        let is_needed = needs_bump(&self.file, self.bump_revision)?;
+        let bump = self.bump_revision.unwrap_or(if is_needed { OFFLINE_BUMP } else { 0 });
         let revisions = backup.revisions(bump)?;
         let mut report = Report::default();
         let identity = node::restore(&node_config(&config), revisions, |restore| {
@@ -106,8 +110,12 @@ impl RestoreArgs {
             eprintln!(
                 "Warning: the revisions after {} will be used again, as in etcd. If clients have seen them, their watches can miss writes. \
                  Restart these clients, or restore with --bump-revision {} --mark-compacted",
-                revisions.revision.0,
-                etcd::REVISION_BUMP
+                revisions.revision.0, OFFLINE_BUMP
+            );
+        } else {
+            eprintln!(
+                "If this data was restored, recovered or promoted since the snapshot, clients have seen higher revisions. Use \
+                 `quorate backup restore` then, or a --bump-revision above them"
             );
         }
         print_text(&format!(
@@ -137,20 +145,20 @@ impl RestoreArgs {
     }
 }
 
-/// The bump for the restore of a snapshot. Guards need one, or the fencing tokens since the backup would be given out again.
+/// Whether the restore of a snapshot needs a bump. Guards do, or the fencing tokens since the backup would be given out again.
 ///
 /// # Errors
 /// If the snapshot is part of a damaged backup.
-pub(super) fn bump_for(file: &Path, given: Option<u64>) -> Result<Option<u64>> {
+pub(super) fn needs_bump(file: &Path, given: Option<u64>) -> Result<bool> {
     if super::backup::guards_of(file)?.list().is_empty() {
-        return Ok(given);
+        return Ok(false);
     }
     if given == Some(0) {
         eprintln!(
             "Warning: without a bump, the guards can accept the fencing token of a former holder"
         );
     }
-    Ok(given.or(Some(etcd::REVISION_BUMP)))
+    Ok(true)
 }
 
 /// Adds the guards that a backup has for one of its snapshots.

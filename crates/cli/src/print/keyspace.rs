@@ -2,7 +2,9 @@
 
 use std::fmt::Write as _;
 
-use proto::quoratepb::{BackupCoverage, BackupStatus, Keyspace, Node, PrefixRules, Rules, Span};
+use proto::quoratepb::{
+    BackupCoverage, BackupStatus, Keyspace, Node, PrefixRules, Rules, Span, Timeline,
+};
 use proto::quoratepb::{KeyspaceState, SplitMode};
 
 use super::json::{Json, Object, list};
@@ -78,6 +80,33 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
         unless_zero(keyspace.leader, format!("{:x}", keyspace.leader)),
         reported(keyspace.voters.len().to_string()),
     ]
+}
+
+fn cause_name(timeline: &Timeline) -> String {
+    timeline.cause().as_str_name().trim_start_matches("BY_").to_lowercase()
+}
+
+fn timeline_text(timeline: &Timeline) -> String {
+    let &Timeline { id, parent_revision, first_revision, time_ms, is_bump_random, .. } = timeline;
+    if time_ms == 0 {
+        return format!("{id:016x}");
+    }
+    format!(
+        "{id:016x}: {} at {}, from revision {parent_revision} to {first_revision}{}",
+        cause_name(timeline),
+        crate::commands::time::format_time(time_ms),
+        if is_bump_random { " (random)" } else { "" }
+    )
+}
+
+fn timeline_object(timeline: &Timeline) -> Object {
+    Object::default()
+        .with("id", format!("{:016x}", timeline.id).as_str())
+        .with("cause", cause_name(timeline).as_str())
+        .with("time_ms", timeline.time_ms)
+        .with("parent_revision", timeline.parent_revision)
+        .with("first_revision", timeline.first_revision)
+        .with("is_bump_random", timeline.is_bump_random)
 }
 
 fn texts(texts: &[String]) -> Json {
@@ -234,9 +263,15 @@ impl Show for KeyspaceDetails {
             ("move", running_move(keyspace, nodes)),
         ];
         let places = keyspace.prefix_rules.iter().map(|one| ("place", place(one)));
+        let headings = std::iter::once("timeline").chain(std::iter::repeat("ancestor"));
+        let timelines = headings.zip(keyspace.timelines.iter().map(timeline_text));
         let problems = keyspace.problems.iter().map(|problem| ("problem", problem.clone()));
-        for (heading, text) in
-            settings.into_iter().chain(places).chain(problems).filter(|(_, text)| !text.is_empty())
+        for (heading, text) in settings
+            .into_iter()
+            .chain(places)
+            .chain(timelines)
+            .chain(problems)
+            .filter(|(_, text)| !text.is_empty())
         {
             let _ = writeln!(out, "{heading:10}{text}");
         }
@@ -257,6 +292,7 @@ impl Show for KeyspaceDetails {
 
     fn json(&self, _: Style) -> Json {
         object(&self.keyspace)
+            .with("timelines", list(self.keyspace.timelines.iter().map(timeline_object)))
             .with("shards", shards::homes_json(&self.keyspace, &self.nodes))
             .into()
     }

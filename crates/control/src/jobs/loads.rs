@@ -29,8 +29,8 @@ pub struct Progress {
     pub bytes_max: AtomicU64,
     /// Whether the job has ended.
     pub is_cancelled: AtomicBool,
-    /// The revision and the size of the complete range.
-    pub result: OnceLock<(u64, u64)>,
+    /// The size of the complete range.
+    pub size_bytes: OnceLock<u64>,
     /// What the other ranges of the job, and the replicas of its source, must know.
     pub state: OnceLock<LoadedState>,
 }
@@ -253,9 +253,8 @@ impl Loads {
             let range = attempt.load.range;
             let total = attempt.total_bytes;
             let error = error.to_owned();
-            let (revision, size_bytes) = attempt.progress.result.get().copied().unwrap_or_default();
+            let size_bytes = attempt.progress.size_bytes.get().copied().unwrap_or_default();
             Some(JobChange {
-                revision,
                 size_bytes,
                 range,
                 process,

@@ -13,7 +13,7 @@
 //! 6 format     see below
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
 //! 8 preamble   only in a data range, and always first: what the root must know, and its earlier decisions
-//! 9 bump       alone, without a term: raises the revision by this number, and compacts there
+//! 9 fork       alone, without a term: begins a timeline
 //! 10 time      the commit time; absent if the entry has none
 //! 11 keep_from the compaction keeps the history from this revision on, for a backup
 //! 12 wait      only with commit-wait, and then first, followed by the time: after how many milliseconds that has passed
@@ -32,6 +32,7 @@ use prost::encoding::{
 use crate::kv::range::Target;
 use crate::meta::{self, AuthRow};
 use crate::split::Preamble;
+use crate::timelines::Fork;
 use crate::times::Stamp;
 
 /// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
@@ -154,24 +155,10 @@ const AUTHENTICATED: u32 = 2;
 const FORMAT_TAG: u32 = 6;
 const SPANS_TAG: u32 = 7;
 const PREAMBLE_TAG: u32 = 8;
-const BUMP_TAG: u32 = 9;
+const FORK_TAG: u32 = 9;
 const TIME_TAG: u32 = 10;
 const KEEP_FROM_TAG: u32 = 11;
 const WAIT_TAG: u32 = 12;
-
-/// How far the revision jumps when a keyspace goes back to an earlier state. Clients cannot have seen so many further revisions.
-pub const REVISION_BUMP: u64 = 1_000_000_000;
-
-/// A write batch that raises the revision by `amount`, and compacts the whole history. Running watches then end, and clients list again.
-/// All earlier [fencing tokens](crate::guards) become invalid.
-///
-/// It needs no evaluation, so it has an effect at any position of the log. That makes it fit for an entry that is forced.
-#[must_use]
-pub fn revision_bump(amount: u64) -> Bytes {
-    let mut out = Vec::new();
-    uint64::encode(BUMP_TAG, &amount, &mut out);
-    out.into()
-}
 
 /// The maximum size of a write batch without its changes and rows: four numbers.
 pub(crate) const NUMBERS_BYTES: usize = 4 * 11;
@@ -278,27 +265,26 @@ impl WriteBatch {
         Some(Stamp { time_ms: field(TIME_TAG)?, wait_ms })
     }
 
-    /// If `bytes` is a [`revision_bump`]: its changes to a state at the revision `newest`.
-    pub(crate) fn of_bump(
+    pub(crate) fn encode_fork(fork: &Fork) -> Bytes {
+        let mut out = Vec::new();
+        prost::encoding::message::encode(FORK_TAG, fork, &mut out);
+        out.into()
+    }
+
+    /// If `bytes` is a [`Fork`]: its changes to the state that `before` returns.
+    pub(crate) fn of_fork(
         mut bytes: &[u8],
-        newest: Revision,
+        before: impl FnOnce() -> mvcc::View,
     ) -> Result<Option<Self>, MalformedWriteBatch> {
-        if !decode_key(&mut bytes).is_ok_and(|(tag, _)| tag == BUMP_TAG) {
+        if !decode_key(&mut bytes).is_ok_and(|(tag, _)| tag == FORK_TAG) {
             return Ok(None);
         }
-        let amount = prost::encoding::decode_varint(&mut bytes).ok();
-        let bumped = amount.and_then(|amount| newest.0.checked_add_unsigned(amount));
-        let Some(revision) = bumped.filter(|&bumped| bumped > newest.0).map(Revision) else {
-            return Err(MalformedWriteBatch::Encoding("invalid bump of the revision".to_owned()));
-        };
-        let rows =
-            [crate::restore::compacted_row(revision), crate::guards::floor::raised_row(revision)];
-        Ok(Some(Self {
-            commit: Some(Arc::new(Commit::new(revision, Vec::new()))),
-            rows: rows.into_iter().map(|(key, row)| (key, Some(row))).collect(),
-            compact: Some(revision),
-            ..Self::default()
-        }))
+        let invalid = |error: &dyn ToString| MalformedWriteBatch::Encoding(error.to_string());
+        let fork = Fork::decode_length_delimited(bytes).map_err(|error| invalid(&error))?;
+        let view = before();
+        let mut draft = super::draft::Draft::new(&view, None);
+        fork.write(&mut draft).map_err(|error| invalid(&error))?;
+        draft.finish(0).map(Some).map_err(|error| invalid(&error))
     }
 
     /// The changes of users' keys.

@@ -1,4 +1,4 @@
-//! The journal: the changes of leases, users, roles and guards, by the index of their log entry.
+//! The journal: the changes of leases, users, roles, guards and the lineage, by the index of their log entry.
 //!
 //! Each replica derives the record of an entry when it applies the entry, so the log does not grow. It removes obsolete records in
 //! the same way: up to [`TRIM_RECORDS_MAX`] with each entry that writes the [`Protection`], and with one of [`TRIM_EVERY`] entries.
@@ -17,7 +17,7 @@ use crate::machine::Applied;
 use crate::meta::{self, AuthRow};
 
 /// The prefixes of the journaled rows, in key order.
-const PREFIXES: [&[u8]; 3] = [b"auth/", meta::GUARDS, meta::LEASES];
+const PREFIXES: [&[u8]; 4] = [b"auth/", meta::GUARDS, meta::LEASES, meta::LINEAGE];
 
 const TRIM_EVERY: u64 = 128;
 const TRIM_RECORDS_MAX: usize = 1024;
@@ -198,23 +198,17 @@ pub(crate) fn extend_batch(
 ) -> Result<(), Error> {
     let has_changes = batch.meta.iter().any(|(key, _)| is_journaled(key));
     let written = batch.meta.iter().find(|(key, _)| key == meta::PROTECTION);
-    let mut trims =
-        written.is_some() || applied.is_bump() || batch.index.is_multiple_of(TRIM_EVERY);
+    let mut trims = written.is_some() || batch.index.is_multiple_of(TRIM_EVERY);
     if !has_changes && !trims {
         return Ok(());
     }
 
-    // 1. Find the protection after the entry. No leader has evaluated a bump, so its gap begins here.
+    // 1. Find the protection after the entry.
     let view = before();
-    let mut protection = match written {
+    let protection = match written {
         Some((_, row)) => row.clone().map(decode).transpose()?,
         None => Protection::of(&view)?,
     };
-    if applied.is_bump()
-        && let Some(row) = protection.take()
-    {
-        batch.meta.push((meta::PROTECTION.into(), Some(row.with_gap().encode_to_vec().into())));
-    }
     let protection = protection.filter(|row| !row.has_gap);
 
     // 2. Record the changes.

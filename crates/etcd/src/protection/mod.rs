@@ -145,7 +145,7 @@ pub(crate) fn trim_journal(draft: &mut Draft<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Begins a gap in the entry with which a root or a promoted copy bumps its revision.
+/// Begins a gap in the entry of a fork.
 pub(crate) fn begin_gap(draft: &mut Draft<'_>) -> Result<(), Error> {
     if let Some(row) = Protection::read(draft)? {
         write(draft, Some(row.with_gap()));

@@ -393,7 +393,7 @@ impl<C> Coordinator<C> {
         match txn.purpose {
             // The root checks the lease again later.
             Purpose::Expiry(lease) => !needs_silent && !self.expiring.contains(&lease),
-            Purpose::Recovery(_) | Purpose::Resize(..) => !self.changes_layout(),
+            Purpose::Recovery(..) | Purpose::Resize(..) => !self.changes_layout(),
             Purpose::Request(_) | Purpose::Permission(_) => true,
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::messages::{RangeState, Report, ReportedWrite};
 use super::{Coordinator, Layout, RangeId, WriteId};
+use crate::timelines::Fork;
 
 /// The maximum number of runs that wait in the root for one range. Its leader reports the others again.
 const WAITING_MAX: usize = 1 << 14;
@@ -20,7 +21,7 @@ pub struct Reports {
     layout: Arc<Layout>,
     restored: Option<RestoredLayout>,
     /// See [`Reports::announce_recoveries`].
-    announcement: Option<u64>,
+    announcement: Option<(u64, Fork)>,
     /// INVARIANT: This has exactly the ranges of the layout.
     ranges: BTreeMap<RangeId, RangeReports>,
     /// The ranges that may have something to decide.
@@ -89,11 +90,11 @@ impl Reports {
     ///
     /// The [transaction after a recovery](crate::Machine::after_recoveries) does the same, but it needs all ranges. While one is down,
     /// the clients of the others would not learn that their keys have gone back in time.
-    pub fn announce_recoveries(&mut self, count: u64) {
-        self.announcement = Some(count);
+    pub fn announce_recoveries(&mut self, count: u64, fork: Fork) {
+        self.announcement = Some((count, fork));
     }
 
-    pub(super) fn take_announcement(&mut self) -> Option<u64> {
+    pub(super) fn take_announcement(&mut self) -> Option<(u64, Fork)> {
         self.announcement.take()
     }
 

@@ -27,12 +27,13 @@ pub(crate) enum Scope {
 }
 
 impl<E: Engine> Machine<E> {
-    /// Finds out from the state whether this is a root or a data range. Call this once, before the first entry of the log.
+    /// Finds out from the state whether this is a root or a data range, and its timeline. Call this once, before the first entry of the log.
     ///
     /// # Errors
     /// If the state cannot be read.
     pub fn read_role(&mut self) -> Result<(), Error> {
         let view = self.view();
+        self.timeline = crate::timelines::Lineage::of(&view)?.current().map(|timeline| timeline.id);
         self.role = match (Layout::of(&view)?, DataSpan::of(&view)?) {
             (Some(layout), _) => Role::Root(Arc::new(layout)),
             (None, Some(span)) => Role::Data(Box::new(DataRange::new(span, view.applied()))),

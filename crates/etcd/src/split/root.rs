@@ -41,7 +41,8 @@ use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
 use crate::machine::Machine;
-use crate::{Command, Request, meta, protection, restore, times};
+use crate::timelines::Fork;
+use crate::{Command, Request, meta, restore, times};
 
 /// An entry ends when it has this many decisions and checks of leases.
 const WORK_MAX: usize = 4096;
@@ -119,11 +120,15 @@ impl<E: Engine> Machine<E> {
     }
 
     /// On the leader of a root whose keyspace has had this number of recoveries: the transaction that must follow them. It
-    /// bumps the revision far above that of every range, and compacts there.
+    /// forks above the revision of every range.
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn after_recoveries(&self, count: u64) -> Result<Option<DistributedTxn>, Error> {
+    pub fn after_recoveries(
+        &self,
+        count: u64,
+        fork: Fork,
+    ) -> Result<Option<DistributedTxn>, Error> {
         let (Role::Root(layout), Some(leading)) = (&self.role, &self.leading) else {
             return Ok(None);
         };
@@ -132,7 +137,13 @@ impl<E: Engine> Machine<E> {
         if rows::read::<Totals>(&draft, rows::TOTALS)?.recoveries >= count {
             return Ok(None);
         }
-        DistributedTxn::new(&draft, layout, Purpose::Recovery(count), None, LeaseWork::default())
+        DistributedTxn::new(
+            &draft,
+            layout,
+            Purpose::Recovery(count, fork),
+            None,
+            LeaseWork::default(),
+        )
     }
 
     /// On the leader of a root: the transaction for a split or for the next step of a merge, unless the root has decided on the change.
@@ -190,11 +201,11 @@ impl<C> EntryBuilder<'_, C> {
             self.set_layout(restored.layout)?;
             self.totals.last_change = restored.last_change;
         }
-        if let Some(count) = self.reports.take_announcement()
+        if let Some((count, fork)) = self.reports.take_announcement()
             && count > self.totals.bumped_recoveries()
         {
             self.totals.announced_recoveries = count;
-            self.bump_revision();
+            self.fork(fork)?;
         }
         while !self.is_full() {
             // The end of an attempt unblocks the writes behind its parts.
@@ -438,10 +449,11 @@ impl<C> EntryBuilder<'_, C> {
             self.revoked = Some(LeaseId(id));
         }
         match &txn.purpose {
-            Purpose::Recovery(count) => {
+            Purpose::Recovery(count, fork) => {
                 // All ranges have reported their revisions with their parts, so the bump begins above each of them.
                 self.totals.recoveries = *count;
-                self.bump_revision();
+                let fork = *fork;
+                self.fork(fork)?;
             }
             // The left range only stages keys, so the layout remains (P7).
             Purpose::Resize(..) if continues_merge => {}
@@ -467,12 +479,13 @@ impl<C> EntryBuilder<'_, C> {
     }
 
     /// Skips the revisions that a recovery may have lost, and compacts. This ends the entry, and all watches.
-    fn bump_revision(&mut self) {
-        self.revision = Revision(self.revision.0.saturating_add_unsigned(crate::REVISION_BUMP));
+    fn fork(&mut self, fork: Fork) -> Result<(), Error> {
+        assert!(fork.bump.is_none(), "a recovery always bumps the revision");
+        self.revision = fork.write_rows(&mut self.draft, self.revision)?;
         self.compact = Some(self.revision);
         // Writes in flight were checked against the old token floor (G4).
-        set(&mut self.draft, floor::raised_row(self.revision));
         self.totals.epoch += 1;
+        Ok(())
     }
 
     /// The row of a range after the decisions so far.
@@ -587,10 +600,6 @@ impl<C> EntryBuilder<'_, C> {
         }
         if totals != totals_before {
             set(&mut draft, rows::totals_row(&totals));
-        }
-        if let Some(revision) = compact {
-            set(&mut draft, restore::compacted_row(revision));
-            protection::begin_gap(&mut draft)?;
         }
         // The root has no keys. So one commit without changes stands for all revisions that the entry gives out.
         let commit = (revision > draft.base()).then(|| Arc::new(Commit::new(revision, Vec::new())));

@@ -175,7 +175,7 @@ pub(super) enum Purpose {
     Permission(Command),
     Expiry(LeaseId),
     /// Brings all ranges to one revision, and to their spans in the layout, after this number of recoveries.
-    Recovery(u64),
+    Recovery(u64, crate::timelines::Fork),
     /// A split or a merge, and the layout after it.
     Resize(LayoutChange, Arc<Layout>),
 }
@@ -321,7 +321,7 @@ impl DistributedTxn {
     ) -> Result<Option<Self>, Error> {
         let mut ranges: BTreeMap<_, _> =
             leases.holders(root, layout)?.into_iter().map(|id| (id, None)).collect();
-        if leases.reads_all || matches!(purpose, Purpose::Recovery(_)) {
+        if leases.reads_all || matches!(purpose, Purpose::Recovery(..)) {
             ranges.extend(layout.ranges().iter().map(|range| (range.id(), None)));
         }
         if let Some(plan) = &plan {
@@ -380,7 +380,7 @@ impl DistributedTxn {
     pub(super) fn caller(&self) -> Caller {
         match &self.purpose {
             Purpose::Request(command) | Purpose::Permission(command) => command.caller.clone(),
-            Purpose::Expiry(_) | Purpose::Recovery(_) | Purpose::Resize(..) => Caller::Node,
+            Purpose::Expiry(_) | Purpose::Recovery(..) | Purpose::Resize(..) => Caller::Node,
         }
     }
 
@@ -420,7 +420,7 @@ impl DistributedTxn {
         }
         match &self.purpose {
             // The range may have lost a split or a merge. It takes its span from the layout, whichever one it has.
-            Purpose::Recovery(_) => {
+            Purpose::Recovery(..) => {
                 subrequest.span_version = None;
                 subrequest.resize = Some(Box::new(Resize::to(own.clone())));
                 subrequest.last_change = self.last_change;
@@ -442,7 +442,7 @@ impl DistributedTxn {
 
     /// Whether it is a split, a merge, or the transaction after a recovery.
     pub(super) fn changes_layout(&self) -> bool {
-        matches!(self.purpose, Purpose::Recovery(_) | Purpose::Resize(..))
+        matches!(self.purpose, Purpose::Recovery(..) | Purpose::Resize(..))
     }
 
     pub(super) fn is_merge(&self) -> bool {

@@ -43,6 +43,7 @@ pub(crate) fn stamp(
     let is_timed = |key: &[u8]| {
         key == meta::AUTH
             || key == meta::GUARDS
+            || key == meta::LINEAGE
             || key == meta::COMMIT_WAIT
             || key.starts_with(meta::LEASES)
     };

@@ -19,7 +19,7 @@
 //! - An entry gets its time before it is committed. So the revision of a recent time can still increase, unless the keyspace
 //!   has commit-wait (`wait.rs`).
 //! - The catalog has no times, and neither have the revisions from a snapshot of etcd.
-//! - No leader evaluates a forced [bump](crate::revision_bump). It changes no key, and has the time of the revision before it.
+//! - No leader evaluates a forced [fork](crate::timelines::Fork). It changes no key, and has the time of the revision before it.
 
 mod clock;
 mod table;

@@ -186,6 +186,11 @@ impl Hub {
         self.term = term;
     }
 
+    /// Changes the cluster id in the headers of later messages.
+    pub fn set_cluster_id(&mut self, cluster_id: u64) {
+        self.config.cluster_id = cluster_id;
+    }
+
     /// Returns statistics.
     #[must_use]
     pub fn counts(&self) -> Counts {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use etcd::guards::Guards;
-use etcd::replay::Replayed;
+use etcd::replay::{Replayed, is_frozen};
+use etcd::timelines::Lineage;
 
 use proto::etcdserverpb::alarm_request::AlarmAction;
 
@@ -13,7 +14,7 @@ use super::leases::Leases;
 use super::member::Member;
 use super::replayer::Replayer;
 use super::revisions::COMPACTED;
-use super::session::{REPORT_INTERVAL, Session};
+use super::session::{REPORT_INTERVAL, Session, check_revision};
 use super::{Download as _, Host, Replica as _, Stop};
 use crate::record::{Action, Change, Stage};
 use crate::time::{Schedule, race, until};
@@ -63,6 +64,10 @@ impl<H: Host> Follower<'_, H> {
         if member.oldest_revision(own, own + 1).await? > own {
             return Err(Stop::Outdated(COMPACTED.to_owned()));
         }
+        // Each fork that the job accepts compacts, so the copy is on the current timeline now.
+        if Lineage::of(&replica.view())? != member.history.lineage {
+            replayer.write(Replayed::Lineage(member.history.lineage.clone())).await?;
+        }
         // A copy above its quota can replay nothing before this.
         follower.copy_compaction().await?;
         let steps = async {
@@ -75,21 +80,11 @@ impl<H: Host> Follower<'_, H> {
     async fn source_revision(&self) -> Result<i64, Stop> {
         let own = self.replayer.revision();
         let revision = self.member.revision().await?;
-        if own <= revision {
-            // No report may hide a bump of the source from the next session.
-            if revision.abs_diff(own) > etcd::REVISION_BUMP / 2 {
-                return Err(Stop::raised(own, revision));
-            }
-            self.session.findings.revision.set(own);
-            self.session.findings.source_revision.set(revision);
-            return Ok(revision);
-        }
-        // A recovery of this cluster bumps the revision of the copy.
-        let view = self.replayer.replica.view();
-        if view.compacted().0 == own && own.abs_diff(revision) > etcd::REVISION_BUMP / 2 {
-            return Err(Stop::Outdated("the copy was recovered".to_owned()));
-        }
-        Err(Stop::went_back(own, revision))
+        // No report may hide a restore of the source from the next session.
+        check_revision(self.member, own, revision)?;
+        self.session.findings.revision.set(own);
+        self.session.findings.source_revision.set(revision);
+        Ok(revision)
     }
 
     /// Returns when the copy keeps up, and a promotion is requested.
@@ -107,9 +102,7 @@ impl<H: Host> Follower<'_, H> {
             } else if host.now() >= advanced + STALL_MAX {
                 return Err(Stop::Outdated("the watch of the source brings no events".to_owned()));
             }
-            if self.session.record.position.frozen_in.is_some() {
-                self.session.lift_aborted(self.member).await?;
-            }
+            self.session.examine_alarms(self.member).await?;
             self.copy_compaction().await?;
             leases.run(host, async { self.copy_leases().await.map(drop) }).await?;
             accounts.run(host, self.copy_accounts(Likeness::LooksEqual)).await?;
@@ -287,7 +280,7 @@ impl<H: Host> Follower<'_, H> {
                 "another client has lifted the alarm of the source".to_owned(),
             ));
         }
-        if super::is_frozen(&self.replayer.replica.view())? {
+        if is_frozen(&self.replayer.replica.view())? {
             return Err(Stop::Outdated("the replicas of the copy differ".to_owned()));
         }
         Ok(())

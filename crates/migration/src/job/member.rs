@@ -12,9 +12,10 @@ use etcd::Error;
 use etcd::guards::Guards;
 use prost::Message;
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
-use proto::method::{auth, guards, kv, maintenance, watch};
+use proto::method::{auth, guards, kv, maintenance, times, watch};
 use proto::quoratepb::{GuardsResponse, Source};
 
+use crate::History;
 use crate::source::{
     self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses, smallest_read,
 };
@@ -35,7 +36,8 @@ pub(super) struct Member<'a, C> {
     connection: Rc<dyn Connection>,
     login: Option<pb::AuthenticateRequest>,
     credentials: RefCell<Credentials>,
-    pub(super) cluster_id: u64,
+    /// What the member has said when the job connected.
+    pub(super) history: History,
     /// Whether the source is a Quorate cluster.
     pub(super) is_quorate: bool,
 }
@@ -57,8 +59,14 @@ impl<'a, C: Clock> Member<'a, C> {
         };
         let connection = dialer.connect(source, endpoint, WINDOW_BYTES).await?;
         let credentials = RefCell::new(Credentials::OfNode);
-        let mut member =
-            Self { clock, connection, login, credentials, cluster_id: 0, is_quorate: false };
+        let mut member = Self {
+            clock,
+            connection,
+            login,
+            credentials,
+            history: History::default(),
+            is_quorate: false,
+        };
         // Even an error shows that the member runs.
         let greeting = member.call_as::<()>(Credentials::OfNode, proto::method::health::CHECK, &());
         if until(clock.sleep(FIRST_CALL_TIMEOUT), greeting).await.is_none() {
@@ -67,9 +75,18 @@ impl<'a, C: Clock> Member<'a, C> {
         member.log_in().await?;
         let status: pb::StatusResponse =
             member.call(maintenance::STATUS, &pb::StatusRequest {}).await?;
-        member.cluster_id = status.header.unwrap_or_default().cluster_id;
+        member.history = History::of_etcd(status.header.unwrap_or_default().cluster_id);
         member.is_quorate = status.version.contains("+quorate");
+        member.history = member.current_history().await?;
         Ok(member)
+    }
+
+    /// Asks again. An etcd cannot change its history without ending the connection.
+    pub(super) async fn current_history(&self) -> Result<History, CallError> {
+        if !self.is_quorate {
+            return Ok(self.history.clone());
+        }
+        Ok(History::of_keyspace(self.call(times::TIMELINES, &()).await?))
     }
 
     async fn log_in(&self) -> Result<(), CallError> {
@@ -123,10 +140,14 @@ impl<'a, C: Clock> Member<'a, C> {
         self.connection.stream(self.head(watch::WATCH))
     }
 
-    /// The current revision, from a linearizable read.
+    /// The current revision, from a linearizable read. Fails if the source has forked or was promoted since the job connected.
     pub(super) async fn revision(&self) -> Result<i64, CallError> {
         let response: pb::RangeResponse = self.call(kv::RANGE, &smallest_read()).await?;
-        Ok(response.header.unwrap_or_default().revision)
+        let header = response.header.unwrap_or_default();
+        if header.cluster_id != self.history.identity.client_cluster_id {
+            return Err(CallError::Lost("its cluster id has changed".to_owned()));
+        }
+        Ok(header.revision)
     }
 
     /// The oldest revision from `low` to `high` that the member can read, or else `high`. No call returns it, so this is a binary search.

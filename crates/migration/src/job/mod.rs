@@ -28,10 +28,10 @@ mod session;
 use std::cell::Cell;
 use std::time::Duration;
 
+use etcd::Error;
 use etcd::replay::{Accounts, Replay};
-use etcd::{Error, Request, Response};
+use etcd::timelines::Fork;
 use mvcc::View;
-use proto::etcdserverpb as pb;
 
 pub use self::probe::{Probed, probe};
 use self::session::Session;
@@ -64,10 +64,6 @@ pub enum Stop {
 }
 
 impl Stop {
-    fn raised(from: i64, to: i64) -> Self {
-        Self::Replaced(format!("its revision was raised from {from} to {to}"))
-    }
-
     fn went_back(from: i64, to: i64) -> Self {
         Self::Replaced(format!("it has gone back from revision {from} to {to}"))
     }
@@ -118,6 +114,12 @@ pub trait Host: Clock {
 
     /// The id of this node.
     fn node(&self) -> u64;
+
+    /// The id of its cluster.
+    fn cluster_id(&self) -> u64;
+
+    /// A fork for a forced promotion, with the time of this node.
+    fn fork(&self) -> Fork;
 
     /// The way to the source.
     fn dialer(&self) -> &dyn Dialer;
@@ -175,13 +177,6 @@ pub trait Download {
     /// # Errors
     /// If the snapshot is invalid, or its load fails.
     async fn load(self, epoch: u64) -> Result<(), Stop>;
-}
-
-/// Whether a keyspace has the alarm `CORRUPT`.
-fn is_frozen(view: &View) -> Result<bool, Error> {
-    let list = pb::AlarmRequest { alarm: pb::AlarmType::Corrupt.into(), ..Default::default() };
-    let response = etcd::read(view, &Request::Alarm(list), &etcd::Limits::default())?;
-    Ok(matches!(response, Response::Alarm(found) if !found.alarms.is_empty()))
 }
 
 /// Runs the job. The host drops this future when the catalog no longer assigns the job to its node.

@@ -11,10 +11,10 @@ use crate::source::{Credentials, Dialer};
 use crate::time::Clock;
 
 /// What a working source says about itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probed {
-    /// The id of its cluster.
-    pub cluster_id: u64,
+    /// Which store it is.
+    pub history: crate::History,
     /// Whether authentication is enabled.
     pub has_authentication: bool,
     /// Whether it also takes the name in a certificate for a user.
@@ -37,7 +37,7 @@ pub async fn probe(
         let has_authentication = member.lacks_user(Credentials::Anonymous).await?;
         let identifies_certificates =
             has_authentication && !member.lacks_user(Credentials::OfNode).await?;
-        Ok(Probed { cluster_id: member.cluster_id, has_authentication, identifies_certificates })
+        Ok(Probed { history: member.history, has_authentication, identifies_certificates })
     };
     let mut answers: Vec<Result<Probed, Stop>> = join_all(source.endpoints.iter().map(ask)).await;
     // A refusal says more than a member that is down.
@@ -47,7 +47,7 @@ pub async fn probe(
         .cloned()
         .ok_or_else(|| Stop::Refused("the source has no endpoint".to_owned()))??;
     for other in answers.into_iter().flatten() {
-        if other.cluster_id != found.cluster_id {
+        if other.history.identity != found.history.identity {
             return Err(Stop::Refused(
                 "the endpoints of the source belong to different clusters".to_owned(),
             ));

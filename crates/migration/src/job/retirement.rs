@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use etcd::Code;
+use etcd::replay::is_frozen;
 use proto::etcdserverpb::AlarmType;
 
 use super::session::Session;
-use super::{Host, Replica as _, Stop, is_frozen};
+use super::{Host, Replica as _, Stop};
 use crate::record::Action;
 use crate::source::CallError;
 
 const POLL: Duration = Duration::from_secs(2);
-
-/// A frozen source is gone if none of its members has answered for this time, which is longer than a restart.
-const GONE_AFTER: Duration = Duration::from_secs(30);
 
 /// What has become of the source.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,8 +40,8 @@ impl Former {
     }
 }
 
-/// Lets the keyspace serve, and ends the job when the source is gone. A source that was not frozen can return and write at any time, so
-/// only an administrator ends the job of a forced promotion.
+/// Lets the keyspace serve, and ends the job when the source is deleted. Even a frozen source can return and write at any time, from a
+/// member or a backup that has missed the freeze. So silence does not end the job.
 pub(super) async fn watch_source(
     session: &Session<'_, impl Host>,
     is_forced: bool,
@@ -51,13 +49,10 @@ pub(super) async fn watch_source(
     let host = session.host;
     let mut shown = if is_forced { Former::Silent } else { Former::Frozen };
     session.report(Action::Serve, shown.trouble()).await?;
-    let mut seen = host.now();
-    while is_forced || host.now() < seen + GONE_AFTER {
+    loop {
         let found = examine(session).await?;
-        match found {
-            Former::Deleted => break,
-            Former::Silent => {}
-            Former::Frozen | Former::Writing | Former::Failing => seen = host.now(),
+        if found == Former::Deleted {
+            break;
         }
         if std::mem::replace(&mut shown, found) != found {
             session.report(Action::Serve, found.trouble()).await?;
@@ -68,8 +63,15 @@ pub(super) async fn watch_source(
 }
 
 async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
-    let alarms = async { session.connect().await?.alarms().await };
-    Ok(match alarms.await {
+    let alarms = match session.connect().await {
+        // A new keyspace at its address follows this one.
+        Ok(member) if member.history.identity.cluster_id == session.host.cluster_id() => {
+            return Ok(Former::Deleted);
+        }
+        Ok(member) => member.alarms().await,
+        Err(error) => Err(error),
+    };
+    Ok(match alarms {
         Ok(alarms) if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) => {
             Former::Frozen
         }

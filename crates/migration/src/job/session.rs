@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use etcd::Error;
 use etcd::replay::{Replay, Replayed};
+use etcd::timelines::Fork;
 use mvcc::View;
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 use super::follower::Follower;
 use super::member::Member;
 use super::{Download as _, Findings, Host, Replica as _, Stop, compare, retirement};
+use crate::Identity;
 use crate::record::{Action, Change, Follow, Stage};
 use crate::source::{CallError, receive};
 use crate::time::until;
@@ -21,6 +23,27 @@ pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(3600);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// etcd has no timelines. If its revision has grown by more than this, it was restored with `--bump-revision`.
+const ETCD_ADVANCE_MAX: u64 = 500_000_000;
+
+/// How often a forced promotion looks whether the clock has passed the known revisions.
+const CLOCK_POLL: Duration = Duration::from_millis(200);
+
+/// Requires that the source can have come from the revision `known` to `revision`.
+pub(super) fn check_revision<C>(
+    member: &Member<'_, C>,
+    known: i64,
+    revision: i64,
+) -> Result<(), Stop> {
+    if revision < known {
+        return Err(Stop::went_back(known, revision));
+    }
+    if !member.is_quorate && known > 0 && revision.abs_diff(known) > ETCD_ADVANCE_MAX {
+        return Err(Stop::Replaced(format!("its revision was raised from {known} to {revision}")));
+    }
+    Ok(())
+}
+
 pub(super) struct Session<'a, H> {
     pub(super) host: &'a H,
     pub(super) epoch: u64,
@@ -30,7 +53,7 @@ pub(super) struct Session<'a, H> {
 }
 
 impl<'a, H: Host> Session<'a, H> {
-    /// Succeeds when the job is done, or when a new session must continue with a new copy.
+    /// Succeeds when the job is done, or when a new session must continue with a new copy or a new record.
     pub(super) async fn run(&self) -> Result<(), Stop> {
         if self.record.stage() >= Stage::Promoted {
             return self.serve(self.record.position.last_revision.is_none()).await;
@@ -45,10 +68,13 @@ impl<'a, H: Host> Session<'a, H> {
             return self.serve(false).await;
         }
         if self.record.is_halted && !self.record.position.may_be_frozen {
-            return std::future::pending().await;
+            loop {
+                let _copy_stays_anyway = self.visit_other_history().await;
+                self.host.sleep(REPORT_INTERVAL).await;
+            }
         }
         let member = self.connect().await?;
-        self.lift_aborted(&member).await?;
+        self.examine_alarms(&member).await?;
         if self.record.position.may_be_frozen {
             self.report(Action::Lifted, "").await?;
         }
@@ -64,8 +90,12 @@ impl<'a, H: Host> Session<'a, H> {
 
         // 3. A source that was rebuilt after a disaster must not replace the last copy of its data.
         self.check_history(&member, replica.as_ref().map(|replica| replica.view())).await?;
+        if member.history.identity != self.record.identity {
+            let identity = member.history.identity;
+            return Ok(self.change(Change { identity, ..Action::Identify.into() }).await?);
+        }
         match replica {
-            Some(replica) if !self.findings.needs_snapshot.get() => {
+            Some(replica) if !self.findings.needs_snapshot.get() && !self.record.is_restored => {
                 Box::pin(Follower::run(self, &member, &replica)).await?;
                 drop(replica);
                 self.serve(false).await
@@ -93,34 +123,60 @@ impl<'a, H: Host> Session<'a, H> {
         self.host.change(Change { epoch: self.epoch, ..change }).await.map(drop)
     }
 
-    /// Requires that the source continues the history of the copy, as far as that can be seen.
+    /// Requires that the source continues the history of the copy, as far as that can be seen (M9).
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn check_history(&self, member: &Member<'_, H>, copy: Option<View>) -> Result<(), Stop> {
-        let known = self.record.source_revision;
+        let Follow { identity, source_revision, .. } = self.record;
+        let own = copy.as_ref().map_or(self.record.revision, |copy| copy.revision().0);
+        let continues = own == 0 || member.history.lineage.contains(identity.timeline, own);
+        // broken FollowsOtherTimeline: let continues = true;
+        if !continues {
+            let timeline = member.history.identity.timeline;
+            return Err(Stop::Replaced(format!("it has begun the timeline {timeline:016x}")));
+        }
         let revision = member.revision().await?;
-        if revision < known {
-            return Err(Stop::went_back(known, revision));
-        }
+        check_revision(member, source_revision, revision)?;
         // broken FollowsRebuiltSource: return Ok(());
-        if known > 0 && revision.abs_diff(known) > etcd::REVISION_BUMP / 2 {
-            return Err(Stop::raised(known, revision));
-        }
         match copy.filter(|copy| copy.revision().0 <= revision) {
             Some(copy) => compare::last_change(member, copy).await,
             None => Ok(()),
         }
     }
 
+    /// The gates of a halted job still pass calls on, so they need the new cluster id. And a forced promotion must know the new revisions.
+    async fn visit_other_history(&self) -> Result<(), Stop> {
+        let member = self.connect().await?;
+        self.examine_alarms(&member).await?;
+        let stored = self.host.record(|_| true).await;
+        let identity = Identity { timeline: stored.identity.timeline, ..member.history.identity };
+        let source_revision = member.revision().await?;
+        if identity != stored.identity || source_revision > stored.source_revision {
+            self.change(Change { identity, source_revision, ..Action::Identify.into() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Lifts aborted freezes, and reports whether another one remains (M10).
+    pub(super) async fn examine_alarms(&self, member: &Member<'_, H>) -> Result<(), Stop> {
+        let others = self.lift_aborted(member).await?;
+        let is_superseded = others.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt);
+        if is_superseded != self.host.record(|_| true).await.position.is_superseded {
+            self.report(if is_superseded { Action::Superseded } else { Action::Primary }, "")
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.
     pub(super) async fn connect(&self) -> Result<Member<'a, H>, CallError> {
-        let Follow { source, cluster_id, .. } = &self.record;
+        let Follow { source, identity, .. } = &self.record;
         // A failed session takes two epochs.
         let first = usize::from((self.epoch / 2).to_le_bytes()[0]);
         let mut failure = None;
         for endpoint in source.endpoints.iter().cycle().skip(first).take(source.endpoints.len()) {
             let error = match Member::connect(self.host, self.host.dialer(), source, endpoint).await
             {
-                Ok(member) if member.cluster_id == *cluster_id => return Ok(member),
+                Ok(member) if member.history.is_related_to(*identity) => return Ok(member),
                 Ok(_) => CallError::NotSent(format!("{endpoint} now belongs to another cluster")),
                 Err(error) => error,
             };
@@ -142,7 +198,7 @@ impl<'a, H: Host> Session<'a, H> {
         let mut others = Vec::new();
         for alarm in member.alarms().await? {
             let epoch = alarm.member_id.wrapping_sub(self.record.alarm_base);
-            let is_aborted = epoch < self.epoch;
+            let is_aborted = (self.record.first_epoch..self.epoch).contains(&epoch);
             // broken LiftsAlarmOfSuccessor: let is_aborted = epoch != self.epoch;
             if is_aborted && alarm.alarm() == pb::AlarmType::Corrupt {
                 member.set_alarm(AlarmAction::Deactivate, alarm.member_id).await?;
@@ -167,7 +223,14 @@ impl<'a, H: Host> Session<'a, H> {
                 until(host.sleep(timeout), receive::<pb::SnapshotResponse>(&mut *responses)).await;
             let next =
                 next.ok_or_else(|| CallError::Lost("its snapshot has stalled".to_owned()))??;
-            let Some(chunk) = next else { return Ok(download) };
+            let Some(chunk) = next else {
+                if member.current_history().await? != member.history {
+                    return Err(Stop::Failed(
+                        "the source has forked during its snapshot".to_owned(),
+                    ));
+                }
+                return Ok(download);
+            };
             download.append(&chunk.blob, chunk.remaining_bytes)?;
             timeout = CHUNK_TIMEOUT;
             if host.now() >= reported + REPORT_INTERVAL {
@@ -179,15 +242,35 @@ impl<'a, H: Host> Session<'a, H> {
         }
     }
 
-    /// After the takeover: makes the copy an ordinary keyspace, and waits until the source is gone.
+    /// After the takeover: makes the copy an ordinary keyspace, and watches the former source.
     async fn serve(&self, is_forced: bool) -> Result<(), Stop> {
         let replica = self.host.replica().await?.ok_or(Error::KeyspaceNotReady)?;
         if etcd::replay::is_copy(&replica.view())? {
-            replica
-                .replay(Replay { epoch: self.epoch, change: Some(Replayed::End(is_forced)) })
-                .await?;
+            let revision = replica.view().revision();
+            let end = if is_forced {
+                Replayed::Fork(self.fork(revision).await)
+            } else {
+                Replayed::End(())
+            };
+            replica.replay(Replay { epoch: self.epoch, change: Some(end) }).await?;
         }
         drop(replica);
         retirement::watch_source(self, is_forced).await
+    }
+
+    /// The fork of a copy with this revision, as soon as the clock permits it.
+    async fn fork(&self, revision: mvcc::Revision) -> Fork {
+        loop {
+            let fork = Fork {
+                first_timeline: Some(self.record.identity.timeline),
+                // The source can claim any revision.
+                known_revision: self.record.source_revision.min(etcd::BUMPED_REVISION_MAX),
+                ..self.host.fork()
+            };
+            if !fork.is_early(revision) {
+                return fork;
+            }
+            self.host.sleep(CLOCK_POLL).await;
+        }
     }
 }

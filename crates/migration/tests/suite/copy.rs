@@ -27,7 +27,7 @@ pub(crate) fn a_deposed_job_cannot_change_the_copy() {
     let (_, mut copy) = pair();
     copy.replay(2, lease(8, 9)).unwrap();
     assert_eq!(copy.replay(1, lease(8, 0)), Err(Error::ReplayDeposed));
-    copy.replay(2, Replayed::End(false)).unwrap();
+    copy.replay(2, Replayed::End(())).unwrap();
     assert_eq!(copy.replay(3, lease(8, 0)), Err(Error::ReplayDeposed));
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn a_deposed_session_cannot_take_over() {
 fn clients_and_time_change_a_copy_only_after_its_end() {
     let (_, mut copy) = pair();
     assert_eq!(copy.at(ms(100_000)).execute(Request::Put(put("b", 0))), Err(Error::KeyspaceIsCopy));
-    copy.replay(1, Replayed::End(false)).unwrap();
+    copy.replay(1, Replayed::End(())).unwrap();
     copy.at(ms(100_000)).execute(Request::Put(put("b", 0))).unwrap();
     assert_eq!(copy.at(ms(105_000)).content().keys.len(), 2);
     assert_eq!(copy.at(ms(106_000)).content().keys.len(), 1);
@@ -74,7 +74,11 @@ fn a_forced_end_bumps_the_revision_and_leaves_no_key_without_its_lease() {
     copy.replay(1, Replayed::Revision(ReplayedRevision { revision: 3, events: source.events(3) }))
         .unwrap();
     copy.replay(1, lease(7, 0)).unwrap();
-    copy.replay(1, Replayed::End(true)).unwrap();
+    copy.replay(
+        1,
+        Replayed::Fork(etcd::timelines::Fork { bump: Some(1_000_000_000), ..Default::default() }),
+    )
+    .unwrap();
     assert_eq!([copy.view().revision(), copy.view().compacted()], [Revision(1_000_000_003); 2]);
     assert_eq!(
         copy.content().leases,

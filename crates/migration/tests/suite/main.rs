@@ -29,7 +29,16 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
-    let scenarios: [(_, fn()); 3] = [
+    let scenarios: [(_, fn()); 6] = [
+        ("FollowsOtherTimeline", simulation::a_source_on_another_timeline_halts_the_job),
+        (
+            "LiftsInheritedFreeze",
+            simulation::a_survivor_that_has_missed_the_takeover_keeps_the_freeze,
+        ),
+        (
+            "ReadsSupersededSource",
+            simulation::a_survivor_that_has_missed_the_takeover_keeps_the_freeze,
+        ),
         ("FollowsRebuiltSource", simulation::a_rebuilt_source_does_not_change_the_copy),
         ("AcceptsDeposedSession", copy::a_deposed_session_cannot_take_over),
         ("ReplaysForDeposedJob", copy::a_deposed_job_cannot_change_the_copy),

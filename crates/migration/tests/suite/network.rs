@@ -12,8 +12,8 @@ use migration::source::{
 };
 use prost::Message;
 use proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
-use proto::method::{auth, kv, lease, maintenance};
-use proto::quoratepb::Source;
+use proto::method::{auth, guards, kv, lease, maintenance, times};
+use proto::quoratepb::{Source, Timeline, TimelinesResponse};
 
 use crate::store::Store;
 use crate::world::world;
@@ -36,7 +36,14 @@ pub(crate) fn serve(store: &mut Store, path: &str, request: Bytes) -> Result<Byt
                     let blob = world().keep_snapshot(store.view()).to_be_bytes().to_vec().into();
                     framed(&pb::SnapshotResponse { blob, ..Default::default() })
                 }
-                maintenance::STATUS | proto::method::health::CHECK => framed(&()),
+                maintenance::STATUS if world().timeline.get().is_some() => {
+                    framed(&pb::StatusResponse { version: "3.7.0+quorate".into(), ..Default::default() })
+                }
+                times::TIMELINES => {
+                    let timeline = Timeline { id: world().timeline.get().unwrap(), ..Default::default() };
+                    framed(&TimelinesResponse { timelines: vec![timeline], ..Default::default() })
+                }
+                maintenance::STATUS | guards::LIST | proto::method::health::CHECK => framed(&()),
                 other => panic!("{other}"),
             }
         };

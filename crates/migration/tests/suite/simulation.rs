@@ -282,6 +282,51 @@ pub(crate) fn a_rebuilt_source_does_not_change_the_copy() {
     });
 }
 
+/// Neither the revision nor the last change shows this fork.
+#[test]
+pub(crate) fn a_source_on_another_timeline_halts_the_job() {
+    let world = World::create(0);
+    world.timeline.set(Some(7));
+    world.executor.run(async {
+        start_node(&world, 1);
+        expect(&world, "the copy catches up", || world.stage() == Stage::Following).await;
+        world.timeline.set(Some(8));
+        world.record.borrow_mut().assign(1);
+        expect(&world, "the job halts", || world.record.borrow().is_halted).await;
+        let lineage = etcd::timelines::Lineage::of(&world.copy().view()).unwrap();
+        assert_eq!(lineage.current().unwrap().id, 7);
+    });
+}
+
+#[test]
+pub(crate) fn a_survivor_that_has_missed_the_takeover_keeps_the_freeze() {
+    let world = World::create(0);
+    world.executor.run(async {
+        let node = start_node(&world, 1);
+        expect(&world, "the copy catches up", || world.stage() == Stage::Following).await;
+        let mut old_record = world.record.borrow().clone();
+        let old_copy = Store::copy_of(&world.copy().view());
+        world.record.borrow_mut().apply(&Action::Promote.into()).unwrap();
+        expect(&world, "the promotion", || world.stage() == Stage::Retiring).await;
+        world.copy().execute(Request::Put(put("lost", 0))).unwrap();
+        let lost_revision = world.copy().view().revision();
+
+        old_record.inherit(1000);
+        world.record.replace(old_record.clone());
+        *world.copy() = old_copy;
+        world.executor.sleep(ms(20_000)).await;
+        assert!(world.source().is_frozen(), "M8: the freeze stays");
+        assert_eq!(world.record.borrow().trouble, migration::SUPERSEDED);
+        let gate = Gate::new(node, Arc::new(Network), old_record, 0);
+        let read = gate.pass(CallKind::Read, None, async |_, _| Ok(())).await;
+        assert!(read.is_err(), "M10: a superseded source answers no read");
+
+        world.record.borrow_mut().apply(&Action::Force.into()).unwrap();
+        expect(&world, "the forced promotion", || world.stage() == Stage::Retiring).await;
+        assert!(world.copy().view().compacted() > lost_revision);
+    });
+}
+
 #[test]
 fn a_huge_token_never_reaches_the_shared_connection() {
     let world = World::create(0);

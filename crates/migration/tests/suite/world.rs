@@ -34,6 +34,8 @@ pub(crate) struct World {
     pub(crate) executor: Executor,
     pub(crate) record: RefCell<Follow>,
     pub(crate) has_faults: Cell<bool>,
+    /// With a timeline, the source is a keyspace. Otherwise it is an etcd.
+    pub(crate) timeline: Cell<Option<u64>>,
     /// The number of snapshots that have become the copy.
     pub(crate) loads: Cell<u64>,
     random: RefCell<Pcg64>,
@@ -50,6 +52,7 @@ impl World {
             executor: Executor::default(),
             record: record.into(),
             has_faults: false.into(),
+            timeline: None.into(),
             loads: 0.into(),
             random: Pcg64::seed_from_u64(seed).into(),
             source: Store::new().into(),
@@ -165,6 +168,14 @@ impl Host for Node {
 
     fn node(&self) -> u64 {
         self.id
+    }
+
+    fn cluster_id(&self) -> u64 {
+        1
+    }
+
+    fn fork(&self) -> etcd::timelines::Fork {
+        etcd::timelines::Fork::default()
     }
 
     fn dialer(&self) -> &dyn Dialer {

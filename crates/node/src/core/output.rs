@@ -85,6 +85,8 @@ pub struct RangeStatus {
     pub rate_limit: u32,
     /// See [`catalog::RangeDescriptor::generation`].
     pub generation: u64,
+    /// In the first range of a keyspace: the id of its [timeline](etcd::timelines).
+    pub timeline: u64,
 }
 
 /// What operators see of the replica of a range.

@@ -33,6 +33,7 @@ pub(crate) struct Served {
     applied: AtomicU64,
     rate_limit: AtomicU32,
     generation: AtomicU64,
+    timeline: AtomicU64,
     /// How much of that limit the clients have used.
     pub(super) rate: Rate,
     /// The pending requests of this keyspace.
@@ -60,6 +61,7 @@ impl Served {
             applied: AtomicU64::default(),
             rate_limit: AtomicU32::default(),
             generation: AtomicU64::default(),
+            timeline: AtomicU64::default(),
             rate: Rate::default(),
             in_flight: Limit::new(IN_FLIGHT_MODEST),
             next_leader_at: Instant::now().into(),
@@ -84,6 +86,7 @@ impl Served {
             committed: read(&self.committed),
             rate_limit: self.rate_limit(),
             generation: read(&self.generation),
+            timeline: read(&self.timeline),
         }
     }
 
@@ -106,6 +109,7 @@ impl Served {
         self.applied.store(status.applied, Ordering::Relaxed);
         self.rate_limit.store(status.rate_limit, Ordering::Relaxed);
         self.generation.store(status.generation, Ordering::Relaxed);
+        self.timeline.store(status.timeline, Ordering::Relaxed);
     }
 
     pub(crate) fn ended(&self) -> Option<Error> {

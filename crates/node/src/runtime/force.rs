@@ -27,6 +27,7 @@ use env::RealDisk;
 use etcd::Detached;
 use etcd::guards::Guards;
 use etcd::split::WriteId;
+use etcd::timelines::{Fork, TimelineCause};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
@@ -63,12 +64,16 @@ pub(super) fn alone(
     restored: Restored,
     machine: &mut Machine,
     own: ReplicaId,
+    time_ms: u64,
 ) -> Result<Restored, StartError> {
     if is_alone(&restored, own) {
         tracing::warn!("--force-new-cluster: this member already is the only one; remove the flag");
         return Ok(restored);
     }
     let mut position = replay(log, SYSTEM_RANGE.group(), &restored, machine, |_| None)?;
+    // The catalog has a copy of the key for the tokens of `default`. Equal nonces keep both equal.
+    let fork = Fork::new(TimelineCause::ByRecovery, time_ms, machine.config().seed);
+    apply_fork(machine, &mut position, &Fork { bump: Some(0), ..fork })?;
     let detached = machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
     machine.apply(Duration::ZERO, position.index.0, position.term.0, &detached).map_err(damaged)?;
     position.index = position.index.next();
@@ -104,6 +109,7 @@ pub(super) fn keyspaces_alone(
     system: &Machine,
     recovered: &mut BTreeMap<RangeId, Recovered>,
     limits: mvcc::Limits,
+    time_ms: u64,
 ) -> Result<(), StartError> {
     let node = NodeId(system.config().member_id);
     for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
@@ -143,13 +149,13 @@ pub(super) fn keyspaces_alone(
             if keyspace.is_split() || keyspace.resizes.running.is_some() {
                 position.term.0 += u64::from(SKIPPED_TERMS.get());
             }
-            // Otherwise the tokens of lost holders would be given out again (G4).
-            if !Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
-                let bump = etcd::revision_bump(etcd::REVISION_BUMP);
-                machine
-                    .apply(Duration::ZERO, position.index.0, position.term.0, &bump)
-                    .map_err(damaged)?;
-                position.index = position.index.next();
+            if placed.range.root().is_none() {
+                let mut fork = keyspace.recovery_fork(time_ms, system.config().seed);
+                // etcd keeps its revisions. With guards, that would give out the tokens of lost holders again (G4).
+                if Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
+                    fork.bump = Some(0);
+                }
+                apply_fork(&mut machine, &mut position, &fork)?;
             }
             let write_batch =
                 machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
@@ -160,6 +166,19 @@ pub(super) fn keyspaces_alone(
         }
         write(log, unwritten)?;
     }
+    Ok(())
+}
+
+/// Applies a fork at `position`, and advances that.
+fn apply_fork(
+    machine: &mut Machine,
+    position: &mut LogPosition,
+    fork: &Fork,
+) -> Result<(), StartError> {
+    machine
+        .apply(Duration::ZERO, position.index.0, position.term.0, &fork.write_batch())
+        .map_err(damaged)?;
+    position.index = position.index.next();
     Ok(())
 }
 

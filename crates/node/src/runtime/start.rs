@@ -411,8 +411,10 @@ fn restore(
         limits,
     )?;
     if config.force_new_cluster {
-        restored = force::alone(&mut log, restored, &mut machine, own)?;
-        force::keyspaces_alone(&mut log, &machine, &mut keyspaces, limits)?;
+        let time = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let time_ms = u64::try_from(time.as_millis()).unwrap_or(0);
+        restored = force::alone(&mut log, restored, &mut machine, own, time_ms)?;
+        force::keyspaces_alone(&mut log, &machine, &mut keyspaces, limits, time_ms)?;
     }
     let mut raft_config = raft::Config::new(own, seed);
     raft_config.election_timeout = config.election_timeout;

@@ -52,6 +52,7 @@ const PATHS: &[(&str, &str)] = &[
     ("kv/compaction", kv::COMPACT),
     ("times/revision", proto::method::times::REVISION_AT),
     ("times/commits", proto::method::times::COMMIT_TIMES),
+    ("times/timelines", proto::method::times::TIMELINES),
     ("guard/add", proto::method::guards::ADD),
     ("guard/remove", proto::method::guards::REMOVE),
     ("guard/list", proto::method::guards::LIST),

@@ -115,7 +115,7 @@ impl Side {
     }
 
     /// Replaces `@` by the directory of the certificates.
-    pub(super) fn with_paths(&self, line: &str) -> String {
+    pub(crate) fn with_paths(&self, line: &str) -> String {
         match &self.files {
             Some(files) => files.flags(line).join(" "),
             None => line.trim().to_owned(),

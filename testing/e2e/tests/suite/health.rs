@@ -221,27 +221,22 @@ fn a_restored_keyspace_never_uses_a_revision_again() {
         run(&first, "keyspace create whole; keyspace create split --split-at l")?;
         run(&first, "--keyspace whole put k old; --keyspace split put k old")?;
         run(&first, &format!("backup save {backup}"))?;
-        // The floor of a name includes the put of an earlier round, if the leader has just reported its revision.
-        let check_bumps = |name, bumps: i64| {
-            let revision = show(&first, name)?["revision"].as_i64().unwrap_or_default();
-            ensure!(
-                (2..2 + bumps).contains(&(revision - bumps * BUMP)),
-                "{name}: {revision} after {bumps} bumps"
-            );
-            Ok(())
-        };
-        for round in 1..=2 {
+        let revision =
+            |name| anyhow::Ok(show(&first, name)?["revision"].as_i64().unwrap_or_default());
+        let mut highest = BUMP;
+        for _ in 0..2 {
             run(&first, "keyspace delete whole split --yes")?;
             run(&first, &format!("backup restore --all --from {backup} --reuse-name"))?;
             for name in ["whole", "split"] {
-                check_bumps(name, round)?;
+                ensure!(revision(name)? > highest, "{name} is not above {highest}");
                 ensure!(run(&first, &format!("--keyspace {name} get k"))? == "k\nold");
                 refused(run(&first, &format!("--keyspace {name} watch k --rev 3")), "compacted")?;
                 run(&first, &format!("--keyspace {name} put k new"))?;
             }
+            highest = revision("whole")?.max(revision("split")?);
         }
         run(&first, "keyspace delete whole --yes; keyspace copy split whole --reuse-name")?;
-        check_bumps("whole", 3)?;
+        ensure!(revision("whole")? > highest, "the copy is not above {highest}");
         run(&first, &format!("keyspace restore other {backup}/whole.db"))?;
         ensure!(show(&first, "other")?["revision"] == 2, "a new name has had no clients");
         Ok(())

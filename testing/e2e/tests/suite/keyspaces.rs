@@ -272,7 +272,9 @@ fn watches_leases_and_locks_stay_in_their_keyspace_until_it_is_deleted() {
         wait_for("the end of the watch", TIMEOUT, || watch.try_wait().ok().flatten())?;
         refused(Ok(String::from_utf8(watch.wait_with_output()?.stderr)?), "keyspace a")?;
         run(&cluster.endpoints(), "keyspace create a --reuse-name")?;
-        assert_eq!(json(run(&a, "get k -w json"))?["header"]["revision"], 1_000_000_001);
+        assert!(
+            json(run(&a, "get k -w json"))?["header"]["revision"].as_i64() > Some(1_000_000_000)
+        );
         Ok(())
     })());
 }

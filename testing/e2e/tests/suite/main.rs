@@ -57,6 +57,7 @@ mod lab_trace;
 mod leases;
 mod lessons;
 mod links;
+mod lives;
 mod memory;
 mod migration;
 mod node_set;

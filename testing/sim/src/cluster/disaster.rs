@@ -10,6 +10,7 @@ use std::time::Duration;
 use catalog::{
     Catalog as _, JobAction, JobChange, KeyspaceAction, KeyspaceChange, KeyspaceState, Placed,
 };
+use etcd::timelines::{CLOCK_ORIGIN_MS, Lineage, TimelineCause};
 use multiraft::{NodeId, RangeId};
 use node::core::NodeInput;
 
@@ -80,14 +81,17 @@ impl Cluster {
         let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
         for Placed { keyspace, range } in catalog.placed()? {
             let views = nodes.iter().filter_map(|&id| self.view(id, range.id()));
-            let compacted = views.map(|view| view.compacted().0.cast_unsigned()).max();
-            if keyspace.recoveries > 0
-                && range.root().is_none()
-                && compacted.is_some_and(|compacted| compacted < etcd::REVISION_BUMP)
-            {
+            let Some(view) = views.max_by_key(mvcc::View::compacted) else { continue };
+            let timeline = Lineage::of(&view).map_err(unreadable)?.current().unwrap_or_default();
+            // The simulator has no other cluster. But one that has forked a moment earlier would have begun here.
+            let of_sibling = timeline.time_ms.saturating_sub(CLOCK_ORIGIN_MS + 1) * 100;
+            let has_forked = timeline.cause() == TimelineCause::ByRecovery
+                && timeline.first_revision > timeline.parent_revision.max(of_sibling.cast_signed())
+                && view.compacted().0 >= timeline.first_revision;
+            if keyspace.recoveries > 0 && range.root().is_none() && !has_forked {
                 return Err((
                     "a recovery bumps the revision",
-                    format!("keyspace {}", keyspace.name),
+                    format!("keyspace {}: {timeline:?}", keyspace.name),
                 ));
             }
         }

@@ -98,7 +98,7 @@ impl Clock {
 
     /// The wall-clock time in seconds since 1970.
     pub(crate) fn unix_s(&self, now: Duration) -> u64 {
-        (1_700_000_000_i64 + self.wall_s).saturating_add_unsigned(now.as_secs()).unsigned_abs()
+        (1_800_000_000_i64 + self.wall_s).saturating_add_unsigned(now.as_secs()).unsigned_abs()
     }
 }
 

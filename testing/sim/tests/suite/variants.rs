@@ -204,6 +204,18 @@ mod every_variant_is_caught {
         assert_eq!(violation(last.get()).map(|violation| violation.to_string()), None);
     }
 
+    /// Another cluster that continues the same data would begin at the same revision.
+    #[test]
+    #[ignore = "ci: searches for seeds"]
+    fn a_recovery_takes_its_revision_from_the_clock() {
+        let mut search = Search::new("forks");
+        search.variant("BumpsByConstant", None, 1..=100, |seed| {
+            let violation = sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+            violation.map_or(Ok(()), |violation| Err(violation.to_string()))
+        });
+        search.end();
+    }
+
     /// The shard of a blank heir reads the engine after another shard has written the keys. The state notices that with an assertion.
     #[test]
     #[ignore = "night: searches for seeds"]

@@ -15,18 +15,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use backup::{BackupError, Resolved};
+use backup::{BackupError, Resolved, Role};
 use catalog::{
     BackupSource, Catalog as _, DEFAULT_KEYSPACE, Keyspace, KeyspaceChange, KeyspacePhase, Load,
     Work,
 };
+use etcd::timelines::Fork;
 use etcd::{Caller, Error};
 use node::{Handle, LoadError};
 use proto::quoratepb::{self as pb, backup_event::Kind, backup_selection::Moment};
 use tokio::task::JoinSet;
 
 use super::{audited_selection, current_target, open};
-use crate::archives::{Events, OpenArchive, read_state, refusal, restored};
+use crate::archives::{Events, OpenArchive, check_time, read_state, refusal, restored};
 use crate::audit::short;
 use crate::context::Context;
 use crate::dispatcher::Dispatcher;
@@ -76,6 +77,7 @@ pub(super) async fn run(
     arguments["anonymous"] = request.anonymous.into();
     arguments["replace_default"] = request.replace_default.into();
     arguments["allow_different_times"] = request.allow_different_times.into();
+    arguments["accept_sources"] = request.accept_sources.into();
     let (handle, caller) = administer(context, Some(arguments)).await?;
     let open = open(context, &selection).await?;
     let restore = Rc::new(Restore {
@@ -98,8 +100,50 @@ impl Restore {
         self.selection.keyspace.is_none()
     }
 
-    fn bump(&self) -> u64 {
-        self.request.bump_revision.unwrap_or(etcd::REVISION_BUMP)
+    /// The node that loads the keyspace adds the time.
+    fn fork(&self, resolved: &Resolved) -> Fork {
+        Fork {
+            first_timeline: Some(resolved.description.keyspace.origin),
+            known_revision: resolved.highest_revision,
+            bump: self.request.bump_revision,
+            ..Fork::default()
+        }
+    }
+
+    /// L5: A keyspace that returns under its own name keeps its role, because its primary may still run. An operator who picks an earlier
+    /// moment of one keyspace wants its data instead.
+    fn role(&self, name: &str, resolved: &Resolved) -> Role {
+        let returns = name == resolved.point.keyspace()
+            && (self.is_of_all() || self.selection.moment.is_none());
+        match resolved.role {
+            // The catalog has recorded a promotion just after the last state was read.
+            Role::Following if resolved.description.follow.is_none() => Role::Primary,
+            role if returns => role,
+            _ => Role::Primary,
+        }
+    }
+
+    /// L6: A source makes the nodes read files and send them. Anyone who can write to the store can forge a backup without encryption.
+    fn followed(
+        &self,
+        open: &OpenArchive,
+        resolved: &Resolved,
+    ) -> Result<Box<migration::Follow>, Failure> {
+        let described = resolved.description.follow.clone().unwrap_or_default();
+        let mut record =
+            crate::follow::service::restored_record(described, resolved.point.revision)?;
+        record.behind_since_s = Some(resolved.time_ms / 1000);
+        if self.request.accept_sources || !open.store.location().key_file.is_empty() {
+            return Ok(record);
+        }
+        let pb::Source { ca_file, cert_file, key_file, password_file, .. } = &record.source;
+        let mut files = vec![ca_file, cert_file, key_file, password_file];
+        files.retain(|file| !file.is_empty());
+        Err(refusal(format!(
+            "keyspace {} has followed {:?}, with the files {files:?}. Let it do so again with --accept-sources, or restore its data with --as NEW",
+            resolved.point.keyspace(),
+            record.shown_source()
+        )))
     }
 
     /// Whether the state must have authentication. A whole cluster returns as it was, but no restore removes the administrators by accident.
@@ -219,6 +263,12 @@ impl Restore {
         let mut begun =
             Begun { job: None, result: restored(name, &resolved), url: location.url.clone() };
         let mut change = self.change(name, &resolved)?;
+        let role = self.role(name, &resolved);
+        if role == Role::Following {
+            change.follow = Some(self.followed(open, &resolved)?);
+        } else {
+            check_time(&resolved, &self.selection)?;
+        }
         if name != old_name {
             change.settings.port = None;
             change.settings.publish_dns = None;
@@ -251,12 +301,13 @@ impl Restore {
 
         crate::service::clocks::check(&self.context, &change).await?;
         let load = Load {
+            fork: Some(self.fork(&resolved)),
+            is_frozen: role == Role::Frozen,
             backup: Some(Box::new(BackupSource {
                 location,
                 point: resolved.point,
                 bytes: resolved.bytes,
             })),
-            floor: resolved.highest_revision.try_into().unwrap_or(0),
             is_protected: self.is_protected(name)?,
             ..Load::default()
         };
@@ -264,6 +315,9 @@ impl Restore {
             Error::NoSuitableNode => refusal(format!("no node passes the constraints of keyspace {name}: add one, or use --drop-constraints")),
             error => with_name(error, name),
         })?);
+        if let Some(text) = about_role(name, role) {
+            self.warn(text).await;
+        }
         Ok(begun)
     }
 
@@ -273,8 +327,9 @@ impl Restore {
             name: name.to_owned(),
             origin: resolved.point.fingerprint(),
             reuse_name: self.request.reuse_name,
-            bump_revision: Some(self.bump()),
-            ..resolved.description.clone()
+            bump_revision: self.request.bump_revision,
+            had_clients: true,
+            ..resolved.description.keyspace.clone()
         };
         if self.request.drop_constraints {
             let of_prefixes = create.prefix_rules.iter_mut().flat_map(|one| &mut one.rules);
@@ -362,9 +417,8 @@ impl Restore {
 
     /// The job deletes the old `default` first. So this function looks for the reasons for which the job would fail afterwards.
     async fn check_state(&self, open: &OpenArchive, resolved: &Resolved) -> Result<(), Failure> {
-        if resolved.highest_revision.saturating_add_unsigned(self.bump())
+        if self.fork(resolved).timeline(0, mvcc::Revision(0)).first_revision
             >= etcd::BUMPED_REVISION_MAX
-            && self.bump() > 0
         {
             return Err(refusal("the new revision would be too high: lower --bump-revision"));
         }
@@ -431,6 +485,18 @@ impl Restore {
                 });
             }
         }
+    }
+}
+
+fn about_role(name: &str, role: Role) -> Option<String> {
+    match role {
+        Role::Primary => None,
+        Role::Following => Some(format!(
+            "{name} follows its source again. If that is lost, too, run `quorate keyspace promote {name} --force`"
+        )),
+        Role::Frozen => Some(format!(
+            "{name} is frozen again. Only if no other keyspace has taken over from it, run `quorate alarm disarm --keyspace {name}`"
+        )),
     }
 }
 

@@ -33,6 +33,7 @@ pub(super) async fn run(
     }
     let open = open(context, &selection).await?;
     let resolved = open.resolve(&keyspace.name, &selection).await?;
+    crate::archives::check_time(&resolved, &selection)?;
     let mut result = restored(&keyspace.name, &resolved);
 
     let span = KeySpan::prefix(&request.prefix);

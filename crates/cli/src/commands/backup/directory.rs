@@ -164,10 +164,6 @@ pub(crate) fn snapshot_of(dir: &Path, name: &str) -> Result<std::path::PathBuf> 
     Err(Exit::failed(format!("the backup {} {problem}", dir.display())))
 }
 
-/// The advice after a bump. A new cluster knows only the revision of the backup that it restores.
-pub(crate) const AFTER_BUMP: &str =
-    "Take a new backup now. In a new cluster, an older one needs a larger --bump-revision";
-
 /// Whether a snapshot is part of a backup, and its keyspace had commit-wait.
 pub(crate) fn had_commit_wait(file: &Path) -> bool {
     let Some((dir, name)) = file.parent().zip(keyspace_of(file)) else { return false };

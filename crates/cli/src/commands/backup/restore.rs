@@ -8,9 +8,9 @@ use proto::quoratepb::{self as pb, backup_event::Kind};
 use super::directory::restore::DirectoryRestore;
 use super::options::{MomentArgs, Source, SourceArgs};
 use super::receive;
-use crate::commands::Cluster;
 use crate::commands::keyspace::parse_boundary;
 use crate::commands::time::format_time;
+use crate::commands::{Cluster, forks};
 use crate::exit::{Exit, Result};
 use crate::print::backup::{Report, archive_text, restored_text};
 use crate::print::print;
@@ -78,10 +78,13 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     delete_newer: bool,
     /// Raise the revision by this number and compact the history. Running watches then end, and their clients list again. With 0, revisions
-    /// are used again, and such watches can miss writes. A new cluster cannot know of restores and recoveries since the backup has ended:
-    /// add 3000000000 for each
-    #[arg(long, value_name = "N", default_value_t = etcd::REVISION_BUMP)]
-    pub(super) bump_revision: u64,
+    /// are used again, and such watches can miss writes [default: the clock gives a revision above those of all earlier restores]
+    #[arg(long, value_name = "N")]
+    pub(super) bump_revision: Option<u64>,
+    /// Let a standby follow the source that the backup names, with the files that it names. Without this option, the command shows both.
+    /// An encrypted backup does not need it
+    #[arg(long)]
+    accept_sources: bool,
     /// Leave out the constraints and leader preferences, for example after the loss of their region. The data may then be stored on any
     /// node, and in the backups of the cluster
     #[arg(long)]
@@ -228,7 +231,8 @@ impl RestoreArgs {
             selection: Some(selection),
             new_name: self.new_name.clone(),
             except: self.except.clone(),
-            bump_revision: Some(self.bump_revision),
+            bump_revision: self.bump_revision,
+            accept_sources: self.accept_sources,
             drop_constraints: self.drop_constraints,
             reuse_name: self.reuse_name,
             anonymous: self.anonymous,
@@ -245,7 +249,11 @@ impl RestoreArgs {
             }
             report.add(event);
         }
+        if self.new_name.is_none() {
+            eprintln!("Writes since the restored moment are lost. {}", forks::LOST_PROTECTION);
+        }
         if !self.all {
+            forks::warn_of_random_bump(client, self.target()).await;
             return print(&report.restored(), *style);
         }
         print(&report.restored_all(), *style)?;

@@ -155,6 +155,21 @@ pub(crate) fn forget_token_key(draft: &mut Draft<'_>) -> Result<(), Error> {
     Ok(())
 }
 
+/// Replaces the key for simple tokens by one that depends on the old key and on `nonce`. A missing key would need a quorum at the next
+/// login, which an administrator may not have after a recovery.
+pub(crate) fn change_token_key(draft: &mut Draft<'_>, nonce: u64) -> Result<(), Error> {
+    let mut row = auth_row(draft)?;
+    if !row.token_key.is_empty() {
+        // This is a permutation, so the key remains as secret as it was.
+        let summands = nonce.to_be_bytes().into_iter().cycle();
+        row.token_key =
+            row.token_key.iter().zip(summands).map(|(old, more)| old.wrapping_add(more)).collect();
+        row.administrators_version += 1;
+        draft.set(meta::AUTH.into(), Some(prost::Message::encode_to_vec(&row).into()));
+    }
+    Ok(())
+}
+
 fn user(state: &Draft<'_>, name: &str) -> Result<Option<UserRow>, Error> {
     state.meta_get(&meta::user(name.as_bytes()))?.map(decode).transpose()
 }

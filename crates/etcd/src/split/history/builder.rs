@@ -199,7 +199,8 @@ impl<E: Engine> Builder<E> {
     }
 }
 
-/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision, guards and leases.
+/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision, guards, leases
+/// and the lineage.
 ///
 /// # Errors
 /// If the state cannot be read. The iterator returns such errors, too.
@@ -212,6 +213,7 @@ pub fn keyspace_rows(view: &View) -> Result<impl Iterator<Item = Result<Row, Err
         meta::COMPACTED,
         meta::GUARDS,
         meta::LEASES,
+        meta::LINEAGE,
     ];
     let scans: Result<Vec<_>, _> = prefixes.iter().map(|prefix| view.meta_scan(prefix)).collect();
     Ok(scans?.into_iter().flatten().map(|row| Ok(row?)))

@@ -136,11 +136,11 @@ fn a_bump_ends_all_tokens_and_frees_their_locks() {
         keyspace.request(guard("d", "e")).unwrap();
         keyspace.request(put("unguarded/1", "")).unwrap();
         if keyspace.ranges.len() == 1 {
-            keyspace.ranges[ROOT].log.push((1, etcd::revision_bump(100)));
+            keyspace.ranges[ROOT].log.push((1, etcd::timelines::Fork::default().write_batch()));
             keyspace.commit(ROOT);
             keyspace.fail_over(ROOT);
         } else {
-            keyspace.reports.announce_recoveries(1);
+            keyspace.reports.announce_recoveries(1, etcd::timelines::Fork::default());
         }
         keyspace.settle();
         assert_fenced(keyspace.request(with_token(token, put("a", ""))), "precedes a restore");
@@ -171,7 +171,7 @@ fn a_recovered_range_accepts_no_token_before_the_bump() {
     let (mut keyspace, token) = locked(Keyspace::new());
     keyspace.ranges[B].machine.set_recoveries(1);
     assert_fenced(keyspace.request(with_token(token, put("a", ""))), "acquire the lock again");
-    keyspace.reports.announce_recoveries(1);
+    keyspace.reports.announce_recoveries(1, etcd::timelines::Fork::default());
     keyspace.settle();
     keyspace.expire();
     keyspace.settle();

@@ -168,7 +168,11 @@ fn a_recovery_keeps_the_earlier_steps_of_a_complete_merge() {
         keyspace.settle();
         assert_eq!(staged_keys(&keyspace), 1);
 
-        let txn = keyspace.ranges[ROOT].machine.after_recoveries(1).unwrap().unwrap();
+        let txn = keyspace.ranges[ROOT]
+            .machine
+            .after_recoveries(1, etcd::timelines::Fork::default())
+            .unwrap()
+            .unwrap();
         keyspace.coordinator.begin(keyspace.now, txn, None, std::time::Duration::MAX);
         keyspace.settle();
         assert_eq!(keyspace.ranges[B].machine.view().live_keys(), keys);

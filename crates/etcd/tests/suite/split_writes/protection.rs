@@ -282,9 +282,9 @@ fn a_bump_begins_a_gap() {
         Backup::begin(&mut keyspace);
         keyspace.request(grant()).unwrap();
         if keyspace.ranges.len() == 1 {
-            keyspace.ranges[ROOT].log.push((1, etcd::revision_bump(100)));
+            keyspace.ranges[ROOT].log.push((1, etcd::timelines::Fork::default().write_batch()));
         } else {
-            keyspace.reports.announce_recoveries(1);
+            keyspace.reports.announce_recoveries(1, etcd::timelines::Fork::default());
         }
         keyspace.settle();
         assert_eq!(row(&keyspace), Protection { version: 2, has_gap: true, ..keeping(1) });

@@ -212,7 +212,11 @@ impl<E: Engine> Shard<E> {
             self.backups.indexers = Indexers::default();
             return;
         };
-        let author = Author { term: catalog.term.0, process: self.shared.config.machine.seed };
+        let author = Author {
+            era: self.backups.catalog.settings.era,
+            term: catalog.term.0,
+            process: self.shared.config.machine.seed,
+        };
         if self.backups.indexers.author != author {
             self.backups.indexers = Indexers::new(author);
         }

@@ -194,7 +194,7 @@ impl<E: Engine> Group<E> {
         self.keyspace_id = placed.keyspace.id();
         self.refusal = placed.range.refusal();
         self.ends_space_alarm = placed.range.ends_space_alarm;
-        self.reported_revision = placed.keyspace.reported_revision;
+        self.origin = placed.keyspace.origin;
         self.rate_limit = placed.keyspace.settings.rate_limit();
         self.commit_wait = placed.commit_wait(revision);
         self.generation = placed.range.generation;

@@ -313,15 +313,21 @@ impl<E: Engine> Shard<E> {
         range: RangeId,
         lost: &[ReplicaId],
     ) -> Result<(), Fatal> {
-        tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
         let placed = self.placed(range)?;
         // Clients may have seen revisions that are lost now. The revisions of a data range are those of its root.
-        let bump = match &placed {
-            Some(placed) if placed.range.root().is_none() => {
-                etcd::revision_bump(etcd::REVISION_BUMP)
+        let mut write_batch = Bytes::new();
+        if let Some(first) = placed.as_ref().filter(|placed| placed.range.root().is_none()) {
+            let time_ms = self.shared.node.unix_time_ms(now);
+            let fork = first.keyspace.recovery_fork(time_ms, self.shared.config.machine.seed);
+            self.wake(now, range)?;
+            let revision = self.groups.get(range).map(|group| group.machine.state().revision());
+            // The caller tries again.
+            if time_ms == 0 || revision.is_some_and(|revision| fork.is_early(revision)) {
+                return Ok(());
             }
-            _ => Bytes::new(),
-        };
+            write_batch = fork.write_batch();
+        }
+        tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
         let is_split = placed.is_some_and(|placed| {
             placed.keyspace.is_split() || placed.keyspace.resizes.running.is_some()
         });
@@ -329,7 +335,7 @@ impl<E: Engine> Shard<E> {
         if is_split {
             raft.skip_terms(now, recovery::SKIPPED_TERMS);
         }
-        raft.remove_by_force(now, lost, bump);
+        raft.remove_by_force(now, lost, write_batch);
         Ok(raft.step(now, raft::Input::Campaign)?)
     }
 }

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use backup::{Io, NewRange, RestorePoint};
 use bytes::Bytes;
-use catalog::{Load, LoadedState};
+use catalog::LoadedState;
 use control::{LoadError, Permit};
 use etcd::split::history::{self, Cut};
 use etcd::split::rows;
+use etcd::timelines::Fork;
 use etcd::{Detached, Error, Machine, Origin, Permissions};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
@@ -137,7 +138,7 @@ impl<E: Engine> Loader<E> {
         if applied.index.max(applied.term) > POSITION_MAX {
             return Err(LoadError::Invalid(format!("its position in the log is {applied:?}")));
         }
-        let role_rows = self.role_rows(&state)?;
+        let mut role_rows = self.role_rows(&state)?;
         let (applied, has_users) = (state.applied(), !matches!(self.role, NewRange::Data(_)));
         let mut machine =
             Machine::open(state, etcd::Config { member_id: 0, limits: self.limits, seed: 0 });
@@ -169,8 +170,11 @@ impl<E: Engine> Loader<E> {
             )));
         }
         // The data ranges of a root follow its compaction by themselves.
-        if has_users && load.bump > 0 {
-            bump_revision(&mut machine, load)?;
+        if has_users && let Some(fork) = &load.fork {
+            begin_timeline(&mut machine, fork)?;
+        }
+        if has_users && load.is_frozen {
+            role_rows.push(etcd::replay::frozen_row());
         }
         write_rows(
             machine.state_mut(),
@@ -180,27 +184,23 @@ impl<E: Engine> Loader<E> {
         let done = job.in_one_write().run()?;
         let state = machine.state_mut();
         drop(state.finish(done));
-        let result = (state.revision().0.cast_unsigned(), state.row_bytes()?);
-        self.permit.progress.result.get_or_init(|| result);
+        let size_bytes = state.row_bytes()?;
+        self.permit.progress.size_bytes.get_or_init(|| size_bytes);
         Ok(())
     }
 }
 
-/// Applies one more entry, which bumps the revision as the job demands.
-fn bump_revision<E: Engine>(machine: &mut Machine<E>, load: &Load) -> Result<(), LoadError> {
-    let revision = machine.state().revision().0.cast_unsigned();
-    let bumped = revision.max(load.floor).saturating_add(load.bump);
-    let bumped_max = etcd::BUMPED_REVISION_MAX.cast_unsigned();
-    if bumped > bumped_max {
+/// Applies one more entry with the fork of the job.
+fn begin_timeline<E: Engine>(machine: &mut Machine<E>, fork: &Fork) -> Result<(), LoadError> {
+    let revision = machine.state().revision();
+    let bumped_max = etcd::BUMPED_REVISION_MAX;
+    if fork.timeline(0, revision).first_revision > bumped_max.max(revision.0) {
         return Err(LoadError::Invalid(format!(
-            "its bumped revision would exceed {bumped_max}: the data is at {revision}, and deleted keyspaces have reached {}. \
-             Pass `--bump-revision 0`, and restart its clients",
-            load.floor
+            "its bumped revision would exceed {bumped_max}. Pass `--bump-revision 0`, and restart its clients"
         )));
     }
     let applied = machine.applied();
-    let bump = etcd::revision_bump(bumped - revision);
-    match machine.apply(Duration::ZERO, applied.index + 1, applied.term, &bump) {
+    match machine.apply(Duration::ZERO, applied.index + 1, applied.term, &fork.write_batch()) {
         Ok(_) => Ok(()),
         Err(error) => Err(LoadError::Invalid(error.to_string())),
     }

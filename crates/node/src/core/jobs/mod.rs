@@ -157,8 +157,13 @@ impl<E: Engine> Shard<E> {
         Ok((view, size_bytes))
     }
 
-    pub(super) fn start_load(&mut self, permit: Permit, source: Option<View>) -> Result<(), Fatal> {
-        let Some(loader) = self.loader(permit) else { return Ok(()) };
+    pub(super) fn start_load(
+        &mut self,
+        now: Duration,
+        permit: Permit,
+        source: Option<View>,
+    ) -> Result<(), Fatal> {
+        let Some(loader) = self.loader(now, permit) else { return Ok(()) };
         if let Some(source) = loader.permit.load.backup.clone() {
             self.begin_restore(loader, *source);
             return Ok(());
@@ -228,7 +233,11 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Ends the load instead if its range no longer exists.
-    fn loader(&mut self, permit: Permit) -> Option<Loader<E>> {
+    fn loader(&mut self, now: Duration, mut permit: Permit) -> Option<Loader<E>> {
+        if let Some(fork) = &mut permit.load.fork {
+            let seed = self.shared.config.machine.seed ^ permit.range.0;
+            *fork = fork.at(self.shared.node.unix_time_ms(now), seed);
+        }
         let role = self
             .role_of(permit.range)
             .map_err(|error| self.load_ended(permit.range, Err(error.into())))
@@ -255,7 +264,7 @@ impl<E: Engine> Shard<E> {
             .node
             .control_mut()
             .permit_restore(job)
-            .and_then(|permit| self.loader(permit));
+            .and_then(|permit| self.loader(now, permit));
         self.shared.output.loaders.push((token, loader));
         Ok(())
     }
@@ -339,7 +348,6 @@ impl<E: Engine> Shard<E> {
         let mut reports = Vec::new();
         for &range in &visited {
             reports.extend(self.observe_refusal(now, range).map_err(state_error)?);
-            reports.extend(self.revision_report(now, range));
             self.free_compacted_space(range).map_err(state_error)?;
             self.limit_protection(now, range).map_err(state_error)?;
         }

@@ -68,23 +68,6 @@ impl<E: Engine> Shard<E> {
         Ok(Some(RangeChange { range: range.0, generation: 0, step }))
     }
 
-    /// A report for the catalog, if this node leads a keyspace whose revision has grown by [`catalog::REVISION_REPORT_STEP`].
-    pub(super) fn revision_report(&mut self, now: Duration, range: RangeId) -> Option<RangeChange> {
-        let group = self.groups.get_mut(range)?;
-        let revision = group.machine.state().revision().0.cast_unsigned();
-        let is_due =
-            revision.saturating_sub(group.reported_revision) >= catalog::REVISION_REPORT_STEP;
-        if !is_due || !group.serving || group.is_data_range() || range == SYSTEM_RANGE {
-            return None;
-        }
-        group.used_at = now;
-        Some(RangeChange {
-            range: range.0,
-            generation: 0,
-            step: Some(RangeStep::Reached(revision)),
-        })
-    }
-
     pub(super) fn report_problems(&mut self, now: Duration) -> Result<(), Fatal> {
         self.sizes.retain(|range| self.shared.store.replica(range).is_some());
         let catalog = self.catalog();

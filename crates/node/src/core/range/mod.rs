@@ -91,8 +91,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) refusal: Refusal,
     /// See [`catalog::RangeDescriptor::ends_space_alarm`].
     pub(super) ends_space_alarm: bool,
-    /// See [`catalog::Keyspace::reported_revision`].
-    pub(super) reported_revision: u64,
+    /// See [`catalog::Keyspace::origin`].
+    pub(super) origin: u64,
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
     pub(super) planned_span: PlannedSpan,
@@ -157,7 +157,7 @@ impl<E: Engine> Group<E> {
             keyspace_id: KeyspaceId::SYSTEM,
             refusal: Refusal::None,
             ends_space_alarm: false,
-            reported_revision: 0,
+            origin: 0,
             generation: 0,
             planned_span: PlannedSpan::default(),
             split_policy: SplitPolicy::default(),
@@ -188,7 +188,10 @@ impl<E: Engine> Group<E> {
     pub(super) fn status(&self, replica: &multiraft::Replica) -> RangeStatus {
         let (committed, applied) = (replica.raft().committed().0, self.machine.applied().index);
         let Self { term, leader, rate_limit, generation, .. } = *self;
-        RangeStatus { term: term.0, leader, committed, applied, rate_limit, generation }
+        // The catalog is no keyspace of clients, so it keeps the id of the cluster.
+        let stored = self.machine.timeline().filter(|_| self.range != catalog::SYSTEM_RANGE);
+        let timeline = stored.unwrap_or(self.origin);
+        RangeStatus { term: term.0, leader, committed, applied, rate_limit, generation, timeline }
     }
 
     /// What holds after each turn, when the group has processed all output of its replica.

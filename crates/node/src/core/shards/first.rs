@@ -183,7 +183,7 @@ impl<E: Engine> Shard<E> {
                         Body::ReadSource { job, range },
                     )?;
                 }
-                Command::Load(permit, source) => self.start_load(*permit, source)?,
+                Command::Load(permit, source) => self.start_load(now, *permit, source)?,
                 Command::ShowNodes => {
                     self.shared.output.nodes = Some(self.shared.node.nodes.all.clone())
                 }

@@ -225,10 +225,6 @@ impl Cluster {
                 oracle.end = self.is_after_disaster.then(|| end.unwrap_or(rules.revision()));
             }
         }
-        if self.is_after_disaster {
-            // The other oracles have no backup to judge. If the recovered catalog lacks their ranges, it uses their ids again.
-            self.backups.oracles.retain(|range, _| self.backups.listed.contains_key(range));
-        }
         Ok(())
     }
 

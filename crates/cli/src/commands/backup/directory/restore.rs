@@ -84,8 +84,11 @@ impl DirectoryRestore<'_> {
             }
             report.add(Kind::Restored(state));
         }
-        if has_restored && args.bump_revision > 0 {
-            eprintln!("{}.", super::AFTER_BUMP);
+        if has_restored {
+            eprintln!(
+                "Writes since the backup are lost. {}",
+                crate::commands::forks::LOST_PROTECTION
+            );
         }
         print(
             &if args.name.is_some() { report.restored() } else { report.restored_all() },
@@ -128,7 +131,8 @@ impl DirectoryRestore<'_> {
         let create = pb::KeyspaceCreateRequest {
             reuse_name: self.args.reuse_name,
             anonymous: is_of_all || self.args.anonymous,
-            bump_revision: Some(self.args.bump_revision),
+            bump_revision: self.args.bump_revision,
+            had_clients: true,
             ..entry.request()
         };
         let mut attempts_left = ATTEMPTS;

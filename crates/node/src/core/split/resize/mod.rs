@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use catalog::{Catalog as _, Keyspace, Placed, RangeStep, ResizeReport};
 use etcd::split::{RangeRow, Totals};
+use etcd::timelines::Fork;
 use etcd::{Error, Request};
 use multiraft::RangeId;
 use mvcc::View;
@@ -269,7 +270,10 @@ impl<E: Engine> Turn<'_, E> {
     ) -> Result<Progress, Error> {
         let keyspace = &placed.keyspace;
         let resizes = &keyspace.resizes;
-        self.announce_recoveries(catalog, keyspace)?;
+        let fork = self.due_fork(now, keyspace);
+        if let Some(fork) = fork {
+            self.announce_recoveries(catalog, keyspace, fork)?;
+        }
         let (Some(root), Some(layout)) =
             (self.group.range_role.root_mut(), self.group.machine.layout())
         else {
@@ -300,7 +304,9 @@ impl<E: Engine> Turn<'_, E> {
                 if continues { resizes.last_begun.saturating_sub(1) } else { resizes.last_begun };
             if wanted.ranges() != layout.ranges() || last_change != totals.last_change {
                 root.restore_layout(layout, wanted, last_change);
-            } else if let Some(txn) = self.group.machine.after_recoveries(keyspace.recoveries)? {
+            } else if let Some(fork) = fork
+                && let Some(txn) = self.group.machine.after_recoveries(keyspace.recoveries, fork)?
+            {
                 self.coordinate(now, txn, Origin::None, None);
             }
             return Ok(Progress::Waits);
@@ -351,9 +357,21 @@ impl<E: Engine> Turn<'_, E> {
         Ok(Progress::Waits)
     }
 
+    /// The fork that a recovery would need now, unless it must wait for the clock.
+    fn due_fork(&self, now: Duration, keyspace: &Keyspace) -> Option<Fork> {
+        let time_ms = self.shared.node.unix_time_ms(now);
+        let fork = keyspace.recovery_fork(time_ms, self.shared.config.machine.seed);
+        (!fork.is_early(self.group.machine.state().revision())).then_some(fork)
+    }
+
     /// On the leader of a root: bumps the revision after a recovery, if a range cannot take part in the transaction that does this.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn announce_recoveries(&mut self, catalog: &View, keyspace: &Keyspace) -> Result<(), Error> {
+    fn announce_recoveries(
+        &mut self,
+        catalog: &View,
+        keyspace: &Keyspace,
+        fork: Fork,
+    ) -> Result<(), Error> {
         // broken BumpWaitsForAllRanges: return Ok(());
         let Some(root) = self.group.range_role.root_mut() else { return Ok(()) };
         let totals = Totals::of(&self.group.machine.view())?;
@@ -367,7 +385,7 @@ impl<E: Engine> Turn<'_, E> {
                 || !range.placement.has_quorum(nodes)
         };
         if catalog.ranges_of(keyspace)?.iter().any(is_down) {
-            root.announce_recoveries(keyspace.recoveries);
+            root.announce_recoveries(keyspace.recoveries, fork);
         }
         Ok(())
     }

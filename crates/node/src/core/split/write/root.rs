@@ -69,9 +69,9 @@ impl RootReplica {
     }
 
     /// See [`Reports::announce_recoveries`].
-    pub(in crate::core) fn announce_recoveries(&mut self, count: u64) {
+    pub(in crate::core) fn announce_recoveries(&mut self, count: u64, fork: etcd::timelines::Fork) {
         if let Some(reports) = &mut self.reports {
-            reports.announce_recoveries(count);
+            reports.announce_recoveries(count, fork);
         }
     }
 

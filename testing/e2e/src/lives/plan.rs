@@ -1,0 +1,231 @@
+//! The steps of a life, which of them are possible, and the role that each site must have afterwards.
+
+use crate::random::Rng;
+
+/// The number of clusters. A step names them by their indexes.
+pub const SITES: usize = 3;
+
+/// An accident, or an action of the operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Creates the keyspace, empty.
+    Create(usize),
+    /// Creates another keyspace, as a copy if possible. This uses ids of the catalog.
+    CreateOther(usize),
+    /// Deletes the keyspace.
+    Delete(usize),
+    /// Splits it.
+    Split(usize),
+    /// Stops the first node, which then misses all that follows.
+    Lag(usize),
+    /// Loses the other nodes, and recovers from the one that lags.
+    Recover(usize),
+    /// Restores the keyspace from the backup of its site.
+    Restore(usize),
+    /// Loses all nodes.
+    Lose(usize),
+    /// Starts new nodes, and restores all keyspaces.
+    Rebuild(usize),
+    /// Lets the first site follow the second one.
+    Follow(usize, usize),
+    /// Promotes a standby whose source works.
+    Promote(usize),
+    /// Promotes one whose source is lost, frozen, or on another timeline.
+    Force(usize),
+}
+
+impl Step {
+    /// The site at which it happens.
+    #[must_use]
+    pub fn site(self) -> usize {
+        use Step::*;
+        match self {
+            Create(at) | CreateOther(at) | Delete(at) | Split(at) | Lag(at) | Recover(at) => at,
+            Restore(at) | Lose(at) | Rebuild(at) | Follow(at, _) | Promote(at) | Force(at) => at,
+        }
+    }
+
+    /// Whether the keyspace of its site continues without its last writes, or with none.
+    pub(super) fn goes_back(self) -> bool {
+        use Step::*;
+        matches!(self, Create(_) | Recover(_) | Restore(_) | Rebuild(_) | Force(_))
+    }
+}
+
+/// What the keyspace is at one site.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    #[default]
+    Absent,
+    Deleted,
+    Primary,
+    Frozen,
+    Following(usize),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Keyspace {
+    pub(super) role: Role,
+    timeline: u64,
+    /// The site from which it has taken over, while that has the same nodes and keyspace.
+    pub(super) former_source: Option<usize>,
+}
+
+impl Keyspace {
+    pub(super) fn exists(self) -> bool {
+        !matches!(self.role, Role::Absent | Role::Deleted)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Nodes {
+    #[default]
+    Three,
+    /// With what the stopped node knows.
+    Lagging(Keyspace),
+    One,
+    Lost,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Site {
+    pub(super) keyspace: Keyspace,
+    backup: Option<Keyspace>,
+    nodes: Nodes,
+}
+
+impl Site {
+    /// `None` if the site is lost.
+    pub(super) fn role(&self) -> Option<Role> {
+        if let Nodes::Lost = self.nodes { None } else { Some(self.keyspace.role) }
+    }
+}
+
+/// What the steps so far must have led to.
+#[derive(Debug, Default)]
+pub(super) struct Model {
+    pub(super) sites: [Site; SITES],
+    timelines: u64,
+}
+
+impl Model {
+    /// The source of a standby that must keep up.
+    pub(super) fn working_source(&self, at: usize) -> Option<usize> {
+        let Some(Role::Following(source)) = self.sites[at].role() else { return None };
+        self.continues(source, at).then_some(source)
+    }
+
+    fn continues(&self, source: usize, at: usize) -> bool {
+        self.sites[source].role() == Some(Role::Primary)
+            && self.sites[source].keyspace.timeline == self.sites[at].keyspace.timeline
+    }
+
+    pub(super) fn permits(&self, step: Step) -> bool {
+        let at = step.site();
+        let site = &self.sites[at];
+        let Some(role) = site.role() else { return step == Step::Rebuild(at) };
+        // Accidents at a site without data would only take time.
+        let is_used = at == 0 || site.backup.is_some();
+        match (step, role) {
+            // A cluster that has never heard of the name begins at the first revision.
+            (Step::Create(_), Role::Absent) => at == 0 && self.timelines == 0,
+            (Step::Create(_), Role::Deleted)
+            | (Step::Delete(_), Role::Primary | Role::Frozen)
+            | (Step::Split(_), Role::Primary) => true,
+            (Step::CreateOther(_), _) => is_used,
+            (Step::Lag(_), _) => is_used && matches!(site.nodes, Nodes::Three),
+            (Step::Recover(_), _) => matches!(site.nodes, Nodes::Lagging(_)),
+            (Step::Restore(_), Role::Absent | Role::Deleted) => site.backup.is_some(),
+            (Step::Lose(_), _) => site.keyspace.exists(),
+            (Step::Follow(_, source), Role::Absent) => {
+                site.backup.is_none() && self.sites[source].role() == Some(Role::Primary)
+            }
+            (Step::Follow(_, source), Role::Following(old)) => {
+                source != old && self.continues(source, at)
+            }
+            (Step::Promote(_), _) => self.working_source(at).is_some(),
+            (Step::Force(_), Role::Following(source)) => {
+                let is_chain = matches!(self.sites[source].role(), Some(Role::Following(_)));
+                self.working_source(at).is_none() && !is_chain
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn apply(&mut self, step: Step) {
+        let at = step.site();
+        let Site { mut keyspace, backup, mut nodes } = self.sites[at];
+        match step {
+            Step::CreateOther(_) | Step::Split(_) => {}
+            Step::Create(_) => keyspace.role = Role::Primary,
+            Step::Delete(_) => keyspace = Keyspace { role: Role::Deleted, ..Keyspace::default() },
+            Step::Lag(_) => nodes = Nodes::Lagging(Keyspace { former_source: None, ..keyspace }),
+            Step::Recover(_) => {
+                if let Nodes::Lagging(known) = std::mem::replace(&mut nodes, Nodes::One) {
+                    keyspace = known;
+                }
+            }
+            Step::Restore(_) => keyspace = backup.unwrap_or_default(),
+            Step::Lose(_) => nodes = Nodes::Lost,
+            Step::Rebuild(_) => {
+                keyspace = backup.unwrap_or_default();
+                nodes = Nodes::Three;
+            }
+            Step::Follow(_, source) => {
+                keyspace.role = Role::Following(source);
+                keyspace.timeline = self.sites[source].keyspace.timeline;
+            }
+            Step::Promote(_) | Step::Force(_) => {
+                keyspace.former_source = self.working_source(at);
+                keyspace.role = Role::Primary;
+                if let Some(source) = keyspace.former_source {
+                    self.sites[source].keyspace.role = Role::Frozen;
+                }
+            }
+        }
+        if step.goes_back() && matches!(keyspace.role, Role::Primary | Role::Frozen) {
+            self.timelines += 1;
+            keyspace.timeline = self.timelines;
+        }
+        self.sites[at] = Site { keyspace, backup, nodes };
+        let is_gone = !keyspace.exists() || matches!(nodes, Nodes::Lost);
+        for site in self.sites.iter_mut().filter(|site| site.keyspace.exists()) {
+            site.keyspace.former_source.take_if(|source| is_gone && *source == at);
+            site.backup = Some(Keyspace { former_source: None, ..site.keyspace });
+        }
+    }
+}
+
+/// The five to ten steps of a seed.
+#[must_use]
+pub fn draw(seed: u64) -> Vec<Step> {
+    use Step::*;
+    let mut rng = Rng::new(seed, 0);
+    let mut model = Model::default();
+    let mut steps = Vec::new();
+    let count = 5 + rng.index(6);
+    while steps.len() < count {
+        let at = rng.index(SITES);
+        // The second list needs an earlier step, and would be rare otherwise.
+        let step = if rng.one_in(4) {
+            rng.choose(&[CreateOther(at), Delete(at), Split(at), Lag(at), Lag(at), Lose(at)])
+        } else {
+            let follow = Follow(at, rng.index(SITES));
+            rng.choose(&[
+                Create(at),
+                Recover(at),
+                Restore(at),
+                Rebuild(at),
+                Promote(at),
+                Force(at),
+                follow,
+                follow,
+            ])
+        };
+        if model.permits(step) {
+            model.apply(step);
+            steps.push(step);
+        }
+    }
+    steps
+}
