@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use proto::quoratepb::KeyspaceCreateRequest;
 
-use crate::format::{Changes, Description, Head, Role};
+use crate::format::{Changes, Description, Head, Position, Role};
 use crate::index::Index;
 use crate::names::{Directory, last_component};
 use crate::walk::Walk;
@@ -43,6 +43,7 @@ pub struct ChainInfo {
     pub deleted_ms: Option<u64>,
     pub(crate) directory: Directory,
     pub(crate) last_segment: u64,
+    clock_step: Option<crate::clock::ClockStep>,
 }
 
 /// A moment that an archive has.
@@ -230,6 +231,7 @@ impl Archive {
             revision: newest.revision,
             complete_ms: entry.map_or(0, |entry| self.index.complete_ms_of(entry)),
             deleted_ms: self.deleted_ms(id),
+            clock_step: None,
             last_segment: directory.last_segment(io, newest.number.max(indexed)).await?,
             directory,
         }))
@@ -255,12 +257,12 @@ impl Archive {
                 _ => continue,
             };
             // Clients may also have seen the revisions after the last base.
-            let last_revision = match extent.clone().with_end(io).await {
-                Ok(whole) => whole.revision,
-                Err(error) if error.is_damage() => extent.revision,
+            let extent = match extent.clone().with_end(io).await {
+                Ok(whole) => whole,
+                Err(error) if error.is_damage() => extent,
                 Err(error) => return Err(error),
             };
-            highest_revision = highest_revision.max(last_revision);
+            highest_revision = highest_revision.max(extent.revision);
             if is_wanted && let Some(found) = extent.resolve(io, moment).await? {
                 return Ok(Resolved {
                     highest_revision: highest_revision.max(found.point.revision),
@@ -302,6 +304,7 @@ impl ChainInfo {
         let end = Head::get(io, &self.directory.segment(self.last_segment)).await?.end;
         Ok(Self {
             revision: end.revision,
+            clock_step: end.clock_step,
             complete_ms: self.complete_ms.max(end.complete_ms),
             ..self
         })
@@ -361,13 +364,12 @@ impl ChainInfo {
 
         // 4. Find the moment within the last segment.
         if point.precedes(head.end) {
-            let mut changes = Changes::new(&self.directory, &head);
-            while let Some(change) = changes.next(io).await? {
-                if point.contains(&change) {
-                    reached.revision = reached.revision.max(change.revision);
-                    reached.seen_ms = reached.seen_ms.max(change.time_ms);
-                }
-            }
+            reached = reach_within(io, &point, &head, reached).await?;
+        }
+        if let (Moment::Time(time_ms), Some(step)) = (moment, self.clock_step)
+            && step.hides(time_ms, head.end.seen_ms)
+        {
+            return Err(BackupError::WrongClock(reached.revision));
         }
         point.last = head.number;
         point.revision =
@@ -387,6 +389,23 @@ impl ChainInfo {
             bytes,
         }))
     }
+}
+
+/// Advances a position over those changes of a segment that the point contains.
+async fn reach_within(
+    io: &Io,
+    point: &RestorePoint,
+    segment: &Head,
+    mut reached: Position,
+) -> Result<Position, BackupError> {
+    let mut changes = Changes::new(&point.directory, segment);
+    while let Some(change) = changes.next(io).await? {
+        if point.contains(&change) {
+            reached.revision = reached.revision.max(change.revision);
+            reached.seen_ms = reached.seen_ms.max(change.time_ms);
+        }
+    }
+    Ok(reached)
 }
 
 /// Takes only the fields that a stream writes. The others could copy another keyspace, or set a password (B8).

@@ -11,6 +11,12 @@ pub enum BackupError {
     /// The archive lacks the keyspace or the moment. The text says what it has.
     #[error("{0}")]
     Absent(String),
+    /// The commit times around the moment come from a wrong clock. The keyspace had at least this revision.
+    #[error(
+        "a clock was wrong around this time, so the backup cannot prove the state. Restore the newest one, or a --revision: the keyspace \
+         had reached at least {0}"
+    )]
+    WrongClock(i64),
     /// The objects are intact, but no keyspace can have their content.
     #[error("the backup is invalid: {0}")]
     Impossible(String),

@@ -79,6 +79,9 @@ pub(crate) struct Position {
     pub(crate) complete_ms: u64,
     #[prost(enumeration = "Role", tag = "6")]
     pub(crate) role: i32,
+    /// Covers all steps so far in its chain.
+    #[prost(message, optional, tag = "7")]
+    pub(crate) clock_step: Option<crate::clock::ClockStep>,
 }
 
 /// Who may write a keyspace (L5).

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 
+use crate::clock::{ArchiveClock, is_future};
 use crate::format::{pack, unpack};
 use crate::names::last_component;
 use crate::{ArchiveId, BackupError, BaseName, ChainId, Io};
@@ -105,6 +106,8 @@ struct Object {
     expired_ms: u64,
     #[prost(message, required, tag = "6")]
     author: Author,
+    #[prost(message, required, tag = "7")]
+    clock: ArchiveClock,
 }
 
 /// See the [module](self).
@@ -125,6 +128,7 @@ pub(crate) struct Index {
     pub(crate) expired_ms: u64,
     /// Who has written the newest object, or writes the next one.
     pub(crate) author: Author,
+    pub(crate) clock: ArchiveClock,
 }
 
 fn directory(archive: ArchiveId) -> String {
@@ -150,6 +154,7 @@ impl Index {
             complete_ms: newest.complete_ms,
             others: newest.others,
             author: newest.author,
+            clock: newest.clock,
             expired_ms: newest.expired_ms,
             ..index
         })
@@ -212,6 +217,23 @@ impl Index {
         }
     }
 
+    /// Takes back the confirmations of a clock that was ahead. They would hide each later upload that is lost.
+    pub(crate) fn withdraw_future_times(&mut self, wall_ms: u64) {
+        let of_entries = self.entries.values_mut().map(|entry| &mut entry.tip.complete_ms);
+        for complete_ms in of_entries.chain([&mut self.complete_ms]) {
+            if is_future(*complete_ms, wall_ms) {
+                *complete_ms = 0;
+                self.full = None;
+                self.is_unsaved = true;
+            }
+        }
+    }
+
+    /// Whether any object will expire even if nothing changes.
+    pub(crate) fn awaits_expiry(&self) -> bool {
+        self.entries.values().any(|entry| entry.ended_ms.or(entry.second_base_ms).is_some())
+    }
+
     /// Announces that the chains which have ended up to this time will be erased.
     pub(crate) fn expire_up_to(&mut self, time_ms: u64) {
         self.expired_ms = time_ms;
@@ -251,6 +273,7 @@ impl Index {
             complete_ms: self.complete_ms,
             others: self.others,
             author: self.author,
+            clock: self.clock,
             expired_ms: self.expired_ms,
             entries: entries.freeze(),
         };

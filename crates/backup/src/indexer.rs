@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost::Message;
 
+use crate::clock::is_future;
 use crate::index::{Entry, Index, Tip};
 use crate::names::Directory;
 use crate::{ArchiveId, Author, BackupError, ChainId, Io, expiry};
@@ -63,8 +65,24 @@ pub struct Round {
     pub roster: Arc<Roster>,
     /// When the catalog had this roster, in milliseconds since 1970.
     pub time_ms: u64,
+    /// The monotonic time then.
+    pub now: Duration,
     /// For how long a moment can be restored.
     pub retention_ms: u64,
+}
+
+impl Round {
+    /// A leader whose clock is far ahead confirms nothing.
+    fn drop_future_times(&mut self) {
+        for report in &mut self.reports {
+            let of_tips = report.tips.iter_mut().map(|tip| &mut tip.complete_ms);
+            for complete_ms in of_tips.chain(&mut report.idle_complete_ms) {
+                if is_future(*complete_ms, self.time_ms) {
+                    *complete_ms = 0;
+                }
+            }
+        }
+    }
 }
 
 /// See the module.
@@ -72,7 +90,9 @@ pub struct Indexer {
     archive: ArchiveId,
     /// `None` before it was loaded, and after another leader has changed it.
     index: Option<Index>,
-    loaded_ms: u64,
+    /// The monotonic times of the last load and the last round.
+    loaded_at: Duration,
+    round_at: Option<Duration>,
     author: Author,
     /// When the index has last changed, unless the store says that all keyspaces are complete up to then.
     unconfirmed_ms: Option<u64>,
@@ -82,12 +102,18 @@ impl Indexer {
     /// An indexer that has not read the index yet.
     #[must_use]
     pub fn new(archive: ArchiveId, author: Author) -> Self {
-        Self { archive, index: None, loaded_ms: 0, author, unconfirmed_ms: None }
+        Self {
+            archive,
+            index: None,
+            loaded_at: Duration::ZERO,
+            round_at: None,
+            author,
+            unconfirmed_ms: None,
+        }
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn load(&mut self, io: &Io, time_ms: u64) -> Result<(), BackupError> {
-        self.loaded_ms = time_ms;
         let loaded = Index::load(io, self.archive).await;
         // The reports rebuild a damaged index. Only the chains that have ended then no longer expire.
         if loaded.as_ref().is_err_and(BackupError::is_damage) {
@@ -109,18 +135,27 @@ impl Indexer {
     ///
     /// # Errors
     /// Those of the store. The next round continues. [`BackupError::SharedArchive`] proves a clone only if the author still leads afterwards.
-    pub async fn run(&mut self, io: &Io, round: Round) -> Result<(), BackupError> {
+    pub async fn run(&mut self, io: &Io, mut round: Round) -> Result<(), BackupError> {
         let archive = self.archive;
-        if round.time_ms
-            >= self.loaded_ms.saturating_add(RELOAD_AFTER_MS_MIN.max(round.retention_ms / 4))
-        {
-            self.index.take_if(|index| !index.is_unsaved());
-        }
+        let reload_after = Duration::from_millis(RELOAD_AFTER_MS_MIN.max(round.retention_ms / 4));
+        let is_due = round.now >= self.loaded_at + reload_after;
+        let earlier = self.index.take_if(|index| is_due && !index.is_unsaved());
         if self.index.is_none() {
+            self.loaded_at = round.now;
             self.load(io, round.time_ms).await?;
         }
         let index = self.index.as_mut().expect("it was loaded");
         index.author = self.author;
+        // Each load is followed by an object, so even an idle cluster stores its clock from time to time.
+        index.clock = earlier.map_or(index.clock, |earlier| earlier.clock);
+        let last_round = self.round_at.replace(round.now).unwrap_or(round.now);
+        if index.awaits_expiry() {
+            index.clock.advance(round.now.saturating_sub(last_round), round.time_ms);
+        } else {
+            index.clock.time_ms = round.time_ms;
+        }
+        index.withdraw_future_times(round.time_ms);
+        round.drop_future_times();
 
         // 1. Update the entries. A chain that is no longer current must not share the new time of the index.
         for tip in round.reports.iter().flat_map(|report| &report.tips) {
@@ -150,11 +185,12 @@ impl Indexer {
         }
 
         // 3. The store now knows which chains have ended, so no reader misses their objects.
+        let time_ms = round.time_ms.min(index.clock.time_ms);
         expiry::step(
             io,
             archive,
             index,
-            round.time_ms.saturating_sub(round.retention_ms),
+            time_ms.saturating_sub(round.retention_ms),
             &round.roster.restored,
         )
         .await
@@ -241,7 +277,8 @@ fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
             names_with_base.insert(name);
             ranges_with_base.insert(range);
         }
-        let ended_ms = has_ended.then(|| entry.ended_ms.unwrap_or(round.time_ms));
+        let time_ms = round.time_ms.max(index.clock.time_ms);
+        let ended_ms = has_ended.then(|| entry.ended_ms.unwrap_or(time_ms));
         if is_current != entry.is_current
             || is_deleted != entry.is_deleted
             || is_abandoned != entry.is_abandoned

@@ -18,7 +18,7 @@
 //! | *index* | the last segment of each chain, and the time up to which all keyspaces are complete |
 //!
 //! This crate does no I/O and reads no clock. Work with many steps is a [`Routine`], which returns each request to its driver. So a node,
-//! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B9, which the comments name.
+//! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B11, which the comments name.
 //!
 //! # Sources
 //!
@@ -26,6 +26,7 @@
 
 mod archive;
 mod assignment;
+mod clock;
 mod error;
 mod expiry;
 mod format;
@@ -36,6 +37,8 @@ mod indexer;
 mod memory;
 mod names;
 mod pace;
+mod presence;
+mod progress;
 mod restore;
 mod routine;
 mod slots;
@@ -52,6 +55,7 @@ mod write_back;
 
 pub use archive::{Archive, ChainInfo, Moment, Resolved, probe};
 pub use assignment::{Assignment, Leader, Target};
+pub use clock::CLOCK_TOLERANCE_MS;
 pub use error::BackupError;
 pub use format::{Description, Limits, Role};
 pub use index::Author;

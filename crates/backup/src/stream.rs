@@ -20,14 +20,18 @@ use mvcc::View;
 use prost::Message;
 
 use crate::assignment::{Assignment, Leader, Target};
+use crate::clock::{ClockStep, is_future};
 use crate::format::{Head, Position, Role, Writer, hash};
 use crate::index::Tip;
 use crate::names::Directory;
 use crate::pace::Pace;
+use crate::progress::{Plan, Progress};
 use crate::routine::backoff;
 use crate::slots::TargetSlots;
 use crate::upload::Keyspace;
-use crate::{ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, summary};
+use crate::{
+    ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, presence, summary,
+};
 
 /// A keyspace with changes gets a new base after this time, or after its retention time if that is shorter. So old data expires.
 const BASE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -61,6 +65,8 @@ enum Work {
     Segment(Result<Head, BackupError>),
     Base(Result<Head, BackupError>),
     Summary(Result<(), BackupError>),
+    /// With the time at which the check has begun.
+    Check(Result<u64, BackupError>),
 }
 
 /// What operators see of a stream. Times are in milliseconds.
@@ -80,63 +86,10 @@ pub struct Status {
     pub upload_ms: u64,
     /// When the last gap was noticed, since 1970. Some moments before that cannot be restored.
     pub gap_ms: Option<u64>,
-}
-
-/// The next segment.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-struct Plan {
-    #[prost(fixed64, tag = "1")]
-    nonce: u64,
-    #[prost(message, required, tag = "2")]
-    end: Position,
-}
-
-/// What the next leader needs to continue.
-#[derive(Clone, PartialEq, Eq, Message)]
-struct Progress {
-    #[prost(fixed64, tag = "1")]
-    archive: u64,
-    #[prost(uint64, tag = "2")]
-    epoch: u64,
-    #[prost(message, required, tag = "3")]
-    chain: ChainId,
-    /// The number of uploaded segments. The first one has no changes, and only begins the chain.
-    #[prost(uint64, tag = "4")]
-    segments: u64,
-    /// The hash and the end of the last one.
-    #[prost(bytes = "bytes", tag = "5")]
-    hash: Bytes,
-    #[prost(message, required, tag = "6")]
-    uploaded: Position,
-    #[prost(message, optional, tag = "7")]
-    plan: Option<Plan>,
-    /// The hash of the last uploaded description.
-    #[prost(bytes = "bytes", tag = "8")]
-    description: Bytes,
-    #[prost(message, optional, tag = "9")]
-    base: Option<BaseName>,
-    #[prost(uint64, tag = "10")]
-    base_bytes: u64,
-    /// The size of the segments since the base was complete.
-    #[prost(uint64, tag = "11")]
-    later_bytes: u64,
-    /// The last segment whose summaries were written.
-    #[prost(uint64, tag = "12")]
-    summarized: u64,
-    /// Since when the backup may have lacked a change.
-    #[prost(uint64, optional, tag = "13")]
-    behind_since_ms: Option<u64>,
-    /// See [`Status::gap_ms`].
-    #[prost(uint64, optional, tag = "14")]
-    gap_ms: Option<u64>,
-}
-
-impl Progress {
-    /// What remains after the end of a backup. The next chain must get a higher id, even if its leader's clock is behind.
-    /// Otherwise restores would prefer the old one, and the new one would expire.
-    fn ended(&self) -> Self {
-        Self { chain: self.chain, ..Self::default() }
-    }
+    /// When this leader has last found the objects of the newest state in the store, since 1970.
+    pub checked_ms: Option<u64>,
+    /// Whether the chain has reached a time that is far ahead of the clock. It cannot be restored by time until then.
+    pub has_future_times: bool,
 }
 
 /// Runs one routine at a time, with pauses after failures.
@@ -221,6 +174,7 @@ pub(crate) struct Stream {
     complete_ms: u64,
     /// The applied index at which the stream has had nothing to do.
     settled: Option<u64>,
+    checked_ms: Option<u64>,
 }
 
 impl Stream {
@@ -243,6 +197,7 @@ impl Stream {
             pace: Pace::default(),
             complete_ms: 0,
             settled: None,
+            checked_ms: None,
         }
     }
 
@@ -280,6 +235,13 @@ impl Stream {
         leader: &Leader,
         slots: Option<&mut TargetSlots>,
     ) -> Result<Vec<Action>, Error> {
+        if is_future(self.complete_ms, leader.time_ms) {
+            self.complete_ms = 0;
+        }
+        if self.has_new_clock_step(leader) {
+            self.settled = None;
+        }
+
         // 1. An idle keyspace only confirms that it is complete. It does not wake (B3).
         let view = leader.state.as_ref().map(mvcc::Reader::view);
         if self
@@ -327,6 +289,29 @@ impl Stream {
             self.summarize(&mut visit);
         }
         Ok(visit.actions)
+    }
+
+    /// Whether the clock has gone back, and no segment says so yet.
+    fn has_new_clock_step(&self, leader: &Leader) -> bool {
+        let Position { clock_step, seen_ms, .. } = self.progress.uploaded;
+        ClockStep::after(clock_step, seen_ms, leader.time_ms) != clock_step
+    }
+
+    /// Begins to [check](presence) the objects of the chain, if the background lane is free. The range need not wake for that.
+    pub(crate) fn check(&mut self, time_ms: u64, slots: &mut TargetSlots) -> Option<Action> {
+        let Progress { chain, base, segments, .. } = self.progress;
+        let (wanted, base) = self.assignment.clone().zip(base)?;
+        if !self.has_wanted_chain()
+            || self.uses_background()
+            || !slots.background.acquire(self.range)
+        {
+            return None;
+        }
+        let directory = Directory::new(wanted.target.archive, &wanted.keyspace, chain);
+        let work = async move |io| {
+            Work::Check(presence::check(&io, &directory, base, segments).await.map(|()| time_ms))
+        };
+        Some(self.background.start(&wanted.target, Routine::new(1, work)))
     }
 
     fn read_row(&mut self, view: &View) -> Result<(), Error> {
@@ -480,6 +465,7 @@ impl Stream {
         let uploaded = self.progress.uploaded;
         let has_changes = visit.view.revision().0 > uploaded.revision
             || self.description != self.progress.description
+            || self.has_new_clock_step(visit.leader)
             || Role::of(&visit.view)? != uploaded.role()
             || protection::journal(&visit.view, uploaded.index)?.next().is_some();
         if begins_base {
@@ -615,6 +601,11 @@ impl Stream {
                 self.next_base = None;
                 result.map(|head| self.base_uploaded(&head))
             }
+            // A store that is down delays no change, so only the time of the last check shows that.
+            Work::Check(result) => {
+                self.background.running = None;
+                result.map(|time_ms| self.checked_ms = Some(time_ms))
+            }
             Work::Summary(result) => {
                 self.background.end(now, result.as_ref().err());
                 result.map(|()| self.progress.summarized += summary::FANOUT)
@@ -625,6 +616,7 @@ impl Stream {
                 self.broken = Some("a range has not kept all changes for the store")
             }
             Err(error) if error.is_damage() => {
+                self.settled = None;
                 self.broken = Some("an object of the chain is missing or damaged")
             }
             _ => {}
@@ -724,6 +716,8 @@ impl Stream {
             is_failing: self.background.failures > 1,
             upload_ms: plan.map_or(0, |plan| time_ms.saturating_sub(plan.end.seen_ms)),
             gap_ms,
+            checked_ms: self.checked_ms,
+            has_future_times: is_future(uploaded.seen_ms, time_ms),
         }
     }
 }
@@ -740,13 +734,15 @@ fn position_after(
     let commit_ms = times::latest(view)?;
     // The next change can have the time of the last one.
     let complete_ms = commit_ms.saturating_sub(1).max(leader.closed_ms(wanted).unwrap_or(0));
+    let seen_ms = leader.time_ms.max(commit_ms).max(earlier.seen_ms);
     Ok(Position {
         revision: view.revision().0,
         index: view.applied().index,
         commit_ms,
-        seen_ms: leader.time_ms.max(commit_ms).max(earlier.seen_ms),
+        seen_ms,
         complete_ms,
         role: Role::of(view)?.into(),
+        clock_step: ClockStep::after(earlier.clock_step, seen_ms, leader.time_ms),
     })
 }
 

@@ -26,6 +26,8 @@ struct Entry {
     /// The term in which this node leads its range.
     term: u64,
     due: Option<Duration>,
+    /// When the stream has begun, or its last check.
+    checked_at: Duration,
     /// The last reported tip, in how many reports it was, and with which time.
     fingerprint: u64,
     reports: u64,
@@ -79,7 +81,15 @@ impl Streams {
         }
         let entry = self.entries.entry(range).or_insert_with(|| {
             let stream = Stream::new(range, self.seed.wrapping_add(term), self.limits);
-            Entry { stream, term, due: None, fingerprint: 0, reports: 0, complete_ms: 0 }
+            Entry {
+                stream,
+                term,
+                due: None,
+                checked_at: now,
+                fingerprint: 0,
+                reports: 0,
+                complete_ms: 0,
+            }
         });
         let before = entry.archive();
         entry.stream.assign(assignment);
@@ -118,14 +128,25 @@ impl Streams {
         range: RangeId,
         leader: &Leader,
     ) -> Result<Vec<Action>, Error> {
+        let streams = self.entries.len();
         let Some(entry) = self.entries.get_mut(&range) else { return Ok(Vec::new()) };
         let archive = entry.archive();
         let new_slots = || TargetSlots {
             segments: Slots::new(self.limits.uploads),
             background: Slots::new(self.limits.uploads / 4),
         };
-        let slots = archive.map(|archive| self.slots.entry(archive).or_insert_with(new_slots));
-        let actions = entry.stream.tend(now, leader, slots)?;
+        let mut slots = archive.map(|archive| self.slots.entry(archive).or_insert_with(new_slots));
+        let mut actions = entry.stream.tend(now, leader, slots.as_deref_mut())?;
+        if let Some((wanted, slots)) = entry.stream.assignment.as_ref().zip(slots)
+            && actions.is_empty()
+            && now
+                >= entry.checked_at
+                    + crate::presence::pause(range.0, streams, wanted.target.retention)
+            && let Some(check) = entry.stream.check(leader.time_ms, slots)
+        {
+            entry.checked_at = now;
+            actions.push(check);
+        }
         let due = if matches!(actions[..], [Action::Wake]) {
             Some(now + WAIT)
         } else {

@@ -21,6 +21,9 @@ use crate::{Catalog, Keyspace, KeyspacePhase, PrefixRules, events, keys, keyspac
 /// Each target has its own index, and its own uploads in flight.
 const TARGETS_MAX: usize = 256;
 
+/// A target remembers this many [former locations](BackupTarget::former).
+const FORMER_MAX: usize = 8;
+
 /// The maximum length of a URL or a path.
 const TEXT_BYTES_MAX: usize = 1024;
 
@@ -69,6 +72,9 @@ pub struct BackupTarget {
     /// See [`Assignment::epoch`].
     #[prost(uint64, tag = "5")]
     epoch: u64,
+    /// The other keys and parameters that this store has had, the latest first. Their archives have the earlier moments.
+    #[prost(message, repeated, tag = "6")]
+    pub former: Vec<Location>,
 }
 
 /// How a keyspace differs from its cluster.
@@ -344,15 +350,25 @@ impl Backups {
     ) -> Result<u64, Error> {
         let id = target_id(&location);
         let mut policy = DEFAULT_POLICY;
+        let mut former = Vec::new();
         if let Some(old) = replaces.and_then(|id| self.targets.get(&id)) {
             policy = old.policy;
+            if old.location.url.split('?').next() == location.url.split('?').next() {
+                let all = std::iter::once(&old.location).chain(&old.former);
+                former.extend(all.filter(|one| target_id(one) != id).take(FORMER_MAX).cloned());
+            }
             // B6: The permission was given for the old store.
             if old.location.url != location.url {
                 policy.allows_constrained = None;
             }
         }
-        let new =
-            BackupTarget { id, policy, epoch: self.settings.version, ..BackupTarget::default() };
+        let new = BackupTarget {
+            id,
+            policy,
+            former,
+            epoch: self.settings.version,
+            ..BackupTarget::default()
+        };
         let target = self.targets.entry(id).or_insert(new);
         let or = |wanted, present| if wanted == 0 { present } else { wanted };
         target.policy = BackupPolicy {

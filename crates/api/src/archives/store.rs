@@ -41,6 +41,11 @@ impl Store {
         Self { stores, location: location.into(), _slot: Some(slot) }
     }
 
+    /// Another location of the catalog, for the same call.
+    pub(crate) fn at(&self, location: Location) -> Self {
+        Self { location: location.into(), ..self.clone() }
+    }
+
     /// Checks a location that does not come from the catalog.
     pub(crate) async fn checked(self) -> Result<Self, Failure> {
         let checked =

@@ -84,12 +84,21 @@ fn format(rows: &[Row]) -> String {
         }
         registry.register(name, help, family);
     }
+    let checks = Family::<Labels, Gauge>::default();
     let ages = Family::<Labels, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
     for row in rows {
         if let Some(backup) = &row.report.backup {
             ages.get_or_create(&row.labels).set(backup.age_ms as f64 / 1e3);
+            if let Some(time_ms) = backup.checked_ms {
+                checks.get_or_create(&row.labels).set((time_ms / 1000).cast_signed());
+            }
         }
     }
+    registry.register(
+        "backup_checked_timestamp_seconds",
+        "On the leader, when it has last found the newest state in the store",
+        checks,
+    );
     registry.register(
         "backup_age_seconds",
         "On the leader, for how long the backup has lacked a change",

@@ -333,6 +333,62 @@ fn a_deleted_keyspace_can_be_restored_until_it_expires_or_is_forgotten() {
     }
 }
 
+#[test]
+fn a_clock_that_is_ahead_for_a_moment_erases_nothing() {
+    let mut world = World::new(1);
+    world.streams.remove(Duration::ZERO, RANGE);
+    world.roster.archives.clear();
+    world.idle(3);
+    world.set_clock_error(30);
+    world.idle(12);
+    world.set_clock_error(0);
+    world.idle(3);
+    assert_newest(&mut world);
+    let archive = world.store.run(async |io| Archive::open(&io, ARCHIVE).await.unwrap());
+    assert!(archive.complete_ms() <= world.time_ms());
+}
+
+#[test]
+fn the_times_after_a_clock_was_ahead_are_refused() {
+    let mut world = World::new(1);
+    let before_ms = world.time_ms();
+    world.idle(1);
+    world.put("before");
+    world.idle(3);
+    world.set_clock_error(30);
+    world.put("during");
+    world.idle(12);
+    world.set_clock_error(0);
+    let during_ms = world.time_ms() - 5000;
+    world.idle(5);
+    assert_eq!(world.restore(Moment::Time(during_ms)), Err(BackupError::WrongClock(2)));
+    world.put("after");
+    world.idle(5);
+    assert_eq!(world.restore(Moment::Time(world.time_ms())), Err(BackupError::WrongClock(2)));
+    assert!(world.restore(Moment::Time(before_ms)).is_ok());
+    assert!(world.streams.status(RANGE, world.time_ms()).unwrap().has_future_times);
+    assert_newest(&mut world);
+}
+
+#[test]
+fn an_idle_keyspace_notices_deleted_objects_and_uploads_its_state_again() {
+    for deleted in ["/", "/bases/", "/data/000000000001", "0000-part-", "nothing"] {
+        let mut world = World::new(1);
+        world.busy(5);
+        world.epoch += 1;
+        world.assign();
+        world.idle(8);
+        world.put("later");
+        world.idle(3);
+        world.store.objects.retain(|name, _| !name.contains(deleted));
+        world.idle(300);
+        assert_newest(&mut world);
+        let status = world.streams.status(RANGE, world.time_ms()).unwrap();
+        assert_eq!(status.gap_ms.is_none(), deleted == "nothing", "{deleted}");
+        assert_eq!(status.checked_ms.is_some(), deleted == "nothing", "{deleted}");
+    }
+}
+
 /// The most objects besides the base that a restore reads, for the last moments before each summary and the end.
 fn most_objects(segments: i64) -> u64 {
     let mut world = World::with(1, Limits::default());
@@ -366,7 +422,12 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 
 #[test]
 fn every_variant_is_caught() {
-    let variants: [(_, fn(u64)); 13] = [
+    let variants: [(_, fn(u64)); 16] = [
+        ("ExpiresByWallClock", |_| a_clock_that_is_ahead_for_a_moment_erases_nothing()),
+        ("TrustsFutureCommitTimes", |_| the_times_after_a_clock_was_ahead_are_refused()),
+        ("TrustsUploadedObjects", |_| {
+            an_idle_keyspace_notices_deleted_objects_and_uploads_its_state_again()
+        }),
         ("ExpiresLiveChain", |_| a_recovered_catalog_keeps_its_archive_and_its_live_chain()),
         ("IndexesErasedChain", |_| a_late_report_brings_no_erased_chain_back()),
         ("SharesIndexWithClone", |_| a_cluster_leaves_the_index_that_a_clone_has_taken_over()),

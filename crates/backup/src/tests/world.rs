@@ -48,6 +48,7 @@ impl Contents {
 pub(super) struct World {
     rng: Pcg64,
     now: Duration,
+    origin_ms: u64,
     term: u64,
     pub(super) machine: Machine<MemEngine>,
     pub(super) limits: Limits,
@@ -96,6 +97,7 @@ impl World {
         let mut world = Self {
             rng: Pcg64::seed_from_u64(seed),
             now: Duration::ZERO,
+            origin_ms: ORIGIN_MS,
             term: 0,
             machine: Machine::open(
                 state,
@@ -131,7 +133,12 @@ impl World {
     }
 
     pub(super) fn time_ms(&self) -> u64 {
-        ORIGIN_MS + u64::try_from(self.now.as_millis()).unwrap()
+        self.origin_ms + u64::try_from(self.now.as_millis()).unwrap()
+    }
+
+    pub(super) fn set_clock_error(&mut self, ahead_days: u64) {
+        self.origin_ms = ORIGIN_MS + ahead_days * 86_400_000;
+        self.machine.set_clock(Some(Duration::from_millis(self.origin_ms)));
     }
 
     /// The stream and the indexer lose all that they have in memory.
@@ -314,6 +321,7 @@ impl World {
             reports,
             roster: self.roster.clone().into(),
             time_ms: self.time_ms(),
+            now: self.now,
             retention_ms: self.retention.as_secs() * 1000,
         };
         let mut indexer =

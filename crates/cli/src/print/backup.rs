@@ -141,6 +141,26 @@ pub(crate) struct Report {
 }
 
 impl Report {
+    /// Turns each verified state that does not fit its running keyspace into a failure.
+    pub(crate) fn compare_with(&mut self, running: &[pb::Keyspace]) {
+        // Another target can have an old state with the same name.
+        let mut newest = std::collections::BTreeMap::<String, i64>::new();
+        for state in &self.verified {
+            let revision = newest.entry(state.keyspace.clone()).or_default();
+            *revision = state.revision.max(*revision);
+        }
+        for pb::Keyspace { name, backup, .. } in running {
+            let uploaded = backup.as_ref().map_or(0, |backup| backup.revision);
+            if let Some(found) = newest.get(name).filter(|&&found| found < uploaded) {
+                let error = format!(
+                    "a restore gives revision {found}, but the keyspace has uploaded {uploaded}"
+                );
+                self.verified.retain(|state| state.keyspace != *name);
+                self.add(Kind::Failure(pb::BackupFailure { subject: name.clone(), error }));
+            }
+        }
+    }
+
     /// Prints progress, warnings and failures to stderr at once.
     pub(crate) fn add(&mut self, event: Kind) {
         match event {

@@ -7,6 +7,7 @@ use e2e::lives::Step::{
     Split,
 };
 use e2e::lives::{draw, live};
+use e2e::shell::json;
 use e2e::tools::Version;
 
 #[test]
@@ -145,6 +146,52 @@ fn the_backup_of_a_standby_proves_no_time_and_grants_no_source() -> Result<()> {
         };
         migration.wait_for_copy(migration.source.connect(0, None)?.put("later")?)?;
         migration.promote_and_compare(None)
+    })
+}
+
+fn wait_for_verified(side: &Side, revision: i64) -> Result<()> {
+    eventually("an intact backup", || {
+        let report = json(side.administer("backup verify default -w json"))?;
+        ensure!(report.to_string().contains(&format!("\"revision\":{revision}")), "{report}");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "ci: starts a server"]
+fn the_earlier_moments_remain_after_a_new_key() -> Result<()> {
+    let side = Side::quorate(1, None)?;
+    let url = enable_backup(&side)?;
+    side.administer("put key old")?;
+    wait_for_verified(&side, 2)?;
+    side.administer("put key new")?;
+    let key = side.cluster.file("key");
+    std::fs::write(&key, "7f".repeat(32))?;
+    side.administer(&format!("backup enable {url} --encryption-key={}", key.display()))?;
+    wait_for_verified(&side, 3)?;
+    let list = side.administer("backup list default")?;
+    ensure!(list.matches("Archive").count() == 2, "{list}");
+    side.administer("backup restore default --revision=2 --as=old")?;
+    ensure!(side.administer("get key --keyspace=old")? == "key\nold");
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: starts a server"]
+fn an_idle_cluster_replaces_the_objects_that_were_deleted() -> Result<()> {
+    let side = Side::quorate(1, None)?;
+    let url = enable_backup(&side)?;
+    side.administer(&format!("backup enable {url} --retention=60s"))?;
+    side.administer("put key value")?;
+    wait_for_verified(&side, 2)?;
+    let store = side.cluster.file("store");
+    std::fs::rename(&store, side.cluster.file("deleted"))?;
+    std::fs::create_dir_all(store)?;
+    eventually("a new chain", || side.administer("backup restore default --as=again"))?;
+    ensure!(side.administer("get key --keyspace=again")? == "key\nvalue");
+    eventually("the problem", || {
+        ensure!(side.administer("status")?.contains("has a gap"));
+        Ok(())
     })
 }
 

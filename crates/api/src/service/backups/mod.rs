@@ -13,6 +13,7 @@ use backup::ArchiveId;
 use backup::store::Location;
 use bytes::Bytes;
 use catalog::{BackupTarget, Backups, Catalog as _, Coverage};
+use etcd::Code;
 use node::Handle;
 use proto::quoratepb::{self as pb, backup_selection::Moment};
 use serde_json::{Value, json};
@@ -119,6 +120,59 @@ async fn own_archives(
     Ok(targets.into_iter().map(candidate).collect())
 }
 
+/// The archives that these have replaced when their key or their parameters changed, the latest first.
+fn former_archives(handle: &Handle, present: &[Candidate]) -> Result<Vec<Candidate>, Failure> {
+    let backups = Backups::of(&handle.view())?;
+    let mut found = Vec::new();
+    for target in backups.targets.values() {
+        let archive = backups.archive_at(&target.location);
+        let Some(Candidate { store, .. }) = present.iter().find(|one| one.id == archive) else {
+            continue;
+        };
+        for location in &target.former {
+            found.push(Candidate {
+                id: backups.archive_at(location),
+                store: store.at(location.clone()),
+            });
+        }
+    }
+    Ok(found)
+}
+
+/// Opens the latest archive of this cluster that has the moment of a selection. If none has it, that is the present one.
+async fn open_own(
+    context: &Context,
+    selection: &pb::BackupSelection,
+) -> Result<OpenArchive, Failure> {
+    let keyspace = selection.keyspace.as_deref();
+    let candidates = own_archives(context, keyspace).await?;
+    let former = former_archives(&context.keyspace.node, &candidates)?;
+    let present = OpenArchive::choose(candidates, keyspace).await;
+    let Some(name) = keyspace else { return present };
+    let wants_newest = selection.moment.is_none() && selection.chain.is_none();
+    if former.is_empty()
+        || (wants_newest && current_target(&context.keyspace.node, name)?.is_some())
+    {
+        return present;
+    }
+    // Damage must not select an older state.
+    let lacks_moment = async |opened: &Result<OpenArchive, Failure>| match opened {
+        Ok(open) => {
+            open.resolve(name, selection).await.is_err_and(|failure| failure.code == Code::NotFound)
+        }
+        Err(failure) => failure.code == Code::NotFound,
+    };
+    if lacks_moment(&present).await {
+        for candidate in former {
+            let opened = OpenArchive::choose(vec![candidate], keyspace).await;
+            if !lacks_moment(&opened).await {
+                return opened;
+            }
+        }
+    }
+    present
+}
+
 /// Opens the archive of a selection. The call has a slot until it drops the result.
 async fn open(context: &Context, selection: &pb::BackupSelection) -> Result<OpenArchive, Failure> {
     let keyspace = selection.keyspace.as_deref();
@@ -127,7 +181,7 @@ async fn open(context: &Context, selection: &pb::BackupSelection) -> Result<Open
         (Some(location), wanted) => {
             Candidate::all_in(&store_at(context, location).await?, wanted).await?
         }
-        (None, None) => own_archives(context, keyspace).await?,
+        (None, None) => return open_own(context, selection).await,
         (None, Some(_)) => return Err(refusal("an archive needs a location")),
     };
     OpenArchive::choose(candidates, keyspace).await
@@ -141,7 +195,20 @@ async fn inspect(
 ) -> Result<(), Failure> {
     let keyspace = request.keyspace.as_deref();
     let (handle, _) = administer(context, Some(json!({ "keyspace": keyspace.map(short) }))).await?;
-    let candidates = own_archives(context, keyspace).await?;
+    let mut candidates = own_archives(context, keyspace).await?;
+    if inspection == Inspection::List {
+        for former in former_archives(&handle, &candidates)? {
+            // The operator may have deleted the archive, or its key.
+            match OpenArchive::choose(vec![former.clone()], keyspace).await {
+                Ok(_) => candidates.insert(0, former),
+                Err(failure) if failure.code == Code::NotFound => {}
+                Err(failure) => {
+                    let text = format!("the earlier {former} cannot be read: {}", failure.message);
+                    events.send(pb::backup_event::Kind::Warning(text)).await;
+                }
+            }
+        }
+    }
     let mut expected = Expected::new();
     if inspection == Inspection::Verify {
         let catalog = handle.view();

@@ -35,7 +35,16 @@ impl InspectArgs {
         let verifies = inspection == Inspection::Verify;
         let report = match self.source.source()? {
             Source::Directory(dir) => return directory::inspect(dir, name, verifies, *style),
-            Source::Targets if verifies => receive(client.backup_verify(name).await?).await?,
+            Source::Targets if verifies => {
+                // The store must have all that the cluster has reported before the verification.
+                let running = match name {
+                    Some(name) => Vec::from_iter(client.keyspace(name).await.ok()),
+                    None => client.keyspaces().await?,
+                };
+                let mut report = receive(client.backup_verify(name).await?).await?;
+                report.compare_with(&running);
+                report
+            }
             Source::Targets => receive(client.backup_list(name).await?).await?,
             Source::Store(_) if verifies => {
                 inspect_here(inspection, vec![choose(&self.source, name).await?.candidate()], name)

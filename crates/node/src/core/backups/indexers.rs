@@ -107,7 +107,9 @@ impl Indexers {
                     .clone()
                 {
                     Ok(roster) => {
-                        indexer.run(&io, Round { reports, roster, time_ms, retention_ms }).await
+                        indexer
+                            .run(&io, Round { reports, roster, time_ms, now, retention_ms })
+                            .await
                     }
                     Err(error) => Err(error.into()),
                 };

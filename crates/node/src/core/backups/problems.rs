@@ -18,6 +18,7 @@ const RUNBOOK: &str = "see \"A backup is behind\" in docs/guides/runbooks.md";
 enum Trouble {
     Behind,
     NoBase,
+    FutureTimes,
     Gap,
 }
 
@@ -37,6 +38,8 @@ fn trouble(time_ms: u64, wanted: &Assignment, status: &Status) -> Option<Trouble
         || status.is_failing
     {
         Some(Trouble::Behind)
+    } else if status.has_future_times {
+        Some(Trouble::FutureTimes)
     } else {
         (time_ms.saturating_sub(status.gap_ms?) < GAP_SHOWN_MS).then_some(Trouble::Gap)
     }
@@ -69,6 +72,9 @@ pub(super) fn of_streams<'a>(
         let what = match trouble {
             Trouble::Behind => format!("is behind: {reason}"),
             Trouble::NoBase => format!("has no current base yet: {reason}"),
+            Trouble::FutureTimes => {
+                "has times in the future, so it can be restored only by revision".to_owned()
+            }
             Trouble::Gap => {
                 "is complete again, but has a gap, so some recent moments cannot be restored"
                     .to_owned()

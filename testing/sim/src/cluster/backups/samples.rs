@@ -13,6 +13,8 @@ use super::oracle::Contents;
 use crate::check::Finding;
 use crate::cluster::Cluster;
 
+const WRONG_CLOCK: &str = "a restore refuses a time only if a clock was wrong";
+
 /// How many revisions, and how many times, are restored of each chain at the end.
 const FINAL_SAMPLES: usize = 6;
 
@@ -109,7 +111,11 @@ impl Backups {
             Ok((found, view))
         });
         let (found, view) = restored.map_err(|error: BackupError| {
-            ("a listed moment can be restored", format!("{moment:?} of {chain:?}: {error}"))
+            let is_of_clock = matches!(error, BackupError::WrongClock(_));
+            (
+                if is_of_clock { WRONG_CLOCK } else { "a listed moment can be restored" },
+                format!("{moment:?} of {chain:?}: {error}"),
+            )
         })?;
         let contents = Contents { revision: found.point.revision, ..Contents::of(&view)? };
         Ok((found, contents))
@@ -156,7 +162,10 @@ impl Backups {
                 .extend((0..count).map(|_| Moment::Time(first_ms + self.rng.below(span_ms + 1))));
         }
         for moment in moments {
-            self.sample(place, chain, moment)?;
+            match self.sample(place, chain, moment) {
+                Err((WRONG_CLOCK, _)) if self.clocks.skew_ms > backup::CLOCK_TOLERANCE_MS => {}
+                outcome => drop(outcome?),
+            }
         }
         Ok(())
     }
@@ -186,7 +195,14 @@ impl Cluster {
             (clocks.latest_ms + clocks.skew_ms).saturating_sub(1000 * profile.retention_s);
         let kept = samples.iter().filter(|sample| sample.time_ms > Some(oldest_ms));
         let Some(sample) = kept.min_by_key(|sample| sample.time_ms).cloned() else { return Ok(()) };
-        match self.backups.restore(&sample.place, Some(sample.chain), sample.moment) {
+        // After a wrong clock, the archive may have withdrawn its proof of a time. It must still have the state.
+        let moment = match sample.moment {
+            Moment::Time(_) if clocks.skew_ms > backup::CLOCK_TOLERANCE_MS => {
+                Moment::Revision(sample.contents.revision)
+            }
+            moment => moment,
+        };
+        match self.backups.restore(&sample.place, Some(sample.chain), moment) {
             Ok(_) => Ok(()),
             Err((_, what)) => Err(("a moment remains for its retention", what)),
         }
