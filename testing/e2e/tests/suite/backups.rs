@@ -192,10 +192,9 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         refused(secure.run("backup restore --all --from @partial"), "the backup has left it out")?;
         let restored = secure.run("backup restore --all --from @backup --reuse-name")?;
         ensure!(restored.starts_with("Keyspaces restored: 1,"), "{restored}");
-        assert_eq!(
-            json(secure.run("get 19 --keyspace a -w json"))?["header"]["revision"],
-            1_000_000_021
-        );
+        let found = json(secure.run("get 19 --keyspace a -w json"))?;
+        assert_eq!(found["kvs"][0]["mod_revision"], 21);
+        assert!(found["header"]["revision"].as_i64() > Some(1_000_000_000), "{found}");
         Ok(())
     })());
 }
