@@ -338,6 +338,24 @@ impl Cluster {
         self.moves.ranges.get(&range).into_iter().flat_map(Seen::voters).collect()
     }
 
+    /// Whether these nodes can commit in a range. A joint configuration needs a majority of both halves, not of their union.
+    pub(super) fn is_quorum_of(&self, range: RangeId, group: &[NodeId]) -> bool {
+        let Some(Seen { nodes, latest: (_, membership), .. }) = self.moves.ranges.get(&range)
+        else {
+            return false;
+        };
+        let is_majority = |voters: &BTreeSet<ReplicaId>| {
+            2 * voters
+                .iter()
+                .filter_map(|id| nodes.get(id))
+                .filter(|node| group.contains(node))
+                .count()
+                > voters.len()
+        };
+        is_majority(&membership.voters)
+            && (!membership.is_joint() || is_majority(&membership.voters_outgoing))
+    }
+
     fn was_deleted(&self, range: RangeId) -> bool {
         self.hosts
             .keys()

@@ -149,7 +149,7 @@ impl Cluster {
             let group: Vec<NodeId> =
                 voters.iter().copied().enumerate().filter(is_chosen).map(|one| one.1).collect();
             let reaches_group = |&one: &NodeId| group.iter().all(|&other| is_linked(one, other));
-            2 * group.len() > voters.len()
+            self.is_quorum_of(range, &group)
                 && group.iter().all(|&one| Some(one) != slow && self.core(one).is_some())
                 && group.iter().chain([&node]).all(reaches_group)
         })
