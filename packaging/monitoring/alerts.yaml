@@ -108,8 +108,15 @@ groups:
         expr: max by (kind) (quorate_problems{job="quorate",kind="lost_data"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A member has started with a new data directory, and others refuse it. See `quorate status`."
+          summary: "A member has started with a new or an older data directory, and others refuse it. See `quorate status`."
           runbook: runbooks.md#members-have-lost-their-data-and-have-started-again
+      - alert: QuorateWrongAddress
+        expr: max by (kind) (quorate_problems{job="quorate",kind="wrong_address"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A process claims to be a node, but does not have its address. See `quorate status`."
+          runbook: runbooks.md#a-node-has-the-wrong-address
       - alert: QuorateIsolatedReplicas
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="isolated"})

@@ -332,7 +332,8 @@ impl Stream {
             self.progress = Progress::decode(progress).ok().filter(is_possible).unwrap_or_default();
         }
         if row.as_ref().is_some_and(|row| row.has_gap) {
-            self.broken = Some("the keyspace has not kept all changes for the store");
+            self.broken =
+                Some("the keyspace has forked, or has not kept all changes for the store");
         }
         self.stored = row;
         Ok(())

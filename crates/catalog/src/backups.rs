@@ -296,9 +296,12 @@ impl Backups {
             description.split_at.push(range.start);
         }
         let follow = catalog.job(keyspace.follow_job)?.and_then(|job| {
-            let migration::Follow { source, identity, .. } = job.follow()?.record.clone();
+            let migration::Follow { source, identity, source_settings, .. } =
+                job.follow()?.record.clone();
             Some(
-                migration::Follow { source, identity, ..Default::default() }.encode_to_vec().into(),
+                migration::Follow { source, identity, source_settings, ..Default::default() }
+                    .encode_to_vec()
+                    .into(),
             )
         });
         let description = backup::Description { keyspace: description, follow };
@@ -581,4 +584,18 @@ pub(crate) fn leave_archives(txn: &mut Transaction<'_>, node: u64) -> Result<(),
     settings.version = settings.version.saturating_add(1);
     settings.salt = hash(settings.salt, &format!("{node} {}", txn.counts()?.last_event));
     store(txn, &keys::BACKUPS, &settings)
+}
+
+/// Ends all backups of a copied cluster. If it gets the same target again, it has other archives there.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(crate) fn forget_targets(txn: &mut Transaction<'_>, salt: u64) -> Result<(), Error> {
+    // broken CopyKeepsBackups: return Ok(());
+    let before = Backups::of(&*txn)?;
+    if before.settings.version == 0 {
+        return Ok(());
+    }
+    let version = before.settings.version.saturating_add(1);
+    let settings =
+        BackupSettings { version, target: None, salt: hash(salt, ""), ..before.settings };
+    Backups { settings, targets: BTreeMap::new() }.store_changes(txn, &before)
 }

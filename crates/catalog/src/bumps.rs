@@ -10,13 +10,18 @@ use crate::{Catalog as _, Keyspace, Placed, RangeDescriptor, keyspaces};
 pub const OWES_BUMP: &str = "has not bumped the revision since the last recovery";
 
 impl Keyspace {
-    /// The fork that follows a recovery. See [`Fork::new`].
+    /// The fork that follows a recovery, or a copy of the cluster. See [`Fork::new`].
     #[must_use]
     pub fn recovery_fork(&self, time_ms: u64, seed: u64) -> Fork {
+        let cause = if self.copy_nonce.is_some() {
+            TimelineCause::ByCopy
+        } else {
+            TimelineCause::ByRecovery
+        };
         Fork {
             first_timeline: Some(self.origin),
             spares_copy: self.follow_job != 0,
-            ..Fork::new(TimelineCause::ByRecovery, time_ms, seed)
+            ..Fork::new(cause, time_ms, seed)
         }
     }
 
@@ -36,14 +41,15 @@ impl Keyspace {
     }
 }
 
-/// Stores that the root of a keyspace has bumped its revision after this number of recoveries.
-pub(crate) fn confirm(txn: &mut Transaction<'_>, root: RangeId, count: u64) -> Result<(), Error> {
-    let Some(Placed { keyspace, .. }) = txn.placed(root)? else { return Ok(()) };
-    let bumped_recoveries = count.min(keyspace.recoveries);
-    if bumped_recoveries <= keyspace.bumped_recoveries {
-        return Ok(());
+/// Stores that the first range of a keyspace has bumped its revision after this number of recoveries, or after a copy of the cluster.
+pub(crate) fn confirm(txn: &mut Transaction<'_>, first: RangeId, count: u64) -> Result<(), Error> {
+    let Some(Placed { keyspace: before, .. }) = txn.placed(first)? else { return Ok(()) };
+    let mut keyspace = before.clone();
+    keyspace.bumped_recoveries = count.min(before.recoveries).max(before.bumped_recoveries);
+    if !before.is_split() || (before.owes_bump() && !keyspace.owes_bump()) {
+        keyspace.copy_nonce = None;
     }
-    keyspaces::put(txn, &Keyspace { bumped_recoveries, ..keyspace })
+    if keyspace == before { Ok(()) } else { keyspaces::put(txn, &keyspace) }
 }
 
 #[cfg(test)]

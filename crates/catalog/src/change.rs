@@ -12,8 +12,9 @@ use proto::etcdserverpb as pb;
 use crate::resizes::{self, ResizeRequest};
 use crate::{
     AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, JobChange,
-    KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, SettingsChange,
-    administrators, backups, events, jobs, keyspaces, manual, members, nodes, ranges, settings,
+    KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, Relocation,
+    SettingsChange, administrators, backups, events, jobs, keyspaces, manual, members, nodes,
+    ranges, settings,
 };
 
 /// A change that etcd's API does not have.
@@ -52,11 +53,14 @@ pub enum Change {
     /// Changes where keyspaces are backed up.
     #[prost(message, tag = "11")]
     Backup(Box<BackupChange>),
+    /// Stores the addresses that nodes were given while they were stopped.
+    #[prost(message, tag = "12")]
+    Relocation(Relocation),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     change: Option<Change>,
 }
 
@@ -88,6 +92,7 @@ requests! {
     RangeMove => Move,
     ResizeRequest => Resize,
     BackupChange => Backup,
+    Relocation => Relocation,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -262,6 +267,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Job(change) => return jobs::change(editor, change).map(Some),
         Change::Settings(change) => settings::change(editor, change)?,
         Change::Backup(change) => backups::change(editor, *change)?,
+        Change::Relocation(relocation) => relocation.store(editor)?,
         Change::Events(report) => events::report(editor, report)?,
         Change::Administrators(change) => administrators::change(editor.txn, &change)?,
     }

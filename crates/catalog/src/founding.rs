@@ -73,21 +73,20 @@ pub fn found_keyspace(
 /// # Errors
 /// [`Error::MemberNotFound`] if `node` is not part of the cluster, or if the state cannot be read.
 pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error> {
-    let NodeRecord { name, peer_urls, client_urls, feature_level, locality, .. } =
-        nodes::existing(txn, node)?;
+    let NodeRecord {
+        name, peer_urls, client_urls, feature_level, locality, address_version, ..
+    } = nodes::existing(txn, node)?;
     crate::backups::leave_archives(txn, node)?;
     let has_others = txn.nodes()?.iter().any(|other| other.id != node);
-    if has_others {
-        // The cluster has new archives, so no id must be ordered against those of another recovery.
-        crate::eras::begin(txn, 0)?;
-        crate::jobs::follow::inherit_all(txn, 0)?;
-    }
+    // Even the only node may have an old disk. The cluster has new archives, so no id must be ordered against those of another recovery.
+    crate::eras::begin(txn, 0)?;
+    crate::jobs::follow::inherit_all(txn, 0)?;
     for other in txn.node_records()? {
         nodes::put(txn, &other.removed())?;
     }
     let own =
         NodeRecord { id: node, name, peer_urls, client_urls, votes: true, ..NodeRecord::default() };
-    nodes::put(txn, &NodeRecord { feature_level, locality, ..own })?;
+    nodes::put(txn, &NodeRecord { feature_level, locality, address_version, ..own })?;
     for mut range in txn.descriptors(SYSTEM_RANGE, usize::MAX)? {
         let placement = &mut range.placement;
         placement.replicas.retain(|replica| replica.node == node);

@@ -82,8 +82,7 @@ pub struct Keyspace {
     /// The positions of the [automatic](RangeDescriptor::is_automatic) boundaries in `split_at`.
     #[prost(uint64, repeated, tag = "13")]
     pub(crate) automatic: Vec<u64>,
-    /// The number of [recoveries](Self::recoveries) after which its root has bumped the revision. One range needs no such count,
-    /// because its bump is part of the forced entry.
+    /// The number of [recoveries](Self::recoveries) after which it has bumped the revision.
     #[prost(uint64, tag = "16")]
     pub bumped_recoveries: u64,
     /// Where it is backed up.
@@ -92,6 +91,9 @@ pub struct Keyspace {
     /// The id of the [job](crate::FollowJob) with which it follows a source, until it has taken over. Otherwise 0.
     #[prost(uint64, tag = "18")]
     pub follow_job: u64,
+    /// In a [copy of the cluster](crate::Separation), until the keyspace has its own timeline: the random number for that fork.
+    #[prost(fixed64, optional, tag = "19")]
+    pub copy_nonce: Option<u64>,
 }
 
 impl Keyspace {

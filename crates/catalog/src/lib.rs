@@ -43,6 +43,7 @@ mod eras;
 mod events;
 mod following;
 mod founding;
+mod inheritance;
 mod jobs;
 mod keys;
 mod keyspace_settings;
@@ -53,6 +54,7 @@ mod networks;
 mod nodes;
 mod ranges;
 mod read;
+mod relocation;
 mod resizes;
 mod safety;
 mod settings;
@@ -70,9 +72,10 @@ pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use following::rules_like_members;
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
+pub use inheritance::Inheritance;
 pub use jobs::{
     FollowJob, Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair,
-    Replacement, Work,
+    Replacement, Separation, Work,
 };
 pub use keys::Subject;
 pub use keyspace_settings::{DEFAULT_RANGE_BYTES, check_keyspace_settings};
@@ -90,6 +93,7 @@ pub use ranges::{
     RangeRef, RangeStep, SYSTEM_RANGE, Settled,
 };
 pub use read::{Catalog, Counts, check_records};
+pub use relocation::{PeerAddress, Relocation};
 pub use resizes::{PIECES_MAX, ResizeReason, ResizeReport, ResizeRequest, Resizes};
 pub use safety::{Dependents, Sample};
 pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};

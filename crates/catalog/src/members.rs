@@ -24,6 +24,9 @@ use crate::change::Editor;
 use crate::nodes::{self, existing};
 use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, following};
 
+/// The maximum number of [former peer URLs](NodeRecord::former_peer_urls). The oldest remain, because the node has started with them.
+const FORMER_URLS_MAX: usize = 8;
+
 /// Computes the ID of a member. `cluster` is the name of the cluster if this is an initial member, and `added_unix_s`
 /// the current time (in seconds since 1970) if it is added later.
 #[must_use]
@@ -135,7 +138,12 @@ pub(crate) fn update(
 ) -> Result<(), Error> {
     let row = existing(editor.txn, request.id)?;
     Members::of(editor)?.check_urls_unused(request.id, &request.peer_urls)?;
-    nodes::put(editor.txn, &NodeRecord { peer_urls: request.peer_urls.clone(), ..row })
+    let peer_urls = request.peer_urls.clone();
+    let former =
+        row.former_peer_urls.iter().chain(&row.peer_urls).filter(|url| !peer_urls.contains(url));
+    let former_peer_urls = former.take(FORMER_URLS_MAX).cloned().collect();
+    let address_version = row.address_version.saturating_add(1);
+    nodes::put(editor.txn, &NodeRecord { peer_urls, former_peer_urls, address_version, ..row })
 }
 
 /// The current members, and the checks for their changes.

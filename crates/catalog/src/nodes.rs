@@ -64,6 +64,12 @@ pub struct NodeRecord {
     /// The id of the event with which its removal has begun. An earlier survey may belong to a cancelled removal.
     #[prost(uint64, tag = "13")]
     pub leaving_since: u64,
+    /// The peer URLs before `member update`. The node may answer there until it has started with the new ones.
+    #[prost(string, repeated, tag = "14")]
+    pub former_peer_urls: Vec<String>,
+    /// See [`PeerAddress::version`](crate::PeerAddress::version).
+    #[prost(uint64, tag = "15")]
+    pub address_version: u64,
 }
 
 impl NodeRecord {
@@ -113,7 +119,10 @@ impl NodeRecord {
         *self == self.clone().with(publish.clone())
     }
 
-    fn with(self, publish: Publish) -> Self {
+    fn with(mut self, publish: Publish) -> Self {
+        if self.peer_urls.iter().any(|url| publish.peer_urls.contains(url)) {
+            self.former_peer_urls.clear();
+        }
         let Publish { name, client_urls, feature_level, locality, .. } = publish;
         let locality = if locality.is_empty() { self.locality } else { locality };
         Self { name, client_urls, feature_level, locality, ..self }
@@ -138,6 +147,9 @@ pub struct Publish {
     /// See [`Node::locality`]. With none, the node keeps its locality.
     #[prost(string, repeated, tag = "5")]
     pub locality: Vec<String>,
+    /// The peer URLs in its settings. They never replace the listed ones, but show that the node has moved there.
+    #[prost(string, repeated, tag = "6")]
+    pub peer_urls: Vec<String>,
 }
 
 /// A request to change a node.
@@ -234,6 +246,19 @@ fn is_valid(editor: &Editor<'_, '_>, key: &[u8]) -> Result<bool, Error> {
         .is_some_and(|expires_s| editor.facts.unix_time_s < expires_s))
 }
 
+/// `is_chosen` learns whether a token is still valid.
+pub(crate) fn delete_tokens(
+    editor: &mut Editor<'_, '_>,
+    is_chosen: fn(bool) -> bool,
+) -> Result<(), Error> {
+    for (key, _) in editor.txn.scan(&KeySpan::prefix(keys::TOKENS.as_bytes()), usize::MAX)? {
+        if is_chosen(is_valid(editor, &key)?) {
+            editor.txn.delete(&key)?;
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     let action = NodeAction::try_from(change.action).map_err(|_| Error::NotCapable)?;
     editor.require_upgrade()?;
@@ -246,17 +271,9 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
             members::remove(editor, id).map(drop)
         }
         NodeAction::Remove => Ok(()),
-        NodeAction::AddToken | NodeAction::RevokeTokens => {
-            for (key, _) in
-                editor.txn.scan(&KeySpan::prefix(keys::TOKENS.as_bytes()), usize::MAX)?
-            {
-                if action == NodeAction::RevokeTokens || !is_valid(editor, &key)? {
-                    editor.txn.delete(&key)?;
-                }
-            }
-            if action == NodeAction::RevokeTokens {
-                return Ok(());
-            }
+        NodeAction::RevokeTokens => delete_tokens(editor, |_| true),
+        NodeAction::AddToken => {
+            delete_tokens(editor, |is_valid| !is_valid)?;
             let expires_s = editor.facts.unix_time_s.saturating_add(change.ttl_s);
             store(editor.txn, &token_key(&change.token), &expires_s)
         }

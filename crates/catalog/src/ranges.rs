@@ -581,8 +581,13 @@ fn is_kept(before: &Placement, planned: &Replica) -> bool {
 }
 
 pub(crate) fn count_recovery(txn: &mut Transaction<'_>, id: KeyspaceId) -> Result<(), Error> {
-    let Some(old) = txn.keyspace(id)? else { return Ok(()) };
-    keyspaces::put(txn, &Keyspace { recoveries: old.recoveries.saturating_add(1), ..old })
+    let Some(mut keyspace) = txn.keyspace(id)? else { return Ok(()) };
+    keyspace.recoveries = keyspace.recoveries.saturating_add(1);
+    // One range forks in its forced entry. A later split must not repeat that.
+    if !keyspace.is_split() && keyspace.resizes.running.is_none() {
+        keyspace.bumped_recoveries = keyspace.recoveries;
+    }
+    keyspaces::put(txn, &keyspace)
 }
 
 /// For example `a replica moves from a to d (balance)`. `None` if the wanted voters remain the same.

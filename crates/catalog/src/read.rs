@@ -47,6 +47,9 @@ pub struct Counts {
     /// The number of data ranges in all split keyspaces.
     #[prost(uint64, tag = "9")]
     pub data_ranges: u64,
+    /// The id of this cluster, if it is a [copy](crate::Relocation::copy) of another one.
+    #[prost(fixed64, optional, tag = "10")]
+    pub copy: Option<u64>,
 }
 
 impl Counts {

@@ -41,6 +41,7 @@ use commands::node::NodeCommand;
 use commands::placement::PlacementCommand;
 use commands::range::RangeCommand;
 use commands::recover::{RecoverArgs, UpgradeCommand};
+use commands::relocate::RelocateArgs;
 use commands::replace::RepairArgs;
 use commands::service::ServiceCommand;
 use commands::snapshot::SnapshotCommand;
@@ -139,6 +140,7 @@ Example for a further node, with a token from `quorate node token`:
     Snapshot(SnapshotCommand),
     Inspect(InspectArgs),
     Repair(RepairArgs),
+    Relocate(RelocateArgs),
     Recover(RecoverArgs),
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
@@ -259,6 +261,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Bench(bench) => bench.run(&global),
         Command::Inspect(inspect) => inspect.run(global.style()),
         Command::Repair(repair) => repair.run(&global),
+        Command::Relocate(relocate) => relocate.run(),
         Command::Cert(cert) => cert.run(),
         Command::Version => print::print_text(&format!("quorate {}\n", version())),
         Command::Completion { shell } => {
@@ -321,6 +324,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Start(_)
         | Command::Inspect(_)
         | Command::Repair(_)
+        | Command::Relocate(_)
         | Command::Demo(_)
         | Command::Bench(_)
         | Command::Cert(_)

@@ -21,7 +21,7 @@
 //!
 //! Each part is a closed type, and `Control` passes facts to it. The first shard of a node calls `Control`, and executes its commands.
 //!
-//! [`bootstrap`] is apart from them: it decides before a node has any data.
+//! [`bootstrap`] is apart from them: it decides before a node has any data. So is [`Identities`], which decides before a frame is read.
 
 pub mod bootstrap;
 mod bounds;
@@ -29,6 +29,7 @@ mod busy;
 mod clocks;
 mod controller;
 mod disk;
+mod identities;
 mod jobs;
 mod nodes;
 mod problems;
@@ -58,6 +59,7 @@ pub use controller::{LOAD_INTERVAL, is_large, notable};
 pub use disk::checkpoints::{CheckpointConfig, INTERVAL_IF_FULL};
 pub use disk::space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, REFUSED_KEYSPACES_MAX, Space};
 pub use etcd::times::CLOCK_ERROR_MAX;
+pub use identities::{Identities, Objection, Process};
 pub use jobs::error::LoadError;
 pub use jobs::loads::{Permit, Progress};
 pub use jobs::upkeep::Upkeep;
@@ -558,6 +560,16 @@ impl Control {
         self.tend_jobs(now)
     }
 
+    /// Asks the catalog to store a relocation, unless it has that. The first shard calls this regularly.
+    pub fn tend_relocation(&mut self, relocation: &catalog::Relocation) -> Result<(), Error> {
+        if self.known.leadership.leader.is_some()
+            && !relocation.is_stored(&self.known.catalog.view())?
+        {
+            self.commands.push(Command::Ask(relocation.clone().into()));
+        }
+        Ok(())
+    }
+
     /// Repeats the description if the catalog lacks it, and ends the restores whose client has not come.
     pub fn tend_jobs(&mut self, now: Duration) -> Result<(), Error> {
         self.jobs.tend(self.known.at(now), &mut self.commands)
@@ -613,9 +625,9 @@ impl Control {
         self.problems.set_of_shard(shard, found);
     }
 
-    /// The `witness` has refused a `member` that has returned with a new data directory.
-    pub fn data_is_lost(&mut self, now: Duration, member: NodeId, witness: NodeId) {
-        self.problems.data_is_lost(now, member, witness);
+    /// The `witness` has refused a process of a listed `member`. One of the two is this node.
+    pub fn objected(&mut self, now: Duration, member: NodeId, witness: NodeId, why: Objection) {
+        self.problems.objections.add(now, member, witness, why);
     }
 
     /// Updates the list, and reports its changes to the catalog.

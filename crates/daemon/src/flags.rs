@@ -295,6 +295,8 @@ flags! {
             election_timeout: "election-timeout" "ETCD_ELECTION_TIMEOUT" u64;
             /// Size of the database in bytes from which writes are rejected; 0 or less for no limit [default: 0]
             quota_backend_bytes: "quota-backend-bytes" "ETCD_QUOTA_BACKEND_BYTES" i64;
+            /// With --force-new-cluster: add this number to the revisions, so that running watches end [default: 0]
+            force_new_cluster_bump_amount: "force-new-cluster-bump-amount" "ETCD_FORCE_NEW_CLUSTER_BUMP_AMOUNT" u64;
             /// Maximum number of operations in a transaction [default: 128]
             max_txn_ops: "max-txn-ops" "ETCD_MAX_TXN_OPS" u64;
             /// Maximum size of a request in bytes, up to 15728640 [default: 1572864]

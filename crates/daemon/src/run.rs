@@ -40,6 +40,9 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
+    if config.node.force_new_cluster {
+        tracing::warn!("--force-new-cluster: {}", crate::SHARED_JWT_KEY_WARNING);
+    }
     warn_about_open_directories(config);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -105,7 +108,10 @@ impl Process<'_> {
             result.map_err(|error| with_advice(&error))?;
             waiting.because(unattended::STARTING);
         }
-        let node = Node::start(node_config).map_err(|error| with_advice(&error))?;
+        let node = Node::start(node_config).map_err(|error| match error {
+            node::StartError::RolledBack => DaemonError::damaged(error.to_string()),
+            error => with_advice(&error),
+        })?;
         let was_member = Cell::new(false);
         let mut server = None;
         let outcome = {
@@ -192,6 +198,7 @@ async fn wait_until_ready(
     end: impl Future<Output = Result<Outcome>>,
 ) -> Option<Result<Outcome>> {
     let prepared = async {
+        node.separated().await;
         node.caught_up().await;
         if config.checks_data_at_start {
             corrupt_check::before_serving(node.handle()).await?;
@@ -301,6 +308,7 @@ async fn publish(
         node: handle.member_id(),
         name: config.node.name,
         client_urls: texts(&config.advertise_client_urls),
+        peer_urls: config.node.advertise_peer_urls,
         feature_level: handle.feature_level(),
         locality: config.locality,
     };

@@ -243,6 +243,9 @@ pub struct Check {
     /// Whether the result shows that the TTL has passed.
     #[serde(skip_serializing_if = "is_default")]
     pub is_expired: bool,
+    /// Whether the keyspace may not run it. The status is then an earlier one, and removes nothing.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_suspended: bool,
     /// Whether answers contain the probe. As in Consul, they only do after `catalog/register`.
     #[serde(skip_serializing_if = "is_default")]
     pub shows_probe: bool,
@@ -367,6 +370,7 @@ impl Check {
         self.status = status;
         output[..end].clone_into(&mut self.output);
         self.is_expired = false;
+        self.is_suspended = false;
     }
 
     /// Sets the result for a missed heartbeat.

@@ -132,6 +132,8 @@ pub enum Request {
     TrimJournal,
     /// Changes a keyspace that follows a source.
     Replay(crate::replay::Replay),
+    /// Begins a timeline in a keyspace with one range, unless a fork with this nonce has done so.
+    Fork(crate::timelines::Fork),
     /// With commit-wait: succeeds when each write with a commit time up to this one is applied, or can never be.
     CloseTime(u64),
     /// Makes all later leaders follow a change of the option commit-wait, even if their catalogs lag.
@@ -181,6 +183,7 @@ impl Request {
             | Request::Protect(_)
             | Request::Replay(_)
             | Request::TrimJournal
+            | Request::Fork(_)
             | Request::Alarm(_) => Part::Keyspace,
             Request::AuthStatus(_)
             | Request::AuthEnable(_)
@@ -250,6 +253,7 @@ impl Request {
             | Request::CloseTime(_)
             | Request::SetCommitWait(_)
             | Request::TrimJournal
+            | Request::Fork(_)
             | Request::ReportHash(_) => true,
             Request::Put(_)
             | Request::DeleteRange(_)

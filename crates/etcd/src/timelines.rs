@@ -34,10 +34,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
 use crate::guards::floor;
-use crate::keyspace::auth;
+use crate::keyspace::{Executed, LeaseEvent, auth};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
-use crate::{meta, protection, restore};
+use crate::{Response, meta, protection, restore};
 
 /// 2026-01-01, in milliseconds since 1970.
 pub const CLOCK_ORIGIN_MS: u64 = 1_767_225_600_000;
@@ -120,6 +120,12 @@ impl Lineage {
         self.timelines.first().copied()
     }
 
+    /// Whether a fork with this nonce has begun one of the timelines.
+    #[must_use]
+    pub fn has_fork(&self, nonce: u64) -> bool {
+        self.timelines.windows(2).any(|pair| pair[0].id == child_id(pair[1].id, nonce))
+    }
+
     /// Whether this history has all that the timeline `id` had at `revision`.
     ///
     /// Only a promotion proves that across a fork. A recovery of a split keyspace can lose writes below the revision of its root.
@@ -130,6 +136,10 @@ impl Lineage {
             fork.cause() == TimelineCause::ByPromotion && revision <= fork.parent_revision
         })
     }
+}
+
+fn child_id(parent: u64, nonce: u64) -> u64 {
+    xxh3_64_with_seed(&parent.to_be_bytes(), nonce)
 }
 
 /// The id of the timeline that these rows of a write batch set, if they do.
@@ -168,6 +178,9 @@ pub struct Fork {
     /// Whether the fork has no effect on the [copy of a source](crate::replay) (L5). Otherwise that becomes an ordinary keyspace.
     #[prost(bool, tag = "7")]
     pub spares_copy: bool,
+    /// Whether the state is from a continuous backup. Its newest revision is then an empty one, and not that of the parent.
+    #[prost(bool, tag = "8")]
+    pub is_of_backup: bool,
 }
 
 impl Fork {
@@ -206,7 +219,7 @@ impl Fork {
     #[must_use]
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn timeline(&self, parent: u64, newest: Revision) -> Timeline {
-        let id = xxh3_64_with_seed(&parent.to_be_bytes(), self.nonce);
+        let id = child_id(parent, self.nonce);
         let known = newest.0.max(self.known_revision);
         let of_clock = self.clock_revision().filter(|&clock| clock > known);
         // broken BumpsByConstant: let of_clock = Some(known + 1_000_000_000);
@@ -219,7 +232,7 @@ impl Fork {
         };
         Timeline {
             id,
-            parent_revision: newest.0,
+            parent_revision: newest.0 - i64::from(self.is_of_backup),
             first_revision,
             time_ms: self.time_ms,
             cause: self.cause,
@@ -255,6 +268,18 @@ impl Fork {
         // broken ForkKeepsTokenKey: return Ok(revision);
         auth::change_token_key(draft, self.nonce)?;
         Ok(revision)
+    }
+
+    /// Evaluates [`Request::Fork`](crate::Request::Fork).
+    pub(crate) fn evaluate(&self, draft: &mut Draft<'_>) -> Executed {
+        if draft.meta_get(crate::split::rows::LAYOUT)?.is_some() || self.spares_copy {
+            return Err(Error::NotCapable);
+        }
+        if Lineage::read(draft)?.has_fork(self.nonce) {
+            return Ok((Response::Stored, None));
+        }
+        self.write(draft)?;
+        Ok((Response::Stored, Some(LeaseEvent::AllBegin)))
     }
 
     /// Forks the state of a draft that has changed no key.

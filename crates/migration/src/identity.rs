@@ -2,7 +2,10 @@
 
 use etcd::timelines::Lineage;
 use prost::Message;
-use proto::quoratepb::TimelinesResponse;
+use proto::quoratepb::{KeyspaceSettings, TimelinesResponse};
+
+/// No valid settings are longer.
+const SETTINGS_BYTES_MAX: usize = 4096;
 
 /// What the record of a job knows about its source. For an etcd, all three numbers are its cluster id.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -25,16 +28,18 @@ pub struct History {
     pub identity: Identity,
     /// Its timeline, and the ancestors of that.
     pub lineage: Lineage,
+    /// Its settings, which nobody has checked. An etcd has none.
+    pub settings: KeyspaceSettings,
 }
 
 impl History {
     pub(crate) fn of_etcd(cluster_id: u64) -> Self {
         let identity = Identity { client_cluster_id: cluster_id, cluster_id, timeline: cluster_id };
-        Self { identity, lineage: Lineage::default().or_first(cluster_id) }
+        Self { identity, lineage: Lineage::default().or_first(cluster_id), ..Self::default() }
     }
 
     pub(crate) fn of_keyspace(response: TimelinesResponse) -> Self {
-        let TimelinesResponse { header, mut timelines, cluster_id } = response;
+        let TimelinesResponse { header, mut timelines, cluster_id, settings } = response;
         // In each cluster, `default` begins with the timeline 0. Only the cluster tells these apart.
         for timeline in timelines.iter_mut().filter(|timeline| timeline.id == 0) {
             timeline.id = cluster_id;
@@ -45,7 +50,9 @@ impl History {
             cluster_id,
             timeline: lineage.current().unwrap_or_default().id,
         };
-        Self { identity, lineage }
+        let settings =
+            settings.filter(|all| all.encoded_len() <= SETTINGS_BYTES_MAX).unwrap_or_default();
+        Self { identity, lineage, settings }
     }
 
     /// Whether this is the known source or a successor of it, and not a stranger that has taken its address. It may have lost data.

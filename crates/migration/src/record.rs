@@ -9,7 +9,7 @@
 
 use etcd::Error;
 use prost::Message;
-use proto::quoratepb::Source;
+use proto::quoratepb::{KeyspaceSettings, Source};
 
 use crate::Identity;
 
@@ -133,6 +133,12 @@ pub struct Follow {
     /// When the present trouble has begun, in seconds since 1970. The catalog sets it.
     #[prost(uint64, optional, tag = "17")]
     pub behind_since_s: Option<u64>,
+    /// The settings of the source at the last report. They are only shown.
+    #[prost(message, optional, boxed, tag = "18")]
+    pub source_settings: Option<Box<KeyspaceSettings>>,
+    /// The [bump](etcd::timelines::Fork::bump) of a forced promotion.
+    #[prost(uint64, optional, tag = "19")]
+    pub bump: Option<u64>,
 }
 
 /// A request to change the record.
@@ -159,6 +165,12 @@ pub struct Change {
     /// For [`Action::Identify`].
     #[prost(message, required, tag = "7")]
     pub identity: Identity,
+    /// For [`Action::Progress`].
+    #[prost(message, optional, boxed, tag = "8")]
+    pub source_settings: Option<Box<KeyspaceSettings>>,
+    /// For [`Action::Force`].
+    #[prost(uint64, optional, tag = "9")]
+    pub bump: Option<u64>,
 }
 
 /// The kinds of changes. An administrator asks for the first three, and the job for the others.
@@ -299,6 +311,7 @@ impl Follow {
             Action::Promote if self.stage() == Stage::Following => self.begin(Stage::Comparing),
             Action::Force if self.stage() < Stage::Promoted => {
                 self.begin(Stage::Promoted);
+                self.bump = change.bump;
                 self.end_session();
             }
             Action::Withdraw if self.stage().is_promoting() => {
@@ -324,6 +337,8 @@ impl Follow {
                 }
                 self.revision = change.revision;
                 self.source_revision = change.source_revision;
+                self.source_settings =
+                    change.source_settings.clone().or(self.source_settings.take());
                 self.trouble =
                     if self.position.is_superseded { SUPERSEDED.to_owned() } else { text };
             }

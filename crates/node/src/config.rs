@@ -60,6 +60,8 @@ pub struct Config {
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is
     /// permanently lost.
     pub force_new_cluster: bool,
+    /// What that adds to the revision of each keyspace. With 0, those with one range and no guards keep theirs.
+    pub forced_bump: u64,
     /// The interval between heartbeats of a leader.
     pub heartbeat_interval: Duration,
     /// How long a follower waits for a leader before it campaigns. The actual time is random, between one and two times
@@ -117,6 +119,7 @@ impl Config {
             set: None,
             peer_handshakes_max: 256,
             force_new_cluster: false,
+            forced_bump: 0,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             pre_vote: true,

@@ -190,11 +190,10 @@ pub fn peer_hello(data: &[u8]) -> bool {
 pub fn peer_hello_samples() -> Vec<Vec<u8>> {
     let hello = hello::Hello {
         cluster_id: 1,
-        from: 3,
+        from: control::Process { member: 3, id: 4, ..Default::default() },
         to: 2,
         purpose: hello::Purpose::Snapshot as i32,
         version: hello::PROTOCOL_VERSION,
-        instance: 4,
         wants_answers: true,
         peer_urls: vec!["http://a:1".to_owned()],
         ..hello::Hello::default()

@@ -35,7 +35,7 @@ use crate::core::{Input, MemberStatus, RangeStatus, Token};
 use crate::core::{NodeInput, ShardId};
 use crate::metrics::Metrics;
 use crate::runtime::{Event, Inbox, Limit, Permit, Reply};
-use crate::transport::{Identity, Links};
+use crate::transport::Member;
 use crate::wire::request::encoded_len;
 
 /// The maximum number of commits that wait for one subscriber. The feed of a slower subscriber ends.
@@ -73,7 +73,7 @@ pub(crate) struct NodeResources {
     /// See [`control::Settings::dead_after`].
     pub(crate) dead_after: Duration,
     /// What a frontend needs to connect to another one, and where such connections arrive.
-    pub(crate) peers: (Arc<Links>, Identity),
+    pub(crate) member: Arc<Member>,
     pub(crate) forwarded: Mutex<Option<mpsc::Sender<net::Stream>>>,
     pub(crate) calls: Mutex<calls::Calls>,
     pub(crate) catalog_limits: catalog::Limits,

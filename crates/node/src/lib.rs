@@ -44,9 +44,9 @@ pub use memory::Memory;
 pub use multiraft::{NodeId, RangeId};
 pub use node_set::NodeSet;
 pub use runtime::{
-    ClockErrorSource, Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, ShardLoad,
-    StartError, Stopped, divide_temporarily, record_crash, refill_temporarily, restore,
-    restore_temporarily,
+    ClockErrorSource, Node, Outcome, Priority, Relocated, Restore, RestoreError, RestoredRevisions,
+    ShardLoad, StartError, Stopped, divide_temporarily, record_crash, refill_temporarily, relocate,
+    restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

@@ -68,8 +68,8 @@ pub(crate) struct Progress {
     acknowledged_lately: bool,
     /// Whether the leader must send an empty append to check for lost messages.
     pub(crate) needs_check: bool,
-    /// Whether the leader has reported that the peer lost entries.
-    pub(crate) loss_reported: bool,
+    /// Since when the peer denies an entry that it has acknowledged, or when the leader has last reported that.
+    pub(crate) denies_since: Option<Duration>,
     /// A read of the stored log for this peer that is in progress.
     pub(crate) fetch: Option<FetchId>,
     /// The entries that such a read returned.
@@ -167,7 +167,7 @@ impl Progress {
             behind_since: None,
             acknowledged_lately: true,
             needs_check: false,
-            loss_reported: false,
+            denies_since: None,
             fetch: None,
             fetched: Vec::new(),
         }
@@ -247,6 +247,7 @@ impl Progress {
     pub(crate) fn accepted(&mut self, matched: LogIndex) -> bool {
         self.acknowledged_lately = true;
         self.needs_check = false;
+        self.denies_since = None;
         let is_new = matched > self.matched;
         if is_new {
             self.behind_since = None;

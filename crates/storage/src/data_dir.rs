@@ -144,13 +144,19 @@ impl<D: Disk> DataDir<D> {
             Some(found) => {
                 Err(DataDirError::Foreign { path: self.path.clone(), found, expected: identity })
             }
-            None => {
-                write_identity(&self.disk, &self.path, identity, FORMAT)
-                    .map_err(|source| DataDirError::Io { path: self.path.clone(), source })?;
-                self.identity = Some(identity);
-                Ok(())
-            }
+            None => self.change_owner(identity),
         }
+    }
+
+    /// Makes `identity` the owner, durably, whoever it was before.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn change_owner(&mut self, identity: Identity) -> Result<(), DataDirError> {
+        write_identity(&self.disk, &self.path, identity, FORMAT)
+            .map_err(|source| DataDirError::Io { path: self.path.clone(), source })?;
+        self.identity = Some(identity);
+        Ok(())
     }
 
     /// The directory.

@@ -247,6 +247,8 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "LeadsBesideStuckRoot", mistake: None, prepare: with_splits },
     Variant { name: "LendsPartitionInUse", mistake: None, prepare: with_resizes },
     Variant { name: "AnswersFenceOnce", mistake: None, prepare: with_moves },
+    Variant { name: "CopyKeepsBackups", mistake: None, prepare: with_backups },
+    Variant { name: "CopyKeepsTimelines", mistake: None, prepare: with_keyspaces },
     Variant { name: "AwaitsResponseOnBrokenLink", mistake: None, prepare: with_moves },
     Variant { name: "RouterSleepsThroughElection", mistake: None, prepare: with_splits },
     Variant { name: "ImportsIntoLentHeir", mistake: None, prepare: with_resizes },

@@ -192,14 +192,20 @@ fn new_record(source: pb::Source, identity: Identity) -> Box<Follow> {
 
 /// The record for a copy that a backup restores at this revision. It checks the description like the request of a client (B8).
 pub(crate) fn restored_record(described: Bytes, revision: i64) -> Result<Box<Follow>, Failure> {
-    if described.len() > 2 * SOURCE_BYTES_MAX {
+    if described.len() > 3 * SOURCE_BYTES_MAX {
         return Err(refused("the backup has an invalid source"));
     }
-    let Follow { source, identity, .. } = Follow::decode(described).map_err(refused)?;
+    let Follow { source, identity, source_settings, .. } =
+        Follow::decode(described).map_err(refused)?;
     if let Some(mistake) = mistake(&pb::KeyspaceCreateRequest::default(), &source) {
         return Err(refused(format!("the backup has an invalid source: {mistake}")));
     }
-    Ok(Box::new(Follow { revision, source_revision: revision, ..*new_record(source, identity) }))
+    Ok(Box::new(Follow {
+        revision,
+        source_revision: revision,
+        source_settings,
+        ..*new_record(source, identity)
+    }))
 }
 
 /// The identity of a source. If a keyspace with this name has a copy that the source continues, it has the timeline of that copy.
@@ -233,7 +239,6 @@ pub(crate) async fn follow(
     catalog::check_keyspace_name(&create.name)?;
     let mut change = keyspaces::settings(&create)?;
     keyspaces::complete_boundaries(&mut change)?;
-    crate::service::clocks::check(&context, &change).await?;
     if create.name == DEFAULT_KEYSPACE {
         check_default(&context, &request).await?;
     }
@@ -241,6 +246,12 @@ pub(crate) async fn follow(
         tokio::join!(probe(&context, &source), probe_from_others(&context, &source));
     let probed = probed?;
     check_probed(&context, &request, &probed).and(of_others)?;
+    if handle.view().keyspace_named(&create.name)?.is_none_or(|found| found.follow_job == 0) {
+        change.settings = catalog::Inheritance::of(probed.history.settings.clone())
+            .without_privileges(&change.settings);
+        catalog::check_keyspace_settings(&change.settings).map_err(refused)?;
+        crate::service::clocks::check(&context, &change).await?;
+    }
     let identity = identity_for(&handle, &create.name, &probed.history)?;
     change.follow = Some(new_record(source, identity));
     change.set_action(KeyspaceAction::Follow);
@@ -273,9 +284,12 @@ impl Followed {
         Err(refused(format!("keyspace {name} follows no source: see `quorate job list --all`")))
     }
 
-    async fn change(&self, action: JobAction, follow: Option<Action>) -> Result<pb::Job, Failure> {
-        let change =
-            JobChange { follow: follow.map(Into::into), ..JobChange::new(action, self.job) };
+    async fn change(
+        &self,
+        action: JobAction,
+        follow: Option<migration::Change>,
+    ) -> Result<pb::Job, Failure> {
+        let change = JobChange { follow, ..JobChange::new(action, self.job) };
         self.handle.execute_as(Command::new(self.caller.clone(), change.into())).await?;
         jobs::find(&self.handle, self.job)
     }
@@ -301,12 +315,18 @@ pub(crate) async fn promote(
             "the source works, so --force would lose its last writes: promote without it, or stop the source first",
         ));
     }
-    followed
-        .change(
-            JobAction::Follow,
-            Some(if request.force { Action::Force } else { Action::Promote }),
-        )
-        .await
+    let bump = request.bump_revision;
+    let known = followed.record.source_revision.max(followed.record.revision);
+    if bump.is_some_and(|bump| {
+        bump == 0 || known.saturating_add_unsigned(bump) >= etcd::BUMPED_REVISION_MAX
+    }) {
+        return Err(refused(format!(
+            "--bump-revision must be above 0, and give a revision below {}",
+            etcd::BUMPED_REVISION_MAX
+        )));
+    }
+    let action = if request.force { Action::Force } else { Action::Promote };
+    followed.change(JobAction::Follow, Some(migration::Change { bump, ..action.into() })).await
 }
 
 pub(crate) async fn unfollow(
@@ -324,7 +344,7 @@ pub(crate) async fn unfollow(
              --force`, or delete it with --force",
         ));
     }
-    let job = followed.change(JobAction::Follow, Some(Action::Withdraw)).await?;
+    let job = followed.change(JobAction::Follow, Some(Action::Withdraw.into())).await?;
     let status = job.follow.clone().unwrap_or_default();
     let must_wait = status.may_be_frozen || status.stage == Stage::Promoted.name();
     if must_wait && status.stage != Stage::Retiring.name() {

@@ -19,14 +19,18 @@ pub(crate) async fn list(
     pb::JobListRequest { ended, id }: pb::JobListRequest,
 ) -> Result<pb::JobListResponse, Failure> {
     let catalog = administer_locally(&context, None).await?.view();
-    let read = move || match (id, ended) {
-        (0, false) => catalog.running_jobs(),
-        (0, true) => Ok([catalog.running_jobs()?, catalog.ended_jobs()?].concat()),
-        _ => catalog.job(id).map(Vec::from_iter),
+    let read = move || {
+        let mut jobs = match (id, ended) {
+            (0, false) => catalog.running_jobs()?,
+            (0, true) => [catalog.running_jobs()?, catalog.ended_jobs()?].concat(),
+            _ => Vec::from_iter(catalog.job(id)?),
+        };
+        jobs.sort_by_key(|job| job.id);
+        Ok(pb::JobListResponse {
+            jobs: jobs.into_iter().map(|job| describe(&catalog, job)).collect(),
+        })
     };
-    let mut jobs = run_blocking(read).await??;
-    jobs.sort_by_key(|job| job.id);
-    Ok(pb::JobListResponse { jobs: jobs.into_iter().map(describe).collect() })
+    run_blocking(read).await?
 }
 
 pub(crate) async fn cancel(
@@ -62,10 +66,10 @@ pub(crate) async fn replace(
 
 /// Describes a job that has just begun or changed. A node with a full disk may not have its record.
 pub(crate) fn find(handle: &node::Handle, id: u64) -> Result<pb::Job, Failure> {
-    Ok(describe(handle.view().job(id)?.unwrap_or(Job { id, ..Job::default() })))
+    Ok(describe(&handle.view(), handle.view().job(id)?.unwrap_or(Job { id, ..Job::default() })))
 }
 
-fn describe(job: Job) -> pb::Job {
+fn describe(catalog: &mvcc::View, job: Job) -> pb::Job {
     let state = match job.state() {
         JobState::Running => "running",
         JobState::Done => "done",
@@ -77,8 +81,12 @@ fn describe(job: Job) -> pb::Job {
         Some(Work::Replacement(replacement)) => replacement.new,
         Some(Work::Repair(repair)) => repair.node,
         Some(Work::Follow(follow)) => follow.record.node,
-        Some(Work::Recovery(_)) | None => 0,
+        Some(Work::Recovery(_) | Work::Separation(_)) | None => 0,
     };
+    let differences = job.follow().and_then(|follow| {
+        let own = catalog.keyspace(catalog::KeyspaceId(follow.keyspace)).ok()??;
+        follow.inheritance().differences(&own.settings)
+    });
     let follow = job.follow().map(|FollowJob { record, .. }| pb::FollowStatus {
         stage: record.stage().name().to_owned(),
         source: record.shown_source(),
@@ -86,6 +94,7 @@ fn describe(job: Job) -> pb::Job {
         promotions: record.promotions,
         failure: record.failure.clone(),
         may_be_frozen: record.position.may_be_frozen,
+        differences: differences.unwrap_or_default(),
         behind_since_s: record.behind_since_s,
     });
     let kind = job.kind().to_owned();

@@ -178,7 +178,8 @@ pub(crate) async fn create(
         // Data that is pinned to a region must not leave it by accident.
         change.rules = change.rules.or(Some(original.rules));
         change.prefix_rules.splice(..0, original.prefix_rules);
-        change.settings.commit_wait = change.settings.commit_wait.or(original.settings.commit_wait);
+        change.settings =
+            catalog::Inheritance::of(original.settings).without_privileges(&change.settings);
     }
     super::clocks::check(&context, &change).await?;
     complete_boundaries(&mut change)?;

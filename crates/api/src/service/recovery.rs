@@ -35,6 +35,7 @@ pub(crate) async fn recover(
 ) -> Result<pb::RecoverResponse, Failure> {
     let ids: Vec<_> = lost.iter().take(100).map(|&id| audit::member(id)).collect();
     let handle = administer_locally(&context, (!dry_run).then(|| json!({ "lost": ids }))).await?;
+    check_not_refused(&handle)?;
     if !dry_run {
         check_lost(&handle, &lost)?;
     }
@@ -62,6 +63,17 @@ pub(crate) async fn recover(
         handle.job_end(begin(&handle, lost).await?).await?;
     }
     Ok(pb::RecoverResponse { ranges })
+}
+
+/// The nodes that refuse this one seem to be down, but they run, and have the right data.
+fn check_not_refused(handle: &Handle) -> Result<(), Failure> {
+    match handle.problems().iter().find(|problem| problem.is_refusal_of(&handle.label())) {
+        None => Ok(()),
+        Some(node::Problem { text, remedy, .. }) => Err(Failure::new(
+            Code::FailedPrecondition,
+            format!("quorate: {text}. Do not recover here: {remedy}"),
+        )),
+    }
 }
 
 /// A node that is only down may have more recent replicas than the reachable ones.

@@ -68,13 +68,22 @@ pub(crate) async fn timelines(
     let view = context.view(!request.serializable).await?;
     context.require(Need::User).await?;
     let node = &context.keyspace.node;
-    let origin = node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default().origin;
+    let catalog::Keyspace { origin, settings, .. } =
+        node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default();
+    let caller = context.caller().await?;
+    let is_root =
+        context.keyspace.permissions.borrow_mut().check(&view, &caller, Need::Root).is_ok();
     let timelines = Lineage::of(&view)?.or_first(origin).timelines().to_vec();
     let cluster_id = node.cluster_id();
     // The status of the replica can be a moment older than its view.
     let mut header = context.keyspace.header(view.revision()).unwrap_or_default();
     header.cluster_id = client_cluster_id(cluster_id, timelines[0].id);
-    Ok(pb::TimelinesResponse { header: Some(header), timelines, cluster_id })
+    Ok(pb::TimelinesResponse {
+        header: Some(header),
+        timelines,
+        cluster_id,
+        settings: is_root.then_some(settings),
+    })
 }
 
 /// A view in which the caller may search for a time. With commit-wait, it has all writes up to that time.

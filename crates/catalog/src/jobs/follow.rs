@@ -33,6 +33,19 @@ pub struct FollowJob {
     fits_quota_to_data: bool,
 }
 
+impl FollowJob {
+    /// The settings of the source, unless they are invalid.
+    #[must_use]
+    pub fn inheritance(&self) -> crate::Inheritance {
+        let valid = self
+            .record
+            .source_settings
+            .clone()
+            .filter(|all| crate::check_keyspace_settings(all).is_ok());
+        crate::Inheritance::of(*valid.unwrap_or_default())
+    }
+}
+
 impl Job {
     /// Its state, if it follows a source.
     #[must_use]
@@ -138,6 +151,19 @@ pub(crate) fn inherit_all(txn: &mut Transaction<'_>, unix_time_s: u64) -> Result
     Ok(())
 }
 
+/// Ends the job in a copy of the cluster, without any call to the source. A keyspace with data remains, and the caller forks it.
+pub(super) fn separate(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
+    let (job, mut follow) = running(editor, id)?;
+    let keyspace = editor.txn.keyspace(KeyspaceId(follow.keyspace))?;
+    let ready = keyspace.filter(|one| {
+        one.phase() == KeyspacePhase::Ready && follow.record.stage() > Stage::Copying
+    });
+    let Some(keyspace) = ready else { return super::abandon(editor, id) };
+    keyspaces::put(editor.txn, &Keyspace { follow_job: 0, ..keyspace })?;
+    follow.record.position.set_stage(Stage::Retiring);
+    save(editor, job, follow, Step::Done)
+}
+
 /// A repeated request finds its job. It may name further endpoints of the same source, other files, or a successor of the source. For a
 /// successor, the caller names the timeline of the copy.
 fn change_source(editor: &mut Editor<'_, '_>, id: u64, new: Follow) -> Result<u64, Error> {
@@ -213,8 +239,9 @@ pub(super) fn change(
     let record = &mut follow.record;
     let before = record.stage();
     let identity = record.identity;
+    let settings = record.source_settings.clone();
     record.apply(change)?;
-    if record.identity != identity {
+    if record.identity != identity || record.source_settings != settings {
         describe_again(editor.txn, keyspace.id)?;
     }
     if change.action() == Action::Force && !has_copy(editor, &keyspace)? {

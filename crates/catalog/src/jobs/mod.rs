@@ -8,6 +8,7 @@ mod load;
 mod recovery;
 mod refill;
 mod replacement;
+pub(crate) mod separation;
 
 use etcd::{Error, Response, Transaction};
 use prost::Message;
@@ -20,6 +21,7 @@ pub use recovery::Recovery;
 pub(crate) use recovery::{notice_forced_removals, ranges_may_move};
 pub(crate) use refill::begin as begin_refill;
 pub use replacement::Replacement;
+pub use separation::Separation;
 
 use crate::change::Editor;
 use crate::read::{count, records, store};
@@ -53,7 +55,7 @@ pub struct Job {
     #[prost(uint64, tag = "8")]
     pub ended_s: u64,
     /// `None` if a later version has written the record.
-    #[prost(oneof = "Work", tags = "9, 10, 11, 12, 13")]
+    #[prost(oneof = "Work", tags = "9, 10, 11, 12, 13, 14")]
     pub work: Option<Work>,
 }
 
@@ -88,6 +90,9 @@ pub enum Work {
     /// Keeps a copy of another store, and takes over from it.
     #[prost(message, tag = "13")]
     Follow(Box<FollowJob>),
+    /// Makes copied disks a cluster of their own.
+    #[prost(message, tag = "14")]
+    Separation(Separation),
 }
 
 /// Names a damaged replica until its range has another one. The placement does the work, as in any move.
@@ -105,7 +110,7 @@ pub struct Repair {
 }
 
 impl Job {
-    /// One word for its kind: `create`, `copy`, `restore`, `refill`, `recovery`, `replacement`, `repair` or `follow`.
+    /// One word for its kind: `create`, `copy`, `restore`, `refill`, `recovery`, `replacement`, `repair`, `follow` or `separation`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match &self.work {
@@ -117,6 +122,7 @@ impl Job {
             Some(Work::Replacement(_)) => "replacement",
             Some(Work::Repair(_)) => "repair",
             Some(Work::Follow(_)) => "follow",
+            Some(Work::Separation(_)) => "separation",
             None => "unknown",
         }
     }
@@ -315,7 +321,9 @@ fn abandon(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
     let job = editor.txn.job(id)?.ok_or(Error::JobNotFound)?;
     match job.work {
         _ if job.state() != JobState::Running => Err(Error::JobHasEnded),
-        Some(Work::Recovery(_) | Work::Repair(_)) => Err(Error::JobCannotBeCancelled),
+        Some(Work::Recovery(_) | Work::Repair(_) | Work::Separation(_)) => {
+            Err(Error::JobCannotBeCancelled)
+        }
         Some(Work::Follow(ref follow)) if follow.record.stage() == migration::Stage::Retiring => {
             save(editor, job, Step::Done)
         }
@@ -359,6 +367,7 @@ fn advance(
         Work::Follow(follow) => follow::next_step(editor, follow, nodes)?,
         Work::Recovery(recovery) => recovery::next_step(editor, &mut job, recovery)?,
         Work::Replacement(replacement) => replacement::next_step(editor, replacement)?,
+        Work::Separation(separation) => separation::next_step(editor.txn, separation, nodes)?,
         Work::Repair(repair) => match editor.txn.placed(multiraft::RangeId(repair.range))? {
             Some(placed)
                 if placed.range.placement.replicas.iter().any(|one| one.id == repair.replica) =>

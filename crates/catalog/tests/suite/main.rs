@@ -66,6 +66,7 @@ fn cluster(ids: &[u64], limits: Limits) -> Leader {
 
 fn start(leader: &mut Leader, node: u64) {
     let publish = Publish {
+        peer_urls: Vec::new(),
         node,
         name: format!("m{node}"),
         client_urls: url(node + 1000),

@@ -47,6 +47,9 @@ Move all clients first, and stop the source afterwards: it refuses writes, but a
         /// The source is lost: continue with what has arrived. A new timeline begins at a much higher revision, so that clients list again
         #[arg(long)]
         force: bool,
+        /// With --force: add this number to the revision [default: the clock gives a revision above those of all other forks]
+        #[arg(long, value_name = "N", requires = "force")]
+        bump_revision: Option<u64>,
     },
     /// Stop following a source, and delete the copy. Move its clients back first
     #[command(after_help = "\
@@ -109,13 +112,20 @@ impl FollowCommand {
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let (job, text) = match self {
             Self::Follow(args) => args.run(client).await?,
-            Self::Promote { name, force } => {
-                promote(client, &pb::FollowEndRequest { name, force }).await?
+            Self::Promote { name, force, bump_revision } => {
+                promote(client, &pb::FollowEndRequest { name, force, bump_revision }).await?
             }
             Self::Unfollow { name, force } => {
-                unfollow(client, &pb::FollowEndRequest { name, force }).await?
+                unfollow(client, &pb::FollowEndRequest { name, force, bump_revision: None }).await?
             }
         };
+        let differences = status(&job).differences;
+        if !differences.is_empty() && job.state == "running" {
+            eprintln!(
+                "Warning: the source has other settings. To take them over, run `quorate keyspace update {} {differences}`",
+                job.keyspace
+            );
+        }
         match style {
             Style { format: Format::Simple, .. } => print_text(&text),
             _ => print(&JobList(vec![job], Vec::new()), *style),

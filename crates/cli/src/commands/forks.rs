@@ -8,7 +8,7 @@ use proto::quoratepb::{self as pb, backup_event::Kind};
 
 /// No remaining node knows of a lost write, so only the operator can repeat it.
 pub(super) const LOST_PROTECTION: &str = "The lost writes may include new guards, and changes of users and roles. A prefix whose guard is lost \
-                                          accepts old fencing tokens. Check `quorate guard list`, the users and the roles.";
+                                          accepts old fencing tokens. Check `quorate guard list`, the users and the roles. With --auth-token jwt, replace the key.";
 
 /// A recovery has succeeded even if the object store does not answer.
 const LIST_PATIENCE: Duration = Duration::from_secs(30);
@@ -24,8 +24,12 @@ pub(super) async fn warn_of_random_bump(client: &Client, name: &str) {
     }
 }
 
-/// Names the keyspaces whose backups have writes that these recovered ranges lack. The recovery has begun at `began_ms`.
-pub(super) async fn compare_with_backups(client: &Client, ranges: &[pb::Recovery], began_ms: u64) {
+/// Names the keyspaces whose backups have writes that these recovered ranges lack. The recovery has begun at `began_ms`, if at all.
+pub(super) async fn compare_with_backups(
+    client: &Client,
+    ranges: &[pb::Recovery],
+    began_ms: Option<u64>,
+) {
     match tokio::time::timeout(LIST_PATIENCE, newer_backups(client, ranges, began_ms)).await {
         Ok(Ok(())) => {}
         _ => eprintln!(
@@ -37,7 +41,7 @@ pub(super) async fn compare_with_backups(client: &Client, ranges: &[pb::Recovery
 async fn newer_backups(
     client: &Client,
     ranges: &[pb::Recovery],
-    began_ms: u64,
+    began_ms: Option<u64>,
 ) -> client::Result<()> {
     if client.backup_targets(None).await?.is_empty() {
         return Ok(());
@@ -47,7 +51,7 @@ async fn newer_backups(
     let mut events = client.backup_list(None).await?;
     while let Some(event) = events.next().await? {
         if let Kind::Chain(chain) = event
-            && chain.first_ms < began_ms
+            && began_ms.is_none_or(|began_ms| chain.first_ms < began_ms)
         {
             latest.insert(chain.keyspace.clone(), chain);
         }
@@ -62,9 +66,10 @@ async fn newer_backups(
         match survived.get(name.as_str()) {
             Some(&own) if own < last_revision => eprintln!(
                 "The backup of {name} is newer than its survivor: revision {last_revision} instead of {own}. \
-                 `quorate backup restore {name} --chain {id} --as NEW` restores it."
+                 `quorate backup restore {name} --chain {id} --as NEW` restores it after the recovery."
             ),
-            None if deleted_ms.is_none_or(|time_ms| time_ms >= began_ms)
+            None if began_ms
+                .is_some_and(|began_ms| deleted_ms.is_none_or(|time_ms| time_ms >= began_ms))
                 && client.keyspace(&name).await.is_err() =>
             {
                 eprintln!(

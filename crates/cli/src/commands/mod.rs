@@ -24,6 +24,7 @@ pub(crate) mod placement;
 pub(crate) mod range;
 pub(crate) mod recover;
 pub(crate) mod refill;
+pub(crate) mod relocate;
 pub(crate) mod replace;
 pub(crate) mod restore;
 mod rules;

@@ -87,10 +87,16 @@ impl RecoverArgs {
         let count = keyspaces(|_| true);
         let forced = keyspaces(|range| range.node != 0);
         let has_lost_ranges = ranges.iter().any(|range| range.node == 0);
-        if !request.dry_run && count > 0 {
-            wait_until_no_outage_is_reported(client).await;
-            waiting("reading the backups", forks::compare_with_backups(client, &ranges, began_ms))
+        if request.dry_run && count > 0 {
+            waiting("reading the backups", forks::compare_with_backups(client, &ranges, None))
                 .await;
+        } else if count > 0 {
+            wait_until_no_outage_is_reported(client).await;
+            waiting(
+                "reading the backups",
+                forks::compare_with_backups(client, &ranges, Some(began_ms)),
+            )
+            .await;
             // All keyspaces share the clocks, and there may be thousands.
             if let Some(last) = ranges.last() {
                 forks::warn_of_random_bump(client, &last.keyspace).await;

@@ -286,7 +286,7 @@ impl RepairArgs {
 }
 
 /// Files of another user would prevent the next start.
-fn check_owner(dir: &Path) -> Result<()> {
+pub(super) fn check_owner(dir: &Path) -> Result<()> {
     let metadata = std::fs::metadata(dir).map_err(|error| {
         Exit::failed(format!(
             "--data-dir {}: {error}. On a new disk, create it first",
@@ -341,6 +341,7 @@ async fn copy(client: &Client, node: &Node, config: &StartConfig, job: u64) -> R
         node: handle.member_id(),
         name: config.name().to_owned(),
         client_urls: Vec::new(),
+        peer_urls: Vec::new(),
         feature_level: handle.feature_level(),
         locality: config.locality().to_vec(),
     };

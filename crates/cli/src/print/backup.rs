@@ -149,12 +149,18 @@ impl Report {
             let revision = newest.entry(state.keyspace.clone()).or_default();
             *revision = state.revision.max(*revision);
         }
-        for pb::Keyspace { name, backup, .. } in running {
-            let uploaded = backup.as_ref().map_or(0, |backup| backup.revision);
-            if let Some(found) = newest.get(name).filter(|&&found| found < uploaded) {
-                let error = format!(
-                    "a restore gives revision {found}, but the keyspace has uploaded {uploaded}"
-                );
+        for pb::Keyspace { name, backup, revision, .. } in running {
+            let backup = backup.clone().unwrap_or_default();
+            // Until the first base, the store has only an earlier chain, which may be of another timeline.
+            let (wanted, what) = match backup.revision {
+                0 if backup.coverage() == pb::BackupCoverage::BackupOn => {
+                    (*revision, "has no base yet, and is at")
+                }
+                uploaded => (uploaded, "has uploaded"),
+            };
+            if let Some(found) = newest.get(name).filter(|&&found| found < wanted) {
+                let error =
+                    format!("a restore gives revision {found}, but the keyspace {what} {wanted}");
                 self.verified.retain(|state| state.keyspace != *name);
                 self.add(Kind::Failure(pb::BackupFailure { subject: name.clone(), error }));
             }

@@ -163,8 +163,10 @@ impl Findings {
         let down: Vec<_> = nodes.iter().filter(|node| !node.is_up()).collect();
         let mut names: Vec<_> = down.iter().map(|node| node.label()).collect();
         names.sort_unstable();
-        let start =
-            format!("start {}. If they are lost for ever, run `quorate recover`", names.join(", "));
+        let start = format!(
+            "start {}. If they are lost for ever, run `quorate recover`. If they have new addresses, run `quorate relocate`",
+            names.join(", ")
+        );
         let mut all = Vec::from_iter(catalog_outage(nodes, &start));
         all.extend(self.without_quorum.problem(NoQuorum, "", "no quorum in", &start));
         let needs_recovery = !all.is_empty();

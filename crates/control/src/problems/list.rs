@@ -43,8 +43,10 @@ kinds! {
     OverQuota = "over_quota",
     /// A keyspace with commit-wait refuses writes, because its leader can give them no time.
     NoCommitTime = "no_commit_time",
-    /// A member has returned with a new data directory, so the members that have known it refuse it.
+    /// A member has returned with a new data directory or an older one, so the members that have known it refuse it.
     LostData = "lost_data",
+    /// A process claims to be a member, but does not answer at its listed address: it has moved, or is a copy.
+    WrongAddress = "wrong_address",
     /// Some replicas do not run, because they have crashed their nodes.
     Isolated = "isolated",
     /// A core thread of this node does not answer, so the node gives up its leaderships.
@@ -124,6 +126,13 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Whether it says that running members refuse the node with this label.
+    #[must_use]
+    pub fn is_refusal_of(&self, node: &str) -> bool {
+        matches!(self.kind, ProblemKind::LostData | ProblemKind::WrongAddress)
+            && self.subject == node
+    }
+
     /// A problem that was just found. The list sets its time.
     pub fn new(kind: ProblemKind, subject: &str, text: String, remedy: impl Into<String>) -> Self {
         let subject = subject.to_owned();

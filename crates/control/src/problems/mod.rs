@@ -5,6 +5,7 @@
 
 mod cluster;
 pub(crate) mod list;
+mod objections;
 mod sources;
 
 use std::collections::BTreeMap;
@@ -38,9 +39,6 @@ const BROKEN_AFTER_TIMEOUTS: u32 = 2;
 /// The number of seconds after which an event is too old for the log. A node that catches up applies many of them.
 const LOGGED_WITHIN_S: u64 = 60;
 
-/// A refused member connects twice a second. Its problem ends if it has not done so for this time.
-const REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
-
 /// The problems, and when to search for them.
 #[derive(Default)]
 pub(crate) struct Problems {
@@ -58,15 +56,10 @@ pub(crate) struct Problems {
     corrupt: Vec<Problem>,
     /// The id of the last event of the catalog that this node has seen.
     logged: u64,
-    /// The members that have lost their data: a node that has refused each, and when it has last done so.
-    lost_data: BTreeMap<NodeId, (NodeId, Duration)>,
+    pub(crate) objections: objections::Objections,
 }
 
 impl Problems {
-    pub(crate) fn data_is_lost(&mut self, now: Duration, member: NodeId, witness: NodeId) {
-        self.lost_data.insert(member, (witness, now));
-    }
-
     pub(crate) fn set_of_shard(&mut self, shard: usize, found: Vec<Problem>) {
         self.of_shards.insert(shard, found);
     }
@@ -97,12 +90,14 @@ impl Problems {
         commands: &mut Vec<Command>,
     ) {
         let Context { now, view, .. } = context;
-        self.lost_data.retain(|_, &mut (_, at)| now < at + REFUSAL_LIFETIME);
+        let refused = self.objections.problems(now, &view.nodes).into_iter();
+        let (lost_data, wrong_address) = refused.partition(|one| one.kind == ProblemKind::LostData);
         let Some(own) = view.nodes.get(view.id) else { return };
         let of_clock =
             skew.map(|skew| clock_problem(own, skew)).or_else(|| bound_problem(view, own));
         let of_node = [
-            (ProblemKind::LostData, self.lost_data_problems(view)),
+            (ProblemKind::LostData, lost_data),
+            (ProblemKind::WrongAddress, wrong_address),
             (
                 ProblemKind::StuckShard,
                 stuck_shards.keys().map(|&shard| stuck_shard_problem(own, shard)).collect(),
@@ -182,22 +177,6 @@ impl Problems {
             }
         }
         Ok(())
-    }
-
-    fn lost_data_problems(&self, view: &NodeView) -> Vec<Problem> {
-        let problem = |(&member, &(witness, _)): (&NodeId, &(NodeId, Duration))| {
-            let [member, witness] = [member, witness].map(|id| view.nodes.get(id).map(Node::label));
-            let member = member?;
-            let witness = witness?;
-            let text = format!(
-                "node {member} has lost its data, and has started again. Node {witness} runs, and refuses it"
-            );
-            let remedy = format!(
-                "do not replace {witness}, which may have the only copy. See \"Members have lost their data\" in docs/guides/runbooks.md"
-            );
-            Some(Problem::new(ProblemKind::LostData, &member, text, remedy))
-        };
-        self.lost_data.iter().filter_map(problem).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The problems of keyspaces that follow a source, or have taken over from one. Their jobs have recorded them.
 
-use catalog::{Catalog as _, Job};
+use catalog::{Catalog as _, Job, Keyspace, KeyspaceId};
 use etcd::Error;
 use migration::Stage;
 use mvcc::View;
@@ -13,7 +13,25 @@ pub(super) fn find(catalog: &View) -> Result<Vec<Problem>, Error> {
     if catalog.counts()?.running_jobs == 0 {
         return Ok(Vec::new());
     }
-    Ok(catalog.running_jobs()?.iter().filter_map(problem).collect())
+    let jobs = catalog.running_jobs()?;
+    let mut found = Vec::from_iter(jobs.iter().filter_map(problem));
+    for follow in jobs.iter().filter_map(Job::follow) {
+        let Some(Keyspace { name, settings, .. }) =
+            catalog.keyspace(KeyspaceId(follow.keyspace))?
+        else {
+            continue;
+        };
+        let Some(options) = follow.inheritance().undecided(&settings) else { continue };
+        let text = format!("keyspace {name} lacks settings of its source: {options}");
+        let remedy = format!(
+            "pass these options to `quorate keyspace update {name}`, with the same values or with others"
+        );
+        found.push(
+            Problem::new(ProblemKind::Source, &format!("{name}/settings"), text, remedy)
+                .of([&name]),
+        );
+    }
+    Ok(found)
 }
 
 fn problem(job: &Job) -> Option<Problem> {

@@ -38,6 +38,13 @@ pub(super) fn read(
     set(&mut node.initial_cluster_token, flags.initial_cluster_token.clone());
     node.initial_state = cluster_state(flags)?;
     set(&mut node.force_new_cluster, flags.force_new_cluster);
+    set(&mut node.forced_bump, flags.force_new_cluster_bump_amount);
+    if node.forced_bump >= etcd::BUMPED_REVISION_MAX.unsigned_abs() {
+        return Err(format!(
+            "--force-new-cluster-bump-amount must be below {}",
+            etcd::BUMPED_REVISION_MAX
+        ));
+    }
 
     set(&mut node.pre_vote, flags.pre_vote);
     set(&mut node.heartbeat_interval, flags.heartbeat_interval.map(Duration::from_millis));

@@ -34,6 +34,8 @@ pub(super) struct Finding {
     pub(super) output: String,
     /// Whether the network of this node may be the reason. Then it may only change the output.
     pub(super) is_doubtful: bool,
+    /// See [`Check::is_suspended`](crate::records::Check::is_suspended).
+    pub(super) is_suspended: bool,
     /// Whether it is worth a write. Otherwise it only corrects a result that waits.
     pub(super) is_due: bool,
 }
@@ -42,7 +44,7 @@ impl Finding {
     fn needs_write(&self, state: &State) -> bool {
         self.job.stored(state).is_some_and(|stored| {
             if stored.status == self.status {
-                stored.output != self.output
+                stored.output != self.output || stored.is_suspended != self.is_suspended
             } else {
                 !self.is_doubtful
             }
@@ -125,6 +127,7 @@ impl Results {
             for check in &mut record.checks {
                 if let Some(finding) = findings.get(check.id.as_str()) {
                     check.set_result(finding.status, &finding.output, self.limits.output_bytes_max);
+                    check.is_suspended = finding.is_suspended;
                 }
             }
             let value = to_json(&record);

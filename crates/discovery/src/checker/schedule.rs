@@ -163,8 +163,12 @@ impl Schedule {
             return None;
         }
         let stored = job.stored(state);
-        let status = outcome.verdict.status();
         let is_forbidden = outcome.verdict == Verdict::Forbidden;
+        // A check that has sent nothing knows nothing. After a failover, all instances would otherwise be critical at once.
+        let is_suspended = is_forbidden && outcome.redirects == 0;
+        let status = stored
+            .filter(|_| is_suspended)
+            .map_or(outcome.verdict.status(), |stored| stored.status);
         // As in Consul, the thresholds do not delay the first result.
         let is_first = stored.is_some_and(|stored| stored.output.is_empty());
         let counts = check.count(status) || is_first || is_forbidden;
@@ -187,13 +191,16 @@ impl Schedule {
         }
         // The output of a forbidden check says what to do, so it must neither come nor go late.
         let was_forbidden = std::mem::replace(&mut check.is_forbidden, is_forbidden);
-        let is_due =
-            is_change || is_first || was_forbidden != is_forbidden || now >= check.output_time;
+        let is_due = is_change
+            || is_first
+            || was_forbidden != is_forbidden
+            || stored.is_some_and(|stored| stored.is_suspended != is_suspended)
+            || now >= check.output_time;
         // broken WritesEachOutput: let is_due = true;
         if is_due {
             check.output_time = next_output_time;
         }
-        Some(Finding { job, status, output: outcome.output, is_doubtful, is_due })
+        Some(Finding { job, status, output: outcome.output, is_doubtful, is_suspended, is_due })
     }
 
     pub(super) fn has_suspects(&self) -> bool {

@@ -236,6 +236,7 @@ impl<'a> Edit<'a> {
         };
         new.set_result(result.status, &result.output, self.limits.output_bytes_max);
         new.is_expired = result.is_expired;
+        new.is_suspended = result.is_suspended && new.kind == result.kind;
         let mut check = old.unwrap_or_default();
         replace(&mut check, new, |one| &mut one.indexes);
         self.restarted.insert(check.id.clone());

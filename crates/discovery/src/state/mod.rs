@@ -361,8 +361,11 @@ impl State {
         affected: &mut Affected,
     ) {
         affected.records.insert(key.clone());
-        let is_counting =
-            |check: &&Check| check.status == Status::Critical && !check.deregister_after.is_zero();
+        let is_counting = |check: &&Check| {
+            check.status == Status::Critical
+                && !check.is_suspended
+                && !check.deregister_after.is_zero()
+        };
         if let Some(instance) = new.as_ref().filter(|record| record.service.is_some()) {
             for check in instance.checks.iter().filter(is_counting) {
                 self.critical_since.entry((key.clone(), check.id.clone())).or_insert(now);

@@ -38,6 +38,7 @@ pub(crate) fn evaluate(
     let response = match request {
         Request::LeaseGrant(request) => return grant(draft, request, facts, limits),
         Request::Replay(replay) => return replay.evaluate(draft, limits),
+        Request::Fork(fork) => return fork.evaluate(draft),
         Request::LeaseRevoke(request) => return revoke(draft, request.id),
         Request::LeaseKeepAlive(request) => {
             return keep_alive(draft, LeaseId(request.id), facts);

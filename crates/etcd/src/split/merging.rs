@@ -200,7 +200,7 @@ impl MergeStep {
             return Err(Error::NotCapable);
         }
         let span = if *is_last { &self.merged } else { own }.clone();
-        Ok(Some(Resize { span, heir: None, merged: Some(contents.clone()) }))
+        Ok(Some(Resize { span, merged: Some(contents.clone()), ..Resize::default() }))
     }
 }
 

@@ -82,12 +82,15 @@ pub struct Resize {
     /// The keys of a step of a merge. They remain staged unless the span grows.
     #[prost(message, optional, tag = "3")]
     pub(super) merged: Option<Contents>,
+    /// In the first split: the recoveries after which the keyspace has forked. Its new root owes nothing for them.
+    #[prost(uint64, tag = "4")]
+    pub(super) recoveries: u64,
 }
 
 impl Resize {
     /// Gives the range a span, and no keys from another range.
     pub(super) fn to(span: DataSpan) -> Self {
-        Self { span, heir: None, merged: None }
+        Self { span, ..Self::default() }
     }
 
     /// Drops the staged keys of the range with the span `own` and the state `view`, if it has any.
@@ -164,10 +167,20 @@ impl Resize {
 
 /// Writes the rows that turn the only range of a keyspace into the root of `heir`, in key order. It keeps one lease in memory.
 #[cfg_attr(feature = "broken", broken::variants)]
-fn write_first_root(view: &View, heir: &DataSpan, write: WriteRow<'_>) -> Result<(), EngineError> {
+fn write_first_root(
+    view: &View,
+    heir: &DataSpan,
+    recoveries: u64,
+    write: WriteRow<'_>,
+) -> Result<(), EngineError> {
     let keys = view.live_keys();
-    let mut totals =
-        Totals { keys, layout_version: 1, last_change: heir.version, ..Totals::default() };
+    let mut totals = Totals {
+        keys,
+        layout_version: 1,
+        last_change: heir.version,
+        recoveries,
+        ..Totals::default()
+    };
     let mut write_holders = |(lease, first, last): (LeaseId, Bytes, Bytes)| {
         let holders = Holders::between(&first, &last);
         totals.count_holders(&Holders::default(), &holders);
@@ -224,11 +237,17 @@ impl<E: Engine> Machine<E> {
     /// nothing more until it is applied. Returns `None` on any other replica.
     ///
     /// Without an `heir`, the range drops its keys. It does that if a recovery has lost its first split, and data ranges have the keys.
-    pub fn first_split(&mut self, number: u64, heir: Option<RangeId>) -> Option<Bytes> {
+    /// The keyspace has forked for this number of `recoveries`.
+    pub fn first_split(
+        &mut self,
+        number: u64,
+        heir: Option<RangeId>,
+        recoveries: u64,
+    ) -> Option<Bytes> {
         let (Role::Whole, Some(leading)) = (&self.role, &mut self.leading) else { return None };
         let span =
             DataSpan { id: heir.unwrap_or(PLACEHOLDER).0, version: number, ..DataSpan::default() };
-        let resize = Resize { heir: Some(span.clone()), span, merged: None };
+        let resize = Resize { heir: Some(span.clone()), span, merged: None, recoveries };
         let preamble = Preamble { resize: Some(Box::new(resize)), ..Preamble::default() };
         Some(leading.propose(WriteBatch::of_note(leading.term, preamble)))
     }
@@ -298,9 +317,10 @@ impl<E: Engine> Machine<Partition<E>> {
             let view = resizer.view();
             let changes = resize.changes(view, applied, heir.clone()).map_err(corrupted)?;
             match &resize.heir {
-                Some(heir) if DataSpan::of(view).map_err(corrupted)?.is_none() => {
-                    resizer.run_with(&changes, &|write| write_first_root(view, heir, write))
-                }
+                Some(heir) if DataSpan::of(view).map_err(corrupted)?.is_none() => resizer
+                    .run_with(&changes, &|write| {
+                        write_first_root(view, heir, resize.recoveries, write)
+                    }),
                 _ => resizer.run(&changes),
             }
         })

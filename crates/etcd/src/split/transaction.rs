@@ -432,7 +432,7 @@ impl DistributedTxn {
                     subrequest.merge = Some(Box::new(step));
                 } else {
                     let heir = after.range(change.right()).cloned();
-                    subrequest.resize = Some(Box::new(Resize { span, heir, merged: None }));
+                    subrequest.resize = Some(Box::new(Resize { span, heir, ..Resize::default() }));
                 }
             }
             Purpose::Request(_) | Purpose::Permission(_) | Purpose::Expiry(_) => {}

@@ -137,6 +137,7 @@ impl<H: Host> Follower<'_, H> {
             text,
             revision,
             source_revision,
+            source_settings: Some(self.member.current_history().await?.settings.into()),
             ..Action::Progress.into()
         };
         let stored = self.host.record(|_| true).await;

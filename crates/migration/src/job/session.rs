@@ -265,6 +265,8 @@ impl<'a, H: Host> Session<'a, H> {
                 first_timeline: Some(self.record.identity.timeline),
                 // The source can claim any revision.
                 known_revision: self.record.source_revision.min(etcd::BUMPED_REVISION_MAX),
+                bump: self.record.bump,
+                is_of_backup: self.record.is_restored,
                 ..self.host.fork()
             };
             if !fork.is_early(revision) {

@@ -101,6 +101,8 @@ pub struct CoreConfig {
     pub entry_bytes_max: usize,
     /// When checkpoints are due.
     pub checkpoints: CheckpointConfig,
+    /// What an operator has told this node while it was stopped.
+    pub relocation: catalog::Relocation,
 }
 
 impl CoreConfig {

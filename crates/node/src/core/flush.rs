@@ -238,6 +238,14 @@ impl<E: Engine> Shard<E> {
                 self.backups.role_changed(now, range);
             }
             self.show_election_to_router(range, &of_range);
+            for event in &of_range {
+                if let raft::Event::EntriesLost { peer, .. } = event
+                    && let Some(replica) = self.shared.store.replica(range)
+                {
+                    let node = crate::core::range::replicas::node_of(replica, *peer);
+                    self.shared.output.rolled_back.push((node, range));
+                }
+            }
             if self.ranges.observe(range, &of_range) {
                 self.moves.unsettled.insert(range);
             }

@@ -96,11 +96,15 @@ pub enum NodeInput {
     StateMoved,
     /// A peer has refused a connection, because this member was removed from the cluster.
     Removed,
-    /// A connection was refused, because a member has returned with a new data directory.
-    LostData {
+    /// A peer has found that the disk of this node was rolled back. The node must stop.
+    RolledBack,
+    /// A connection was refused, because its process does not count as a member.
+    Objected {
+        /// The reason.
+        why: control::Objection,
         /// That member.
         member: NodeId,
-        /// The node that has known its old directory.
+        /// The node that has refused it.
         witness: NodeId,
     },
     /// The wall-clock time since 1970, and a bound for its error, if the driver knows one. Only commit-wait depends on them.

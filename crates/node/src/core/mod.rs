@@ -112,7 +112,7 @@ pub use output::{
 };
 pub use peers::incoming::ImportTarget;
 pub use peers::inspect::FrameContents;
-pub(crate) use peers::urls::{parse_urls, peer_urls};
+pub(crate) use peers::urls::{addresses, parse_urls};
 pub use range::apply::stored_membership;
 pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};
 pub(crate) use range::replicas::founders;
@@ -141,6 +141,12 @@ pub enum Fatal {
          the others with `quorate repair`"
     )]
     Damaged,
+    /// A peer has found that this node has lost what it had synced (N2). Even its keyspaces with one replica must not continue.
+    #[error(
+        "the disk of this node has returned to an older state, so it lacks votes and acknowledged writes. Run `quorate repair`. Without \
+         a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
+    )]
+    RolledBack,
 }
 
 /// The recipient of a response.
@@ -646,6 +652,8 @@ impl<E: Engine> Shard<E> {
             }
             Timer::TendJobs => {
                 self.informed_control(now).tend_jobs(now).map_err(state_error)?;
+                let ShardState { node, config, .. } = &mut self.shared;
+                node.control_mut().tend_relocation(&config.relocation).map_err(state_error)?;
                 self.copy_administrators(now)?;
             }
             Timer::MeasureLoad => self.measure_load(now)?,

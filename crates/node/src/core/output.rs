@@ -1,6 +1,5 @@
 //! The output of the core: what the threads around it must execute.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -164,7 +163,9 @@ pub struct Output<E: Engine> {
     /// Positions up to which the log of a range may be truncated.
     pub truncate: Vec<(RangeId, LogPosition)>,
     /// The addresses of all nodes, including this one, if they have changed.
-    pub peers: Option<BTreeMap<NodeId, Vec<net::Url>>>,
+    pub peers: Option<Vec<catalog::PeerAddress>>,
+    /// Peers that have lost entries of a range which they had acknowledged. The driver must exchange no more frames with them.
+    pub rolled_back: Vec<(NodeId, RangeId)>,
     /// Answers to [`Input::SnapshotOffered`](super::Input::SnapshotOffered). `None` refuses the snapshot.
     pub imports: Vec<(Token, Option<ImportTarget<E>>)>,
     /// Ranges whose state a snapshot has replaced. Their readers need a new view.
@@ -219,6 +220,7 @@ impl<E: Engine> Default for Output<E> {
             crashes: Vec::new(),
             replayed_alone: None,
             peers: None,
+            rolled_back: Vec::new(),
             measure: false,
             shrink_log: false,
             removed: false,

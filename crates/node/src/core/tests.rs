@@ -153,6 +153,7 @@ fn shards_on(
 fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
     let state = mvcc::Limits { memtable_root_bits: 4, ..mvcc::Limits::default() };
     CoreConfig {
+        relocation: catalog::Relocation::default(),
         node: NodeId(node),
         settings: super::CoreSettings {
             backup: backup::Limits::default(),

@@ -92,14 +92,13 @@ impl Handle {
     /// # Errors
     /// If the node cannot be reached, or does not serve clients.
     pub async fn connect(&self, node: u64) -> io::Result<net::Stream> {
-        let (links, identity) = &self.shared.peers;
-        crate::transport::dial_frontend(links, *identity, NodeId(node)).await
+        self.shared.member.dial_frontend(NodeId(node)).await
     }
 
     /// When the certificates for connections with other members expire. Reads the files that have changed.
     #[must_use]
     pub fn peer_certificate_expiries(&self) -> Vec<net::tls::Expiry> {
-        self.shared.peers.0.expiries()
+        self.shared.member.links.expiries()
     }
 
     /// Receives the connections that other nodes open with [`Handle::connect`]. This member refuses them before the call,

@@ -176,7 +176,9 @@ impl CoreThread {
             match self.turn() {
                 Ok(None) => {}
                 Ok(Some(ended)) => return ended,
-                Err(fatal @ Fatal::Damaged) => return Ended::Damaged(fatal.to_string()),
+                Err(fatal @ (Fatal::Damaged | Fatal::RolledBack)) => {
+                    return Ended::Damaged(fatal.to_string());
+                }
                 Err(fatal) => return Ended::Fatal(fatal.to_string()),
             }
         }
@@ -318,8 +320,13 @@ impl CoreThread {
             let _ = self.services.log.commands.send(LogCommand::Write(write));
         }
         if let Some(peers) = output.peers.take() {
-            self.services.transport.set_peers(&peers);
-            self.shared.metrics.know_peers(self.shared.node, peers.into_keys());
+            self.shared
+                .metrics
+                .know_peers(self.shared.node, peers.iter().map(|peer| crate::NodeId(peer.node)));
+            self.services.transport.set_peers(peers);
+        }
+        for (peer, range) in output.rolled_back.drain(..) {
+            self.services.transport.lacks_entries(peer, range);
         }
         for frame in output.send.drain(..) {
             self.services.transport.send(frame);
@@ -423,7 +430,7 @@ impl CoreThread {
             self.served.remove(range).inspect(|served| served.end(Error::NoReplica));
         }
         if let Some(nodes) = output.nodes.take() {
-            self.shared.peers.0.set_relays(&nodes);
+            self.shared.member.links.set_relays(&nodes);
             self.shared.nodes.store(Arc::new(nodes));
         }
         if let Some(problems) = output.problems.take() {

@@ -11,7 +11,7 @@
 //! Then the member does the same for each range of each keyspace. A data range follows its root, and drops the writes that this has
 //! not decided. When the node runs, the root brings all ranges to one revision, as after any recovery.
 //!
-//! Another start with the flag finds no other members, and changes nothing.
+//! Each start with the flag begins new timelines, even without other members, because the directory may be a copy.
 //!
 //! # Caveats
 //!
@@ -66,10 +66,6 @@ pub(super) fn alone(
     own: ReplicaId,
     time_ms: u64,
 ) -> Result<Restored, StartError> {
-    if is_alone(&restored, own) {
-        tracing::warn!("--force-new-cluster: this member already is the only one; remove the flag");
-        return Ok(restored);
-    }
     let mut position = replay(log, SYSTEM_RANGE.group(), &restored, machine, |_| None)?;
     // The catalog has a copy of the key for the tokens of `default`. Equal nonces keep both equal.
     let fork = Fork::new(TimelineCause::ByRecovery, time_ms, machine.config().seed);
@@ -93,10 +89,6 @@ pub(super) fn alone(
         ?removed,
         "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
     );
-    tracing::warn!(
-        "--force-new-cluster: keyspaces with one range use the revisions again that only other members had, as in etcd. Running \
-         watches can miss writes, so restart all clients. `quorate recover` avoids this"
-    );
     Ok(boot::beginning_at(position, Membership::of_voters([own])))
 }
 
@@ -110,8 +102,15 @@ pub(super) fn keyspaces_alone(
     recovered: &mut BTreeMap<RangeId, Recovered>,
     limits: mvcc::Limits,
     time_ms: u64,
+    bump: u64,
 ) -> Result<(), StartError> {
     let node = NodeId(system.config().member_id);
+    if bump == 0 {
+        tracing::warn!(
+            "--force-new-cluster: keyspaces with one range use the revisions again that only other members had, as in etcd. Running \
+             watches can miss writes, so restart all clients. `quorate recover` and --force-new-cluster-bump-amount avoid this"
+        );
+    }
     for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
         let (mut unwritten, mut roots) = (Vec::new(), BTreeMap::new());
         for placed @ Placed { keyspace, range } in keyspaces.iter().filter(|one| !one.is_loading())
@@ -140,9 +139,6 @@ pub(super) fn keyspaces_alone(
                 );
                 continue;
             };
-            if is_alone(&restored, own) && recovered.contains_key(&range) {
-                continue;
-            }
             let mut machine = open(system, placed, &roots, limits)?;
             let heir = |id| inherit(system, recovered, id);
             let mut position = replay(log, range.group(), &restored, &mut machine, heir)?;
@@ -152,8 +148,8 @@ pub(super) fn keyspaces_alone(
             if placed.range.root().is_none() {
                 let mut fork = keyspace.recovery_fork(time_ms, system.config().seed);
                 // etcd keeps its revisions. With guards, that would give out the tokens of lost holders again (G4).
-                if Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
-                    fork.bump = Some(0);
+                if bump > 0 || Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
+                    fork.bump = Some(bump);
                 }
                 apply_fork(&mut machine, &mut position, &fork)?;
             }
@@ -231,10 +227,6 @@ fn open(
     Ok(machine)
 }
 
-fn is_alone(restored: &Restored, own: ReplicaId) -> bool {
-    restored.last_index == restored.applied && restored.membership == Membership::of_voters([own])
-}
-
 /// Applies the last entry of the old cluster.
 fn remove_others(
     range: RangeId,
@@ -272,7 +264,7 @@ fn damaged(error: impl std::fmt::Display) -> StartError {
 
 /// Applies the rest of the log, and returns the position for one more entry with a new term. Skips changes of the Raft
 /// membership, because the new membership replaces them.
-fn replay(
+pub(super) fn replay(
     log: &Log<RealDisk>,
     group: GroupId,
     restored: &Restored,

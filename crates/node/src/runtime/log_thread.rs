@@ -131,6 +131,7 @@ impl Writer {
             if has_written { timed(&self.metrics.wal_fsync_seconds, sync) } else { sync() };
         self.metrics.log_bytes.inner().store(self.log.stats().written_bytes, Ordering::Relaxed);
         let (frames, written) = synced.map_err(|error| error.to_string())?;
+        self.transport.set_synced(self.log.synced_position());
         for frame in frames {
             self.transport.send(frame);
         }

@@ -54,6 +54,7 @@ pub use restore::{
     Restore, RestoreError, RestoredRevisions, divide_temporarily, refill_temporarily, restore,
     restore_temporarily,
 };
+pub use start::relocation::{Relocated, relocate};
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;
 pub use wall_clock::ClockErrorSource;

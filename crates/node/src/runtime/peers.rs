@@ -58,8 +58,12 @@ impl Inbound for FromPeers {
         self.inbox.node_input(NodeInput::Removed);
     }
 
-    fn lost_data(&self, member: NodeId, witness: NodeId) {
-        self.inbox.node_input(NodeInput::LostData { member, witness });
+    fn rolled_back(&self) {
+        self.inbox.node_input(NodeInput::RolledBack);
+    }
+
+    fn objected(&self, member: NodeId, witness: NodeId, why: control::Objection) {
+        self.inbox.node_input(NodeInput::Objected { why, member, witness });
     }
 
     fn received_bytes(&self, peer: NodeId) -> Counter {

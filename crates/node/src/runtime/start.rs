@@ -3,6 +3,7 @@
 mod bootstrap;
 mod catch_up;
 mod join;
+pub(super) mod relocation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,12 +14,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use catalog::{Catalog as _, FoundingMember, SYSTEM_RANGE};
+use catalog::{Catalog as _, FoundingMember, PeerAddress, Relocation, SYSTEM_RANGE};
 use env::{Disk as _, RealDisk};
 use etcd::Machine;
 use multiraft::{NodeId, Store};
 use mvcc::engine::partition::Partition;
-use net::Url;
 use raft::{Raft, ReplicaId};
 use storage::log::{Log, OpenError, Recovered};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
@@ -46,7 +46,7 @@ use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
 use crate::transport::hello::DescribedMember;
-use crate::transport::{self, Links, Port, Transport};
+use crate::transport::{self, Links, Port, Transport, Verifier};
 
 /// A reason why a node could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +72,9 @@ pub enum StartError {
     /// The disk has no space for what the start has to write. The data is unchanged.
     #[error("the disk is full: {0}. Free some space, and start the member again")]
     DiskFull(String),
+    /// A peer has found that the disk was rolled back.
+    #[error("{}", crate::core::Fatal::RolledBack)]
+    RolledBack,
     /// The data belongs to another program.
     #[error("{0}")]
     OfEtcd(String),
@@ -95,6 +98,7 @@ pub struct Node {
     /// Stops the peer runtime when it is dropped.
     peers: Mutex<Option<oneshot::Sender<()>>>,
     data: DataDir<RealDisk>,
+    relocation: Relocation,
 }
 
 /// The reason why a node has ended.
@@ -106,7 +110,7 @@ pub enum Outcome {
     Removed,
     /// An error, with its description.
     Failed(String),
-    /// A corruption check has found wrong data in the catalog of this node. With the message for the operator.
+    /// A corruption check has found wrong data in the catalog of this node, or a peer an older disk. With the message for the operator.
     Damaged(String),
 }
 
@@ -146,7 +150,15 @@ impl Node {
         let Memory { engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, .. } = config.memory;
         tracing::info!(engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, "memory");
         tracing::info!(core_threads = config.core.shards.get(), "shards");
+        let verdict = data.path().join(transport::ROLLED_BACK_FILE);
+        let is_rolled_back = verdict.try_exists()?;
+        if is_rolled_back && !config.force_new_cluster {
+            return Err(StartError::RolledBack);
+        }
         let parts = restore(config, &data, identity)?;
+        if is_rolled_back {
+            fs::remove_file(verdict).and_then(|()| RealDisk.sync_dir(data.path()))?;
+        }
         run(config, data, identity, (links, ports), parts)
     }
 
@@ -366,6 +378,7 @@ struct Parts {
     shards: Vec<Shard<Engine>>,
     pacer: Arc<SleepingPacer>,
     crash_file: Arc<super::CrashFile>,
+    relocation: Relocation,
 }
 
 fn restore(
@@ -373,6 +386,7 @@ fn restore(
     data: &DataDir<RealDisk>,
     identity: Identity,
 ) -> Result<Parts, StartError> {
+    let relocation = relocation::at_start(data, identity)?;
     let pacer = Arc::new(SleepingPacer::new());
     let options = EngineOptions { pacer: pacer.clone(), ..engine_options(config) };
     let engine = state_engine::open(data, options)?.ok_or_else(|| {
@@ -414,7 +428,14 @@ fn restore(
         let time = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let time_ms = u64::try_from(time.as_millis()).unwrap_or(0);
         restored = force::alone(&mut log, restored, &mut machine, own, time_ms)?;
-        force::keyspaces_alone(&mut log, &machine, &mut keyspaces, limits, time_ms)?;
+        force::keyspaces_alone(
+            &mut log,
+            &machine,
+            &mut keyspaces,
+            limits,
+            time_ms,
+            config.forced_bump,
+        )?;
     }
     let mut raft_config = raft::Config::new(own, seed);
     raft_config.election_timeout = config.election_timeout;
@@ -426,13 +447,14 @@ fn restore(
     let crash_file = Arc::new(super::CrashFile::open(data.path())?);
     let mut core_config = core_config(config, machine_config, raft_config.clone());
     core_config.crashes = crash_file.crashes();
+    core_config.relocation = relocation.clone();
     let raft = Raft::new(Duration::ZERO, raft_config, restored).map_err(unreadable)?;
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
     // The core opens the states of the ranges, which may crash it.
     let open = || Shard::open_all(Duration::ZERO, &core_config, store, &engine, raft, keyspaces);
     let shards = crash_file.watch(open)?.map_err(unreadable)?;
-    Ok(Parts { log, liveness, shards, pacer, crash_file })
+    Ok(Parts { log, liveness, shards, pacer, crash_file, relocation })
 }
 
 fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) -> CoreConfig {
@@ -440,6 +462,7 @@ fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) ->
         node: NodeId(machine.member_id),
         settings: config.core,
         crashes: BTreeMap::new(),
+        relocation: Relocation::default(),
         high_priority: ranges::high_priority(config),
         normal_priority: ranges::normal_priority(config),
         flight_bytes_max: config.memory.client_bytes / 8,
@@ -490,7 +513,7 @@ fn process_number(seed: u64) -> u32 {
 
 fn shared(
     config: &Config,
-    (links, identity): (Arc<Links>, transport::Identity),
+    member: &Arc<transport::Member>,
     is_upgraded: bool,
     core: &Shard<Engine>,
     metrics: &Arc<Metrics>,
@@ -502,8 +525,8 @@ fn shared(
         stores: Arc::clone(&config.stores),
         pacer: Arc::clone(pacer),
         crash_file,
-        cluster_id: identity.cluster_id,
-        node: identity.node,
+        cluster_id: member.cluster_id,
+        node: member.node,
         limits: config.limits.clone(),
         election_timeout: config.election_timeout,
         request_timeout: config.core.request_timeout,
@@ -520,7 +543,7 @@ fn shared(
         nodes: ArcSwap::default(),
         problems: ArcSwap::default(),
         dead_after: config.core.control.dead_after,
-        peers: (links, identity),
+        member: Arc::clone(member),
         forwarded: Mutex::default(),
         calls: Mutex::default(),
         catalog_limits: config.core.catalog_limits,
@@ -538,23 +561,18 @@ fn run(
     parts: Parts,
 ) -> Result<Node, StartError> {
     let node = NodeId(identity.member_id);
-    let Parts { log, liveness, shards, pacer, crash_file } = parts;
+    let Parts { log, liveness, shards, pacer, crash_file, relocation } = parts;
     let (inbox, events) = Inbox::new(Clock::start(), config.core.shards);
     let first = &shards[0];
     let metrics = Arc::new(Metrics::new());
-    let (links, instance) = (Arc::new(links), process_seed(identity.member_id));
-    links.remember_peers(data.path(), node, instance)?;
-    let own = transport::Identity { cluster_id: identity.cluster_id, node, instance };
+    let links = Arc::new(links);
+    let verifier = Verifier::open(data.path(), node, bootstrap::random()?, log.synced_position())?;
+    verifier.identities().relocate(relocation.addresses.clone());
+    let cluster_id = identity.cluster_id;
+    let own = Arc::new(transport::Member { cluster_id, node, links: Arc::clone(&links), verifier });
     let is_upgraded =
         storage::data_dir::format(&RealDisk, data.path())? == storage::data_dir::FORMAT;
-    let shared = Arc::new(shared(
-        config,
-        (Arc::clone(&links), own),
-        is_upgraded,
-        first,
-        &metrics,
-        (&pacer, crash_file),
-    ));
+    let shared = Arc::new(shared(config, &own, is_upgraded, first, &metrics, (&pacer, crash_file)));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
@@ -571,9 +589,9 @@ fn run(
     bootstrap::await_replicas(config, data.path(), &shared, &runtime);
     let known_peers = known_peers(config, &links, node, first.machine())?;
     let transport =
-        Transport::start(own, links, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
-    transport.set_peers(&known_peers);
-    metrics.know_peers(own.node, known_peers.into_keys());
+        Transport::start(own, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
+    metrics.know_peers(node, known_peers.iter().map(|peer| NodeId(peer.node)));
+    transport.set_peers(known_peers);
 
     let log = log_threads((log, liveness), &mut threads, &transport, &inbox, metrics)?;
 
@@ -603,6 +621,7 @@ fn run(
         threads: Mutex::new(threads),
         peers: Mutex::new(Some(peers_stop)),
         data,
+        relocation,
     })
 }
 
@@ -649,15 +668,16 @@ fn known_peers(
     links: &Links,
     own: NodeId,
     machine: &Machine<Partition<Engine>>,
-) -> Result<BTreeMap<NodeId, Vec<Url>>, StartError> {
-    let members = machine.view().members().map_err(unreadable)?;
-    if !members.is_empty() {
-        return Ok(crate::core::peer_urls(members));
+) -> Result<Vec<PeerAddress>, StartError> {
+    let stored = crate::core::addresses(&machine.view()).map_err(unreadable)?;
+    if !stored.is_empty() {
+        return Ok(stored);
     }
     let members = match &config.set {
         Some(set) => bootstrap::ask_members(set, links, own.0)?,
         None => ask_members(config, links)?.1,
     };
-    let urls = |member: &DescribedMember| crate::core::parse_urls(&member.peer_urls);
-    Ok(members.iter().map(|member| (NodeId(member.id), urls(member))).collect())
+    let address =
+        |one: DescribedMember| PeerAddress { node: one.id, urls: one.peer_urls, version: 0 };
+    Ok(members.into_iter().map(address).collect())
 }

@@ -14,8 +14,18 @@ const ASIDE: &str = "before-repair-";
 
 /// The entries of a data directory that belong to its member, in the order in which they are moved. Without the first, the
 /// member cannot start with the remains of the others.
-const ENTRIES: [&str; 8] =
-    ["identity", "incarnations", "crashes", "log", "tables", "engine", "state", "ranges"];
+const ENTRIES: [&str; 10] = [
+    "identity",
+    "incarnations",
+    crate::transport::ROLLED_BACK_FILE,
+    super::start::relocation::FILE,
+    "crashes",
+    "log",
+    "tables",
+    "engine",
+    "state",
+    "ranges",
+];
 
 /// A locked data directory. It may be damaged in any way.
 pub struct Stopped {

@@ -69,13 +69,7 @@ fn key(links: &Links) -> Result<&hmac::Key, String> {
 /// Asks one node. The error says why it has not answered.
 pub(crate) async fn ask(links: &Links, url: &str, question: &Question) -> Result<Answer, String> {
     let question = Signed::new(key(links)?, QUESTION, question);
-    let hello = Hello {
-        purpose: Purpose::Bootstrap.into(),
-        version: hello::PROTOCOL_VERSION,
-        peer_urls: links.own_urls.clone(),
-        question: Some(question.clone()),
-        ..Hello::default()
-    };
+    let hello = Hello { question: Some(question.clone()), ..links.hello(Purpose::Bootstrap) };
     let urls = crate::core::parse_urls(&[url.to_owned()]);
     let (_, welcome) = outbound::dial_for_welcome(links, &urls, &hello)
         .await

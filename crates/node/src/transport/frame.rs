@@ -2,6 +2,8 @@
 //!
 //! The checksum is necessary because TCP's own checksum misses about one of 10^7 corrupted segments, and a corrupted
 //! entry would be replicated.
+//!
+//! On a connection for messages, each payload ends with the synced position of the sender's log: `[messages][position: u64 le]`.
 
 use std::io;
 
@@ -22,13 +24,19 @@ const ROOM_BYTES_MIN: usize = 64 << 10;
 /// # Errors
 /// `InvalidInput` if the payload is longer than [`PAYLOAD_BYTES_MAX`].
 pub(crate) fn header(payload: &[u8]) -> io::Result<[u8; HEADER_BYTES]> {
-    let length = u32::try_from(payload.len())
+    header_with(payload, &[])
+}
+
+/// The same for a payload that ends with a `trailer`.
+pub(crate) fn header_with(payload: &[u8], trailer: &[u8]) -> io::Result<[u8; HEADER_BYTES]> {
+    let length = u32::try_from(payload.len() + trailer.len())
         .ok()
         .filter(|&n| n as usize <= PAYLOAD_BYTES_MAX)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "frame too long"))?;
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&length.to_le_bytes());
-    header[4..].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
+    header[4..]
+        .copy_from_slice(&crc32c::crc32c_append(crc32c::crc32c(payload), trailer).to_le_bytes());
     Ok(header)
 }
 
@@ -80,6 +88,14 @@ pub(crate) async fn read_at_most(
         return Err(invalid("frame checksum does not match"));
     }
     Ok(Some(payload.into()))
+}
+
+/// Removes the synced position from the end of a payload.
+pub(crate) fn take_position(payload: &mut Bytes) -> io::Result<u64> {
+    let (messages, &position) =
+        payload.split_last_chunk().ok_or_else(|| invalid("frame too short"))?;
+    payload.truncate(messages.len());
+    Ok(u64::from_le_bytes(position))
 }
 
 fn invalid(what: &'static str) -> io::Error {

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use catalog::PeerAddress;
+use control::{Objection, Process};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
@@ -28,6 +30,8 @@ pub(crate) enum Purpose {
     Calls = 4,
     /// A node of a set has no data, and asks whether a cluster exists.
     Bootstrap = 5,
+    /// A member asks which process has a listed address, and for its list. It need not be verified itself.
+    Identify = 6,
 }
 
 /// The first message, sent by the member that has opened the connection.
@@ -35,21 +39,19 @@ pub(crate) enum Purpose {
 pub(crate) struct Hello {
     #[prost(fixed64, tag = "1")]
     pub(crate) cluster_id: u64,
-    #[prost(fixed64, tag = "2")]
-    pub(crate) from: u64,
+    /// All fields are 0 if the caller is no member yet.
+    #[prost(message, required, tag = "2")]
+    pub(crate) from: Process,
     #[prost(fixed64, tag = "3")]
     pub(crate) to: u64,
     #[prost(enumeration = "Purpose", tag = "4")]
     pub(crate) purpose: i32,
     #[prost(uint32, tag = "5")]
     pub(crate) version: u32,
-    /// A random number that a process chooses when it starts. It distinguishes two processes with the same identity.
-    #[prost(fixed64, tag = "6")]
-    pub(crate) instance: u64,
     /// Asks the peer to answer each empty frame with one byte.
     #[prost(bool, tag = "7")]
     pub(crate) wants_answers: bool,
-    /// The URLs at which the calling member accepts peers, in case the member list has others.
+    /// The peer URLs in the settings of the caller. No member connects to them unless they are listed.
     #[prost(string, repeated, tag = "8")]
     pub(crate) peer_urls: Vec<String>,
     /// For [`Purpose::Join`].
@@ -61,9 +63,9 @@ pub(crate) struct Hello {
     /// The node for which the caller relays the connection.
     #[prost(fixed64, tag = "12")]
     pub(crate) passed_from: u64,
-    /// The random number of the caller's data directory.
-    #[prost(fixed64, tag = "13")]
-    pub(crate) incarnation: u64,
+    /// The id of a process at this address whose disk was rolled back. It may be so old that it knows no peer to call.
+    #[prost(fixed64, optional, tag = "13")]
+    pub(crate) accused: Option<u64>,
     /// For [`Purpose::Bootstrap`].
     #[prost(message, optional, tag = "14")]
     pub(crate) question: Option<Signed>,
@@ -85,12 +87,15 @@ pub(crate) struct Welcome {
     /// not ready.
     #[prost(bool, tag = "5")]
     pub(crate) is_done: bool,
-    /// The random number of the peer's data directory.
-    #[prost(fixed64, tag = "6")]
-    pub(crate) incarnation: u64,
-    /// The refusal is for another incarnation of the caller.
-    #[prost(bool, tag = "7")]
-    pub(crate) has_lost_data: bool,
+    /// The process that answers, also with a refusal.
+    #[prost(message, required, tag = "6")]
+    pub(crate) from: Process,
+    /// The refusal is because the caller does not count as its member.
+    #[prost(enumeration = "Objection", optional, tag = "7")]
+    pub(crate) objection: Option<i32>,
+    /// For [`Purpose::Identify`].
+    #[prost(message, repeated, tag = "9")]
+    pub(crate) addresses: Vec<PeerAddress>,
     /// For [`Purpose::Bootstrap`].
     #[prost(message, optional, tag = "8")]
     pub(crate) answer: Option<Signed>,
@@ -121,8 +126,8 @@ pub(crate) enum HelloError {
     Refused(String),
     #[error("this member was removed from the cluster")]
     Removed,
-    #[error("refused by the peer: this member has lost its data directory: see `quorate status`")]
-    LostData,
+    #[error("{}: see `quorate status`", why.describe(&format!("{:x}", member.0)))]
+    Objected { member: NodeId, witness: NodeId, why: Objection },
 }
 
 pub(crate) const MAGIC: &[u8; 8] = b"quorate1";
@@ -133,29 +138,30 @@ const HELLO_BYTES_MAX: usize = 8 << 10;
 /// The longest reason for a refusal that is logged. An unknown process could send 256 MiB.
 const REFUSAL_CHARS_MAX: usize = 1000;
 
-/// Sends `hello` and waits until the peer accepts it.
+/// Sends `hello` and waits for the answer.
 pub(crate) async fn call(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     hello: &Hello,
-) -> Result<Welcome, HelloError> {
+) -> io::Result<Welcome> {
     stream.write_all(MAGIC).await?;
     frame::write(stream, &hello.encode_to_vec()).await?;
     stream.flush().await?;
     let answer =
         frame::read(stream).await?.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
-    let welcome = Welcome::decode(answer)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    if welcome.removed {
-        return Err(HelloError::Removed);
+    Welcome::decode(answer).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+impl Welcome {
+    /// Fails unless the peer has accepted the connection.
+    pub(super) fn check(&self) -> Result<(), HelloError> {
+        if self.removed {
+            Err(HelloError::Removed)
+        } else if self.refusal.is_empty() {
+            Ok(())
+        } else {
+            Err(HelloError::Refused(self.refusal.chars().take(REFUSAL_CHARS_MAX).collect()))
+        }
     }
-    if welcome.has_lost_data {
-        return Err(HelloError::LostData);
-    }
-    if !welcome.refusal.is_empty() {
-        let refusal = welcome.refusal.chars().take(REFUSAL_CHARS_MAX).collect();
-        return Err(HelloError::Refused(refusal));
-    }
-    Ok(welcome)
 }
 
 /// Reads the hello of an accepted connection.
@@ -199,7 +205,7 @@ pub(crate) fn refusal(hello: &Hello, cluster_id: u64, node: NodeId) -> Option<St
             hello.cluster_id
         ));
     }
-    if hello.to != node.0 {
+    if hello.to != node.0 && hello.purpose() != Purpose::Identify {
         return Some(format!(
             "this address belongs to member {1:x}, not to {0:x}: check the peer URLs",
             hello.to, node.0

@@ -1,10 +1,9 @@
 //! Connections that peers have opened.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -13,14 +12,13 @@ use control::bootstrap::{Answer, Role};
 use etcd::{Code, Error};
 use net::{Accepted, Listener, Remote, Stream, Url, certificate_of};
 use tokio::io::{AsyncWrite, WriteHalf};
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::bootstrap::{self, Question};
 use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
 use super::lobby::{Lobby, Place};
 use super::silence::SilenceLimit;
-use super::{Identity, Inbound, Links, SILENCE_MAX, frame, leaves_descriptors, outbound};
+use super::{Inbound, Member, SILENCE_MAX, Transport, frame};
 use crate::NodeId;
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,24 +31,16 @@ const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 /// Accepts and serves connections of peers.
 pub(super) struct Door {
-    identity: Identity,
-    links: Arc<Links>,
+    own: Arc<Member>,
     inbound: Arc<dyn Inbound>,
+    transport: Arc<Transport>,
     lobby: Arc<Lobby>,
-    /// The connected process of each peer. A second process with the same identity is refused.
-    processes: Mutex<BTreeMap<NodeId, Process>>,
-}
-
-/// A process that has connected as a peer.
-struct Process {
-    instance: u64,
-    /// Each open connection has a receiver. Dropping the sender closes them.
-    connections: watch::Sender<()>,
 }
 
 impl Door {
-    pub(super) fn new(identity: Identity, links: Arc<Links>, inbound: Arc<dyn Inbound>) -> Door {
-        Door { identity, links, inbound, lobby: Arc::default(), processes: Mutex::default() }
+    pub(super) fn new(transport: Arc<Transport>) -> Door {
+        let own = Arc::clone(&transport.own);
+        Door { own, inbound: Arc::clone(&transport.inbound), transport, lobby: Arc::default() }
     }
 
     pub(super) async fn listen(self: Arc<Self>, listener: Listener, tls: bool) {
@@ -58,7 +48,7 @@ impl Door {
             match listener.accept().await {
                 Ok((socket, address)) => {
                     // An operator can change the limit for open files at any time.
-                    let size = crate::descriptors::handshakes_max(self.links.handshakes_max);
+                    let size = crate::descriptors::handshakes_max(self.own.links.handshakes_max);
                     let Some(place) = self.lobby.enter(address, size, Instant::now()).await else {
                         self.dropped(address);
                         continue;
@@ -114,7 +104,7 @@ impl Door {
     ) -> io::Result<Option<(Hello, Welcome, Stream)>> {
         let greeted = timeout(HELLO_TIMEOUT, async {
             let socket = socket.open()?;
-            let mut stream = match &self.links.acceptor {
+            let mut stream = match &self.own.links.acceptor {
                 Some(acceptor) if tls => acceptor.accept(socket).await.inspect_err(|error| {
                     if acceptor.is_worth_logging(address, error) {
                         tracing::warn!(%address, %error, "rejected connection on peer endpoint");
@@ -126,32 +116,46 @@ impl Door {
             Ok::<_, io::Error>((stream, hello))
         });
         let (mut stream, hello) = greeted.await??;
-        let from = NodeId(hello.from);
-        let (cluster_id, incarnation) = (self.identity.cluster_id, self.links.own_incarnation());
-        let mut welcome = Welcome { cluster_id, incarnation, ..Default::default() };
-        let refusal = hello::refusal(&hello, cluster_id, self.identity.node);
+        let from = NodeId(hello.from.member);
+        let Member { cluster_id, node, ref verifier, .. } = *self.own;
+        let mut welcome = Welcome { cluster_id, from: verifier.own, ..Default::default() };
+        let refusal = hello::refusal(&hello, cluster_id, node);
         if let Some(refusal) = of_tenant(&stream).or(refusal) {
             tracing::warn!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
         } else if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
             tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
+            // The member may have moved. Two nodes must not keep asking each other, though.
+            if hello.purpose() == Purpose::Messages {
+                self.transport.refresh_list();
+            }
+        } else if hello.purpose() == Purpose::Identify {
+            welcome.addresses = verifier.identities().list().into_values().collect();
         } else if hello.purpose() == Purpose::Describe {
             welcome.members = self.describe().await;
         } else if hello.purpose() == Purpose::Join {
             self.join(hello, &mut welcome).await;
         } else if hello.purpose() == Purpose::Bootstrap {
-            welcome = bootstrap::respond(&self.links, hello, |question| self.admit(question)).await;
+            welcome =
+                bootstrap::respond(&self.own.links, hello, |question| self.admit(question)).await;
         } else if self.inbound.was_removed(from) {
             welcome.removed = true;
-        } else if let Some(refusal) = self.links.wrong_incarnation(from, hello.incarnation).await {
-            tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
-            self.inbound.lost_data(from, self.identity.node);
-            (welcome.refusal, welcome.has_lost_data) = (refusal, true);
-        } else if self.links.addresses.listed(from).is_some() || leaves_descriptors(&stream) {
-            return Ok(Some((hello, welcome, stream)));
+        } else if hello.accused == Some(verifier.own.id) {
+            verifier.set_rolled_back();
+            welcome.refusal = "its disk was rolled back".to_owned();
+        } else if verifier.urls(from).is_none() {
+            welcome.refusal = format!("it does not know member {:x} yet", from.0);
+            self.transport.refresh_list();
+        } else if let Some(why) = self.own.objection(hello.from).await? {
+            welcome.refusal = why.describe(&format!("{:x}", from.0));
+            welcome.set_objection(why);
+            let its_urls = format!("{:.200}", hello.peer_urls.join(","));
+            tracing::warn!(refusal = welcome.refusal, its_urls, "refused a process");
+            self.inbound.objected(from, node, why);
+            self.transport.refresh_list();
         } else {
-            welcome.refusal = "too many files are open".to_owned();
+            return Ok(Some((hello, welcome, stream)));
         }
         timeout(HELLO_TIMEOUT, hello::answer(&mut stream, &welcome)).await??;
         Ok(None)
@@ -160,10 +164,9 @@ impl Door {
     /// Connects a peer with the node that it cannot reach itself, until one of them closes its connection.
     async fn relay(&self, hello: &Hello, mut welcome: Welcome, mut near: Stream) -> io::Result<()> {
         let to = NodeId(hello.pass_to);
-        let passed = self.identity.hello(to, hello.purpose(), &self.links);
-        let passed = Hello { passed_from: hello.from, ..passed };
-        let far =
-            outbound::dial_for_welcome(&self.links, &self.links.addresses.of(to), &passed).await;
+        let passed =
+            Hello { passed_from: hello.from.member, ..self.own.hello(to, hello.purpose()) };
+        let far = self.own.dial(&passed).await;
         match &far {
             Ok((_, theirs)) => welcome.is_done = theirs.is_done,
             Err(error) => welcome.refusal = format!("the relay cannot reach it: {error}"),
@@ -180,14 +183,12 @@ impl Door {
         mut welcome: Welcome,
         mut stream: Stream,
     ) -> io::Result<()> {
-        let from = NodeId(hello.from);
-        let may_pass = matches!(hello.purpose(), Purpose::Calls | Purpose::Snapshot)
-            && self.links.addresses.listed(from).is_some();
+        let may_pass = matches!(hello.purpose(), Purpose::Calls | Purpose::Snapshot);
         if hello.pass_to != 0 {
             return if may_pass { self.relay(&hello, welcome, stream).await } else { Ok(()) };
         }
         if hello.purpose() == Purpose::Calls {
-            let place = self.links.addresses.listed(from).and_then(|_| self.inbound.frontend());
+            let place = self.inbound.frontend();
             welcome.is_done = place.is_some();
             hello::answer(&mut stream, &welcome).await?;
             if let Some(place) = place {
@@ -195,28 +196,17 @@ impl Door {
             }
             return Ok(());
         }
-        let Some(closed) = self.register(&hello) else {
-            welcome.refusal = format!(
-                "another process is connected as member {:x}: two members must not share a \
-                 name and URLs, nor a copied data directory",
-                from.0
-            );
-            tracing::error!(peer = format_args!("{:x}", from.0), "{}", welcome.refusal);
-            return hello::answer(&mut stream, &welcome).await;
-        };
         hello::answer(&mut stream, &welcome).await?;
-        self.links.addresses.announced(from, &hello.peer_urls);
-        if hello.purpose == Purpose::Snapshot as i32 {
-            let is_relayed = may_pass && hello.passed_from != 0;
-            self.inbound
-                .snapshot(if is_relayed { NodeId(hello.passed_from) } else { from }, stream);
+        if hello.purpose() == Purpose::Snapshot {
+            let origin = if hello.passed_from == 0 { hello.from.member } else { hello.passed_from };
+            self.inbound.snapshot(NodeId(origin), stream);
             return Ok(());
         }
-        self.receive(from, stream, closed, hello.wants_answers).await
+        self.receive(hello.from, stream, hello.wants_answers).await
     }
 
     async fn admit(&self, question: Question) -> Answer {
-        let url = self.links.own_urls.first().cloned().unwrap_or_default();
+        let url = self.own.links.own_urls.first().cloned().unwrap_or_default();
         Answer { url, role: Some(Role::Member(self.inbound.admit(question).await)) }
     }
 
@@ -240,13 +230,13 @@ impl Door {
     /// everyone else with a certificate of the same authority, could act as any other member.
     fn wrong_certificate(&self, hello: &Hello, stream: &Stream) -> Option<String> {
         let certificate = certificate_of(stream)?;
-        if !self.links.checks_hosts {
+        if !self.own.links.checks_hosts {
             return None;
         }
-        let from = NodeId(hello.from);
+        let from = NodeId(hello.from.member);
         // This member may not know a new member yet. A certificate without any host, like that of a client, fails here.
         let announced = || crate::core::parse_urls(&hello.peer_urls);
-        let urls = self.links.addresses.listed(from).unwrap_or_else(announced);
+        let urls = self.own.verifier.urls(from).unwrap_or_else(announced);
         let is_valid = urls.iter().filter_map(Url::name).any(|host| certificate.is_valid_for(host));
         (!is_valid).then(|| {
             let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
@@ -271,14 +261,15 @@ impl Door {
         }
     }
 
-    /// Receives frames until the peer closes the connection, or [`Door::disconnect`] does.
+    /// Receives frames until the peer closes the connection, or its process is revoked.
     async fn receive(
         &self,
-        from: NodeId,
+        process: control::Process,
         stream: Stream,
-        mut closed: watch::Receiver<()>,
         answers: bool,
     ) -> io::Result<()> {
+        let from = NodeId(process.member);
+        let mut revoked = pin!(self.own.verifier.revoked(process));
         let received_bytes = self.inbound.received_bytes(from);
         // A long entry may take more than the timeout on a slow link, but bytes keep arriving.
         let (stream, mut out) = tokio::io::split(stream);
@@ -286,11 +277,13 @@ impl Door {
         let mut stream = tokio::io::BufReader::with_capacity(64 << 10, stream);
         loop {
             let frame = tokio::select! {
+                biased;
+                () = &mut revoked => None,
                 frame = frame::read(&mut stream) => frame?,
-                _ = closed.changed() => None,
             };
             let Some(mut payload) = frame else { return Ok(()) };
             received_bytes.inc_by((frame::HEADER_BYTES + payload.len()) as u64);
+            self.own.verifier.identities().heard(&process, frame::take_position(&mut payload)?);
             if payload.is_empty() {
                 if answers {
                     answer_ping(&mut out).await?;
@@ -302,23 +295,6 @@ impl Door {
                 sleep(FULL_PAUSE).await;
             }
         }
-    }
-
-    /// Registers a connection. Returns `None` if another process with the same identity is connected.
-    fn register(&self, hello: &Hello) -> Option<watch::Receiver<()>> {
-        let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Process { instance: hello.instance, connections: watch::Sender::new(()) };
-        let process = processes.entry(NodeId(hello.from)).or_insert_with(new);
-        if process.instance != hello.instance && process.connections.receiver_count() > 0 {
-            return None;
-        }
-        process.instance = hello.instance;
-        Some(process.connections.subscribe())
-    }
-
-    /// Closes the connections that `node` has opened.
-    pub(super) fn disconnect(&self, node: NodeId) {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
     }
 }
 
@@ -350,6 +326,7 @@ mod tests {
 
     use super::*;
     use crate::Config;
+    use crate::transport::Links;
 
     /// A peer may forward any request, also in the name of `root`.
     #[test]
@@ -386,13 +363,13 @@ mod tests {
         let (cluster_id, to) = (node.handle().cluster_id(), NodeId(node.handle().member_id()));
         let connect = |config: &Config| {
             let links = Links::new(config).unwrap();
-            let stranger = Identity { cluster_id, node: NodeId(77), instance: 1 };
-            let hello = stranger.hello(to, Purpose::Snapshot, &links);
+            let from = control::Process { member: 77, ..Default::default() };
+            let hello = Hello { cluster_id, from, to: to.0, ..links.hello(Purpose::Snapshot) };
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let urls = crate::core::parse_urls(&urls);
             runtime
                 .unwrap()
-                .block_on(crate::transport::outbound::dial(&links, &urls, &hello))
+                .block_on(crate::transport::outbound::dial_for_welcome(&links, &urls, &hello))
                 .map(drop)
         };
         let refused = connect(&config("alice", &[], tls::Purpose::Client)).unwrap_err();
@@ -413,7 +390,8 @@ mod tests {
         file("tenant.key", &restricted.key);
         let refused = connect(&tenant).unwrap_err();
         assert!(refused.to_string().contains("restricted to keyspaces"), "{refused}");
-        connect(&member).expect("a new member may connect before it is known");
+        let refused = connect(&member).unwrap_err();
+        assert!(refused.to_string().contains("does not know member"), "{refused}");
         node.stop();
     }
 

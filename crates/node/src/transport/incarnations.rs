@@ -50,35 +50,22 @@ impl Incarnations {
         self.own
     }
 
-    /// Compares the incarnation of a peer with the stored one. Stores it if there is none, and if the peer `is_member`, so
-    /// that strangers cannot fill the file. That blocks for a sync.
-    ///
-    /// # Errors
-    /// The reason for refusing the peer.
-    pub(crate) fn admit(
-        &self,
-        peer: NodeId,
-        incarnation: u64,
-        is_member: bool,
-    ) -> Result<(), String> {
+    pub(crate) fn has(&self, peer: NodeId, incarnation: u64) -> bool {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&peer) == Some(&incarnation)
+    }
+
+    /// Whether a verified peer has the stored incarnation. Stores it if there is none, which blocks for a sync.
+    pub(crate) fn admit(&self, peer: NodeId, incarnation: u64) -> bool {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        match known.get(&peer) {
-            Some(&first) if first != incarnation => Err(format!(
-                "member {:x} has lost its data directory, and has started with a new one. Remove it from the cluster, and add \
-                 a new member. If most members have lost theirs, stop them, and start one that still has its data with \
-                 --force-new-cluster",
-                peer.0
-            )),
-            None if is_member => {
-                known.insert(peer, incarnation);
-                // A node with a full disk still needs its peers. The next call that succeeds stores this line, too.
-                if let Err(error) = save(&self.path, &known) {
-                    tracing::warn!(%error, path = %self.path.display(), "cannot store the incarnation of a peer");
-                }
-                Ok(())
-            }
-            _ => Ok(()),
+        if let Some(&first) = known.get(&peer) {
+            return first == incarnation;
         }
+        known.insert(peer, incarnation);
+        // A node with a full disk still needs its peers. The next call that succeeds stores this line, too.
+        if let Err(error) = save(&self.path, &known) {
+            tracing::warn!(%error, path = %self.path.display(), "cannot store the incarnation of a peer");
+        }
+        true
     }
 }
 
@@ -111,13 +98,10 @@ mod tests {
     fn the_first_incarnation_of_a_member_survives_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let first = Incarnations::open(directory.path(), NodeId(1), 11).unwrap();
-        first.admit(NodeId(2), 22, true).unwrap();
-        first.admit(NodeId(3), 33, false).unwrap();
+        assert!(first.admit(NodeId(2), 22));
 
         let second = Incarnations::open(directory.path(), NodeId(1), 12).unwrap();
         assert_eq!(second.own(), 11);
-        second.admit(NodeId(2), 22, true).unwrap();
-        assert!(second.admit(NodeId(2), 23, false).is_err());
-        second.admit(NodeId(3), 34, true).unwrap();
+        assert_eq!([23, 22].map(|one| second.admit(NodeId(2), one)), [false, true]);
     }
 }

@@ -1,7 +1,7 @@
 //! Connections between members: two to each peer for messages, one for each snapshot, and one for each client whose
 //! calls a frontend forwards.
 //!
-//! A member connects to the advertised URLs of its peers. It sends on the connections that it has opened, and receives
+//! A member connects to the listed URLs of its peers. It sends on the connections that it has opened, and receives
 //! on those that it has accepted. So a proxy in front of a member can observe and delay everything that the member
 //! receives, and tests can interrupt a link in one direction.
 //!
@@ -11,29 +11,35 @@
 //!
 //! Connections whose peers are not identified yet are limited in number (`lobby`), time and size.
 //!
+//! A member accepts only the process that it has itself reached at a listed URL ([`control::Identities`]).
+//!
 //! With TLS, a member must present a certificate that is valid for one of its peer URLs ([`Links`]).
 //!
 //! *Caveat*: Without TLS, anyone who can reach a peer port can act as a member. Then peer ports must be in a private
 //! network.
 
-mod addresses;
 pub(crate) mod bootstrap;
 pub(crate) mod frame;
 pub(crate) mod hello;
 mod inbound;
 mod incarnations;
 mod lobby;
+mod member;
 mod outbound;
 mod ping;
 mod silence;
+mod verifier;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use catalog::PeerAddress;
+use control::Objection;
 use control::bootstrap::MemberState;
 use net::tls::{Acceptor, Connector, TlsError};
 use net::{Reserved, Stream, Url};
@@ -41,12 +47,12 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use self::addresses::Addresses;
 pub(crate) use self::incarnations::FILE as INCARNATIONS_FILE;
-use self::incarnations::Incarnations;
+pub(crate) use self::member::Member;
+pub(crate) use self::verifier::{ROLLED_BACK_FILE, Verifier};
 use crate::core::{FrameOut, Lane};
 use crate::metrics::Sent;
-use crate::{NodeId, descriptors};
+use crate::{NodeId, RangeId};
 
 /// The maximum number of frames in one queue of a peer.
 pub(crate) const OUTBOUND_FRAMES_MAX: usize = 4096;
@@ -84,8 +90,11 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     /// According to `peer`, this member was removed from the cluster.
     fn removed(&self, peer: NodeId);
 
-    /// The `witness` has refused a `member`, because it has known it with another data directory.
-    fn lost_data(&self, member: NodeId, witness: NodeId);
+    /// According to a peer, the disk of this member was rolled back.
+    fn rolled_back(&self);
+
+    /// The `witness` has refused a process of a listed `member`.
+    fn objected(&self, member: NodeId, witness: NodeId, why: Objection);
 
     /// The counter for the bytes of frames from `peer`.
     fn received_bytes(&self, peer: NodeId) -> Counter;
@@ -119,15 +128,6 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     fn frontend(&self) -> Option<mpsc::OwnedPermit<Stream>>;
 }
 
-/// The identity that this process presents to its peers.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Identity {
-    pub(crate) cluster_id: u64,
-    pub(crate) node: NodeId,
-    /// A random number that the process chooses when it starts.
-    pub(crate) instance: u64,
-}
-
 /// How this member opens and accepts connections with peers.
 #[derive(Debug)]
 pub(crate) struct Links {
@@ -140,13 +140,10 @@ pub(crate) struct Links {
     own_urls: Vec<String>,
     /// The secret of its node set.
     set_key: Option<ring::hmac::Key>,
-    addresses: Addresses,
     /// See [`Config::peer_handshakes_max`](crate::Config).
     handshakes_max: usize,
     /// For each peer whose link is broken, the node that relays its connections.
     relays: Mutex<BTreeMap<NodeId, NodeId>>,
-    /// Empty while a new node has no identity.
-    incarnations: OnceLock<Arc<Incarnations>>,
 }
 
 impl Links {
@@ -162,34 +159,9 @@ impl Links {
             checks_hosts: !config.peer_hosts_unchecked,
             own_urls: config.advertise_peer_urls.clone(),
             set_key: config.set.as_ref().map(|set| set.key.clone()),
-            addresses: Addresses::default(),
             handshakes_max: config.peer_handshakes_max,
             relays: Mutex::default(),
-            incarnations: OnceLock::new(),
         })
-    }
-
-    /// Opens the incarnations in the data directory of `node`. `random` becomes its own one if the directory is new.
-    pub(crate) fn remember_peers(
-        &self,
-        data_dir: &std::path::Path,
-        node: NodeId,
-        random: u64,
-    ) -> io::Result<()> {
-        let opened = Arc::new(Incarnations::open(data_dir, node, random)?);
-        self.incarnations.set(opened).map_err(|_| io::Error::other("the node has started before"))
-    }
-
-    fn own_incarnation(&self) -> u64 {
-        self.incarnations.get().map_or(0, |all| all.own())
-    }
-
-    /// Why a peer is refused, if it had another data directory before.
-    async fn wrong_incarnation(&self, peer: NodeId, incarnation: u64) -> Option<String> {
-        let all = Arc::clone(self.incarnations.get()?);
-        let is_member = self.addresses.listed(peer).is_some();
-        let admitted = tokio::task::spawn_blocking(move || all.admit(peer, incarnation, is_member));
-        admitted.await.unwrap_or_else(|error| Err(error.to_string())).err()
     }
 
     pub(crate) fn set_relays(&self, nodes: &[placement::Node]) {
@@ -198,17 +170,14 @@ impl Links {
         *self.relays.lock().unwrap_or_else(PoisonError::into_inner) = relays;
     }
 
-    /// Opens a connection for a snapshot or for calls, through the relay if the link is broken.
-    async fn dial(
-        &self,
-        identity: Identity,
-        to: NodeId,
-        purpose: hello::Purpose,
-    ) -> Result<(Stream, hello::Welcome), hello::HelloError> {
-        let relay = self.relays.lock().unwrap_or_else(PoisonError::into_inner).get(&to).copied();
-        let (first, pass_to) = relay.map_or((to, 0), |relay| (relay, to.0));
-        let hello = hello::Hello { pass_to, ..identity.hello(first, purpose, self) };
-        outbound::dial_for_welcome(self, &self.addresses.of(first), &hello).await
+    /// The hello of a node that is no member yet.
+    fn hello(&self, purpose: hello::Purpose) -> hello::Hello {
+        hello::Hello {
+            purpose: purpose.into(),
+            version: hello::PROTOCOL_VERSION,
+            peer_urls: self.own_urls.clone(),
+            ..hello::Hello::default()
+        }
     }
 
     /// When the certificates for both directions expire.
@@ -225,10 +194,9 @@ pub(crate) struct Port {
 
 /// Sends frames to peers. All threads share it.
 pub(crate) struct Transport {
-    links: Arc<Links>,
-    identity: Identity,
+    own: Arc<Member>,
     runtime: Handle,
-    door: Arc<inbound::Door>,
+    began: Instant,
     inbound: Arc<dyn Inbound>,
     sent: Sent,
     peers: RwLock<BTreeMap<NodeId, outbound::Peer>>,
@@ -237,53 +205,86 @@ pub(crate) struct Transport {
 impl Transport {
     /// Starts to accept connections. [`Transport::set_peers`] opens connections to peers.
     pub(crate) fn start(
-        identity: Identity,
-        links: Arc<Links>,
+        own: Arc<Member>,
         ports: Vec<Port>,
         inbound: Arc<dyn Inbound>,
         runtime: Handle,
         sent: Sent,
     ) -> io::Result<Arc<Transport>> {
-        let door = inbound::Door::new(identity, Arc::clone(&links), Arc::clone(&inbound));
-        let door = Arc::new(door);
+        let peers = RwLock::default();
+        let transport =
+            Arc::new(Transport { own, runtime, began: Instant::now(), inbound, sent, peers });
+        let watching = Arc::clone(&transport);
+        transport.runtime.spawn(async move {
+            watching.own.verifier.rolled_back().await;
+            watching.inbound.rolled_back();
+        });
+        let door = Arc::new(inbound::Door::new(Arc::clone(&transport)));
         for Port { reserved, tls } in ports {
             reserved.listen()?;
-            let _entered = runtime.enter();
-            runtime.spawn(Arc::clone(&door).listen(reserved.open()?, tls));
+            let _entered = transport.runtime.enter();
+            transport.runtime.spawn(Arc::clone(&door).listen(reserved.open()?, tls));
         }
-        let peers = RwLock::new(BTreeMap::new());
-        Ok(Arc::new(Transport { links, identity, runtime, door, inbound, sent, peers }))
+        Ok(transport)
     }
 
-    /// Sets the URLs of the peers. Open connections continue if the URLs have changed. Soon closes all connections with
+    /// Sets the addresses in the catalog. Open connections continue if they have changed. Soon closes all connections with
     /// members that are no longer in the list.
-    pub(crate) fn set_peers(self: &Arc<Self>, peers: &BTreeMap<NodeId, Vec<Url>>) {
-        self.links.addresses.set(peers);
+    pub(crate) fn set_peers(self: &Arc<Self>, list: Vec<PeerAddress>) {
+        self.own.verifier.identities().store(list, |node| self.inbound.was_removed(node));
+        self.follow_list();
+    }
+
+    fn follow_list(self: &Arc<Self>) {
         let mut current = self.peers.write().unwrap_or_else(PoisonError::into_inner);
-        for &id in current.keys().filter(|id| !peers.contains_key(id)) {
+        let listed = self.own.verifier.identities().list();
+        for &id in current.keys().filter(|id| !listed.contains_key(id)) {
             self.runtime.spawn(Arc::clone(self).part_from(id));
         }
-        for &id in peers.keys() {
-            if id != self.identity.node && !current.contains_key(&id) {
-                let peer = outbound::Peer::spawn(
-                    &self.runtime,
-                    (self.identity, Arc::clone(&self.links)),
-                    id,
-                    Arc::clone(&self.inbound),
-                    self.sent.clone(),
-                );
-                current.insert(id, peer);
-            }
+        for id in listed.into_keys().filter(|&id| id != self.own.node) {
+            current.entry(id).or_insert_with(|| outbound::Peer::spawn(self, id));
         }
+    }
+
+    /// Asks a peer for its list, if that is due.
+    fn refresh_list(self: &Arc<Self>) {
+        let next = self.own.verifier.identities().next_to_ask(self.began.elapsed(), self.own.node);
+        let Some(peer) = next else { return };
+        let transport = Arc::clone(self);
+        self.runtime.spawn(async move {
+            let mut list = transport.own.list_at(peer).await;
+            list.retain(|address| !transport.inbound.was_removed(NodeId(address.node)));
+            transport.own.verifier.identities().learn(list);
+            transport.follow_list();
+        });
     }
 
     /// Closes the connections with a removed member after [`FAREWELL`]. If it still runs then, it tries to connect
     /// again, and is informed about its removal.
     async fn part_from(self: Arc<Self>, id: NodeId) {
         tokio::time::sleep(FAREWELL).await;
-        self.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        self.door.disconnect(id);
-        self.inbound.unreachable(id, Lane::Bulk, Vec::new());
+        let mut current = self.peers.write().unwrap_or_else(PoisonError::into_inner);
+        if self.own.verifier.urls(id).is_none() {
+            current.remove(&id);
+            drop(current);
+            self.own.verifier.revoke(|all| all.forget(id));
+            self.inbound.unreachable(id, Lane::Bulk, Vec::new());
+        }
+    }
+
+    /// The log is durable up to this position. The caller sends the frames that have waited for it afterwards.
+    pub(crate) fn set_synced(&self, position: u64) {
+        self.own.verifier.synced.store(position, Ordering::Release);
+    }
+
+    /// Refuses a peer that has lost acknowledged entries.
+    pub(crate) fn lacks_entries(&self, peer: NodeId, range: RangeId) {
+        tracing::error!(
+            peer = format_args!("{:x}", peer.0),
+            range = range.0,
+            "a member has lost entries that it had acknowledged"
+        );
+        self.own.verifier.revoke(|all| all.lacks_entries(peer));
     }
 
     /// Sends or queues a frame, without blocking. Returns false if the frame was dropped, because the peer is unknown or its queue is full.
@@ -309,24 +310,7 @@ impl Transport {
 
     /// Opens a new connection to `to` for a snapshot.
     pub(crate) async fn dial_snapshot(&self, to: NodeId) -> Result<Stream, hello::HelloError> {
-        Ok(self.links.dial(self.identity, to, hello::Purpose::Snapshot).await?.0)
-    }
-}
-
-impl Identity {
-    fn hello(&self, to: NodeId, purpose: hello::Purpose, links: &Links) -> hello::Hello {
-        hello::Hello {
-            cluster_id: self.cluster_id,
-            from: self.node.0,
-            to: to.0,
-            purpose: purpose as i32,
-            version: hello::PROTOCOL_VERSION,
-            instance: self.instance,
-            incarnation: links.own_incarnation(),
-            wants_answers: false,
-            peer_urls: links.own_urls.clone(),
-            ..hello::Hello::default()
-        }
+        Ok(self.own.dial_on_any_way(to, hello::Purpose::Snapshot).await?.0)
     }
 }
 
@@ -335,12 +319,7 @@ pub(crate) async fn describe(
     links: &Links,
     urls: &[Url],
 ) -> Result<(u64, Vec<hello::DescribedMember>), hello::HelloError> {
-    let hello = hello::Hello {
-        purpose: hello::Purpose::Describe as i32,
-        version: hello::PROTOCOL_VERSION,
-        peer_urls: links.own_urls.clone(),
-        ..Default::default()
-    };
+    let hello = links.hello(hello::Purpose::Describe);
     let (_, welcome) = outbound::dial_for_welcome(links, urls, &hello).await?;
     Ok((welcome.cluster_id, welcome.members))
 }
@@ -351,31 +330,8 @@ pub(crate) async fn join(
     urls: &[Url],
     token: &str,
 ) -> Result<bool, hello::HelloError> {
-    let joiner = Identity { cluster_id: 0, node: NodeId(0), instance: 0 };
-    let hello = joiner.hello(NodeId(0), hello::Purpose::Join, links);
-    let hello = hello::Hello { token: token.to_owned(), ..hello };
+    let hello = hello::Hello { token: token.to_owned(), ..links.hello(hello::Purpose::Join) };
     Ok(outbound::dial_for_welcome(links, urls, &hello).await?.1.is_done)
-}
-
-/// Opens a connection to the frontend of another member.
-pub(crate) async fn dial_frontend(
-    links: &Links,
-    identity: Identity,
-    to: NodeId,
-) -> io::Result<Stream> {
-    match links.dial(identity, to, hello::Purpose::Calls).await.map_err(io::Error::other)? {
-        (stream, welcome) if welcome.is_done => Ok(stream),
-        _ => Err(io::Error::other("it does not serve clients yet")),
-    }
-}
-
-/// Whether the connection of an unknown node leaves enough descriptors. Logs it if not.
-fn leaves_descriptors(stream: &Stream) -> bool {
-    let has_room = net::descriptor_of(stream) < descriptors::client_descriptors_max();
-    if !has_room {
-        tracing::warn!("refused a connection, because too many files are open: raise `ulimit -n`");
-    }
-    has_room
 }
 
 /// Reserves all addresses of `urls`. The sockets do not listen yet, so peers are refused until the member can answer

@@ -9,7 +9,7 @@
 
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use net::{Stream, Url};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, WriteHalf};
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -25,13 +24,14 @@ use tokio::time::{sleep, timeout};
 use super::hello::{self, Hello, HelloError, Purpose, Welcome};
 use super::ping::Pings;
 use super::{
-    Identity, Inbound, KEEPALIVE_INTERVAL, Links, OUTBOUND_BYTES_MAX, OUTBOUND_FRAMES_MAX, frame,
+    Inbound, KEEPALIVE_INTERVAL, Links, Member, OUTBOUND_BYTES_MAX, OUTBOUND_FRAMES_MAX, Transport,
+    frame,
 };
 use crate::NodeId;
 use crate::core::Lane;
-use crate::metrics::{Sent, SentTo};
+use crate::metrics::SentTo;
 
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Frames are combined into writes of about this size.
@@ -81,22 +81,27 @@ struct Writer {
     /// peer would receive it twice.
     failure: Option<io::Error>,
     sent: SentTo,
+    /// How far the log of this node is durable.
+    synced: Arc<AtomicU64>,
 }
 
 impl Writer {
-    fn new(out: WriteHalf<Stream>, sent: SentTo) -> Writer {
-        Writer { out, unsent: BytesMut::new(), is_idle: false, failure: None, sent }
+    fn new(out: WriteHalf<Stream>, sent: SentTo, synced: Arc<AtomicU64>) -> Writer {
+        Writer { out, unsent: BytesMut::new(), is_idle: false, failure: None, sent, synced }
     }
 
     /// Adds a frame. Only writes if the frame is too long for a copy.
     async fn add(&mut self, payload: &[u8]) -> io::Result<()> {
-        self.unsent.put_slice(&frame::header(payload)?);
-        self.sent.frame(frame::HEADER_BYTES + payload.len());
+        let position = self.synced.load(Ordering::Acquire).to_le_bytes();
+        self.unsent.put_slice(&frame::header_with(payload, &position)?);
+        self.sent.frame(frame::HEADER_BYTES + payload.len() + position.len());
         if payload.len() > GATHER_BYTES {
             self.flush().await?;
-            return self.out.write_all(payload).await;
+            self.out.write_all(payload).await?;
+        } else {
+            self.unsent.put_slice(payload);
         }
-        self.unsent.put_slice(payload);
+        self.unsent.put_slice(&position);
         Ok(())
     }
 
@@ -122,26 +127,21 @@ impl Writer {
 
 impl Peer {
     pub(super) fn spawn(
-        runtime: &Handle,
-        (identity, links): (Identity, Arc<Links>),
+        Transport { own, runtime, inbound, sent, .. }: &Transport,
         id: NodeId,
-        inbound: Arc<dyn Inbound>,
-        sent: Sent,
     ) -> Peer {
-        let hello = identity.hello(id, Purpose::Messages, &links);
         let (open, closed) = watch::channel(());
         let sent = sent.to(id);
         let way = |lane| {
             let (queue, frames) = mpsc::channel(OUTBOUND_FRAMES_MAX);
             let shared = Arc::new(LaneState::default());
             let frames = Queue { frames, shared: Arc::clone(&shared) };
-            // Long frames would delay the answers on the other connection.
-            let hello = Hello { wants_answers: lane == Lane::First, ..hello.clone() };
-            let (links, inbound) = (Arc::clone(&links), Arc::clone(&inbound));
+            let own = Arc::clone(own);
+            let inbound = Arc::clone(inbound);
             let sent = sent.clone();
             let closed = closed.clone();
             let counted = sent.clone();
-            let connector = Connector { id, lane, links, hello, inbound, sent, closed };
+            let connector = Connector { id, lane, own, inbound, sent, closed };
             let task = runtime.spawn(connector.run(frames));
             Way { queue, shared, sent: counted, task }
         };
@@ -226,8 +226,7 @@ impl Queue {
 struct Connector {
     id: NodeId,
     lane: Lane,
-    links: Arc<Links>,
-    hello: Hello,
+    own: Arc<Member>,
     inbound: Arc<dyn Inbound>,
     sent: SentTo,
     closed: watch::Receiver<()>,
@@ -241,27 +240,35 @@ impl Connector {
         // The reason for which the peer was unreachable at the last attempt.
         let mut reason = None;
         loop {
-            let urls = self.links.addresses.of(self.id);
+            // Long frames would delay the answers on the other connection.
+            let wants_answers = self.lane == Lane::First;
+            let hello = Hello { wants_answers, ..self.own.hello(self.id, Purpose::Messages) };
             let dialed = tokio::select! {
-                dialed = dial(&self.links, &urls, &self.hello) => dialed,
+                dialed = self.own.dial(&hello) => dialed,
                 _ = self.closed.changed() => return,
             };
             let connected = dialed.is_ok();
             match dialed {
-                Ok(stream) => {
+                Ok((stream, welcome)) => {
                     tracing::info!(peer = format_args!("{peer:x}"), "connected to peer");
                     backoff = BACKOFF_MIN;
                     reason = None;
-                    if let Err(error) =
-                        pump(stream, &mut frames, &self.sent, self.hello.wants_answers).await
-                    {
+                    let verifier = &self.own.verifier;
+                    let synced = Arc::clone(&verifier.synced);
+                    let ended = tokio::select! {
+                        biased;
+                        () = verifier.revoked(welcome.from) => Err(io::Error::other("one of the processes no longer counts as a member")),
+                        ended = pump(stream, &mut frames, &self.sent, synced, wants_answers) => ended,
+                    };
+                    *frames.shared.lent() = None;
+                    if let Err(error) = ended {
                         tracing::warn!(peer = format_args!("{peer:x}"), %error, "lost peer");
                     }
                 }
                 Err(HelloError::Removed) => self.inbound.removed(self.id),
                 Err(error) => {
-                    if matches!(error, HelloError::LostData) {
-                        self.inbound.lost_data(NodeId(self.hello.from), self.id);
+                    if let HelloError::Objected { member, witness, why } = error {
+                        self.inbound.objected(member, witness, why);
                     }
                     self.sent.failures.inc();
                     if reason.replace(error.to_string()) != reason {
@@ -286,9 +293,15 @@ impl Connector {
 
 /// Writes frames until the connection is lost or the peer is dropped. On this connection, the peer only sends the
 /// answers to empty frames. If `measures` is set, there is such a frame in each keep-alive interval, even if the connection is busy.
-async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool) -> io::Result<()> {
+async fn pump(
+    stream: Stream,
+    frames: &mut Queue,
+    sent: &SentTo,
+    synced: Arc<AtomicU64>,
+    measures: bool,
+) -> io::Result<()> {
     let (mut answers, out) = tokio::io::split(stream);
-    let mut writer = Writer::new(out, sent.clone());
+    let mut writer = Writer::new(out, sent.clone(), synced);
     let mut answer = [0; 16];
     let mut pings = Pings::default();
     loop {
@@ -343,15 +356,21 @@ fn give_up_when_unheard(_: &Stream, _: &Hello) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a connection to the first of `urls` that responds, and completes the handshake.
-pub(super) async fn dial(links: &Links, urls: &[Url], hello: &Hello) -> Result<Stream, HelloError> {
-    dial_for_welcome(links, urls, hello).await.map(|(stream, _)| stream)
-}
-
+/// Opens a connection to the first of `urls` that accepts it, whichever process that is.
 pub(super) async fn dial_for_welcome(
     links: &Links,
     urls: &[Url],
     hello: &Hello,
+) -> Result<(Stream, Welcome), HelloError> {
+    dial(links, urls, hello, |welcome| welcome.check().is_ok()).await
+}
+
+/// Calls one URL after the other, until an answer `is_wanted`.
+pub(super) async fn dial(
+    links: &Links,
+    urls: &[Url],
+    hello: &Hello,
+    is_wanted: impl Fn(&Welcome) -> bool,
 ) -> Result<(Stream, Welcome), HelloError> {
     let mut last =
         HelloError::Io(io::Error::new(io::ErrorKind::NotFound, "the peer has no usable address"));
@@ -363,16 +382,8 @@ pub(super) async fn dial_for_welcome(
             Ok::<_, HelloError>((stream, welcome))
         };
         match timeout(DIAL_TIMEOUT, attempt).await {
-            Ok(Ok((stream, welcome))) => {
-                // A new node asks any member, whose id it does not know.
-                if hello.to != 0
-                    && let Some(refusal) =
-                        links.wrong_incarnation(NodeId(hello.to), welcome.incarnation).await
-                {
-                    return Err(io::Error::other(refusal).into());
-                }
-                return Ok((stream, welcome));
-            }
+            Ok(Ok((stream, welcome))) if is_wanted(&welcome) => return Ok((stream, welcome)),
+            Ok(Ok((_, welcome))) => last = welcome.check().err().unwrap_or(last),
             Ok(Err(error)) => last = error,
             Err(_) => last = HelloError::Io(io::ErrorKind::TimedOut.into()),
         }
@@ -385,6 +396,13 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
+    use crate::metrics::Sent;
+
+    async fn read(far: &mut UnixStream) -> Bytes {
+        let mut payload = frame::read(far).await.unwrap().unwrap();
+        frame::take_position(&mut payload).unwrap();
+        payload
+    }
 
     /// A lane whose connection is lent, and the other end of the connection. The test acts as the task.
     async fn lane() -> (Way, Queue, UnixStream) {
@@ -394,7 +412,7 @@ mod tests {
         let (shared, sent) = (Arc::new(LaneState::default()), Sent::new().to(NodeId(2)));
         let frames = Queue { frames, shared: Arc::clone(&shared) };
         let (_, out) = tokio::io::split(Stream::Left(net::Socket::Right(near)));
-        frames.lend(Writer::new(out, sent.clone()));
+        frames.lend(Writer::new(out, sent.clone(), Arc::default()));
         (Way { queue, shared, sent, task: tokio::spawn(async {}) }, frames, far)
     }
 
@@ -407,7 +425,7 @@ mod tests {
         assert!(way.send("b".into()));
         let queued: Vec<Bytes> = std::iter::from_fn(|| frames.try_recv()).collect();
         assert_eq!(queued, [long, "a".into(), "b".into()]);
-        assert_eq!(frame::read(&mut far).await.unwrap().unwrap(), "direct");
+        assert_eq!(read(&mut far).await, "direct");
     }
 
     #[tokio::test]
@@ -420,7 +438,7 @@ mod tests {
         let mut writer = frames.take_back().unwrap();
         tokio::spawn(async move { writer.flush().await });
         for number in 0..=last {
-            assert_eq!(frame::read(&mut far).await.unwrap(), Some(payload(number)));
+            assert_eq!(read(&mut far).await, payload(number));
         }
     }
 

@@ -24,6 +24,7 @@ macro_rules! kinds {
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
                 Request::Protect(request) => (PROTECT, request.encode_to_vec().into()),
                 Request::Replay(replay) => (REPLAY, replay.encode_to_vec().into()),
+                Request::Fork(fork) => (FORK, fork.encode_to_vec().into()),
                 Request::TrimJournal => (TRIM_JOURNAL, Bytes::new()),
                 Request::Catalog(change) => (CATALOG, change.clone()),
             }
@@ -41,6 +42,7 @@ macro_rules! kinds {
                 Request::ReportHash(report) => report.encoded_len(),
                 Request::Protect(request) => request.encoded_len(),
                 Request::Replay(replay) => replay.encoded_len(),
+                Request::Fork(fork) => fork.encoded_len(),
                 Request::TrimJournal => 0,
                 Request::Catalog(change) => change.len(),
             }
@@ -58,6 +60,7 @@ macro_rules! kinds {
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 PROTECT => Request::Protect(decode(bytes)?),
                 REPLAY => Request::Replay(decode(bytes)?),
+                FORK => Request::Fork(decode(bytes)?),
                 TRIM_JOURNAL => Request::TrimJournal,
                 CATALOG => Request::Catalog(bytes),
                 _ => return Err(Malformed("an unknown type of request")),
@@ -108,6 +111,7 @@ const TRIM_JOURNAL: u32 = 42;
 const REPLAY: u32 = 43;
 const CLOSE_TIME: u32 = 50;
 const SET_COMMIT_WAIT: u32 = 51;
+const FORK: u32 = 52;
 const CLEAR_LOCK: u32 = 47;
 
 kinds! {

@@ -110,6 +110,7 @@ pub(crate) fn requests() -> Vec<Request> {
         failure: vec![op(api::request_op::Request::RequestRange(range.clone()))],
     };
     let publish = Publish {
+        peer_urls: Vec::new(),
         node: 7,
         name: "a".into(),
         client_urls: vec!["http://a:1".into()],

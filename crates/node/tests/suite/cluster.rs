@@ -299,6 +299,7 @@ fn a_member_that_has_lost_its_data_is_refused() {
         put(&data(&nodes[first]), "k", "before").await;
         for (n, node) in nodes.iter().enumerate() {
             let publish = catalog::Publish {
+                peer_urls: Vec::new(),
                 node: node.handle().member_id(),
                 name: format!("n{n}"),
                 client_urls: vec![format!("http://c{n}:1")],

@@ -188,9 +188,10 @@ pub struct BackupRestoreRequest {
     /// For all keyspaces without a time: accepts that the newest states of those with commit-wait are no consistent cut.
     #[prost(bool, tag = "9")]
     pub allow_different_times: bool,
-    /// Lets the nodes connect to the sources that a backup without encryption names, with the files that it names.
-    #[prost(bool, tag = "10")]
-    pub accept_sources: bool,
+    /// Whether keyspaces get the privileges that the backup names: a quota above the default, a port, published DNS, networks for checks,
+    /// and a source with its files. Without a value, an encrypted backup grants them, and any other fails with a list of them.
+    #[prost(bool, optional, tag = "10")]
+    pub accept_privileges: ::core::option::Option<bool>,
 }
 /// Writes old keys into their running keyspace, as new revisions and not atomically. The work ends with the call, and can be repeated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -356,126 +357,6 @@ pub struct BackupWrittenBack {
     /// Up to 20 of these keys, shortened and escaped.
     #[prost(string, repeated, tag = "5")]
     pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Asks which revision the keyspace had at a time. Fails with OUT_OF_RANGE if its commit times begin later.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RevisionAtRequest {
-    /// The time. One in the future selects the newest revision.
-    #[prost(uint64, tag = "1")]
-    pub time_ms: u64,
-    /// Whether the node may answer from its own state, which can lack recent writes.
-    #[prost(bool, tag = "2")]
-    pub serializable: bool,
-}
-/// The revision of a time.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RevisionAtResponse {
-    /// The newest revision whose commit time is not later. It may be compacted.
-    #[prost(int64, tag = "1")]
-    pub revision: i64,
-}
-/// Asks when revisions were written.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CommitTimesRequest {
-    /// At most 128.
-    #[prost(int64, repeated, tag = "1")]
-    pub revisions: ::prost::alloc::vec::Vec<i64>,
-    /// Whether the node may answer from its own state, which can lack recent writes.
-    #[prost(bool, tag = "2")]
-    pub serializable: bool,
-}
-/// The times of revisions.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CommitTimesResponse {
-    /// One for each revision of the request. 0: unknown, because the revision is compacted, is in the future, or came from a snapshot.
-    #[prost(uint64, repeated, tag = "1")]
-    pub times_ms: ::prost::alloc::vec::Vec<u64>,
-    /// Whether the keyspace has commit-wait now.
-    #[prost(bool, tag = "2")]
-    pub has_commit_wait: bool,
-}
-/// Asks which history a keyspace has. While the keyspace follows a source, that source answers.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TimelinesRequest {
-    /// Whether the node may answer from its own state, which can lack recent writes.
-    #[prost(bool, tag = "1")]
-    pub serializable: bool,
-}
-/// The history of a keyspace.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TimelinesResponse {
-    /// Its cluster id depends on the current timeline.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
-    /// The current timeline, its parent, and so on. At least one, and at most 32.
-    #[prost(message, repeated, tag = "2")]
-    pub timelines: ::prost::alloc::vec::Vec<Timeline>,
-    /// The id of the nodes' cluster.
-    #[prost(fixed64, tag = "3")]
-    pub cluster_id: u64,
-}
-/// A part of the history of a keyspace in which no acknowledged write was lost.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Timeline {
-    /// A random number. The first timeline of "default" has 0.
-    #[prost(fixed64, tag = "1")]
-    pub id: u64,
-    /// The last revision that it has taken from its parent.
-    #[prost(int64, tag = "2")]
-    pub parent_revision: i64,
-    /// The revision with which it has begun.
-    #[prost(int64, tag = "3")]
-    pub first_revision: i64,
-    /// When it has begun, in milliseconds since 1970. 0: unknown.
-    #[prost(uint64, tag = "4")]
-    pub time_ms: u64,
-    /// Why it has begun.
-    #[prost(enumeration = "TimelineCause", tag = "5")]
-    pub cause: i32,
-    /// Whether the clock was of no use for the first revision. An earlier timeline with the same parent may then have higher ones.
-    #[prost(bool, tag = "6")]
-    pub is_bump_random: bool,
-}
-/// Why a timeline has begun.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TimelineCause {
-    /// The keyspace was created without data.
-    ByCreation = 0,
-    /// It was copied from another keyspace.
-    ByCopy = 1,
-    /// It was restored from a backup or a snapshot.
-    ByRestore = 2,
-    /// It has continued without a quorum of its replicas.
-    ByRecovery = 3,
-    /// It was promoted without its source.
-    ByPromotion = 4,
-}
-impl TimelineCause {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::ByCreation => "BY_CREATION",
-            Self::ByCopy => "BY_COPY",
-            Self::ByRestore => "BY_RESTORE",
-            Self::ByRecovery => "BY_RECOVERY",
-            Self::ByPromotion => "BY_PROMOTION",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "BY_CREATION" => Some(Self::ByCreation),
-            "BY_COPY" => Some(Self::ByCopy),
-            "BY_RESTORE" => Some(Self::ByRestore),
-            "BY_RECOVERY" => Some(Self::ByRecovery),
-            "BY_PROMOTION" => Some(Self::ByPromotion),
-            _ => None,
-        }
-    }
 }
 /// A keyspace, and one of its ranges as its leader sees it. Calls for keyspaces describe the root of a split keyspace, with
 /// the size, the keys and the problems of all its ranges.
@@ -891,6 +772,28 @@ pub struct RangeMoveRequest {
     #[prost(uint64, tag = "3")]
     pub to: u64,
 }
+/// A part of the history of a keyspace in which no acknowledged write was lost.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Timeline {
+    /// A random number. The first timeline of "default" has 0.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The last revision that it has taken from its parent.
+    #[prost(int64, tag = "2")]
+    pub parent_revision: i64,
+    /// The revision with which it has begun.
+    #[prost(int64, tag = "3")]
+    pub first_revision: i64,
+    /// When it has begun, in milliseconds since 1970. 0: unknown.
+    #[prost(uint64, tag = "4")]
+    pub time_ms: u64,
+    /// Why it has begun.
+    #[prost(enumeration = "TimelineCause", tag = "5")]
+    pub cause: i32,
+    /// Whether the clock was of no use for the first revision. An earlier timeline with the same parent may then have higher ones.
+    #[prost(bool, tag = "6")]
+    pub is_bump_random: bool,
+}
 /// Whether a keyspace is backed up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1010,6 +913,47 @@ impl SplitMode {
             "ON_DEMAND" => Some(Self::OnDemand),
             "NEVER" => Some(Self::Never),
             "ALWAYS" => Some(Self::Always),
+            _ => None,
+        }
+    }
+}
+/// Why a timeline has begun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TimelineCause {
+    /// The keyspace was created without data.
+    ByCreation = 0,
+    /// It was copied from another keyspace, or with the disks of its cluster.
+    ByCopy = 1,
+    /// It was restored from a backup or a snapshot.
+    ByRestore = 2,
+    /// It has continued without a quorum of its replicas.
+    ByRecovery = 3,
+    /// It was promoted without its source.
+    ByPromotion = 4,
+}
+impl TimelineCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::ByCreation => "BY_CREATION",
+            Self::ByCopy => "BY_COPY",
+            Self::ByRestore => "BY_RESTORE",
+            Self::ByRecovery => "BY_RECOVERY",
+            Self::ByPromotion => "BY_PROMOTION",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BY_CREATION" => Some(Self::ByCreation),
+            "BY_COPY" => Some(Self::ByCopy),
+            "BY_RESTORE" => Some(Self::ByRestore),
+            "BY_RECOVERY" => Some(Self::ByRecovery),
+            "BY_PROMOTION" => Some(Self::ByPromotion),
             _ => None,
         }
     }
@@ -1473,6 +1417,9 @@ pub struct FollowStatus {
     /// Since when the copy has not kept up, in seconds since 1970. Absent while it does.
     #[prost(uint64, optional, tag = "7")]
     pub behind_since_s: ::core::option::Option<u64>,
+    /// The settings of the source that the keyspace does not have, as options of the command line.
+    #[prost(string, tag = "8")]
+    pub differences: ::prost::alloc::string::String,
 }
 /// Ends a running job.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2441,4 +2388,67 @@ pub struct FollowEndRequest {
     /// Continues without the source.
     #[prost(bool, tag = "2")]
     pub force: bool,
+    /// What a forced promotion adds to the highest known revision. Without a value, the clock gives the new revision.
+    #[prost(uint64, optional, tag = "3")]
+    pub bump_revision: ::core::option::Option<u64>,
+}
+/// Asks which revision the keyspace had at a time. Fails with OUT_OF_RANGE if its commit times begin later.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevisionAtRequest {
+    /// The time. One in the future selects the newest revision.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    /// Whether the node may answer from its own state, which can lack recent writes.
+    #[prost(bool, tag = "2")]
+    pub serializable: bool,
+}
+/// The revision of a time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevisionAtResponse {
+    /// The newest revision whose commit time is not later. It may be compacted.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+}
+/// Asks when revisions were written.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitTimesRequest {
+    /// At most 128.
+    #[prost(int64, repeated, tag = "1")]
+    pub revisions: ::prost::alloc::vec::Vec<i64>,
+    /// Whether the node may answer from its own state, which can lack recent writes.
+    #[prost(bool, tag = "2")]
+    pub serializable: bool,
+}
+/// The times of revisions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitTimesResponse {
+    /// One for each revision of the request. 0: unknown, because the revision is compacted, is in the future, or came from a snapshot.
+    #[prost(uint64, repeated, tag = "1")]
+    pub times_ms: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the keyspace has commit-wait now.
+    #[prost(bool, tag = "2")]
+    pub has_commit_wait: bool,
+}
+/// Asks which history a keyspace has. While the keyspace follows a source, that source answers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimelinesRequest {
+    /// Whether the node may answer from its own state, which can lack recent writes.
+    #[prost(bool, tag = "1")]
+    pub serializable: bool,
+}
+/// The history of a keyspace.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TimelinesResponse {
+    /// Its cluster id depends on the current timeline.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// The current timeline, its parent, and so on. At least one, and at most 32.
+    #[prost(message, repeated, tag = "2")]
+    pub timelines: ::prost::alloc::vec::Vec<Timeline>,
+    /// The id of the nodes' cluster.
+    #[prost(fixed64, tag = "3")]
+    pub cluster_id: u64,
+    /// The settings that the keyspace was given, for its standbys. Only the role root gets them.
+    #[prost(message, optional, tag = "4")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
 }

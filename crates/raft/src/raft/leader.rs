@@ -249,6 +249,7 @@ impl Raft {
             None => truncated.prev().unwrap_or_default(),
         };
         let now = self.now;
+        let patience = self.config.election_timeout;
         let Some(peer) = self.peer_mut(from) else { return };
         if peer.session != session {
             return;
@@ -256,8 +257,9 @@ impl Raft {
         peer.on_response(now);
         // broken NeverResendsConflict: return;
         let has_lost_entries = peer.rejected(rejected, agree) == Rejection::Lost;
-        if has_lost_entries && !peer.loss_reported {
-            peer.loss_reported = true;
+        // A single rejection may be older than the acknowledgement. The peer then accepts the next probe.
+        if has_lost_entries && now >= *peer.denies_since.get_or_insert(now) + patience {
+            peer.denies_since = Some(now);
             let acknowledged = peer.matched;
             self.out.events.push(Event::EntriesLost { peer: from, acknowledged });
         }

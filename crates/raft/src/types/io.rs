@@ -353,8 +353,9 @@ pub enum Event {
     /// replaced by an older copy.
     ///
     /// The leader cannot repair the follower by sending entries, because the follower may have lost its vote as well.
-    /// An operator should remove it, and add an empty replica with another id. The leader reports this once for each
-    /// follower. If the network delivers an old rejection twice, the report can be false.
+    /// An operator should remove it, and add an empty replica with another id. The leader reports this once per election
+    /// timeout in which the follower has only rejected that entry. So a false report needs a network that delivers
+    /// old rejections for that long, and no new response.
     EntriesLost {
         /// The follower.
         peer: ReplicaId,

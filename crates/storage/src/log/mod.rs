@@ -536,6 +536,12 @@ impl<D: Disk> Log<D> {
         LogReader::new(Arc::clone(&self.shared))
     }
 
+    /// How far the log is durable. The number never falls, not even in a crash, unless the disk loses what it has synced.
+    #[must_use]
+    pub fn synced_position(&self) -> u64 {
+        self.durable.segment.saturating_mul(1 << u32::BITS) | u64::from(self.durable.offset)
+    }
+
     /// The current statistics.
     #[must_use]
     pub fn stats(&self) -> LogStats {

@@ -123,7 +123,11 @@ impl Side {
     }
 
     pub(super) fn command(&self, line: &str) -> Result<Command> {
-        let mut command = command(&self.urls(), line)?;
+        self.command_at(&self.urls(), line)
+    }
+
+    pub(crate) fn command_at(&self, urls: &str, line: &str) -> Result<Command> {
+        let mut command = command(urls, line)?;
         if let Some(files) = &self.files {
             command.args(files.flags(&format!(
                 "--cacert=@ca.crt --cert=@{CERTIFICATE}.crt --key=@{CERTIFICATE}.key"

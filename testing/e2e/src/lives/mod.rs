@@ -1,4 +1,4 @@
-//! Whole *lives* of a keyspace: one accident or action after the other, with real commands on up to three clusters.
+//! Whole *lives* of a keyspace: one accident or action after the other, with real commands on up to three clusters and an etcd.
 //!
 //! Each primary has a writer during a step. After it, a watcher resumes, a client takes a guarded lock, and these rules must hold:
 //!
@@ -6,7 +6,9 @@
 //! 2. No revision or fencing token is given out twice, and no watch skips an event.
 //! 3. Each site has the role that the steps have given it. A promoted keyspace reports a former source that takes writes.
 //! 4. A backup or a standby that was called current has all earlier writes. The next step waits for that, and rule 1 then checks it.
+//! 5. Only a step that goes back in time bumps the revision.
 
+mod machines;
 mod plan;
 mod site;
 
@@ -18,14 +20,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use proto::etcdserverpb::WatchResponse;
 
+pub use self::machines::{copy_directory, relocate, start_copies};
+pub use self::plan::{ETCD, Form, SITES, Step, draw};
 use self::plan::{Model, Role};
-pub use self::plan::{SITES, Step, draw};
 use self::site::Site;
 use crate::certificates::Files;
 use crate::follow::{Connection, FROZEN, KEYSPACE, eventually, fails};
 
 /// The pause between two writes during a step.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Each bump is larger.
+const WRITES_PER_STEP_MAX: i64 = 90_000;
 
 /// Runs these steps. `is_secure` adds TLS and users.
 ///
@@ -83,7 +89,11 @@ impl Life {
         ensure!(self.model.permits(step), "the generator cannot draw this step");
         let at = step.site();
         if !self.sites.contains_key(&at) {
-            self.sites.insert(at, Site::start(self.files.as_ref(), None)?.0);
+            let files = self.files.as_ref();
+            self.sites.insert(
+                at,
+                if at == ETCD { Site::etcd(files)? } else { Site::start(files, None)?.0 },
+            );
         }
         let printed = self.act_with_writers(step)?;
         println!("{step:?}: {printed}");
@@ -102,7 +112,9 @@ impl Life {
         for primary in self.with_role(Role::Primary) {
             self.check_keys(primary)?;
             self.watch(primary, primary == at && step.goes_back())?;
-            self.lock(primary)?;
+            if primary != ETCD {
+                self.lock(primary)?;
+            }
         }
         self.wait_until_current()
     }
@@ -123,7 +135,11 @@ impl Life {
         has_ended.store(true, Ordering::Relaxed);
         for (at, writer) in writers {
             // No backup was called current after these writes.
-            let may_lose = [Step::Delete(at), Step::Lose(at), Step::Recover(at)].contains(&step);
+            let may_lose = step.site() == at
+                && matches!(
+                    step,
+                    Step::Delete(_) | Step::Lose(_) | Step::Recover(_) | Step::Rewind(..)
+                );
             for (revision, key) in writer.join().map_err(|_| anyhow!("a writer has panicked"))? {
                 self.acknowledge(revision, &key)?;
                 if !may_lose {
@@ -138,8 +154,18 @@ impl Life {
     fn act(&mut self, step: Step) -> Result<String> {
         let number = self.number;
         let is_primary = self.model.sites[step.site()].role() == Some(Role::Primary);
+        let exists = self.model.sites[step.site()].keyspace.exists();
         let site = self.sites.get_mut(&step.site()).context("the site has started")?;
         match step {
+            Step::Rewind(_, form) => site.rewind(form, number),
+            Step::Undelete(_) => site.undelete(),
+            Step::ChangeKey(_) => site.use_key(number),
+            Step::Return(_) => site.start_again(),
+            Step::Move(_) => site.move_nodes(),
+            Step::CopyDisks(_) => site.copy_disks(exists),
+            Step::RollBack(_) => site.roll_back(),
+            Step::StepClocks(_) => site.step_clocks(),
+            Step::Create(ETCD) => Ok(String::new()),
             Step::Create(_) => site.create(KEYSPACE),
             Step::CreateOther(_) if is_primary => {
                 site.administer(&format!("keyspace copy {KEYSPACE} other{number}"))
@@ -201,7 +227,7 @@ impl Life {
                     if former.is_some_and(|source| self.with_role(Role::Primary).contains(&source))
                     {
                         eventually("rule 3: a problem for two primaries", || {
-                            let status = site.administer("status")?;
+                            let status = site.status();
                             ensure!(status.contains("is not frozen"), "{status}");
                             Ok(())
                         })?;
@@ -240,6 +266,11 @@ impl Life {
         let has_event = response.events.iter().flat_map(|event| &event.kv).any(|kv| kv.key == key);
         let must_end = has_forked && seen > 1;
         ensure!(response.compact_revision > 0 || (has_event && !must_end), "rule 2: {response:?}");
+        let has_bumped = seen > 1 && revision - seen > WRITES_PER_STEP_MAX;
+        ensure!(
+            has_forked || !has_bumped,
+            "rule 5: the revision has risen from {seen} to {revision}"
+        );
         self.owed[at].insert(key);
         Ok(())
     }
@@ -271,7 +302,7 @@ impl Life {
                 site.wait_for_copy(self.sites[&source].connect()?.revision()?)?;
                 self.owed[at] = self.owed[source].clone();
             }
-            if self.model.sites[at].role().is_some() {
+            if self.model.sites[at].role().is_some() && at != ETCD {
                 site.wait_for_backup()?;
             }
         }

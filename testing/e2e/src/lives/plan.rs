@@ -3,7 +3,25 @@
 use crate::random::Rng;
 
 /// The number of clusters. A step names them by their indexes.
-pub const SITES: usize = 3;
+pub const SITES: usize = 4;
+
+/// The last one is an etcd. It can be created, followed and lost.
+pub const ETCD: usize = SITES - 1;
+
+/// Where a restore finds an earlier state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// At a time of the continuous backup.
+    Time,
+    /// At one of its revisions.
+    Revision,
+    /// In a snapshot that was exported from it.
+    Export,
+    /// In the directory of `backup save`.
+    Saved,
+    /// In the file of `snapshot save`.
+    Snapshot,
+}
 
 /// An accident, or an action of the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +50,22 @@ pub enum Step {
     Promote(usize),
     /// Promotes one whose source is lost, frozen, or on another timeline.
     Force(usize),
+    /// Deletes the keyspace, and restores the state in which the step has found it.
+    Rewind(usize, Form),
+    /// Deletes some keys, and restores their prefix.
+    Undelete(usize),
+    /// Gives the backup another key.
+    ChangeKey(usize),
+    /// Starts the node that lags.
+    Return(usize),
+    /// Gives all nodes new peer URLs.
+    Move(usize),
+    /// Starts copies of all nodes.
+    CopyDisks(usize),
+    /// Starts the first node with an older disk, and repairs it.
+    RollBack(usize),
+    /// Sets all clocks far ahead for a while.
+    StepClocks(usize),
 }
 
 impl Step {
@@ -42,13 +76,15 @@ impl Step {
         match self {
             Create(at) | CreateOther(at) | Delete(at) | Split(at) | Lag(at) | Recover(at) => at,
             Restore(at) | Lose(at) | Rebuild(at) | Follow(at, _) | Promote(at) | Force(at) => at,
+            Rewind(at, _) | Undelete(at) | ChangeKey(at) | Return(at) => at,
+            Move(at) | CopyDisks(at) | RollBack(at) | StepClocks(at) => at,
         }
     }
 
     /// Whether the keyspace of its site continues without its last writes, or with none.
     pub(super) fn goes_back(self) -> bool {
         use Step::*;
-        matches!(self, Create(_) | Recover(_) | Restore(_) | Rebuild(_) | Force(_))
+        matches!(self, Create(_) | Recover(_) | Restore(_) | Rebuild(_) | Force(_) | Rewind(..))
     }
 }
 
@@ -106,6 +142,8 @@ impl Site {
 pub(super) struct Model {
     pub(super) sites: [Site; SITES],
     timelines: u64,
+    /// A restore then refuses some times.
+    had_wrong_clock: bool,
 }
 
 impl Model {
@@ -123,18 +161,30 @@ impl Model {
     pub(super) fn permits(&self, step: Step) -> bool {
         let at = step.site();
         let site = &self.sites[at];
+        if at == ETCD && !matches!(step, Step::Create(_) | Step::Lose(_)) {
+            return false;
+        }
         let Some(role) = site.role() else { return step == Step::Rebuild(at) };
         // Accidents at a site without data would only take time.
         let is_used = at == 0 || site.backup.is_some();
         match (step, role) {
             // A cluster that has never heard of the name begins at the first revision.
-            (Step::Create(_), Role::Absent) => at == 0 && self.timelines == 0,
-            (Step::Create(_), Role::Deleted)
-            | (Step::Delete(_), Role::Primary | Role::Frozen)
-            | (Step::Split(_), Role::Primary) => true,
-            (Step::CreateOther(_), _) => is_used,
-            (Step::Lag(_), _) => is_used && matches!(site.nodes, Nodes::Three),
-            (Step::Recover(_), _) => matches!(site.nodes, Nodes::Lagging(_)),
+            (Step::Create(_), Role::Absent) => [0, ETCD].contains(&at) && self.timelines == 0,
+            (Step::Create(_), Role::Deleted) | (Step::Delete(_), Role::Primary | Role::Frozen) => {
+                true
+            }
+            // A split waits for all nodes of its range.
+            (Step::Split(_), Role::Primary) => !matches!(site.nodes, Nodes::Lagging(_)),
+            (Step::Rewind(_, form), Role::Primary) => form != Form::Time || !self.had_wrong_clock,
+            (Step::Undelete(_), Role::Primary) => true,
+            (Step::Move(_) | Step::StepClocks(_), _) => {
+                is_used && !matches!(site.nodes, Nodes::Lagging(_))
+            }
+            (Step::CreateOther(_) | Step::ChangeKey(_), _) => is_used,
+            (Step::Lag(_) | Step::CopyDisks(_) | Step::RollBack(_), _) => {
+                is_used && matches!(site.nodes, Nodes::Three)
+            }
+            (Step::Recover(_) | Step::Return(_), _) => matches!(site.nodes, Nodes::Lagging(_)),
             (Step::Restore(_), Role::Absent | Role::Deleted) => site.backup.is_some(),
             (Step::Lose(_), _) => site.keyspace.exists(),
             (Step::Follow(_, source), Role::Absent) => {
@@ -156,7 +206,11 @@ impl Model {
         let at = step.site();
         let Site { mut keyspace, backup, mut nodes } = self.sites[at];
         match step {
-            Step::CreateOther(_) | Step::Split(_) => {}
+            Step::CreateOther(_) | Step::Split(_) | Step::Undelete(_) | Step::ChangeKey(_) => {}
+            Step::Move(_) | Step::CopyDisks(_) | Step::RollBack(_) => {}
+            Step::StepClocks(_) => self.had_wrong_clock = true,
+            Step::Return(_) => nodes = Nodes::Three,
+            Step::Rewind(..) => keyspace.former_source = None,
             Step::Create(_) => keyspace.role = Role::Primary,
             Step::Delete(_) => keyspace = Keyspace { role: Role::Deleted, ..Keyspace::default() },
             Step::Lag(_) => nodes = Nodes::Lagging(Keyspace { former_source: None, ..keyspace }),
@@ -188,7 +242,8 @@ impl Model {
             keyspace.timeline = self.timelines;
         }
         self.sites[at] = Site { keyspace, backup, nodes };
-        let is_gone = !keyspace.exists() || matches!(nodes, Nodes::Lost);
+        let is_gone =
+            !keyspace.exists() || matches!(nodes, Nodes::Lost) || matches!(step, Step::Rewind(..));
         for site in self.sites.iter_mut().filter(|site| site.keyspace.exists()) {
             site.keyspace.former_source.take_if(|source| is_gone && *source == at);
             site.backup = Some(Keyspace { former_source: None, ..site.keyspace });
@@ -206,8 +261,31 @@ pub fn draw(seed: u64) -> Vec<Step> {
     let count = 5 + rng.index(6);
     while steps.len() < count {
         let at = rng.index(SITES);
-        // The second list needs an earlier step, and would be rare otherwise.
-        let step = if rng.one_in(4) {
+        // The last list needs an earlier step, and would be rare otherwise.
+        let step = if rng.one_in(5) {
+            let rewind = Rewind(
+                at,
+                rng.choose(&[
+                    Form::Time,
+                    Form::Revision,
+                    Form::Export,
+                    Form::Saved,
+                    Form::Snapshot,
+                ]),
+            );
+            rng.choose(&[
+                rewind,
+                rewind,
+                rewind,
+                Undelete(at),
+                ChangeKey(at),
+                Return(at),
+                Move(at),
+                CopyDisks(at),
+                RollBack(at),
+                StepClocks(at),
+            ])
+        } else if rng.one_in(4) {
             rng.choose(&[CreateOther(at), Delete(at), Split(at), Lag(at), Lag(at), Lose(at)])
         } else {
             let follow = Follow(at, rng.index(SITES));
@@ -222,7 +300,8 @@ pub fn draw(seed: u64) -> Vec<Step> {
                 follow,
             ])
         };
-        if model.permits(step) {
+        // Two of three lives begin without the etcd.
+        if model.permits(step) && (step != Create(ETCD) || rng.one_in(2)) {
             model.apply(step);
             steps.push(step);
         }

@@ -6,14 +6,19 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use super::Form;
 use crate::certificates::Files;
 use crate::follow::{Connection, KEYSPACE, Side, eventually};
-use crate::shell::json;
+use crate::server::Server;
+use crate::shell::{json, output};
+use crate::tools::Version;
 
 /// Three nodes at first. With certificates, they also have users.
 pub(super) struct Site {
     pub(super) side: Side,
     user: Option<&'static str>,
+    /// The number of the key for its backup.
+    key: usize,
     /// Its directory has the password for a source, which a restored standby still names.
     _predecessor: Option<Box<Site>>,
 }
@@ -32,23 +37,89 @@ impl Site {
                 side.administer(line)?;
             }
         }
-        std::fs::write(side.cluster.file("key"), "7f".repeat(32))?;
         std::fs::write(side.cluster.file("password"), "root\n")?;
         std::fs::create_dir(side.cluster.file("store"))?;
-        let site = Self { side, user: files.map(|_| "root"), _predecessor: lost.map(Box::new) };
-        let enable = format!("backup enable {} --interval=200ms", site.store());
-        eventually("a backup", || site.administer(&enable))?;
+        let mut site =
+            Self { side, user: files.map(|_| "root"), key: 0, _predecessor: lost.map(Box::new) };
+        site.use_key(0)?;
         Ok((site, printed))
+    }
+
+    pub(super) fn etcd(files: Option<&Arc<Files>>) -> Result<Self> {
+        let side = Side::etcd(Version::V37, 1, files)?;
+        if files.is_some() {
+            side.enable_users()?;
+        }
+        Ok(Self { side, user: files.map(|_| "root"), key: 0, _predecessor: None })
+    }
+
+    pub(super) fn use_key(&mut self, key: usize) -> Result<String> {
+        self.key = key;
+        let file = self.side.cluster.file(&format!("key{key}"));
+        if !file.exists() {
+            std::fs::write(file, format!("7f{key:02x}").repeat(16))?;
+        }
+        eventually("a backup", || {
+            self.administer(&format!("backup enable {} --interval=200ms", self.store()))
+        })
     }
 
     fn store(&self) -> String {
         let directory = self.side.cluster.directory().display();
-        format!("file://{directory}/store --encryption-key={directory}/key")
+        format!("file://{directory}/store --encryption-key={directory}/key{}", self.key)
+    }
+
+    fn with_login(&self, line: &str) -> String {
+        let login = if self.user.is_some() { " --user=root:root" } else { "" };
+        self.side.with_paths(&format!("{line}{login}"))
     }
 
     pub(super) fn administer(&self, line: &str) -> Result<String> {
-        let login = if self.user.is_some() { " --user=root:root" } else { "" };
-        self.side.administer(&self.side.with_paths(&format!("{line}{login}")))
+        self.side.administer(&self.with_login(line))
+    }
+
+    pub(super) fn administer_at(&self, node: &Server, line: &str) -> Result<String> {
+        output(&mut self.side.command_at(&node.settings.client_url(), &self.with_login(line))?)
+    }
+
+    /// What `status` prints, with any exit code.
+    pub(super) fn status(&self) -> String {
+        self.administer("status").unwrap_or_else(|error| error.to_string())
+    }
+
+    pub(super) fn rewind(&self, form: Form, number: usize) -> Result<String> {
+        let path = self.side.cluster.file(&format!("state{number}")).display().to_string();
+        let revision = eventually("a write", || self.connect()?.put("rewound"))?;
+        let time = humantime::format_rfc3339_millis(std::time::SystemTime::now());
+        self.wait_for_backup()?;
+        let of_file = format!("keyspace restore {KEYSPACE} {path}");
+        let restore = match form {
+            Form::Time => format!("backup restore {KEYSPACE} --time={time}"),
+            Form::Revision => format!("backup restore {KEYSPACE} --revision={revision}"),
+            Form::Export => {
+                self.administer(&format!("backup export {KEYSPACE} {path}")).map(|_| of_file)?
+            }
+            Form::Saved => {
+                self.administer(&format!("backup save {path}"))?;
+                format!("backup restore {KEYSPACE} --from={path} --accept-privileges")
+            }
+            Form::Snapshot => {
+                let last = self.side.cluster.servers.last().context("no node")?;
+                self.administer_at(last, &format!("snapshot save {path} --keyspace={KEYSPACE}"))
+                    .map(|_| of_file)?
+            }
+        };
+        self.administer(&format!("keyspace delete {KEYSPACE} --yes"))?;
+        self.administer(&format!("{restore} --reuse-name"))
+    }
+
+    pub(super) fn undelete(&self) -> Result<String> {
+        let revision = self.connect()?.put("undeleted")?;
+        self.run("del watched/ --prefix")?;
+        self.wait_for_backup()?;
+        self.administer(&format!(
+            "backup restore {KEYSPACE} --revision={revision} --prefix=watched/"
+        ))
     }
 
     /// Runs a command in the keyspace.
@@ -74,8 +145,10 @@ impl Site {
     pub(super) fn follow(&self, source: &Site) -> Result<String> {
         let servers = source.side.cluster.servers.iter();
         let urls = Vec::from_iter(servers.map(|server| server.settings.client_url())).join(",");
-        let mut line =
-            format!("keyspace follow {KEYSPACE} --from={urls} --from-keyspace={KEYSPACE}");
+        let mut line = format!("keyspace follow {KEYSPACE} --from={urls}");
+        if source.side.keyspace == KEYSPACE {
+            line += &format!(" --from-keyspace={KEYSPACE}");
+        }
         if self.user.is_some() {
             line += " --from-cacert=@ca.crt --from-cert=@server.crt --from-key=@server.key --clients-use-passwords --from-user=root";
             line +=
@@ -99,8 +172,16 @@ impl Site {
 
     pub(super) fn recover(&mut self) -> Result<String> {
         self.side.kill()?;
-        self.side.cluster.servers[0].restart()?;
-        eventually("the recovery", || self.administer("recover --lost=m2,m3"))
+        self.side.cluster.servers.truncate(1);
+        self.side.restart()?;
+        eventually("a preview that reads the backup", || {
+            let preview = self.administer("recover")?;
+            ensure!(preview.contains("--lost") && !preview.contains("cannot be read"), "{preview}");
+            Ok(())
+        })?;
+        let printed = eventually("the recovery", || self.administer("recover --lost=m2,m3"))?;
+        // The survivor may have missed a new key.
+        self.use_key(self.key).map(|_| printed)
     }
 
     /// Waits until the cluster says that its backup has all that has happened so far.
@@ -110,7 +191,15 @@ impl Site {
             // The time of an idle archive does not advance.
             self.administer("put clock 1")?;
             let list = json(self.administer("backup list -w json"))?;
-            ensure!(list["archives"][0]["complete_ms"].as_u64() >= Some(now_ms), "{list}");
+            let current =
+                list["archives"].as_array().and_then(|all| all.last()).context("no archive")?;
+            // A time in the future is from a wrong clock, and the next index takes it back.
+            let complete_ms = current["complete_ms"].as_u64().unwrap_or(0);
+            ensure!(
+                complete_ms >= now_ms
+                    && u128::from(complete_ms) <= UNIX_EPOCH.elapsed()?.as_millis(),
+                "{list}"
+            );
             Ok(())
         })
     }

@@ -214,7 +214,7 @@ fn no_check_leaves_the_allowed_networks() -> Result<()> {
     let check = json!({"ID": "raw", "Status": "passing", "Kind": {"Active": probe}});
     let record = json!({"Node": {"Name": "127.0.0.2"}, "Service": {"ID": "raw", "Name": "raw"}, "Checks": [check]});
     site.run(&format!("put /consul/services/raw/127.0.0.2/raw {record}"))?;
-    expect(client, "raw", "critical", ADVICE)?;
+    expect(client, "raw", "passing", ADVICE)?;
     wait_for("a problem", TIMEOUT, || shell::refused(site.run("status"), ADVICE).ok())?;
     assert_eq!(outside.connections(), 0);
 
@@ -225,7 +225,7 @@ fn no_check_leaves_the_allowed_networks() -> Result<()> {
         shell::refused(site.run("status"), ADVICE).err()
     })?;
     site.run("keyspace update default --check-networks=")?;
-    expect(client, "raw", "critical", ADVICE).map(drop)
+    expect(client, "raw", "passing", ADVICE).map(drop)
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn a_name_cannot_move_out_of_the_allowed_networks() {
         register(client, "web", &json!({"HTTP": "http://web.example/200"}))?;
         expect(client, "web", "passing", "")?;
         std::fs::write(&hosts, "127.0.0.2 web.example\n")?;
-        expect(client, "web", "critical", ADVICE)?;
+        expect(client, "web", "passing", ADVICE)?;
         assert_eq!(outside.connections(), 0);
         Ok(())
     });
@@ -355,4 +355,38 @@ fn a_node_that_is_cut_off_marks_nothing() {
         call("iptables", "-F OUTPUT");
         all(third, "passing").map(drop)
     });
+}
+
+#[test]
+#[ignore = "night: needs the server's binary"]
+fn a_failover_reports_missing_privileges_and_removes_no_instance() -> Result<()> {
+    const SETTINGS: &str = "--publish-dns=true --check-networks=127.0.0.1";
+    let source = Site::start(1, &[FAST])?;
+    let standby = Site::start(1, &[FAST, "--consul-limit=deregister_s_min=1"])?;
+    let service = Service::start("127.0.0.1:0")?;
+    allow(&source, "127.0.0.1")?;
+    source.run("keyspace update default --publish-dns --range-bytes=1MiB")?;
+    let instances = [("healthy", "200", "passing"), ("failing", "500", "critical")];
+    for (name, path, status) in instances {
+        let check = json!({"HTTP": service.url(path), "DeregisterCriticalServiceAfter": "10s"});
+        register(&mut source.client(0), name, &check)?;
+        expect(&mut source.client(0), name, status, "")?;
+    }
+    let from = source.cluster.servers[0].settings.client_url();
+    let printed =
+        standby.run(&format!("keyspace follow default --adopt-administrators --from={from}"))?;
+    ensure!(printed.contains(&format!("keyspace update default {SETTINGS}`")), "{printed}");
+    standby.run("keyspace promote default")?;
+    let endpoint = standby.cluster.servers[0].settings.endpoint();
+    crate::isolation::status(&endpoint, SETTINGS, true)?;
+    std::thread::sleep(std::time::Duration::from_secs(15));
+    for (name, _, status) in instances {
+        expect(&mut standby.client(0), name, status, ADVICE)?;
+    }
+    standby.run(&format!("keyspace update default {SETTINGS}"))?;
+    crate::isolation::status(&endpoint, SETTINGS, false)?;
+    wait_for("the removal after a real failure", TIMEOUT, || {
+        standby.client(0).read("health/checks/failing").ok().filter(|found| *found == json!([]))
+    })?;
+    expect(&mut standby.client(0), "healthy", "passing", "200").map(drop)
 }

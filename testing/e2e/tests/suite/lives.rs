@@ -3,10 +3,10 @@
 use anyhow::{Context, Result, ensure};
 use e2e::follow::{Connection, FROZEN, Migration, Side, eventually, fails, variable};
 use e2e::lives::Step::{
-    Create, CreateOther, Delete, Follow, Force, Lag, Lose, Promote, Rebuild, Recover, Restore,
-    Split,
+    ChangeKey, CopyDisks, Create, CreateOther, Delete, Follow, Force, Lag, Lose, Move, Promote,
+    Rebuild, Recover, Restore, Rewind, RollBack, Split, StepClocks, Undelete,
 };
-use e2e::lives::{draw, live};
+use e2e::lives::{ETCD, Form, draw, live};
 use e2e::shell::json;
 use e2e::tools::Version;
 
@@ -62,6 +62,48 @@ fn a_source_whose_survivor_has_missed_the_freeze_is_a_problem() -> Result<()> {
 
 #[test]
 #[ignore = "night: starts several clusters"]
+fn a_split_keyspace_survives_what_happens_to_its_machines() -> Result<()> {
+    live(&[Create(0), Split(0), Move(0), RollBack(0), CopyDisks(0), Lose(0), Rebuild(0)], true)
+}
+
+#[test]
+#[ignore = "night: starts several clusters"]
+fn the_copy_of_a_standby_leaves_its_source_alone() -> Result<()> {
+    live(&[Create(ETCD), Follow(0, ETCD), CopyDisks(0), Promote(0)], true)
+}
+
+#[test]
+#[ignore = "night: starts a cluster"]
+fn a_wrong_clock_of_the_only_node_erases_no_backup() -> Result<()> {
+    live(
+        &[
+            Create(0),
+            Lag(0),
+            Recover(0),
+            StepClocks(0),
+            Delete(0),
+            StepClocks(0),
+            Restore(0),
+            Lose(0),
+            Rebuild(0),
+        ],
+        false,
+    )
+}
+
+#[test]
+#[ignore = "night: starts a cluster"]
+fn each_form_of_restore_follows_another() -> Result<()> {
+    let forms = [Form::Time, Form::Revision, Form::Export, Form::Saved, Form::Snapshot];
+    live(
+        &[&[Create(0), ChangeKey(0)][..], &forms.map(|form| Rewind(0, form)), &[Undelete(0)]]
+            .concat(),
+        true,
+    )
+}
+
+#[test]
+#[ignore = "night: starts several clusters"]
 fn generated_lives_keep_the_rules() -> Result<()> {
     let first = variable("QUORATE_LIVES_SEED", std::time::UNIX_EPOCH.elapsed()?.as_secs())?;
     for seed in first..first + variable("QUORATE_LIVES", 6)? {
@@ -91,6 +133,30 @@ fn a_survivor_that_has_missed_a_promotion_leaves_etcd_frozen() -> Result<()> {
         migration.promote("--force")?;
         ensure!(migration.target.connect(0, None)?.put("new")? > lost, "a revision is used again");
         fails(migration.source.connect(0, None)?.put("old"), FROZEN)
+    })
+}
+
+#[test]
+#[ignore = "night: needs a real etcd"]
+fn an_old_disk_of_the_only_node_leaves_etcd_frozen() -> Result<()> {
+    let source = Side::etcd(Version::V37, 1, None)?;
+    Migration { source, target: Side::quorate(1, None)? }.test(|migration| {
+        migration.follow("")?;
+        migration.target.kill()?;
+        let old = migration.target.cluster.file("old");
+        e2e::lives::copy_directory(&migration.target.cluster.servers[0].settings.data_dir, &old)?;
+        migration.target.restart()?;
+        eventually("the promotion", || migration.promote(""))?;
+        migration.target.kill()?;
+        let settings = &mut migration.target.cluster.servers[0].settings;
+        settings.data_dir = old;
+        settings.program.extra.push("--force-new-cluster".to_owned());
+        migration.target.restart()?;
+        eventually("a refusal", || fails(migration.promote(""), "has the alarm"))?;
+        fails(migration.source.connect(0, None)?.put("old"), FROZEN)?;
+        migration.promote("--force --bump-revision=5000")?;
+        ensure!(migration.target.connect(0, None)?.revision()? == 5001);
+        Ok(())
     })
 }
 
@@ -140,8 +206,8 @@ fn the_backup_of_a_standby_proves_no_time_and_grants_no_source() -> Result<()> {
         migration.target = {
             let new = Side::quorate(1, None)?;
             let restore = format!("backup restore prod --from={url}");
-            fails(new.administer(&restore), "--accept-sources")?;
-            new.administer(&format!("{restore} --accept-sources"))?;
+            fails(new.administer(&restore), "--accept-privileges")?;
+            new.administer(&format!("{restore} --accept-privileges"))?;
             new
         };
         migration.wait_for_copy(migration.source.connect(0, None)?.put("later")?)?;

@@ -46,6 +46,7 @@ mod guards;
 mod health;
 mod helm;
 mod hostile;
+mod identities;
 mod isolation;
 mod join;
 mod keyspaces;

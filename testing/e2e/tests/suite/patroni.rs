@@ -193,6 +193,24 @@ fn patroni_keeps_a_leader() {
     check(fails_over(&store, kill_leader, |_| Ok(())));
 }
 
+/// Patroni refuses a store whose term has fallen, unless its cluster id has changed.
+#[test]
+#[ignore = "night: needs the server's binary, Patroni and root"]
+fn patroni_continues_after_a_restore() -> Result<()> {
+    let mut cluster = Cluster::start(&e2e::tools::quorate()?, 1)?;
+    // Each start raises the term.
+    for _ in 0..5 {
+        cluster.servers[0].kill()?;
+        cluster.servers[0].restart()?;
+        cluster.wait_ready()?;
+    }
+    let run = |line: &str| e2e::shell::run(&cluster.endpoints(), line);
+    fs::create_dir(cluster.file("store"))?;
+    run(&format!("backup enable file://{} --interval=100ms", cluster.file("store").display()))?;
+    let restore = || run("backup restore default --replace").map(drop);
+    fails_over(&format!("etcd3: {{hosts: '{}'}}", cluster.endpoints()), restore, |_| Ok(()))
+}
+
 /// Patroni also registers each server as an instance, with its role as a tag and with an HTTP check.
 #[test]
 #[ignore = "night: needs Patroni, HAProxy and root"]

@@ -184,6 +184,8 @@ pub(crate) struct Host {
     pub(crate) damaged: bool,
     /// Whether another member has replaced this one.
     pub(crate) replaced: bool,
+    /// What its next process finds in the data directory.
+    pub(crate) relocation: catalog::Relocation,
     /// Whether the member has stopped because it was removed.
     pub(crate) removed: bool,
     /// Whether the last start has failed while it made the logs consistent with the states.
@@ -271,6 +273,7 @@ impl Host {
             units: VecDeque::new(),
             damaged: false,
             replaced: false,
+            relocation: catalog::Relocation::default(),
             removed: false,
             is_half_started: false,
         }
@@ -294,7 +297,7 @@ impl Host {
     pub(crate) fn description(&self) -> catalog::Publish {
         let (node, feature_level) = (self.id.0, catalog::FEATURE_LEVEL);
         let (name, client_urls) = (format!("n{node:x}"), vec![format!("http://c{node:x}:1")]);
-        catalog::Publish { node, name, client_urls, feature_level, locality: Vec::new() }
+        catalog::Publish { node, name, client_urls, feature_level, ..Default::default() }
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -470,6 +473,7 @@ impl Host {
             state: limits(profile),
         };
         CoreConfig {
+            relocation: self.relocation.clone(),
             node: self.id,
             settings: node::core::CoreSettings {
                 shards: self.shards,

@@ -24,6 +24,7 @@ mod repair;
 mod resizes;
 mod routes;
 pub mod scale;
+mod separation;
 mod shards;
 pub mod showcase;
 mod split;
@@ -293,7 +294,8 @@ impl Cluster {
             self.judge(keyspace).map_err(|(rule, what)| (rule, format!("{keyspace:?}: {what}")))
         })?;
         self.judge_commit_times()?;
-        self.end_with_disaster()
+        self.end_with_disaster()?;
+        self.end_as_copy()
     }
 
     /// Checks the history of all requests, watches and commits of a keyspace, even if it was deleted.

@@ -395,6 +395,7 @@ impl Cluster {
             self.query_answered(id, token, answer)?;
         }
         for call in output.store_calls {
+            self.check_may_call_store(id)?;
             self.call_store(id, shard, call);
         }
         for task in output.tasks {
@@ -414,6 +415,10 @@ impl Cluster {
             self.check_checkpoints(id)?;
         }
         self.send_snapshots(id, shard)?;
+        if let Some((peer, range)) = output.rolled_back.first() {
+            let what = format!("n{:x} refuses n{:x} because of range {}", id.0, peer.0, range.0);
+            return Err(("no intact disk counts as rolled back", what));
+        }
         if output.measure {
             self.measure(id)?;
         }

@@ -57,8 +57,18 @@ pub(crate) async fn targets(
     context: Rc<Context>,
     request: pb::BackupRequest,
 ) -> Result<pb::BackupTargets, Failure> {
-    let (handle, _) = administer(&context, None).await?;
-    targets_for(&handle, request.keyspace.as_deref())
+    targets_for(&read_as_administrator(&context, None).await?, request.keyspace.as_deref())
+}
+
+/// Without a quorum, an operator must choose between a survivor and the backup. The users that this node knows suffice then.
+async fn read_as_administrator(
+    context: &Context,
+    arguments: Option<serde_json::Value>,
+) -> Result<Handle, Failure> {
+    match context.keyspace.node.range_status().leader {
+        Some(_) => Ok(administer(context, arguments).await?.0),
+        None => super::keyspaces::administer_locally(context, arguments).await,
+    }
 }
 
 /// The target to which a keyspace with this name is backed up now.
@@ -194,7 +204,11 @@ async fn inspect(
     events: Events,
 ) -> Result<(), Failure> {
     let keyspace = request.keyspace.as_deref();
-    let (handle, _) = administer(context, Some(json!({ "keyspace": keyspace.map(short) }))).await?;
+    let arguments = Some(json!({ "keyspace": keyspace.map(short) }));
+    let handle = match inspection {
+        Inspection::List => read_as_administrator(context, arguments).await?,
+        Inspection::Verify | Inspection::Forget => administer(context, arguments).await?.0,
+    };
     let mut candidates = own_archives(context, keyspace).await?;
     if inspection == Inspection::List {
         for former in former_archives(&handle, &candidates)? {

@@ -77,7 +77,7 @@ pub(super) async fn run(
     arguments["anonymous"] = request.anonymous.into();
     arguments["replace_default"] = request.replace_default.into();
     arguments["allow_different_times"] = request.allow_different_times.into();
-    arguments["accept_sources"] = request.accept_sources.into();
+    arguments["accept_privileges"] = request.accept_privileges.into();
     let (handle, caller) = administer(context, Some(arguments)).await?;
     let open = open(context, &selection).await?;
     let restore = Rc::new(Restore {
@@ -106,6 +106,7 @@ impl Restore {
             first_timeline: Some(resolved.description.keyspace.origin),
             known_revision: resolved.highest_revision,
             bump: self.request.bump_revision,
+            is_of_backup: true,
             ..Fork::default()
         }
     }
@@ -123,7 +124,34 @@ impl Restore {
         }
     }
 
-    /// L6: A source makes the nodes read files and send them. Anyone who can write to the store can forge a backup without encryption.
+    /// L6: Anyone who can write to the store can forge a backup without encryption.
+    fn consent(&self, open: &OpenArchive) -> Option<bool> {
+        self.request
+            .accept_privileges
+            .or((!open.store.location().key_file.is_empty()).then_some(true))
+    }
+
+    /// Replaces the settings of the backup by those that the keyspace gets.
+    fn grant(
+        &self,
+        open: &OpenArchive,
+        old_name: &str,
+        change: &mut KeyspaceChange,
+    ) -> Result<(), Failure> {
+        let mut proposed = catalog::Inheritance::of(change.settings.clone());
+        if change.name != old_name {
+            proposed = proposed.renamed();
+        }
+        let catalog = self.handle.view();
+        let original = catalog.keyspace_named(old_name)?.map(|found| found.settings);
+        let quota_bytes =
+            catalog.settings()?.default_quota(self.handle.status().smallest_disk_bytes);
+        change.settings =
+            proposed.restored(self.consent(open), original, quota_bytes).map_err(refusal)?;
+        Ok(())
+    }
+
+    /// A source is a privilege, too, because it makes the nodes read files and send them.
     fn followed(
         &self,
         open: &OpenArchive,
@@ -133,14 +161,14 @@ impl Restore {
         let mut record =
             crate::follow::service::restored_record(described, resolved.point.revision)?;
         record.behind_since_s = Some(resolved.time_ms / 1000);
-        if self.request.accept_sources || !open.store.location().key_file.is_empty() {
+        if self.consent(open) == Some(true) {
             return Ok(record);
         }
         let pb::Source { ca_file, cert_file, key_file, password_file, .. } = &record.source;
         let mut files = vec![ca_file, cert_file, key_file, password_file];
         files.retain(|file| !file.is_empty());
         Err(refusal(format!(
-            "keyspace {} has followed {:?}, with the files {files:?}. Let it do so again with --accept-sources, or restore its data with --as NEW",
+            "keyspace {} has followed {:?}, with the files {files:?}. Let it do so again with --accept-privileges, or restore its data with --as NEW",
             resolved.point.keyspace(),
             record.shown_source()
         )))
@@ -264,15 +292,21 @@ impl Restore {
             Begun { job: None, result: restored(name, &resolved), url: location.url.clone() };
         let mut change = self.change(name, &resolved)?;
         let role = self.role(name, &resolved);
+        // One consent covers both, so the administrator must see both questions.
+        let granted = self.grant(open, old_name, &mut change);
         if role == Role::Following {
-            change.follow = Some(self.followed(open, &resolved)?);
+            change.follow =
+                Some(self.followed(open, &resolved).map_err(|failure| match &granted {
+                    Ok(()) => failure,
+                    Err(other) => Failure {
+                        message: format!("{}\n{}", failure.message, other.message).into(),
+                        ..failure
+                    },
+                })?);
         } else {
             check_time(&resolved, &self.selection)?;
         }
-        if name != old_name {
-            change.settings.port = None;
-            change.settings.publish_dns = None;
-        }
+        granted?;
 
         let replaces_again =
             name == DEFAULT_KEYSPACE && self.request.replace_default && !self.is_of_all();

@@ -81,10 +81,10 @@ pub(crate) struct RestoreArgs {
     /// are used again, and such watches can miss writes [default: the clock gives a revision above those of all earlier restores]
     #[arg(long, value_name = "N")]
     pub(super) bump_revision: Option<u64>,
-    /// Let a standby follow the source that the backup names, with the files that it names. Without this option, the command shows both.
-    /// An encrypted backup does not need it
-    #[arg(long)]
-    accept_sources: bool,
+    /// Grant what the backup names: a quota above the default, a port, published DNS, networks for checks, and the source of a standby
+    /// [default: true for an encrypted backup; otherwise the command shows the values, and fails]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) accept_privileges: Option<bool>,
     /// Leave out the constraints and leader preferences, for example after the loss of their region. The data may then be stored on any
     /// node, and in the backups of the cluster
     #[arg(long)]
@@ -232,7 +232,7 @@ impl RestoreArgs {
             new_name: self.new_name.clone(),
             except: self.except.clone(),
             bump_revision: self.bump_revision,
-            accept_sources: self.accept_sources,
+            accept_privileges: self.accept_privileges,
             drop_constraints: self.drop_constraints,
             reuse_name: self.reuse_name,
             anonymous: self.anonymous,

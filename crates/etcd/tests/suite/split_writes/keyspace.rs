@@ -245,7 +245,8 @@ impl Keyspace {
     pub(crate) fn split_first(&mut self) {
         self.change = LayoutChange { number: 1, right: self.reserve(), ..LayoutChange::default() };
         let root = &mut self.ranges[ROOT];
-        root.log.push((root.term, root.machine.first_split(1, Some(self.change.right())).unwrap()));
+        root.log
+            .push((root.term, root.machine.first_split(1, Some(self.change.right()), 0).unwrap()));
         root.is_busy = true;
     }
 

@@ -249,9 +249,12 @@ impl<E: Engine> Shard<E> {
                 }
             }
         }
-        self.backups
-            .follow_catalog(&view, changes.is_replaced, &self.ranges.led)
-            .map_err(state_error)?;
+        // N3: A copy must neither write nor expire the archives of its original.
+        if !self.shared.config.relocation.is_of_original(&view).map_err(state_error)? {
+            self.backups
+                .follow_catalog(&view, changes.is_replaced, &self.ranges.led)
+                .map_err(state_error)?;
+        }
         for &root in &changes.recovering {
             self.backups.range_changed(root);
         }

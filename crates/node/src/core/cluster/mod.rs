@@ -30,6 +30,7 @@ use bytes::Bytes;
 use catalog::{Catalog as _, Placed, RangeChange, RangeChanges, RangeStep, SYSTEM_RANGE, Settled};
 use control::Measured;
 use etcd::Error;
+use etcd::timelines::{Fork, Lineage};
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
 use raft::{MembershipStep, PeerFlow, ReplicaId};
@@ -139,7 +140,38 @@ impl<E: Engine> Shard<E> {
         if placed.range.refusal().depends_on_clock() && self.ranges.led.contains(&range) {
             self.wake(now, range)?;
         }
-        Ok(self.take_resize_step(now, &placed)? & self.take_move_step(now, &placed)?)
+        let has_forked = self.fork_copy(now, &placed)?;
+        Ok(has_forked & self.take_resize_step(now, &placed)? & self.take_move_step(now, &placed)?)
+    }
+
+    /// In a [copy of the cluster](catalog::Separation): the leader of a keyspace with one range begins a timeline, and reports that.
+    /// Returns whether the range needs no further check.
+    fn fork_copy(
+        &mut self,
+        now: Duration,
+        Placed { keyspace, range }: &Placed,
+    ) -> Result<bool, Fatal> {
+        let is_only_range = !keyspace.is_split() && range.root().is_none();
+        let range = range.id();
+        let Some(nonce) =
+            keyspace.copy_nonce.filter(|_| is_only_range && self.ranges.led.contains(&range))
+        else {
+            return Ok(true);
+        };
+        self.wake(now, range)?;
+        let Some(group) = self.groups.get(range).filter(|group| group.may_propose()) else {
+            return Ok(false);
+        };
+        let view = group.machine.view();
+        if Lineage::of(&view).map_err(state_error)?.has_fork(nonce) {
+            self.moves.report(range, 0, RangeStep::Bumped(0));
+            return Ok(false);
+        }
+        let fork = Fork { nonce, ..keyspace.recovery_fork(self.shared.node.unix_time_ms(now), 0) };
+        if fork.time_ms != 0 && !fork.is_early(view.revision()) {
+            self.ask(now, range, etcd::Request::Fork(fork));
+        }
+        Ok(false)
     }
 
     fn take_move_step(&mut self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {

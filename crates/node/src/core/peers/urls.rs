@@ -1,15 +1,10 @@
 //! The addresses of the peers, as the catalog lists them.
 
-use std::collections::BTreeMap;
+use catalog::{Catalog as _, NodeRecord, PeerAddress};
 
-use multiraft::NodeId;
-
-/// The peer URLs of all members. Skips invalid ones.
-pub(crate) fn peer_urls(
-    members: Vec<proto::etcdserverpb::Member>,
-) -> BTreeMap<NodeId, Vec<net::Url>> {
-    let of = |member: &proto::etcdserverpb::Member| parse_urls(&member.peer_urls);
-    members.iter().map(|member| (NodeId(member.id), of(member))).collect()
+/// The addresses of all members.
+pub(crate) fn addresses(catalog: &mvcc::View) -> Result<Vec<PeerAddress>, etcd::Error> {
+    Ok(catalog.node_records()?.iter().map(NodeRecord::address).collect())
 }
 
 /// Parses URLs, and skips invalid ones.

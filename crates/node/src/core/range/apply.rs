@@ -49,14 +49,9 @@ impl<E: Engine> Turn<'_, E> {
                 Event::Role { role, term, leader } => {
                     self.role_changed(now, role, term, leader.map(|id| self.node_of(id)));
                 }
-                Event::TermCommitted { .. } | Event::SupportRequested { .. } => {}
-                Event::EntriesLost { peer, acknowledged } => tracing::error!(
-                    range = self.group.range.0,
-                    member = format_args!("{:x}", self.node_of(peer).0),
-                    entry = acknowledged.0,
-                    "a member has lost entries that it had acknowledged: its disk does not keep what was synced, or \
-                     is an older copy; remove the member, and add a new one with an empty data directory"
-                ),
+                Event::TermCommitted { .. }
+                | Event::SupportRequested { .. }
+                | Event::EntriesLost { .. } => {}
                 Event::Membership { index, membership } => {
                     self.set_nodes(&membership);
                     memberships.insert(index, membership);

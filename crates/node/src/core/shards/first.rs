@@ -19,7 +19,7 @@ use crate::core::peers::frames;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, ShardState};
 use crate::core::{
-    Fatal, Lane, MemberStatus, NodeInput, Shard, ShardId, Task, TaskKind, peer_urls,
+    Fatal, Lane, MemberStatus, NodeInput, Shard, ShardId, Task, TaskKind, addresses,
 };
 
 /// The maximum time that a removed member waits for responses of the leader. The leader keeps the connection for longer (`FAREWELL`).
@@ -116,7 +116,9 @@ impl<E: Engine> Shard<E> {
             NodeInput::Publish(description) => {
                 control.publish(now, *description).map_err(state_error)?
             }
-            NodeInput::LostData { member, witness } => control.data_is_lost(now, member, witness),
+            NodeInput::Objected { why, member, witness } => {
+                control.objected(now, member, witness, why)
+            }
             NodeInput::WallTime(unix_time, error) => control.set_wall_time(now, unix_time, error),
             NodeInput::StateBytes(bytes) => control.set_state_bytes(bytes),
             NodeInput::LogFull(refuses) => control.set_log_refuses(refuses),
@@ -129,6 +131,7 @@ impl<E: Engine> Shard<E> {
             NodeInput::LoadBegins(job, token) => self.hand_out_loader(now, job, token)?,
             NodeInput::LoadEnded(range, result) => self.load_ended(range, result),
             NodeInput::StateMoved => self.engine_was_written(),
+            NodeInput::RolledBack => return Err(Fatal::RolledBack),
             NodeInput::Removed => self.removed(now),
         }
         self.follow_view(now)
@@ -207,9 +210,10 @@ impl<E: Engine> Shard<E> {
     /// Reads the records of the nodes, and reports them to the driver and the store.
     pub(in crate::core) fn follow_nodes(&mut self, now: Duration) -> Result<(), Fatal> {
         let catalog = self.catalog();
-        let peers = peer_urls(catalog.members().map_err(state_error)?);
+        let peers = addresses(&catalog).map_err(state_error)?;
         let own = self.shared.config.node;
-        let others: Vec<_> = peers.keys().copied().filter(|&node| node != own).collect();
+        let others: Vec<_> =
+            peers.iter().map(|peer| NodeId(peer.node)).filter(|&node| node != own).collect();
         self.shared.node.control_mut().read_nodes(now, &others).map_err(state_error)?;
         self.shared.store.set_peers(now, others.into_iter().collect());
         if !peers.is_empty() {

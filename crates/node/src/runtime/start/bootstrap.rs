@@ -214,7 +214,7 @@ pub(super) fn await_replicas(
     });
 }
 
-fn random() -> io::Result<u64> {
+pub(super) fn random() -> io::Result<u64> {
     let bytes = ring::rand::generate(&ring::rand::SystemRandom::new())
         .map_err(|_| io::Error::other("no random numbers"))?;
     Ok(u64::from_le_bytes(bytes.expose()).max(1))
@@ -250,8 +250,14 @@ fn set_aside_if_removed(data: &DataDir<RealDisk>) -> Result<(), DataDirError> {
     }
     let aside = dir.join(format!("{REMOVED}-{id:x}"));
     RealDisk.create_dir_all(&aside).map_err(at(&aside))?;
-    let of_node =
-        [transport::INCARNATIONS_FILE, crate::runtime::crash_file::FILE, FOUNDERS, JOINING];
+    let of_node = [
+        transport::INCARNATIONS_FILE,
+        transport::ROLLED_BACK_FILE,
+        super::relocation::FILE,
+        crate::runtime::crash_file::FILE,
+        FOUNDERS,
+        JOINING,
+    ];
     for name in storage::data_dir::CONTENT.into_iter().chain(of_node) {
         if dir.join(name).exists() {
             fs::rename(dir.join(name), aside.join(name)).map_err(at(&aside))?;

@@ -10,6 +10,26 @@ use super::Node;
 const REPLAY_POLL: Duration = Duration::from_millis(2);
 
 impl Node {
+    /// If this node is a copy, waits until its cluster has [separated](catalog::Separation) from the original. Logs what it waits for.
+    /// Never returns if the node ends before.
+    pub async fn separated(&self) {
+        if self.relocation.copy.is_none() {
+            return;
+        }
+        let mut logged = None;
+        let separated = self.handle.wait_for_catalog(|catalog| {
+            let Some(reason) = self.relocation.obstacle(catalog)? else { return Ok(Some(())) };
+            if logged.as_ref() != Some(&reason) {
+                tracing::warn!(reason, "this copy of a cluster does not serve clients yet");
+                logged = Some(reason);
+            }
+            Ok(None)
+        });
+        if separated.await.is_err() {
+            std::future::pending().await
+        }
+    }
+
     /// Waits until this member is ready for clients. After a start, its state is that of the last checkpoint. Serializable
     /// reads would miss acknowledged writes, and new watches would receive old events.
     ///

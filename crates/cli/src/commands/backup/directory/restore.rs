@@ -57,13 +57,13 @@ impl DirectoryRestore<'_> {
         let mut has_restored = false;
         for mut entry in entries {
             let file = snapshot_file(self.dir, &entry.name);
-            self.adapt(&mut entry);
+            let adapted = self.adapt(client, &mut entry).await;
             let mut state = pb::BackupRestored {
                 keyspace: entry.name.clone(),
                 revision: entry.revision().unwrap_or(0),
                 ..Default::default()
             };
-            match self.ensure(client, &entry, file).await {
+            match self.ensure(client, &entry, adapted, file).await {
                 Ok(Outcome::Restored) => {
                     eprintln!("Restored {}", entry.name);
                     restore_port(client, &entry).await;
@@ -100,19 +100,32 @@ impl DirectoryRestore<'_> {
         )
     }
 
-    /// Applies the options to a saved keyspace.
-    fn adapt(&self, entry: &mut Entry) {
+    /// Applies the options to a saved keyspace. Fails if its privileges need consent.
+    async fn adapt(&self, client: &Client, entry: &mut Entry) -> Result<()> {
+        let original = client.keyspace(&entry.name).await.ok().map(|found| found.settings());
+        let mut proposed = catalog::Inheritance::of(entry.settings.clone());
         if self.args.drop_constraints {
             entry.drop_constraints();
         }
         if let Some(name) = &self.args.new_name {
             entry.name.clone_from(name);
-            entry.settings.port = None;
-            entry.settings.publish_dns = None;
+            proposed = proposed.renamed();
         }
+        let quota_bytes =
+            client.keyspace_defaults(&pb::KeyspaceDefaultsRequest::default()).await?.quota_bytes;
+        entry.settings = proposed
+            .restored(self.args.accept_privileges, original, quota_bytes)
+            .map_err(Exit::failed)?;
+        Ok(())
     }
 
-    async fn ensure(&self, client: &Client, entry: &Entry, file: PathBuf) -> Result<Outcome> {
+    async fn ensure(
+        &self,
+        client: &Client,
+        entry: &Entry,
+        adapted: Result<()>,
+        file: PathBuf,
+    ) -> Result<Outcome> {
         let is_of_all = self.args.name.is_none();
         if is_present(client, entry).await? {
             // An operator who names the running original wants its old state.
@@ -122,10 +135,14 @@ impl DirectoryRestore<'_> {
                 ));
             }
             if is_of_all && entry.name == DEFAULT_KEYSPACE {
+                if self.args.configure_default {
+                    adapted?;
+                }
                 self.configure(client, entry).await?;
             }
             return Ok(Outcome::Existed);
         }
+        adapted?;
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
         let view = convert(file, entry.revision()?, scratch.path()).await?;
         let create = pb::KeyspaceCreateRequest {

@@ -414,7 +414,8 @@ impl<E: Engine> Turn<'_, E> {
         } else {
             return Ok(Progress::Rests);
         };
-        if let Some(write_batch) = self.group.machine.first_split(number, heir) {
+        let recoveries = heir.map_or(0, |_| keyspace.bumped_recoveries);
+        if let Some(write_batch) = self.group.machine.first_split(number, heir, recoveries) {
             self.propose_alone(now, write_batch);
         }
         Ok(Progress::Waits)

@@ -1,0 +1,226 @@
+//! What a keyspace takes over from its original (L6).
+//!
+//! | | copy | restore | standby |
+//! |---|---|---|---|
+//! | behaviour: splits, commit-wait | yes | yes | yes |
+//! | rate limit | no | yes | is reported |
+//! | quota, networks for checks | no | with consent | is reported |
+//! | port, published DNS | no | with consent, under the same name | is reported |
+//!
+//! The last three rows are *privileges*. Anyone who can write to a backup without encryption, or who runs a source, can propose any value.
+
+use prost::Message as _;
+
+use crate::{KeyspaceSettings, SplitMode};
+
+/// The settings of an original, divided by who may grant them. Each part has only its own fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inheritance {
+    behaviour: KeyspaceSettings,
+    privileges: KeyspaceSettings,
+}
+
+/// `base`, with the fields that `over` has.
+fn merged(mut base: KeyspaceSettings, over: &KeyspaceSettings) -> KeyspaceSettings {
+    base.merge(over.encode_to_vec().as_slice()).expect("an encoded message is valid");
+    base
+}
+
+/// The options of the command line that give a keyspace these settings.
+fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
+    let KeyspaceSettings {
+        quota_bytes,
+        rate_limit,
+        port,
+        split,
+        range_bytes,
+        has_high_priority: _,
+        publish_dns,
+        check_networks,
+        commit_wait,
+    } = settings;
+    let mode = |mode: SplitMode| mode.as_str_name().to_lowercase().replace('_', "-");
+    let all = [
+        (
+            "quota",
+            quota_bytes.map(|bytes| if bytes == 0 { "none".to_owned() } else { bytes.to_string() }),
+        ),
+        ("rate-limit", rate_limit.map(|rate| rate.to_string())),
+        ("port", port.map(|port| port.to_string())),
+        ("split", split.map(|_| mode(settings.split()))),
+        ("range-bytes", range_bytes.map(|bytes| bytes.to_string())),
+        ("publish-dns", publish_dns.map(|is_on| is_on.to_string())),
+        (
+            "check-networks",
+            check_networks.as_ref().map(|list| list.replace(|c: char| !c.is_ascii_graphic(), "")),
+        ),
+        ("commit-wait", commit_wait.map(|is_on| is_on.to_string())),
+    ];
+    all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
+/// A quota of 0 is the largest one.
+fn is_larger(quota_bytes: u64, other: u64) -> bool {
+    quota_bytes.wrapping_sub(1) > other.wrapping_sub(1)
+}
+
+/// The options that switch something on in `wanted`, and that `own` does not have. `None` if there are none.
+fn missing(
+    wanted: &KeyspaceSettings,
+    own: &KeyspaceSettings,
+    counts: impl Fn(&str) -> bool,
+) -> Option<String> {
+    let quota_bytes = wanted.quota_bytes.filter(|&bytes| is_larger(bytes, own.quota_bytes()));
+    let own = options(own);
+    let mut found = options(&KeyspaceSettings { quota_bytes, ..wanted.clone() });
+    found.retain(|option| {
+        !["", "0", "false", "on-demand"].contains(&&*option.1)
+            && !own.contains(option)
+            && counts(option.0)
+    });
+    let words = Vec::from_iter(found.iter().map(|(name, value)| format!("--{name}={value}")));
+    (!words.is_empty()).then(|| words.join(" "))
+}
+
+impl Inheritance {
+    /// A new setting does not compile until it has a part here.
+    #[must_use]
+    pub fn of(original: KeyspaceSettings) -> Self {
+        let KeyspaceSettings {
+            quota_bytes,
+            rate_limit,
+            port,
+            split,
+            range_bytes,
+            has_high_priority: _,
+            publish_dns,
+            check_networks,
+            commit_wait,
+        } = original;
+        Self {
+            behaviour: KeyspaceSettings { split, range_bytes, commit_wait, ..Default::default() },
+            privileges: KeyspaceSettings {
+                quota_bytes,
+                rate_limit,
+                port,
+                publish_dns,
+                check_networks,
+                ..Default::default()
+            },
+        }
+    }
+
+    /// The settings of a copy or a standby, for which the administrator has `given` some.
+    #[must_use]
+    pub fn without_privileges(self, given: &KeyspaceSettings) -> KeyspaceSettings {
+        merged(self.behaviour, given)
+    }
+
+    /// Under another name, the keyspace must not take the clients of its original.
+    #[must_use]
+    pub fn renamed(mut self) -> Self {
+        self.privileges.port = None;
+        self.privileges.publish_dns = None;
+        self
+    }
+
+    /// The settings of a restored keyspace. `consent` is the answer of the administrator, if there is one. None is needed for what the
+    /// `original` still has in this cluster, and for the quota of any new keyspace.
+    ///
+    /// # Errors
+    /// The question for the administrator.
+    pub fn restored(
+        self,
+        consent: Option<bool>,
+        original: Option<KeyspaceSettings>,
+        default_quota_bytes: u64,
+    ) -> Result<KeyspaceSettings, String> {
+        let mut granted = original.unwrap_or_default();
+        if granted.quota_bytes.is_none_or(|bytes| is_larger(default_quota_bytes, bytes)) {
+            granted.quota_bytes = Some(default_quota_bytes);
+        }
+        // A new keyspace has no rate limit, so that can only restrict it.
+        granted.rate_limit = self.privileges.rate_limit;
+        let quota_bytes =
+            self.privileges.quota_bytes.filter(|&bytes| !is_larger(bytes, granted.quota_bytes()));
+        match (consent, missing(&self.privileges, &granted, |_| true)) {
+            (Some(false), _) => Ok(KeyspaceSettings {
+                quota_bytes,
+                rate_limit: granted.rate_limit,
+                ..self.behaviour
+            }),
+            (Some(true), _) | (None, None) => Ok(merged(self.behaviour, &self.privileges)),
+            (None, Some(options)) => Err(format!(
+                "the backup is not encrypted, and asks for {options}. Grant that with --accept-privileges, or restore without it with \
+                 --accept-privileges=false"
+            )),
+        }
+    }
+
+    /// The options of the source in which a standby with the settings `own` differs.
+    #[must_use]
+    pub fn differences(self, own: &KeyspaceSettings) -> Option<String> {
+        missing(&merged(self.behaviour, &self.privileges), own, |_| true)
+    }
+
+    /// Those of them for which the administrator of the standby has not chosen any value.
+    #[must_use]
+    pub fn undecided(self, own: &KeyspaceSettings) -> Option<String> {
+        let chosen = options(own);
+        missing(&merged(self.behaviour, &self.privileges), own, |name| {
+            chosen.iter().all(|one| one.0 != name)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn original() -> KeyspaceSettings {
+        KeyspaceSettings {
+            quota_bytes: Some(500),
+            rate_limit: Some(9),
+            publish_dns: Some(true),
+            check_networks: Some("10.0.0.0/8".to_owned()),
+            commit_wait: Some(true),
+            ..KeyspaceSettings::default()
+        }
+    }
+
+    #[test]
+    fn a_restore_asks_only_for_what_nobody_has_granted() {
+        let all = || Inheritance::of(original());
+        let question = all().restored(None, None, 100).unwrap_err();
+        assert!(
+            question.contains("for --quota=500 --publish-dns=true --check-networks=10.0.0.0/8."),
+            "{question}"
+        );
+        let question = all().renamed().restored(None, None, 0).unwrap_err();
+        assert!(question.contains("for --check-networks"), "{question}");
+        assert_eq!(all().restored(None, Some(original()), 100), Ok(original()));
+        assert_eq!(all().restored(Some(true), None, 100), Ok(original()));
+        let plain =
+            KeyspaceSettings { rate_limit: Some(9), commit_wait: Some(true), ..Default::default() };
+        assert_eq!(all().restored(Some(false), None, 100), Ok(plain));
+        assert_eq!(all().restored(Some(false), None, 900).unwrap().quota_bytes, Some(500));
+    }
+
+    #[test]
+    fn a_standby_reports_privileges_until_its_administrator_has_chosen() {
+        let all = || Inheritance::of(original());
+        let given = KeyspaceSettings {
+            quota_bytes: Some(900),
+            rate_limit: Some(9),
+            publish_dns: Some(false),
+            ..Default::default()
+        };
+        let own = all().without_privileges(&given);
+        assert_eq!(
+            all().differences(&own).unwrap(),
+            "--publish-dns=true --check-networks=10.0.0.0/8"
+        );
+        assert_eq!(all().undecided(&own).unwrap(), "--check-networks=10.0.0.0/8");
+        assert_eq!(all().differences(&original()), None);
+    }
+}

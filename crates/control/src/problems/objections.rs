@@ -1,0 +1,79 @@
+//! Reports the processes that this node refuses, and the peers that refuse this node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft::NodeId;
+
+use super::list::{Problem, ProblemKind};
+use crate::{Nodes, Objection};
+
+/// A refused process connects twice a second, but each attempt can wait for timeouts. Its problem ends after this time without one.
+const LIFETIME: Duration = Duration::from_secs(10);
+
+/// The last connection of a process can arrive after the first one of its successor. So a refusal must be repeated for this time.
+const LASTS_MIN: Duration = Duration::from_secs(1);
+
+struct Refusals {
+    witness: NodeId,
+    first: Duration,
+    last: Duration,
+}
+
+/// The recent refusals of listed members.
+#[derive(Default)]
+pub(crate) struct Objections(BTreeMap<(NodeId, Objection), Refusals>);
+
+impl Objections {
+    pub(crate) fn add(&mut self, now: Duration, member: NodeId, witness: NodeId, why: Objection) {
+        self.0.entry((member, why)).or_insert(Refusals { witness, first: now, last: now }).last =
+            now;
+    }
+
+    pub(super) fn problems(&mut self, now: Duration, nodes: &Nodes) -> Vec<Problem> {
+        // A node that learns of its rollback ends at once. Its problem remains until it is back, or removed.
+        let is_final = |&(member, why): &(NodeId, Objection)| {
+            why == Objection::RolledBack && nodes.get(member).is_some() && !nodes.is_up(member)
+        };
+        self.0.retain(|key, refusals| is_final(key) || now < refusals.last + LIFETIME);
+        let lasting =
+            self.0.iter().filter(|(key, one)| is_final(key) || one.last >= one.first + LASTS_MIN);
+        lasting
+            .filter_map(|(&(member, why), one)| problem(nodes, member, one.witness, why))
+            .collect()
+    }
+}
+
+fn problem(nodes: &Nodes, member: NodeId, witness: NodeId, why: Objection) -> Option<Problem> {
+    // The address is right again, or a third node relays.
+    if why == Objection::Unreached && nodes.is_up(member) && nodes.is_up(witness) {
+        return None;
+    }
+    let member = nodes.get(member)?.label();
+    let witness = nodes.get(witness)?.label();
+    let (kind, advice, section) = match why {
+        Objection::Unreached => (
+            ProblemKind::WrongAddress,
+            "if the node has moved, run `quorate member update`, or `quorate relocate` without a quorum. Otherwise check the firewall, or stop the copy".to_owned(),
+            "A node has the wrong address",
+        ),
+        Objection::SecondProcess => (
+            ProblemKind::WrongAddress,
+            format!("stop the copy, whose address is in the log of {witness}. `quorate relocate --copy` makes copies a cluster of their own"),
+            "A node has the wrong address",
+        ),
+        Objection::NewDirectory => (
+            ProblemKind::LostData,
+            format!("do not replace {witness}, which may have the only copy"),
+            "Members have lost their data",
+        ),
+        Objection::RolledBack => (
+            ProblemKind::LostData,
+            format!("run `quorate repair` on the machine of {member}"),
+            "A disk was rolled back",
+        ),
+    };
+    let text = format!("{}. Node {witness} runs, and refuses it", why.describe(&member));
+    let remedy = format!("{advice}. See \"{section}\" in docs/guides/runbooks.md");
+    Some(Problem::new(kind, &member, text, remedy))
+}

@@ -1,0 +1,177 @@
+//! What happens to the machines of a site: their disks, addresses and clocks.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::site::Site;
+use crate::blackbox::host::Helpers;
+use crate::cluster::Cluster;
+use crate::follow::{KEYSPACE, eventually, fails};
+use crate::ports;
+use crate::server::Server;
+use crate::shell::output;
+use crate::tools::quorate;
+
+/// How far a wrong clock is ahead, and for how long. The first is above the retention of backups.
+const CLOCK_STEP_NS: i64 = 30 * 86_400 * 1_000_000_000;
+const CLOCK_WRONG_FOR: Duration = Duration::from_secs(12);
+
+/// Copies a directory to a new path.
+pub fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+    output(Command::new("cp").args(["-a", "--sparse=always"]).args([from, to])).map(drop)
+}
+
+/// Runs `quorate relocate` for these stopped nodes, with the peer URLs in their settings.
+pub fn relocate(nodes: &[Server], options: &[&str]) -> Result<String> {
+    let pair = |node: &Server| format!("{}={}", node.settings.name, node.settings.peer_url());
+    let list = Vec::from_iter(nodes.iter().map(pair)).join(",");
+    nodes.iter().try_fold(String::new(), |_, node| {
+        let mut command = Command::new(quorate()?.path);
+        output(
+            command
+                .args(["relocate", &list, "--data-dir"])
+                .arg(&node.settings.data_dir)
+                .args(options),
+        )
+    })
+}
+
+/// Starts copies of stopped nodes, with their own ports and `--initial-cluster`.
+pub fn start_copies(nodes: &[Server]) -> Result<Cluster> {
+    let original = &nodes[0].settings;
+    let mut program = original.program.clone();
+    program.extra.retain(|flag| !flag.starts_with("--listen-keyspace-urls"));
+    Cluster::spawn_as(
+        &program,
+        nodes.len(),
+        |settings| settings.tls = original.tls,
+        |settings| {
+            copy_directory(&original.data_dir.with_file_name(&settings.name), &settings.data_dir)
+        },
+    )
+}
+
+impl Site {
+    pub(super) fn start_again(&mut self) -> Result<String> {
+        self.side.restart()?;
+        eventually("all nodes", || {
+            for node in &self.side.cluster.servers {
+                self.administer_at(node, "put started 1")?;
+            }
+            let status = self.status();
+            ensure!(!status.contains("is down") && !status.contains("no quorum"), "{status}");
+            Ok(String::new())
+        })
+    }
+
+    fn wait_for_problem(&self, text: &str) -> Result<()> {
+        eventually(text, || {
+            let status = self.status();
+            ensure!(status.contains(text), "{status}");
+            Ok(())
+        })
+    }
+
+    /// N3: All nodes get new peer URLs at once.
+    pub(super) fn move_nodes(&mut self) -> Result<String> {
+        self.side.kill()?;
+        for node in &mut self.side.cluster.servers {
+            node.settings.peer_port = ports::free()?;
+        }
+        let printed = relocate(&self.side.cluster.servers, &[])?;
+        self.start_again()?;
+        eventually("the new list", || {
+            let list = self.administer("member list")?;
+            ensure!(
+                self.side
+                    .cluster
+                    .servers
+                    .iter()
+                    .all(|node| list.contains(&node.settings.peer_url())),
+                "{list}"
+            );
+            Ok(printed.clone())
+        })
+    }
+
+    /// N1 and N3: Copies of all nodes run beside them, first by mistake, and then as a cluster of their own.
+    pub(super) fn copy_disks(&mut self, has_keyspace: bool) -> Result<String> {
+        self.side.kill()?;
+        let mut copies = start_copies(&self.side.cluster.servers)?;
+        self.start_again()?;
+        self.wait_for_problem("a second process claims")?;
+        copies.servers.iter_mut().try_for_each(Server::kill)?;
+        let printed = relocate(&copies.servers, &["--copy=staging"])?;
+        copies.servers.iter_mut().try_for_each(Server::restart)?;
+        let at_copy = |line: &str| self.administer_at(&copies.servers[0], line);
+        let jobs = eventually("the copy", || at_copy("job list"))
+            .map_err(|error| error.context(copies.servers[0].log_end()))?;
+        ensure!(!jobs.contains("follow"), "N3: the copy follows a source: {jobs}");
+        for name in ["default"].into_iter().chain(has_keyspace.then_some(KEYSPACE)) {
+            eventually("N3: a new timeline, and no backup", || {
+                let shown = at_copy(&format!("keyspace show {name}"))?;
+                ensure!(shown.contains(": copy at") && !shown.contains("file://"), "{shown}");
+                Ok(())
+            })?;
+        }
+        at_copy("put of-copy 1")?;
+        ensure!(self.administer("get of-copy")?.is_empty(), "N3: the copy writes to its original");
+        copies.check_alive().map(|()| printed)
+    }
+
+    /// N2: The first node returns with an older disk, and the operator repairs it.
+    pub(super) fn roll_back(&mut self) -> Result<String> {
+        let old = self.side.cluster.file("old");
+        let settings = self.side.cluster.servers[0].settings.clone();
+        self.side.cluster.servers[0].kill()?;
+        copy_directory(&settings.data_dir, &old)?;
+        self.start_again()?;
+        let node = &mut self.side.cluster.servers[0];
+        node.kill()?;
+        node.wipe()?;
+        std::fs::rename(old, &settings.data_dir)?;
+        node.restart()?;
+        node.wait_exit(crate::shell::TIMEOUT)?;
+        self.wait_for_problem("node m1 has returned with an older state")?;
+        eventually("N2: no other node can stop", || {
+            fails(
+                self.administer_at(&self.side.cluster.servers[1], "node can-stop m2"),
+                "cannot stop",
+            )
+        })?;
+        let url = settings.peer_url();
+        let repair = format!(
+            "repair --name=m1 --data-dir={} --listen-peer-urls={url} --initial-advertise-peer-urls={url} {}",
+            settings.data_dir.display(),
+            if settings.tls { "--peer-auto-tls" } else { "--bcrypt-cost=4" },
+        );
+        let printed = eventually("the repair", || self.administer(&repair))?;
+        self.start_again().map(|_| printed)
+    }
+
+    /// L7: The clocks of all nodes are far ahead for a while.
+    pub(super) fn step_clocks(&mut self) -> Result<String> {
+        self.side.kill()?;
+        let shim = Helpers::build(self.side.cluster.directory())?.shim;
+        let path = self.side.cluster.file("page");
+        let page = std::fs::File::create(&path)?;
+        page.set_len(4096)?;
+        let wrapper = [
+            "env".to_owned(),
+            format!("LD_PRELOAD={}", shim.display()),
+            format!("QUORATE_SHIM={}", path.display()),
+        ];
+        for node in &mut self.side.cluster.servers {
+            node.settings.program.wrapper.extend(wrapper.clone());
+        }
+        self.start_again()?;
+        page.write_all_at(&CLOCK_STEP_NS.to_le_bytes(), 0)?;
+        std::thread::sleep(CLOCK_WRONG_FOR);
+        page.write_all_at(&0_i64.to_le_bytes(), 0)?;
+        self.start_again()
+    }
+}

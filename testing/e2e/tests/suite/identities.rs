@@ -1,0 +1,185 @@
+//! Which process counts as a member: copies, older disks, and new addresses.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::follow::{Side, eventually, fails};
+use e2e::lives::{copy_directory, relocate, start_copies};
+use e2e::ports;
+use e2e::server::Server;
+use e2e::shell::{TIMEOUT, run};
+
+use crate::isolation::status;
+
+const ROLLED_BACK: &str = "node m1 has returned with an older state";
+
+fn three_nodes() -> Result<Side> {
+    let mut side = Side::quorate(3, None)?;
+    side.use_default();
+    Ok(side)
+}
+
+/// Each node is paused in turn, for longer than its connections last. So one of them is the leader.
+#[test]
+#[ignore = "night: starts two clusters"]
+fn a_copy_does_not_take_the_seat_of_a_paused_node() -> Result<()> {
+    let mut side = three_nodes()?;
+    side.kill()?;
+    let copies = start_copies(&side.cluster.servers)?;
+    side.restart()?;
+    status(&side.endpoints[0], "a second process claims", true)?;
+    eventually("a refused recovery", || {
+        fails(run(&copies.endpoints(), "recover"), "Do not recover here")
+    })?;
+    for (index, copy) in copies.servers.iter().enumerate() {
+        side.pause(index)?;
+        std::thread::sleep(Duration::from_secs(15));
+        eventually("a write", || side.administer("put key value"))?;
+        let read = run(&copy.settings.endpoint(), "get key --consistency=s")?;
+        ensure!(read.is_empty() && !copy.is_healthy(), "a copy takes part: {read}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: starts two clusters"]
+fn a_separated_copy_has_its_own_tokens() -> Result<()> {
+    let mut side = Side::quorate(1, None)?;
+    side.use_default();
+    side.enable_users()?;
+    let root = side.connect(0, Some("root"))?;
+    let revision = root.put("key")?;
+    side.kill()?;
+    relocate(&side.cluster.servers, &["--copy=one"])?;
+    relocate(&side.cluster.servers, &["--copy=one"])?;
+    side.restart()?;
+    let copied = eventually("the copy", || side.connect(0, Some("root")))?;
+    ensure!(copied.read_all(0)?.count == 1 && copied.revision()? > revision + 1_000_000_000);
+    eventually("the end of the old token", || fails(root.put("key"), "invalid auth token"))?;
+    side.kill()?;
+    fails(relocate(&side.cluster.servers, &["--copy=one"]), "has already run with that token")
+}
+
+/// Stops the first node, whose disk then lacks 50 puts. Another node leads.
+fn roll_back(side: &mut Side) -> Result<()> {
+    let old = side.cluster.file("old");
+    let data_dir = side.cluster.servers[0].settings.data_dir.clone();
+    side.cluster.servers[0].terminate()?;
+    copy_directory(&data_dir, &old)?;
+    side.restart()?;
+    let client = side.connect(0, None)?;
+    for _ in 0..50 {
+        eventually("a write", || client.put("key"))?;
+    }
+    side.cluster.servers[0].terminate()?;
+    side.cluster.servers[0].wipe()?;
+    Ok(std::fs::rename(old, data_dir)?)
+}
+
+#[test]
+#[ignore = "ci: starts a cluster"]
+fn an_older_disk_continues_only_by_force_and_removes_no_other_node() -> Result<()> {
+    let mut side = three_nodes()?;
+    roll_back(&mut side)?;
+    start_and_expect_end(&mut side.cluster.servers[0])?;
+    status(&side.urls(), ROLLED_BACK, true)?;
+    // The node itself remembers, when no peer can tell it.
+    side.cluster.servers[1..].iter_mut().try_for_each(Server::pause)?;
+    start_and_expect_end(&mut side.cluster.servers[0])?;
+    side.cluster.servers[1..].iter_mut().try_for_each(Server::resume)?;
+    side.cluster.servers[0].settings.program.extra.push("--force-new-cluster".to_owned());
+    side.restart()?;
+    side.cluster.wait_ready()?;
+    // A removed node would end within this time.
+    std::thread::sleep(Duration::from_secs(5));
+    side.cluster.check_alive()
+}
+
+fn start_and_expect_end(node: &mut Server) -> Result<()> {
+    node.restart()?;
+    ensure!(
+        !node.wait_exit(TIMEOUT)?.success() && node.log_end().contains("A disk was rolled back"),
+        "{}",
+        node.log_end()
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: starts a cluster"]
+fn a_founder_whose_disk_knows_no_peer_ends() -> Result<()> {
+    let mut cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
+    let old = cluster.file("old");
+    let data_dir = cluster.servers[0].settings.data_dir.clone();
+    cluster.servers[0].terminate()?;
+    copy_directory(&data_dir, &old)?;
+    cluster.servers[0].restart()?;
+    cluster.wait_ready()?;
+    let token = format!("--token={}", run(&cluster.endpoints(), "node token")?);
+    cluster.join(cluster.joining_node("m2", &[&token])?)?.wait_ready()?;
+    cluster.servers[0].kill()?;
+    cluster.servers[0].wipe()?;
+    std::fs::rename(old, data_dir)?;
+    start_and_expect_end(&mut cluster.servers[0])
+}
+
+/// The log of an idle node grows, so its position no longer shows the rollback.
+#[test]
+#[ignore = "night: starts a cluster"]
+fn a_leader_notices_an_older_disk_that_has_run_alone() -> Result<()> {
+    let mut side = three_nodes()?;
+    roll_back(&mut side)?;
+    let node = &mut side.cluster.servers[0];
+    let listed = std::mem::replace(&mut node.settings.peer_port, ports::free()?);
+    node.restart()?;
+    std::thread::sleep(Duration::from_secs(60));
+    node.kill()?;
+    node.settings.peer_port = listed;
+    node.restart()?;
+    run(&side.endpoints[1], "put key value")?;
+    status(&side.endpoints[1], ROLLED_BACK, true)
+}
+
+#[test]
+#[ignore = "ci: starts a cluster"]
+fn a_node_that_has_moved_is_down_until_the_list_has_its_address() -> Result<()> {
+    let mut side = three_nodes()?;
+    let node = &mut side.cluster.servers[0];
+    node.terminate()?;
+    node.settings.peer_port = ports::free()?;
+    node.restart()?;
+    let url = node.settings.peer_url();
+    status(&side.endpoints[1], "claims to be node m1, but does not answer at its peer URL", true)?;
+    ensure!(!side.cluster.servers[0].is_healthy(), "an announced address counts");
+    run(&side.endpoints[1], &format!("member update {:x} --peer-urls={url}", side.id_of(0)))?;
+    side.cluster.wait_ready()?;
+    status(&side.endpoints[1], "No problems", true).map(drop)
+}
+
+/// The second voter needs the first for a quorum, and only a learner can tell it where that is.
+#[test]
+#[ignore = "ci: starts a cluster"]
+fn a_node_takes_a_newer_list_from_a_peer() -> Result<()> {
+    let mut cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 2)?;
+    let learner = cluster.joining("learner")?;
+    eventually("a learner", || {
+        run(
+            &cluster.endpoints(),
+            &format!("member add learner --learner --peer-urls={}", learner.peer_url()),
+        )
+    })?;
+    cluster.join(learner.clone())?;
+    eventually("its start", || {
+        ensure!(!cluster.servers[2].log_with("ready to serve").is_empty());
+        Ok(())
+    })?;
+    cluster.servers.iter_mut().try_for_each(Server::terminate)?;
+    cluster.servers[0].settings.peer_port = ports::free()?;
+    let url = cluster.servers[0].settings.peer_url();
+    run(
+        &cluster.endpoints(),
+        &format!("relocate m1={url} --data-dir={}", learner.data_dir.display()),
+    )?;
+    cluster.servers.iter_mut().try_for_each(Server::restart)?;
+    cluster.servers[1].wait_ready()
+}
