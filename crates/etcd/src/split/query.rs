@@ -151,6 +151,10 @@ impl Query {
     /// [`SMALL_QUERY_BYTES`].
     #[must_use]
     pub fn answer_if_small(&self, view: &View, limits: &Limits) -> Option<Result<Answer, Error>> {
+        // A hash reads megabytes of values for an answer of a few bytes, and the counter sees only their keys.
+        if matches!(self.kind, Some(QueryKind::Hash(_))) {
+            return None;
+        }
         let budget = Budget::new(limits);
         let result = self.answer_within(view, limits, limits.rows_at_once);
         if budget.is_exhausted() {
