@@ -166,9 +166,10 @@ impl Schedule {
         let is_forbidden = outcome.verdict == Verdict::Forbidden;
         // A check that has sent nothing knows nothing. After a failover, all instances would otherwise be critical at once.
         let is_suspended = is_forbidden && outcome.redirects == 0;
-        let status = stored
-            .filter(|_| is_suspended)
-            .map_or(outcome.verdict.status(), |stored| stored.status);
+        let status = match stored {
+            Some(stored) if is_suspended => stored.status,
+            _ => outcome.verdict.status(),
+        };
         // As in Consul, the thresholds do not delay the first result.
         let is_first = stored.is_some_and(|stored| stored.output.is_empty());
         let counts = check.count(status) || is_first || is_forbidden;
