@@ -16,7 +16,7 @@ A copy gets a new cluster id, new revisions and new keys for simple tokens. It h
 no source, and runs no health checks. Copy the directories while all nodes are stopped.
 
 Examples:
-  quorate relocate --data-dir a.quorate a=http://10.1.0.1:2380,b=http://10.1.0.2:2380,c=http://10.1.0.3:2380
+  quorate relocate --data-dir a.quorate a=http://10.1.0.1:2380,b=http://10.1.0.2:2380,c=...
   quorate relocate --data-dir copy-of-a --copy staging-1 a=http://10.9.0.1:2380,b=...,c=...")]
 pub(crate) struct RelocateArgs {
     /// The new peer URLs, by the name or the id of each node that moves

@@ -229,18 +229,17 @@ mod every_variant_is_caught {
     }
 }
 
-/// Adds the names of all variants in the sources below `directory`.
-fn collect_names(directory: &Path, names: &mut BTreeSet<String>) {
-    for entry in std::fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            collect_names(&path, names);
-            continue;
+/// Adds the names of all variants in a file or a directory.
+fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
+    if path.is_dir() {
+        for entry in std::fs::read_dir(path).unwrap() {
+            collect_names(&entry.unwrap().path(), names);
         }
-        let text = std::fs::read_to_string(&path).unwrap();
-        let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix("// broken "));
-        names.extend(comments.filter_map(|comment| Some(comment.split_once(':')?.0.to_owned())));
+        return;
     }
+    let text = std::fs::read_to_string(path).unwrap();
+    let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix("// broken "));
+    names.extend(comments.filter_map(|comment| Some(comment.split_once(':')?.0.to_owned())));
 }
 
 /// Activating a name that does not exist has no effect, so a mistake in the list would remain unnoticed.
@@ -252,10 +251,12 @@ fn the_list_contains_all_variants_of_the_sources() {
         collect_names(&crates.join(name).join("src"), &mut names);
     }
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
-    // No simulated node belongs to a node set. That module has a simulation of its own, which searches for these variants.
-    let mut of_node_sets = BTreeSet::new();
-    collect_names(&crates.join("control/src/bootstrap"), &mut of_node_sets);
-    names.retain(|name| !of_node_sets.contains(name));
+    // No simulated node belongs to a node set, or opens a connection. These modules search for their variants themselves.
+    let mut elsewhere = BTreeSet::new();
+    for module in ["control/src/bootstrap", "control/src/identities.rs"] {
+        collect_names(&crates.join(module), &mut elsewhere);
+    }
+    names.retain(|name| !elsewhere.contains(name));
     let listed = variants::VARIANTS.iter().map(|variant| variant.name.to_owned());
     assert_eq!(listed.collect::<BTreeSet<_>>(), names);
 }

@@ -27,7 +27,10 @@ fn started(seed: u64, members: usize, hosts: usize, limits: Limits) -> World {
 fn settle(world: &mut World, seconds: u64) {
     world.run(seconds);
     for check in world.checks() {
-        if let Health::Steady(verdict) = world.hosts[host_of(check.probe().unwrap())] {
+        // A check that may not be sent keeps its last status (L6).
+        if let Health::Steady(verdict) = world.hosts[host_of(check.probe().unwrap())]
+            && verdict != Verdict::Forbidden
+        {
             assert_eq!(check.status, verdict.status(), "a status stays wrong");
         }
     }
