@@ -251,12 +251,19 @@ impl Life {
 
     /// A watcher resumes, and must get the next write or an error. After a fork, it comes from the site with the highest revision.
     fn watch(&mut self, at: usize, has_forked: bool) -> Result<()> {
-        let is_seen = |key| has_forked || self.owed[at].contains(key);
-        let seen =
-            self.revisions.iter().rfind(|(_, key)| is_seen(*key)).map_or(1, |(&seen, _)| seen);
         let key = format!("watched/{}/{at}", self.number);
         let client = eventually("a watcher", || self.sites[&at].connect())?;
         let revision = eventually("a write", || client.put(&key))?;
+        // The writer of this step may have reached the new timeline. The watcher must come from the old one.
+        let writer = format!("{}/{at}/", self.number);
+        let is_seen = |&(seen, key): &(&i64, &String)| match has_forked {
+            true => {
+                !(key.starts_with(&writer)
+                    && (revision - WRITES_PER_STEP_MAX..revision).contains(seen))
+            }
+            false => self.owed[at].contains(key),
+        };
+        let seen = self.revisions.iter().rfind(is_seen).map_or(1, |(&seen, _)| seen);
         self.acknowledge(revision, &key)?;
         ensure!(
             revision > seen,

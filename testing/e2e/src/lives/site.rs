@@ -19,6 +19,8 @@ pub(super) struct Site {
     user: Option<&'static str>,
     /// The number of the key for its backup.
     key: usize,
+    /// The id of its newest archive. Each key has another one.
+    archive: String,
     /// Its directory has the password for a source, which a restored standby still names.
     _predecessor: Option<Box<Site>>,
 }
@@ -29,7 +31,10 @@ impl Site {
         let side = Side::quorate(3, files)?;
         let mut printed = String::new();
         if let Some(lost) = &lost {
-            printed = side.administer(&format!("backup restore --all --from={}", lost.store()))?;
+            let choice =
+                if lost.key > 0 { format!(" --archive={}", lost.archive) } else { String::new() };
+            printed =
+                side.administer(&format!("backup restore --all --from={}{choice}", lost.store()))?;
         } else if files.is_some() {
             for line in
                 ["user add root:root", "role add root", "user grant-role root root", "auth enable"]
@@ -39,8 +44,13 @@ impl Site {
         }
         std::fs::write(side.cluster.file("password"), "root\n")?;
         std::fs::create_dir(side.cluster.file("store"))?;
-        let mut site =
-            Self { side, user: files.map(|_| "root"), key: 0, _predecessor: lost.map(Box::new) };
+        let mut site = Self {
+            side,
+            user: files.map(|_| "root"),
+            key: 0,
+            archive: String::new(),
+            _predecessor: lost.map(Box::new),
+        };
         site.use_key(0)?;
         Ok((site, printed))
     }
@@ -50,7 +60,13 @@ impl Site {
         if files.is_some() {
             side.enable_users()?;
         }
-        Ok(Self { side, user: files.map(|_| "root"), key: 0, _predecessor: None })
+        Ok(Self {
+            side,
+            user: files.map(|_| "root"),
+            key: 0,
+            archive: String::new(),
+            _predecessor: None,
+        })
     }
 
     pub(super) fn use_key(&mut self, key: usize) -> Result<String> {
@@ -59,9 +75,12 @@ impl Site {
         if !file.exists() {
             std::fs::write(file, format!("7f{key:02x}").repeat(16))?;
         }
-        eventually("a backup", || {
+        let printed = eventually("a backup", || {
             self.administer(&format!("backup enable {} --interval=200ms", self.store()))
-        })
+        })?;
+        let id = printed.split_once("  archive ").and_then(|(_, rest)| rest.split_once(','));
+        id.context("no archive is named")?.0.clone_into(&mut self.archive);
+        Ok(printed)
     }
 
     fn store(&self) -> String {
