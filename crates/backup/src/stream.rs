@@ -172,6 +172,8 @@ pub(crate) struct Stream {
     plan_at: Duration,
     pace: Pace,
     complete_ms: u64,
+    /// The wall-clock time at which this leader has planned its last segment.
+    planned_ms: Option<u64>,
     /// The applied index at which the stream has had nothing to do.
     settled: Option<u64>,
     checked_ms: Option<u64>,
@@ -196,6 +198,7 @@ impl Stream {
             plan_at: Duration::ZERO,
             pace: Pace::default(),
             complete_ms: 0,
+            planned_ms: None,
             settled: None,
             checked_ms: None,
         }
@@ -474,6 +477,7 @@ impl Stream {
         }
         if has_changes || begins_base {
             let end = position_after(uploaded, visit)?;
+            self.planned_ms = Some(visit.leader.time_ms);
             self.progress.plan = Some(Plan { nonce: self.next_nonce(end.seen_ms), end });
             self.progress.behind_since_ms.get_or_insert(if self.complete_ms > 0 {
                 self.complete_ms
@@ -644,10 +648,15 @@ impl Stream {
         if let Some(description) = &head.description {
             progress.description = hash(description);
         }
+        // Commit times stay in the future after a wrong clock. The indexer ignores such a time, so one busy keyspace would stop
+        // the time of its whole archive.
+        let present = |time_ms| {
+            self.planned_ms.filter(|&wall_ms| is_future(time_ms, wall_ms)).unwrap_or(time_ms)
+        };
         if progress.base.is_some() {
-            progress.behind_since_ms = Some(plan.end.seen_ms);
+            progress.behind_since_ms = Some(present(plan.end.seen_ms));
         }
-        self.complete_ms = self.complete_ms.max(plan.end.complete_ms);
+        self.complete_ms = self.complete_ms.max(present(plan.end.complete_ms));
         // Otherwise a routine would download the block, only to find it too large.
         if self.pace.is_fast()
             && self.background.running.is_none()

@@ -74,6 +74,12 @@ fn the_copy_of_a_standby_leaves_its_source_alone() -> Result<()> {
 
 #[test]
 #[ignore = "night: starts a cluster"]
+fn a_busy_keyspace_with_future_times_does_not_stop_the_time_of_its_archive() -> Result<()> {
+    live(&[Create(0), StepClocks(0), Rewind(0, Form::Export)], false)
+}
+
+#[test]
+#[ignore = "night: starts a cluster"]
 fn a_wrong_clock_of_the_only_node_erases_no_backup() -> Result<()> {
     live(
         &[
