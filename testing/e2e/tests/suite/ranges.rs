@@ -225,7 +225,8 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         ensure!(json(world.administer("keyspace show big -w json"))?["state"] == "lost");
         ensure!(world.run(0, OWNER, "put p 6; get n --from-key --print-value-only")? == "6\n4");
         refused(world.administer("keyspace copy big other"), "has lost all its replicas")?;
-        let restore = "backup restore --all --from @backup --except default --reuse-name";
+        let restore =
+            "backup restore --all --from @backup --except default --reuse-name --accept-privileges";
         refused(world.administer(restore), "recover --refill big")?;
         let refill = "recover --refill big --from @backup";
         refused(world.administer(refill), "passes the constraints region=eu")?;
