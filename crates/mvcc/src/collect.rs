@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -27,6 +27,9 @@ use crate::events::{EventPosition, next_on_disk};
 use crate::job::Job;
 use crate::layout::{self, EventKey, Mark};
 use crate::types::Revision;
+
+/// The number of keys whose old versions one scan finds.
+const KEYS_PER_PAUSE: usize = 128;
 
 impl<E: Engine> Job<E> {
     /// Returns the write of one step, and the mark after it.
@@ -41,9 +44,14 @@ impl<E: Engine> Job<E> {
     fn remove_garbage(&self, batch: &mut Vec<Write>) -> Result<Mark, EngineError> {
         let (keys, next) = self.walk()?;
         let (collected, collected_changes) = (next.revision().previous(), next.offset());
+        let spans = keys.iter().map(|(key, last)| self.versions_behind(key, last));
+        let spans = spans.collect::<Result<Vec<_>, _>>()?;
         let mut removed_bytes = 0;
-        for (key, changed) in &keys {
-            removed_bytes += self.versions_behind(key, changed, batch)?;
+        for some in spans.chunks(KEYS_PER_PAUSE) {
+            self.disk.snapshot.scan_spans(Table::Versions, some, &mut |row, value_bytes| {
+                removed_bytes += crate::kept::version_bytes(row, value_bytes);
+                batch.push(Write::Delete(Table::Versions, Bytes::copy_from_slice(row)));
+            })?;
             self.engine.pause();
         }
         self.events_behind(collected, batch)?;
@@ -74,14 +82,9 @@ impl<E: Engine> Job<E> {
         Ok((keys, next))
     }
 
-    /// Returns what the tally of the kept history loses.
+    /// The rows of `Versions` that the last change of a key has made obsolete.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn versions_behind(
-        &self,
-        key: &[u8],
-        last: &LastChange,
-        batch: &mut Vec<Write>,
-    ) -> Result<u64, EngineError> {
+    fn versions_behind(&self, key: &[u8], last: &LastChange) -> Result<Range<Bytes>, EngineError> {
         // The next change of the commit may create the key again. Its version then has the place of the tombstone.
         let row =
             || self.disk.snapshot.get(Table::Versions, &layout::version_row(key, last.revision));
@@ -89,21 +92,7 @@ impl<E: Engine> Job<E> {
         let newest =
             if last.deleted && !is_created { last.revision } else { last.revision.previous() };
         // broken CollectsReadableVersion: let newest = last.revision;
-        let (start, end) = (layout::version_row(key, newest), layout::versions_end(key));
-        let mut remove = |row: &[u8]| {
-            batch.push(Write::Delete(Table::Versions, Bytes::copy_from_slice(row)));
-            ControlFlow::Continue(())
-        };
-        let mut bytes = 0;
-        if self.disk.mark.tally.bytes == 0 {
-            self.disk.snapshot.scan_keys(Table::Versions, &start, Some(&end), &mut remove)?;
-        } else {
-            self.disk.snapshot.scan(Table::Versions, &start, Some(&end), &mut |row, value| {
-                bytes += crate::kept::version_bytes(row, value);
-                remove(row)
-            })?;
-        }
-        Ok(bytes)
+        Ok(layout::version_row(key, newest)..layout::versions_end(key))
     }
 
     fn events_behind(

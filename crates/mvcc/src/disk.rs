@@ -93,6 +93,7 @@ impl Disk {
         }
         let row = match values {
             Values::Read => self.snapshot.get(Table::Latest, key)?,
+            Values::ReadOnce => self.snapshot.get_once(Table::Latest, key)?,
             Values::Skip => self
                 .snapshot
                 .get_summary(key)?

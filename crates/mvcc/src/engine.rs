@@ -6,7 +6,7 @@ pub mod mem;
 pub mod partition;
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -158,7 +158,7 @@ impl Replace {
 /// How eagerly an engine frees the space of replaced rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Merging {
-    /// Like `SaveWork`, but merges of history wait as long as they can, because clients are active.
+    /// Like `SaveWork`, but merges wait as long as they can, because clients are active and the disk has room.
     Postpone,
     /// When there are enough of them to justify the work.
     #[default]
@@ -252,6 +252,11 @@ pub trait Snapshot: Send + Sync + 'static {
     /// The value of `key`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
+    /// Like [`Snapshot::get`], for a value that is not worth a place in a cache.
+    fn get_once(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get(table, key)
+    }
+
     /// Calls `visit` for the rows with `start <= key < end`, in key order, until it returns `Break`. If `end` is
     /// `None`, the span reaches to the end of the table.
     fn scan(
@@ -293,6 +298,22 @@ pub trait Snapshot: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         self.scan(table, start, end, &mut |key, _| visit(key))
+    }
+
+    /// Calls `visit` with the key and the length of the value of each row in the spans, which are sorted and do not overlap. An engine
+    /// may need much less time for that than for a scan of each span.
+    fn scan_spans(
+        &self,
+        table: Table,
+        spans: &[Range<Bytes>],
+        visit: &mut dyn FnMut(&[u8], usize),
+    ) -> Result<(), EngineError> {
+        spans.iter().try_for_each(|span| {
+            self.scan(table, &span.start, Some(&span.end), &mut |key, value| {
+                visit(key, value.len());
+                ControlFlow::Continue(())
+            })
+        })
     }
 
     /// The [`summary`] of a row of [`Table::Latest`]. An engine may store it with the key, and then reads no value.

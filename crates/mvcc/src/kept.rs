@@ -66,8 +66,8 @@ impl Tally {
 }
 
 /// What a row of `Versions` adds to a tally.
-pub(crate) fn version_bytes(row: &[u8], value: &[u8]) -> u64 {
-    (row.len() + value.len() + ROW_OVERHEAD_BYTES) as u64
+pub(crate) fn version_bytes(row: &[u8], value_bytes: usize) -> u64 {
+    (row.len() + value_bytes + ROW_OVERHEAD_BYTES) as u64
 }
 
 impl<E: Engine> Job<E> {
@@ -107,14 +107,14 @@ impl<E: Engine> Job<E> {
                 // The next change creates the key again, and counts the replaced version.
                 return Ok(0);
             }
-            bytes += version_bytes(&row, &[]);
+            bytes += version_bytes(&row, 0);
         }
         let start = layout::version_row(&change.key, revision.previous());
         let end = layout::versions_end(&change.key);
         snapshot.scan(Table::Versions, &start, Some(&end), &mut |row, value| {
             // An earlier deletion has counted its tombstone.
             if !value.is_empty() {
-                bytes += version_bytes(row, value);
+                bytes += version_bytes(row, value.len());
             }
             ControlFlow::Break(())
         })?;

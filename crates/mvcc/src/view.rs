@@ -40,6 +40,8 @@ const CHANGES_SINCE_COUNT_MAX: usize = 1000;
 pub enum Values {
     /// All records are complete.
     Read,
+    /// The same, but later readers will hardly need these records, so caches should keep others.
+    ReadOnce,
     /// A record may have an empty value instead of its own. That saves reading and decompressing it.
     Skip,
 }
@@ -310,7 +312,7 @@ impl View {
         mut visit: impl FnMut(Bytes) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         self.check(at)?;
-        let detail = if values == Values::Read { Detail::Whole } else { Detail::KeyOnly };
+        let detail = if values == Values::Skip { Detail::KeyOnly } else { Detail::Whole };
         if self.needs_only_latest(at) {
             return self.walk_latest(span, at, detail, &mut visit);
         }
@@ -464,7 +466,11 @@ impl View {
     /// Those of the engine.
     pub fn previous(&self, key: &[u8], before: Revision) -> Result<Option<Record>, ReadError> {
         let at = before.previous();
-        if at < self.compacted() { Ok(None) } else { self.get(key, at.min(self.revision())) }
+        if at < self.compacted() {
+            Ok(None)
+        } else {
+            self.get_with(key, at.min(self.revision()), Values::ReadOnce)
+        }
     }
 
     /// The value of a meta key.

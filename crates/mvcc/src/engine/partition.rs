@@ -235,6 +235,21 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         with_row(self.number, key, |row| self.inner.get(table, row))
     }
 
+    fn get_once(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        with_row(self.number, key, |row| self.inner.get_once(table, row))
+    }
+
+    fn scan_spans(
+        &self,
+        table: Table,
+        spans: &[std::ops::Range<Bytes>],
+        visit: &mut dyn FnMut(&[u8], usize),
+    ) -> Result<(), EngineError> {
+        let row = |key| with_row(self.number, key, Bytes::copy_from_slice);
+        let spans: Vec<_> = spans.iter().map(|span| row(&span.start)..row(&span.end)).collect();
+        self.inner.scan_spans(table, &spans, &mut |key, len| visit(&key[NUMBER_BYTES..], len))
+    }
+
     fn get_summary(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         with_row(self.number, key, |row| self.inner.get_summary(row))
     }

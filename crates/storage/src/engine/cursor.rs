@@ -28,6 +28,7 @@ impl Query<'_> {
 
 /// The position in one run.
 struct RunCursor<'a> {
+    run: &'a Run,
     slice: &'a Slice,
     /// The slices that the cursor has not reached yet.
     rest: &'a [Slice],
@@ -39,7 +40,11 @@ struct RunCursor<'a> {
 }
 
 impl<'a> RunCursor<'a> {
-    fn open(slices: &'a [Slice], query: &Query<'_>) -> Result<Option<Self>> {
+    fn open(run: &'a Run, query: &Query<'_>) -> Result<Option<Self>> {
+        Self::open_slices(run, run.overlapping(query.start, query.end)?, query)
+    }
+
+    fn open_slices(run: &'a Run, slices: &'a [Slice], query: &Query<'_>) -> Result<Option<Self>> {
         let next = if query.back { slices.split_last() } else { slices.split_first() };
         let Some((slice, rest)) = next else { return Ok(None) };
         let is_in_order = match query.back {
@@ -51,7 +56,7 @@ impl<'a> RunCursor<'a> {
             true => slice.last_before(query.end, query.caching)?,
             false => slice.first_from(query.start, query.caching)?,
         };
-        let mut cursor = RunCursor { slice, rest, row, shifted: None, rows_inside: 0 };
+        let mut cursor = RunCursor { run, slice, rest, row, shifted: None, rows_inside: 0 };
         cursor.shift_key();
         Ok(query.reaches(cursor.key()).then_some(cursor))
     }
@@ -77,15 +82,35 @@ impl<'a> RunCursor<'a> {
             return self.advance_near_end(query);
         }
         self.rows_inside -= 1;
-        self.row.advance_in_leaf();
+        self.row.advance_in_leaf(1);
         self.shift_key();
         Ok(true)
+    }
+
+    /// Moves forward to the first row at or after `key`, which follows the current row. Returns false if there is none.
+    fn skip_to(&mut self, key: &[u8], query: &Query<'_>) -> Result<bool> {
+        if !self.advance(query)? {
+            return Ok(false);
+        }
+        if self.key() >= key {
+            return Ok(true);
+        }
+        let within = key.min(&self.slice.last.prefix);
+        let rows = 1 + self.row.rows_before(&self.slice.key_in_file(within));
+        if rows <= self.rows_inside {
+            self.rows_inside -= rows;
+            self.row.advance_in_leaf(rows);
+            self.shift_key();
+            return Ok(true);
+        }
+        let next = RunCursor::open(self.run, &Query { start: key, ..*query })?;
+        Ok(next.map(|next| *self = next).is_some())
     }
 
     fn advance_near_end(&mut self, query: &Query<'_>) -> Result<bool> {
         let end = if query.back { Side::First } else { Side::Last };
         if self.slice.is_at(end, &self.row, self.key()) {
-            let next = RunCursor::open(self.rest, query)?;
+            let next = RunCursor::open_slices(self.run, self.rest, query)?;
             return Ok(next.map(|next| *self = next).is_some());
         }
         self.row.advance(query.back)?;
@@ -122,8 +147,7 @@ impl<'a> Cursor<'a> {
             may_hide: true,
         };
         for run in runs {
-            let slices = run.overlapping(query.start, query.end)?;
-            if let Some(opened) = RunCursor::open(slices, &query)? {
+            if let Some(opened) = RunCursor::open(run, &query)? {
                 cursor.runs.push(opened);
                 cursor.enqueue(cursor.runs.len() - 1);
             }
@@ -162,7 +186,13 @@ impl<'a> Cursor<'a> {
 
     #[inline]
     pub(super) fn is_tombstone(&self) -> bool {
-        self.runs[self.current()].row.entry().value().is_none()
+        self.value_bytes().is_none()
+    }
+
+    /// `None` for a tombstone.
+    #[inline]
+    pub(super) fn value_bytes(&self) -> Option<usize> {
+        self.runs[self.current()].row.entry().value().map(|place| place.len())
     }
 
     /// The current key, and its value unless the row is a tombstone.
@@ -198,6 +228,18 @@ impl<'a> Cursor<'a> {
         let own = self.runs[self.current()].row.entry().sizes;
         let hidden: Sizes = self.hidden().map(|run| run.row.entry().sizes).sum();
         Sizes { obsolete: (own.obsolete + hidden.obsolete).saturating_sub(hidden.stored), ..own }
+    }
+
+    /// Skips all rows before `key`. Only the runs that have such rows cost time.
+    pub(super) fn skip_to(&mut self, key: &[u8]) -> Result<()> {
+        assert!(!self.query.back, "a cursor skips forward");
+        while let Some(index) = self.order.pop_if(|index| self.runs[*index].key() < key) {
+            self.may_hide = true;
+            if self.runs[index].skip_to(key, &self.query)? {
+                self.enqueue(index);
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn advance(&mut self) -> Result<()> {

@@ -369,15 +369,20 @@ impl FileCursor<'_> {
         is_covered
     }
 
+    /// Whether `key` lies between this row and the previous one of its leaf, so that the file does not have it.
+    pub(super) fn follows_gap_with(&self, key: &[u8]) -> bool {
+        self.index > 0 && key < self.key() && self.node.key(self.index - 1) < key
+    }
+
     /// The number of rows after this one in its leaf whose keys are less than `end`.
     pub(super) fn rows_before(&self, end: &[u8]) -> usize {
         self.node.search(end).saturating_sub(self.index + 1)
     }
 
-    /// Moves to the next row, which must be in the same leaf.
+    /// Moves to a later row, which must be in the same leaf.
     #[inline]
-    pub(super) fn advance_in_leaf(&mut self) {
-        self.index += 1;
+    pub(super) fn advance_in_leaf(&mut self, rows: usize) {
+        self.index += rows;
     }
 
     #[inline]

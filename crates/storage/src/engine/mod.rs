@@ -232,6 +232,12 @@ impl<D: Disk> LsmEngine<D> {
         self.current().0.usage.iter().map(|usage| usage.disk_bytes as u64).sum()
     }
 
+    /// The number of runs in the table that has most. A lookup asks each of them.
+    #[must_use]
+    pub fn runs(&self) -> usize {
+        self.current().0.tables.iter().map(Vec::len).max().unwrap_or(0)
+    }
+
     /// The number of bytes by which the files can still grow, so that enough space remains for merges.
     ///
     /// # Errors

@@ -58,6 +58,12 @@ const FRAGMENTS_MAX: usize = 512;
 /// A file has about this fraction of the size of its table, within the limits of the options.
 const FILES_PER_TABLE: usize = 64;
 
+/// A full merge rewrites three bytes for each byte of garbage that it removes. If it is postponed until half of the table is garbage, it
+/// rewrites one. A table may use this much space for that.
+fn postponed_garbage_bytes(options: &EngineOptions) -> usize {
+    options.file_bytes_max.saturating_mul(4)
+}
+
 /// The sizes of one table.
 pub(super) struct Usage {
     pub disk_bytes: usize,
@@ -99,7 +105,9 @@ impl Usage {
 
     /// The number of steps by which merges have fallen behind.
     pub(super) fn overdue_steps(&self, options: &EngineOptions) -> usize {
-        let garbage = self.garbage_bytes / self.live_bytes.max(options.file_bytes_max);
+        let postponed = self.live_bytes.min(postponed_garbage_bytes(options));
+        let garbage =
+            self.garbage_bytes / self.live_bytes.max(2 * postponed).max(options.file_bytes_max);
         let keys = (self.key_bytes / LONG_KEYS_BYTES).saturating_sub(3);
         self.runs.saturating_sub(RUNS_MAX) + garbage.min(RUNS_MAX) + keys
     }
@@ -109,10 +117,10 @@ impl Usage {
     }
 
     fn needs_full_merge(&self, merging: Merging, options: &EngineOptions) -> bool {
+        let usual = (self.live_bytes / 3).max(2 * options.file_bytes_min);
         let garbage_max = match merging {
-            Merging::Postpone | Merging::SaveWork => {
-                (self.live_bytes / 3).max(2 * options.file_bytes_min)
-            }
+            Merging::Postpone => usual.max(self.live_bytes.min(postponed_garbage_bytes(options))),
+            Merging::SaveWork => usual,
             Merging::Balanced => (self.live_bytes / 8).max(options.file_bytes_min),
             Merging::SaveSpace => (self.live_bytes / 64).max(options.file_bytes_min / 4),
         };

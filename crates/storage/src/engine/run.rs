@@ -289,6 +289,14 @@ impl<'a> Finder<'a> {
     /// The row with this key that readers see. Its value block will not be added to the cache.
     pub(super) fn find(&mut self, key: &[u8]) -> Result<Option<&mut FileCursor<'a>>> {
         for (run, last) in self.runs.iter().zip(&mut self.last).rev() {
+            // Most keys of a write fall into the same gap of a small run as the previous key.
+            if let Some((slice, row)) = last
+                && slice.shift == 0
+                && slice.is_whole_file()
+                && row.follows_gap_with(key)
+            {
+                continue;
+            }
             let Some(slice) = run.slice_of(key)? else { continue };
             let key = slice.key_in_file(key);
             if !last

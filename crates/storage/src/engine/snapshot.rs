@@ -1,13 +1,13 @@
 //! Snapshots: the runs of all tables after one write.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mvcc::engine::{Snapshot, Table, Visit, revision_of_summary};
 use mvcc::{KeySpan, Revision};
 
-use super::block::Sizes;
+use super::block::{Sizes, ValuePlace};
 use super::cursor::{Cursor, Query};
 use super::file::Caching;
 use super::plan::Usage;
@@ -48,7 +48,7 @@ impl LsmSnapshot {
         let mut cursor = Cursor::open(&self.0.tables[table as usize], query)?;
         while cursor.key().is_some() {
             if cursor.is_tombstone() {
-                self.skip_tombstones(table, &mut cursor)?;
+                self.skip_tombstones(table, &mut cursor, None)?;
             } else if visit(&mut cursor)?.is_break() {
                 break;
             } else {
@@ -58,9 +58,18 @@ impl LsmSnapshot {
         Ok(())
     }
 
-    fn skip_tombstones(&self, table: Table, cursor: &mut Cursor<'_>) -> Result<()> {
+    /// A cursor that moves forward can stop earlier than its query, at `end`.
+    fn skip_tombstones(
+        &self,
+        table: Table,
+        cursor: &mut Cursor<'_>,
+        end: Option<&[u8]>,
+    ) -> Result<()> {
         let (mut count, mut ends) = (0, [Vec::new(), Vec::new()]);
-        while let Some(key) = cursor.key().filter(|_| cursor.is_tombstone()) {
+        while let Some(key) = cursor.key()
+            && cursor.is_tombstone()
+            && end.is_none_or(|end| key < end)
+        {
             key.clone_into(&mut ends[usize::from(count > 0)]);
             count += 1;
             cursor.advance()?;
@@ -83,6 +92,45 @@ impl Snapshot for LsmSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         run::find(&self.0.tables[table as usize], key)?
             .map_or(Ok(None), |mut row| row.owned_value())
+    }
+
+    fn get_once(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        let Some(mut row) = run::find(&self.0.tables[table as usize], key)? else {
+            return Ok(None);
+        };
+        // The other values of a shared block may still be needed.
+        if matches!(row.entry().place(), ValuePlace::Packed(_)) {
+            row.caching = Caching::Bypass;
+        }
+        row.owned_value()
+    }
+
+    fn scan_spans(
+        &self,
+        table: Table,
+        spans: &[Range<Bytes>],
+        visit: &mut dyn FnMut(&[u8], usize),
+    ) -> Result<()> {
+        let Some((first, last)) = spans.first().zip(spans.last()) else { return Ok(()) };
+        let query = Query {
+            start: &first.start,
+            end: Some(&last.end),
+            back: false,
+            caching: Caching::Fill,
+        };
+        let mut cursor = Cursor::open(&self.0.tables[table as usize], query)?;
+        for span in spans {
+            cursor.skip_to(&span.start)?;
+            while let Some(key) = cursor.key().filter(|key| *key < span.end) {
+                if let Some(value_bytes) = cursor.value_bytes() {
+                    visit(key, value_bytes);
+                    cursor.advance()?;
+                } else {
+                    self.skip_tombstones(table, &mut cursor, Some(&span.end))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {

@@ -129,6 +129,20 @@ pub struct Options {
 }
 
 impl Options {
+    /// The defaults for a disk with this much free space. Obsolete and unused segments then take about a sixteenth of it. A log always
+    /// has its last segment and the next one.
+    #[must_use]
+    pub fn for_free_space(free_bytes: u64) -> Self {
+        let large = Self::default();
+        let segments =
+            usize::try_from(free_bytes / 16 / u64::from(large.segment_bytes)).unwrap_or(usize::MAX);
+        Self {
+            segments_min: (segments / 2).clamp(1, large.segments_min),
+            spares_max: (segments / 3).clamp(1, large.spares_max),
+            ..large
+        }
+    }
+
     /// The size of the longest payload that [`Log::append`] accepts. A record must fit into one segment.
     #[must_use]
     pub const fn entry_bytes_max(&self) -> usize {

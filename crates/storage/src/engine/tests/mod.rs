@@ -186,11 +186,25 @@ impl Comparison {
         for key in (first..first + 20).map(|number| key(number / 200, number % 200)) {
             let expected = model.get(table, &key).unwrap();
             assert_eq!(ours.get(table, &key).unwrap(), expected);
+            assert_eq!(ours.get_once(table, &key).unwrap(), expected);
             assert_eq!(
                 finder.find(&key).unwrap().and_then(|row| row.owned_value().unwrap()),
                 expected
             );
         }
+        let gap = 1 + usize::try_from(first).unwrap() % 23;
+        let bounds: Vec<_> =
+            (first / 2..600).step_by(gap).map(|number| key(number / 200, number % 200)).collect();
+        let spans: Vec<_> =
+            bounds.chunks_exact(2).map(|pair| pair[0].clone()..pair[1].clone()).collect();
+        let in_spans = |snapshot: &dyn Snapshot| {
+            let mut found = Vec::new();
+            snapshot
+                .scan_spans(table, &spans, &mut |key, len| found.push((key.to_vec(), len)))
+                .unwrap();
+            found
+        };
+        assert_eq!(in_spans(&ours), in_spans(&model));
         let exact: u64 =
             expected.iter().map(|(key, value)| (key.len() + value.len() + 8) as u64).sum();
         let bytes = ours.row_bytes(table, &span.start, span.end.as_deref()).unwrap();
