@@ -117,11 +117,10 @@ impl Api {
     pub fn start(node: Handle, resources: ApiResources, seed: u64) -> Rc<Self> {
         let ApiResources { config, metrics, monitor, attribution, budget, ports, drain, .. } =
             resources.clone();
-        let keyspaces = Keyspaces::new(node, resources, seed);
         let own_client = RefCell::default();
         let forwarder = Forwarder::default();
-        let api = Rc::new(Self {
-            keyspaces,
+        let api = Rc::new_cyclic(|api| Self {
+            keyspaces: Keyspaces::new(api.clone(), node, resources, seed),
             metrics,
             config,
             forwarder,

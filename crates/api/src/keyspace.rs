@@ -8,7 +8,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,11 +21,12 @@ use proto::etcdserverpb::ResponseHeader;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
 
-use crate::api::{ApiResources, Drain};
+use crate::api::{Api, ApiResources, Drain};
 use crate::auth::Authenticator;
 use crate::budget::Tenant;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
+use crate::forward::Queries;
 use crate::metrics::Metrics;
 use crate::monitor::samples::Countdown;
 use crate::pool::{Party, Pools};
@@ -55,8 +56,9 @@ pub struct Keyspace {
     pub permissions: RefCell<Permissions>,
     pub(crate) watches: Watches,
     pub(crate) read_index: ReadIndexBatch,
-    /// The way to the core, for writes and for queries to data ranges.
+    /// The way to the core, for writes.
     pub(crate) batcher: Rc<Batcher>,
+    pub(crate) queries: Rc<Queries>,
     /// If the keyspace is split: what reads have looked up in its root.
     pub(crate) root_cache: RefCell<RootCache>,
     pub(crate) pools: Arc<Pools>,
@@ -90,6 +92,7 @@ impl Drop for Open {
 
 /// The open keyspaces of a frontend thread.
 pub struct Keyspaces {
+    api: Weak<Api>,
     catalog: Open,
     others: RefCell<HashMap<String, Open>>,
     resources: ApiResources,
@@ -97,9 +100,10 @@ pub struct Keyspaces {
 }
 
 impl Keyspaces {
-    pub(crate) fn new(catalog: Handle, resources: ApiResources, seed: u64) -> Self {
+    pub(crate) fn new(api: Weak<Api>, catalog: Handle, resources: ApiResources, seed: u64) -> Self {
         Self {
-            catalog: Open::new(catalog, false, &resources, seed),
+            catalog: Open::new(&api, catalog, false, &resources, seed),
+            api,
             others: RefCell::default(),
             resources,
             seed,
@@ -133,7 +137,7 @@ impl Keyspaces {
         let reuses_name = self.catalog().node.view().was_used(name)?;
         // Another call may have opened it meanwhile.
         Ok(self.get(name).unwrap_or_else(|| {
-            let open = Open::new(node, reuses_name, &self.resources, self.seed);
+            let open = Open::new(&self.api, node, reuses_name, &self.resources, self.seed);
             let keyspace = Rc::clone(&open.keyspace);
             if let Some(deleted) = self.others.borrow_mut().insert(name.to_owned(), open) {
                 deleted.keyspace.interruption.notify_waiters();
@@ -186,7 +190,13 @@ pub(crate) fn with_name(error: Error, name: &str) -> Failure {
 }
 
 impl Open {
-    fn new(node: Handle, reuses_name: bool, resources: &ApiResources, seed: u64) -> Self {
+    fn new(
+        api: &Weak<Api>,
+        node: Handle,
+        reuses_name: bool,
+        resources: &ApiResources,
+        seed: u64,
+    ) -> Self {
         let raft_status = RaftStatus::of(&node);
         let watch_config = etcd::watch::WatchConfig {
             cluster_id: raft_status.cluster_id,
@@ -203,6 +213,7 @@ impl Open {
         let (first_feed, feed) = oneshot::channel();
         let batcher = Batcher::new(node.clone());
         let keyspace = Rc::new(Keyspace {
+            queries: Queries::new(api.clone(), node.clone(), Rc::clone(&batcher)),
             node,
             reuses_name,
             config: Arc::clone(&resources.config),

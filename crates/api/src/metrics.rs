@@ -35,6 +35,8 @@ const CLIENT_VERSIONS_MAX: usize = 64;
 const HEALTH_SUCCESS: &str = "The total number of successful health checks";
 const HEALTH_FAILURES: &str = "The total number of failed health checks";
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
+const DIRECT_QUERIES: &str =
+    "Reads of data ranges that other nodes have answered without their core threads";
 const FORWARDED_CALLS: &str =
     "Calls that this node has sent to other nodes, including repeated ones";
 const CONTINUED_STREAMS: &str =
@@ -146,6 +148,7 @@ pub struct Metrics {
     pub(crate) slow_read_indexes: Counter,
     pub(crate) failed_read_indexes: Counter,
     pub(crate) forwarded_calls: Counter,
+    pub(crate) direct_queries: Counter,
     pub(crate) continued_streams: Counter,
     pub(crate) refused_streams: Counter,
     pub(crate) refused_watches: Counter,
@@ -218,6 +221,7 @@ impl Metrics {
             ),
             slow_requests: counter(r, "quorate_server_slow_requests", SLOW_REQUESTS),
             forwarded_calls: counter(r, "quorate_server_forwarded_calls", FORWARDED_CALLS),
+            direct_queries: counter(r, "quorate_server_direct_queries", DIRECT_QUERIES),
             continued_streams: counter(r, "quorate_server_continued_streams", CONTINUED_STREAMS),
             refused_streams: counter(r, "quorate_server_refused_streams", REFUSED_STREAMS),
             refused_watches: counter(r, "quorate_server_refused_watches", REFUSED_WATCHES),

@@ -39,6 +39,9 @@ use crate::keyspace::Keyspace;
 /// A ReadIndex request that takes longer is slow. etcd repeats it after this time.
 const SLOW: Duration = Duration::from_millis(500);
 
+/// A request waits for further reads as long as this many arrive at a time. It costs as much as dozens of them.
+const BURST_MIN: usize = 4;
+
 /// The linearizable reads of a frontend that wait for the next ReadIndex request.
 #[derive(Default)]
 pub(crate) struct ReadIndexBatch {
@@ -170,8 +173,11 @@ fn join_batch(keyspace: &Rc<Keyspace>) -> Rc<Round> {
 /// Sends one request after the other, until no read is waiting.
 async fn send_requests(keyspace: Rc<Keyspace>) {
     let batch = &keyspace.read_index;
-    // Reads that arrive from now on join a new round.
-    while let Some(round) = batch.next.take() {
+    let waiting = || batch.next.borrow().as_ref().map_or(0, |round| round.wakers.borrow().len());
+    loop {
+        node::end_of_burst(BURST_MIN, waiting).await;
+        // Reads that arrive from now on join a new round.
+        let Some(round) = batch.next.take() else { break };
         let node = &keyspace.node;
         let (outcome, took) = batch.confirm(|| node.now(), || node.read_index()).await;
         if took > SLOW {

@@ -7,8 +7,8 @@
 //! A stream may buffer [`UNRESERVED_BYTES`] of messages, which are only charged to its connection. For more it needs a
 //! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
 //!
-//! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events, through the core.
-//! The hub of a keyspace with one range takes the events from the commits instead. A query would add a turn of the core and a read of
+//! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events. This thread reads new events of local replicas itself.
+//! The hub of a keyspace with one range takes the events from the commits instead. A query would add a read of
 //! the state to each event. Only the hub knows this difference: the feed, the streams and their limits are the same.
 //!
 //! Caveat: old events are read on the frontend thread. If the disk is slow, this delays all clients of the thread.
@@ -23,10 +23,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use etcd::split::{Answer, EventsQuery};
+use etcd::split::{Answer, Query};
 use etcd::watch::{Bookmarks, Hub, Memory, Message, QueryId, RequestError, StreamId, Usage};
 use mvcc::{Commit, ReadError, Revision};
-use node::{Cost, Lane, RangeId};
+use node::{Cost, LagReporter, Lane, Queue};
 use prometheus_client::metrics::gauge::Gauge;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::{Notify, mpsc};
@@ -53,6 +53,9 @@ const CHANGE_BYTES: usize = 256;
 
 /// The work of the hub that takes as long as reading one row.
 const WORK_PER_ROW: usize = 16;
+
+/// Other work runs when the thread has read pages of events for this time.
+const READING_TURN: Duration = Duration::from_millis(2);
 
 /// Commits, in the order in which this node applies them: see [`node::Handle::subscribe`].
 pub(crate) type Feed = mpsc::Receiver<Arc<Commit>>;
@@ -151,6 +154,7 @@ pub(crate) struct Watches {
     watches: Cell<usize>,
     /// The clients whose lag is not zero.
     lagging: RefCell<Vec<Arc<ClientUsage>>>,
+    lag: RefCell<LagReporter>,
     began: Instant,
 }
 
@@ -178,6 +182,7 @@ impl Watches {
             tenant: Arc::clone(tenant),
             watches: Cell::new(0),
             lagging: RefCell::default(),
+            lag: RefCell::new(LagReporter::new(Queue::Watch)),
             began: Instant::now(),
         }
     }
@@ -243,6 +248,7 @@ impl Watches {
         assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
         let watches = &keyspace.watches;
         let mut hub = watches.hub.borrow_mut();
+        let began = Instant::now();
         let mut work = 0;
         let mut published = hub.observe(&view);
         for _ in 0..COMMITS_AT_ONCE {
@@ -255,7 +261,14 @@ impl Watches {
         }
         drop(hub);
         charge_work(keyspace, work);
+        watches.has_published(keyspace, began.elapsed());
         watches.notify(keyspace, published);
+    }
+
+    /// The hub has spent this time on new commits. Only the share of one watcher can slow the writers.
+    fn has_published(&self, keyspace: &Keyspace, took: Duration) {
+        let mut hub = self.hub.borrow_mut();
+        self.lag.borrow_mut().worked(&keyspace.node, hub.revision().0, took / hub.take_fan_out());
     }
 
     /// Must be called when some commits may be missing in the feed. Watchers read the missed changes from the state.
@@ -365,16 +378,20 @@ pub(crate) async fn drive(keyspace: Rc<Keyspace>) {
         }
         let has_worked = behind && {
             let view = keyspace.node.view();
-            let read = watches.hub.borrow_mut().step(watches.now(), &view);
+            let reads_history = watches.hub.borrow().counts().behind > 0;
+            let began = watches.now();
+            let read = watches.hub.borrow_mut().step(began, &view);
+            watches.has_published(
+                &keyspace,
+                if reads_history { Duration::ZERO } else { watches.now() - began },
+            );
             charge_work(&keyspace, watches.hub.borrow_mut().take_work());
             let done = *read.as_ref().unwrap_or(&false);
             watches.notify(&keyspace, read);
             done
         };
-        while let Some(query) = watches.hub.borrow_mut().next_query() {
-            tokio::task::spawn_local(ask(Rc::clone(&keyspace), watches.generation.get(), query));
-        }
-        if has_worked || due {
+        let has_asked = send_queries(&keyspace).await;
+        if has_worked || has_asked || due {
             tokio::task::yield_now().await;
             continue;
         }
@@ -394,15 +411,43 @@ pub(crate) async fn drive(keyspace: Rc<Keyspace>) {
     }
 }
 
-/// Passes a query of the hub to its data range, and the answer to the hub.
-async fn ask(
-    keyspace: Rc<Keyspace>,
-    generation: u64,
-    (id, range, query): (QueryId, RangeId, EventsQuery),
-) {
-    let Keyspace { node, watches, batcher, .. } = &*keyspace;
-    // The hub repeats a failed query, and the core reports a range that keeps failing.
-    let answer = batcher.query(range, query.into()).await.ok();
+/// Answers the queries of the hub from local replicas, or else passes them on. Returns whether there were any.
+async fn send_queries(keyspace: &Rc<Keyspace>) -> bool {
+    let Keyspace { node, watches, .. } = &**keyspace;
+    let next = || watches.hub.borrow_mut().next_query();
+    let mut has_asked = false;
+    let mut turn = Duration::ZERO;
+    while let Some((id, range, query)) = next() {
+        has_asked = true;
+        let generation = watches.generation.get();
+        let query = Query::from(query);
+        let began = Instant::now();
+        if let Some(answer) =
+            node.data_view(range).and_then(|view| query.answer_directly(&view, node.limits()))
+        {
+            receive(keyspace, generation, id, Some(answer));
+        } else {
+            let keyspace = Rc::clone(keyspace);
+            tokio::task::spawn_local(async move {
+                // The hub repeats a failed query, and the core reports a range that keeps failing.
+                let answer = keyspace.queries.ask(range, query).await.ok();
+                receive(&keyspace, generation, id, answer);
+            });
+        }
+        let took = began.elapsed();
+        watches.has_published(keyspace, took);
+        turn += took;
+        if turn >= READING_TURN {
+            turn = Duration::ZERO;
+            tokio::task::yield_now().await;
+        }
+    }
+    has_asked
+}
+
+/// Passes the result of a query to the hub.
+fn receive(keyspace: &Keyspace, generation: u64, id: QueryId, answer: Option<Answer>) {
+    let Keyspace { node, watches, .. } = keyspace;
     let rows = answer.as_ref().and_then(|answer| usize::try_from(answer.rows).ok());
     node.charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
     if generation == watches.generation.get() {

@@ -7,7 +7,6 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use sha2::{Digest as _, Sha256};
 
 use crate::names::Directory;
 use crate::{BackupError, Io};
@@ -161,8 +160,9 @@ pub(crate) struct Part {
     pub(crate) key_hint: Bytes,
 }
 
+/// Each written byte is hashed. Without instructions for it, SHA-256 would take most of the time of a backup.
 pub(crate) fn hash(content: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&Sha256::digest(content))
+    Bytes::copy_from_slice(blake3::hash(content).as_bytes())
 }
 
 pub(crate) fn pack(list: &mut BytesMut, item: &impl Message) {

@@ -167,6 +167,7 @@ impl Io {
     }
 
     pub(crate) async fn query(&self, range: RangeId, query: Query) -> Result<Answer, etcd::Error> {
+        let query = Query { is_urgent: true, ..query };
         match self.execute(Effect::Query(range, query.into())).await {
             EffectResult::Answer(answer) => answer,
             _ => unreachable!("a result has the kind of its effect"),

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use etcd::split::history::Cut;
 use prost::Message;
-use sha2::{Digest as _, Sha256};
 
-use crate::format::{Change, Head, Position};
+use crate::format::{Change, Head, Position, hash};
 use crate::names::Directory;
 use crate::{BackupError, BaseName, Io, summary};
 
@@ -46,7 +45,7 @@ impl RestorePoint {
     pub fn fingerprint(&self) -> u64 {
         let moment = Self { base: BaseName::default(), last: 0, ..self.clone() };
         u64::from_be_bytes(
-            *Sha256::digest(moment.encode_to_vec()).first_chunk().expect("a hash has 32 bytes"),
+            *hash(&moment.encode_to_vec()).first_chunk().expect("a hash has 32 bytes"),
         )
     }
 

@@ -166,13 +166,19 @@ impl Mirror {
             ..Default::default()
         });
         let mut delay = PROGRESS_DELAY_MIN;
+        let mut lag = node::LagReporter::new(node::Queue::Mirror);
         loop {
             self.check()?;
             let is_behind = self.wanted.get() > self.revision();
             tokio::select! {
                 biased;
                 response = watch.next() => {
+                    let began = Instant::now();
                     self.receive(consul, &response.map_err(|failure| error_of(&failure))?).await?;
+                    // A new mirror first reads old changes, which must not slow the writers.
+                    if self.confirmed().is_some() && let Some(local) = keyspace.local_keyspace() {
+                        lag.worked(&local.node, self.revision(), began.elapsed());
+                    }
                     continue;
                 }
                 () = self.wants_more.notified() => delay = PROGRESS_DELAY_MIN,

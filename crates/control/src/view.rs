@@ -52,6 +52,8 @@ pub struct Marks {
     pub rounds: u64,
     /// Whether a disk of this node is full.
     pub is_disk_full: bool,
+    /// Whether the log is so large for its disk that it should keep no entries for followers which are down.
+    pub is_log_long: bool,
     /// Whether this node falls behind because its log has no space.
     pub log_refuses: bool,
     /// Whether this node was removed from the cluster.

@@ -487,6 +487,12 @@ impl<E: Engine> Machine<E> {
             .min()
     }
 
+    /// On a leader: when the next lease is due for its revocation. That is in the past while expiries lag.
+    #[must_use]
+    pub fn next_expiry(&self) -> Option<Duration> {
+        self.leading.as_ref()?.keyspace.next_expiry()
+    }
+
     /// Returns write batches that revoke expired leases, or that delete the keys of locks with invalid [tokens](crate::guards::token_floor).
     ///
     /// One call revokes at most [`Limits::max_expiries_at_once`] leases, and stops earlier when its write batches reach

@@ -159,8 +159,11 @@ impl Store {
             self.heard_of(node);
         }
         let is_support = matches!(message, liveness::Message::Support { .. });
+        // A new store refuses everyone until a leader has sent it the list of its peers.
+        let is_new = matches!(message, liveness::Message::Refusal { epoch: Epoch(0) })
+            && self.support_from(node).is_none();
         self.step_liveness(liveness::Input::Receive(node, message));
-        if is_support && self.gone.contains_key(&node) {
+        if (is_support || is_new) && self.gone.contains_key(&node) {
             self.waves.tell(News::Late(node));
         }
     }
@@ -437,9 +440,12 @@ impl Store {
                     .map(|peer| peer.id)
                     .find(|&id| replica.node_of(id) == Some(node));
                 let support = self.liveness.as_ref().and_then(|source| source.support_from(node));
-                let (Some(id), Some(Support { epoch, .. })) = (peer, support) else { return false };
-                let late = Input::Support(SupportInput::PeerLate { id, epoch });
-                quietly(replica.raft.step(now, late));
+                let Some(id) = peer else { return false };
+                let input = match support {
+                    Some(Support { epoch, .. }) => SupportInput::PeerLate { id, epoch },
+                    None => SupportInput::PeerStarted(id),
+                };
+                quietly(replica.raft.step(now, Input::Support(input)));
                 self.touched.insert(range);
             }
             News::Lapsed(node) | News::Gained(node, _) => {

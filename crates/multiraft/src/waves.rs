@@ -39,7 +39,7 @@ pub(crate) enum News {
     Lapsed(NodeId),
     /// The node supports this store in this epoch.
     Gained(NodeId, Epoch),
-    /// The node sends support that expires before it arrives, for example because its disk is slow.
+    /// The node sends support that expires before it arrives, for example because its disk is slow. Or it is new, and gives none yet.
     Late(NodeId),
 }
 

@@ -5,6 +5,7 @@ mod calls;
 mod cluster;
 mod jobs;
 mod keyspaces;
+mod lag;
 mod nodes;
 mod queries;
 mod rate;
@@ -23,10 +24,11 @@ use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, oneshot};
 
-pub use batches::Batcher;
+pub use batches::{Batcher, end_of_burst};
 pub(crate) use batches::{Recipient, Results};
 pub(crate) use calls::Calls;
 pub use jobs::{Access, Chunks};
+pub use lag::LagReporter;
 pub use rate::{Cost, Lane, ReadTurn};
 pub(crate) use served::Served;
 
@@ -56,6 +58,7 @@ pub(crate) struct NodeResources {
     pub(crate) request_timeout: Duration,
     /// The system range.
     pub(crate) catalog: Arc<Served>,
+    pub(crate) attached: queries::Attached,
     pub(crate) engine: Arc<Engine>,
     pub(crate) stores: Arc<dyn backup::store::Stores>,
     pub(crate) pacer: Arc<crate::runtime::pacer::SleepingPacer>,
@@ -190,7 +193,7 @@ impl Handle {
     /// The shard whose data range has all keys of a request, unless it is stuck or has the root. An old layout only costs a detour.
     fn inbox_for(&self, request: &Request) -> Option<Inbox> {
         let shards = self.inbox.shards();
-        if shards == crate::core::ShardCount::ONE {
+        if shards == crate::core::ShardCount::ONE || self.has_lagging_queue() {
             return None;
         }
         let shard = shards.of_data_range(self.served.layout.load().as_ref()?.only_range(request)?);

@@ -30,15 +30,15 @@ mod wire;
 pub use allocations::CountingAllocator;
 pub use config::{Config, InitialState};
 pub use core::{
-    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, RangeReport, RangeStatus,
-    Reads, SHARDS_MAX, ShardCount, ShardId,
+    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, Queue, RangeReport,
+    RangeStatus, Reads, SHARDS_MAX, ShardCount, ShardId,
 };
 pub use descriptors::{
     client_descriptors_max, connections_to_displace, running_checks_max, scratch_descriptors_max,
 };
 pub use env::DiskFile;
-pub use handle::{Access, Batcher, Chunks, FEED_COMMITS_MAX, Handle};
-pub use handle::{Cost, Lane, ReadTurn};
+pub use handle::{Access, Batcher, Chunks, FEED_COMMITS_MAX, Handle, end_of_burst};
+pub use handle::{Cost, LagReporter, Lane, ReadTurn};
 pub use imported::check_imported;
 pub use memory::Memory;
 pub use multiraft::{NodeId, RangeId};

@@ -41,7 +41,7 @@ impl Memory {
             engine_cache_bytes: (bytes / 8).min(128 * MIB),
             checkpoint_bytes_min: (bytes / 32).min(6 * MIB),
             checkpoint_bytes: (bytes / 32).min(32 * MIB),
-            memtable_bytes_max: bytes / 4,
+            memtable_bytes_max: (bytes / 4).min(512 * MIB),
             log_cache_bytes: MIB,
             client_bytes: bytes / 4,
             total_bytes: bytes,

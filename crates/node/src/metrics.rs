@@ -1,5 +1,7 @@
 //! The metrics of a node. They have the names of etcd's metrics if they have the same meaning.
 
+mod queues;
+
 use std::fmt::Write as _;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -12,6 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
+use self::queues::Queues;
 use crate::NodeId;
 use crate::core::{FullDisk, MemberStatus, Problem, ProblemKind};
 
@@ -61,6 +64,7 @@ pub(crate) struct Metrics {
     confirmed_by_quorum: Counter,
     commit_waits: Counter,
     commit_wait_seconds: Counter<f64>,
+    pub(crate) queues: Queues,
     pub(crate) size: Size,
     pub(crate) sent: Sent,
     received: Family<From, Counter>,
@@ -245,6 +249,7 @@ impl Metrics {
             commit_waits: Counter::default(),
             commit_wait_seconds: Counter::default(),
             confirmed_by_quorum: Counter::default(),
+            queues: Queues::default(),
             size: Size::default(),
             sent: Sent::new(),
             received: Family::default(),
@@ -339,6 +344,7 @@ impl Metrics {
         registry.register("quorate_clock_error_seconds", help, self.clock_error_seconds.clone());
         self.register_counters(registry);
         self.register_peers(registry);
+        self.queues.register(registry);
         self.register_states(registry);
     }
 

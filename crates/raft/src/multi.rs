@@ -42,6 +42,9 @@ pub enum SupportInput {
         /// The epoch of the expired support.
         epoch: Epoch,
     },
+    /// The store of this peer runs, but has never given support. It may be new, and have neither a membership nor an election timer. The
+    /// leader treats this input like a message from the peer, so it sends heartbeats at the normal pace.
+    PeerStarted(ReplicaId),
     /// The store of this peer supports this replica's store in this epoch.
     PeerPresent {
         /// The peer.

@@ -198,6 +198,11 @@ impl Dispatcher {
         }
     }
 
+    /// The replica of the named keyspace, if this node has one and this thread uses it.
+    pub fn local_keyspace(&self) -> Option<Rc<crate::Keyspace>> {
+        self.api.keyspaces.get(self.keyspace.as_deref()?)
+    }
+
     fn begin(&self, call: Call) -> PendingCall {
         let head = CallHead {
             call,

@@ -9,12 +9,14 @@
 //! | `wire` | the head and the status of a call |
 //! | `connection` | opens, checks and closes connections |
 //! | `serve` | the side of the other node |
+//! | `queries` | reads of data ranges, which use the same connections |
 //!
 //! A watch stream continues at another replica when its own fails (`service::watch`). The renewals on a stream of keep-alives are
 //! forwarded one by one.
 
 mod connection;
 mod pipes;
+mod queries;
 mod serve;
 mod wire;
 
@@ -34,6 +36,7 @@ use placement::Placement;
 use prost::Message;
 
 use self::pipes::{Arrived, Kind, Pipe};
+pub(crate) use self::queries::Queries;
 pub(crate) use self::wire::{Attempt, ForwardedClient};
 use self::wire::{Head, Status, micros};
 use crate::api::Api;
@@ -109,6 +112,7 @@ impl<'a> Outgoing<'a> {
             wants_version: *wants_version,
             wants_tenant: self.client.account.tenant().is_none(),
             attempt,
+            queries: Vec::new(),
         }
     }
 }

@@ -102,6 +102,10 @@ impl Served {
     fn open(&self, id: u64, head: &[u8]) -> Result<(), Violation> {
         let charged_bytes = CALL_BYTES + head.len();
         let mut head = Head::decode(head).map_err(|_| Violation)?;
+        if !head.queries.is_empty() {
+            self.answer(id, head);
+            return Ok(());
+        }
         let client = self.client(&head.client)?;
         let pipe = Rc::new(self.pipes.add(id, &head.keyspace, &client.account));
         let interruption = Rc::clone(&self.interruption);
@@ -124,6 +128,16 @@ impl Served {
             }
         }
         Ok(())
+    }
+
+    fn answer(&self, id: u64, head: Head) {
+        let pipe = Rc::new(self.pipes.add(id, &head.keyspace, &self.api.own_client().account));
+        let catalog = Rc::clone(self.api.keyspaces.catalog());
+        let of_task = Rc::clone(&pipe);
+        let task = tokio::task::spawn_local(async move {
+            of_task.send(Kind::End, &[], super::queries::answer(&catalog.node, head.queries).await);
+        });
+        pipe.served_by(task.abort_handle());
     }
 
     fn begin(&self, client: &Rc<Client>, head: &mut Head) -> Result<PendingCall, Failure> {

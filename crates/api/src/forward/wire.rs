@@ -26,7 +26,7 @@ pub(crate) struct ForwardedClient {
 }
 
 /// The payload of `Open`.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Message)]
 pub(super) struct Head {
     /// An encoded [`ForwardedClient`]. Calls with the same bytes share an account.
     #[prost(bytes = "bytes", tag = "1")]
@@ -56,6 +56,31 @@ pub(super) struct Head {
     pub(super) time_ms: Option<u64>,
     #[prost(int64, repeated, tag = "13")]
     pub(super) fencing_tokens: Vec<i64>,
+    /// If there are any, the pipe has no call, and its `End` has [`DirectAnswers`].
+    #[prost(message, repeated, tag = "14")]
+    pub(super) queries: Vec<DirectQuery>,
+}
+
+/// See [`queries`](super::queries).
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct DirectQuery {
+    #[prost(uint64, tag = "1")]
+    pub(super) range: u64,
+    #[prost(message, required, tag = "2")]
+    pub(super) query: etcd::split::Query,
+}
+
+/// The answers to the first queries of a batch, in their order.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct DirectAnswers {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) all: Vec<DirectAnswer>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct DirectAnswer {
+    #[prost(message, optional, tag = "1")]
+    pub(super) answer: Option<etcd::split::Answer>,
 }
 
 /// What the forwarding node adds to a call.

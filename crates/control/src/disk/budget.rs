@@ -8,7 +8,7 @@
 //! |---|---|
 //! | clients are active | [`Settings::background_percent`](crate::Settings::background_percent) |
 //! | no client is active | unlimited |
-//! | checkpoints fall behind, the disk is full, or a range splits | unlimited, because clients would soon wait for this work |
+//! | checkpoints fall behind, the disk is nearly full, or a range splits | unlimited, because clients would soon wait for this work |
 //!
 //! INVARIANT: The budget is unlimited before this member slows down writes (`throttle`).
 

@@ -26,7 +26,7 @@ const WHOLE: u32 = 1000;
 const LATE: u32 = WHOLE * 3 / 2;
 
 /// Within its limits, a checkpoint has this fraction of the size of the data, and this many bytes for each awake range.
-const CHECKPOINTS_PER_STATE: u64 = 128;
+const CHECKPOINTS_PER_STATE: u64 = 16;
 const BYTES_PER_RANGE: usize = 32 << 10;
 
 /// When a checkpoint is due.

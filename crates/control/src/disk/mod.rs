@@ -21,6 +21,15 @@ use self::budget::Budget;
 use self::checkpoints::{CheckpointFacts, Checkpoints, turn_after};
 use crate::{Config, Context, DiskSpace, FullDisk, NodeView, Settings, Usage};
 
+/// The log is long if less than this multiple of its entries is free.
+const FREE_BYTES_PER_LOG_BYTE: u64 = 16;
+
+/// Postponed merges leave up to half of this size in garbage.
+const ROOM_TO_POSTPONE_BYTES: u64 = 2 << 30;
+
+/// With less room than this part of the disk, background work frees space as fast as it can.
+const SHORT_ROOM_PER_DISK: u64 = 3;
+
 /// What a node reports about the disk of its state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskUse {
@@ -72,6 +81,7 @@ impl Disks {
     pub(crate) fn measured(&self, found: DiskSpace, view: &mut NodeView) -> DiskUse {
         view.space.measured(found, self.settings.disk_reserve_bytes, self.facts.memtable_bytes);
         view.mark_space();
+        view.marks.is_log_long = found.log_live_bytes > found.log_bytes / FREE_BYTES_PER_LOG_BYTE;
         view.marks.measurements += 1;
         let log_room = found.log_bytes.saturating_sub(self.needed_bytes(FullDisk::Log, view));
         let state_room = found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State, view));
@@ -96,10 +106,12 @@ impl Disks {
             self.budget.clients_active(at);
         }
         let checkpoints = facts.memtable_bytes / self.checkpoints.due_bytes(facts).max(1);
+        let is_room_short =
+            view.room_bytes < (view.disk_bytes / SHORT_ROOM_PER_DISK).min(ROOM_TO_POSTPONE_BYTES);
         self.budget.decide(
             now,
             checkpoints,
-            facts.is_disk_full || usage.is_resizing,
+            facts.is_disk_full || is_room_short || usage.is_resizing,
             self.settings.background_percent,
         );
         assert!(
@@ -111,7 +123,7 @@ impl Disks {
             Merging::SaveSpace
         } else if self.checkpoints.has_few_writes(now) {
             Merging::Balanced
-        } else if self.budget.are_clients_active(now) {
+        } else if self.budget.are_clients_active(now) && view.room_bytes >= ROOM_TO_POSTPONE_BYTES {
             Merging::Postpone
         } else {
             Merging::SaveWork

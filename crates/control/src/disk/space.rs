@@ -40,6 +40,8 @@ const RESERVE_TO_RESUME: u64 = 3;
 pub struct DiskSpace {
     /// The free space of the file system with the log.
     pub log_bytes: u64,
+    /// The size of the entries that the log must keep.
+    pub log_live_bytes: u64,
     /// By how much the state can still grow.
     pub state_bytes: u64,
     /// The size of the file system with the state, if it is known.

@@ -365,6 +365,10 @@ impl Leader {
         if self.lacks_deadlines {
             return Some(Duration::ZERO);
         }
+        self.next_expiry()
+    }
+
+    pub(crate) fn next_expiry(&self) -> Option<Duration> {
         self.deadlines.first().map(|(deadline, _)| deadline.max(self.not_before))
     }
 

@@ -69,6 +69,9 @@ pub struct EventsQuery {
     /// See [`Query::span_version`].
     #[prost(uint64, tag = "9")]
     pub span_version: u64,
+    /// Whether synced watchers wait for the page. A hub reads each change only once in this way.
+    #[prost(bool, tag = "10")]
+    pub is_live: bool,
 }
 
 /// A change of one key.
@@ -115,7 +118,10 @@ pub struct EventPage {
 
 impl From<EventsQuery> for Query {
     fn from(query: EventsQuery) -> Self {
-        Self::new(query.span_version, Revision(query.to), QueryKind::Events(query))
+        Self {
+            is_urgent: query.is_live,
+            ..Self::new(query.span_version, Revision(query.to), QueryKind::Events(query))
+        }
     }
 }
 
@@ -133,6 +139,15 @@ impl EventsQuery {
     /// # Errors
     /// [`ReadError::Future`] if the replica lacks the last revision, and those of the engine.
     pub fn answer(&self, view: &View) -> Result<EventPage, ReadError> {
+        self.answer_reading(view, PAGE_BYTES_MAX)
+    }
+
+    /// The same with a page that ends when the replica has read this much.
+    pub(super) fn answer_reading(
+        &self,
+        view: &View,
+        read_bytes_max: u64,
+    ) -> Result<EventPage, ReadError> {
         let from = Revision(self.from.revision);
         let to = Revision(self.to);
         if view.revision() < to {
@@ -164,7 +179,7 @@ impl EventsQuery {
                 if is_wanted {
                     page_bytes += event.bytes() as u64;
                 }
-                if !is_required && (page_bytes > self.bytes_max || read_bytes > PAGE_BYTES_MAX) {
+                if !is_required && (page_bytes > self.bytes_max || read_bytes > read_bytes_max) {
                     let next_key =
                         Some(event.key).filter(|key| offset > 0 && key.len() <= HINT_BYTES_MAX);
                     return Ok(EventPage { next: at, next_key, ..page });

@@ -21,6 +21,12 @@ use crate::limits::Limits;
 /// The maximum size of a small query, and of its answer.
 pub const SMALL_QUERY_BYTES: usize = 32 << 10;
 
+/// The changes that a frontend reads for one page of events: a few milliseconds of work.
+const DIRECT_PAGE_BYTES: u64 = 512 << 10;
+
+/// A frontend leaves pages with more keys to the core.
+const DIRECT_KEYS_MAX: i64 = 128;
+
 /// A large row counts once more for each of these numbers of bytes.
 pub const ROW_BYTES: usize = 1 << 10;
 
@@ -33,6 +39,9 @@ pub struct Query {
     /// The [version](super::DataSpan::version) of the span that the sender expects.
     #[prost(uint64, tag = "6")]
     pub span_version: u64,
+    /// Whether the sender must keep up with the writes, like a backup. Such a query must not yield its processor to them.
+    #[prost(bool, tag = "7")]
+    pub is_urgent: bool,
     /// The question. `None` if only a later version knows it.
     #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5, 10, 20, 21")]
     pub kind: Option<QueryKind>,
@@ -123,7 +132,7 @@ impl Query {
     /// A query for replicas that have this version of their span, and have reached the revision `needs`.
     #[must_use]
     pub fn new(span_version: u64, needs: Revision, kind: QueryKind) -> Self {
-        Self { needs: needs.0, span_version, kind: Some(kind) }
+        Self { needs: needs.0, span_version, is_urgent: false, kind: Some(kind) }
     }
 
     /// Whether a replica with this state need not wait: it has all changes that the answer depends on, or a later span.
@@ -168,6 +177,39 @@ impl Query {
         }
     }
 
+    /// Whether [`Query::answer_directly`] is worth an attempt.
+    #[must_use]
+    pub fn may_be_direct(&self) -> bool {
+        let is_suitable = match &self.kind {
+            Some(QueryKind::Keys(request)) => request.limit <= DIRECT_KEYS_MAX,
+            Some(QueryKind::Compares(_)) => true,
+            Some(QueryKind::Events(query)) => query.is_live,
+            _ => false,
+        };
+        is_suitable && !self.is_large()
+    }
+
+    /// Answers on a frontend thread, without the core. Returns `None` if the replica lags, if the answer needs a worker thread, and
+    /// instead of any error. The sender must then ask through its core.
+    #[must_use]
+    pub fn answer_directly(&self, view: &View, limits: &Limits) -> Option<Answer> {
+        if !self.may_be_direct() {
+            return None;
+        }
+        let Some(QueryKind::Events(query)) = &self.kind else {
+            return self.answer_if_small(view, limits)?.ok();
+        };
+        self.check(view).ok()?;
+        let _budget = Budget::new(limits);
+        let counter = Arc::new(RowCounter { rows: 0.into(), rows_max: usize::MAX });
+        let page =
+            query.answer_reading(&view.monitored(counter.clone()), DIRECT_PAGE_BYTES).ok()?;
+        Some(Answer {
+            rows: counter.rows.load(Relaxed) as u64,
+            kind: Some(AnswerKind::Events(page)),
+        })
+    }
+
     fn answer_within(
         &self,
         view: &View,
@@ -179,8 +221,14 @@ impl Query {
         Ok(Answer { rows: counter.rows.load(Relaxed) as u64, kind: Some(kind) })
     }
 
-    #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn evaluate(&self, view: &View, limits: &Limits) -> Result<AnswerKind, Error> {
+        self.check(view)?;
+        self.kind.as_ref().ok_or(Error::NotCapable)?.evaluate(view, limits)
+    }
+
+    /// Fails unless a replica with this state may answer (R2, P3).
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn check(&self, view: &View) -> Result<(), Error> {
         let is_resized = view.span_version() > self.span_version;
         // broken AnswersForOldSpan: let is_resized = false;
         if is_resized {
@@ -189,7 +237,7 @@ impl Query {
         if !self.is_answerable_in(view) {
             return Err(Error::TimeoutWaitAppliedIndex);
         }
-        self.kind.as_ref().ok_or(Error::NotCapable)?.evaluate(view, limits)
+        Ok(())
     }
 }
 

@@ -161,7 +161,15 @@ impl Bookmarks {
     }
 
     /// All watches have received their events up to this revision.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub fn complete_up_to(&mut self, revision: i64) {
+        // A hub that lags knows less than the previous one. Its revision may still be news for the watches that were created since.
+        let goes_back = revision < self.progress.1;
+        // broken BookmarksFollowLaggingHub: let goes_back = false;
+        if goes_back {
+            self.watches =
+                self.watches().map(|watch| (watch.watch_id, (watch, self.progress.0))).collect();
+        }
         self.progress = (self.progress.0 + 1, revision);
     }
 
@@ -197,7 +205,7 @@ impl Bookmarks {
         } else if let Some((watch, _)) = self.watches.get_mut(&watch_id) {
             watch.start_revision = watch.start_revision.max(if fragment { 0 } else { next });
         } else {
-            self.progress = (self.progress.0 + 1, header.revision);
+            self.complete_up_to(header.revision);
             self.forget_answered(watch_id == NO_WATCH);
             return Some(watch_id != FOR_BOOKMARKS);
         }
@@ -266,6 +274,18 @@ mod tests {
         receive(&mut marks, 7, of(1));
         let told = marks.last_progress().map(|one| (one.watch_id, one.header.unwrap().revision));
         assert_eq!(told.collect::<Vec<_>>(), [(0, 12), (1, 7)]);
+    }
+
+    #[test]
+    fn a_lagging_hub_moves_no_bookmark_back() {
+        let mut marks = Bookmarks::default();
+        marks.sent(create(0));
+        receive(&mut marks, 2, WatchResponse { created: true, ..of(0) });
+        receive(&mut marks, 12, of(NO_WATCH));
+        marks.sent(create(3));
+        receive(&mut marks, 2, WatchResponse { created: true, ..of(1) });
+        receive(&mut marks, 5, of(FOR_BOOKMARKS));
+        assert_eq!(starts(&marks), [(0, 13), (1, 6)]);
     }
 
     #[test]

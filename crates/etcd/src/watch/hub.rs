@@ -125,6 +125,9 @@ pub struct Hub {
     pub(super) barrier: Option<Revision>,
     /// See [`Hub::take_work`].
     pub(super) work: usize,
+    /// The published commits and their messages, for [`Hub::take_fan_out`].
+    pub(super) commits: usize,
+    pub(super) messages: usize,
     pub(super) deadlines: BTreeSet<(Duration, StreamKey)>,
     /// The number of watchers that are not synced.
     pub(super) behind: usize,
@@ -155,6 +158,8 @@ impl Hub {
             promises: Vec::new(),
             barrier: None,
             work: 0,
+            commits: 0,
+            messages: 0,
             deadlines: BTreeSet::new(),
             behind: 0,
             ranges: None,
@@ -205,6 +210,12 @@ impl Hub {
     /// The work since the last call, in the unit of [`Limits::step_work_max`].
     pub fn take_work(&mut self) -> usize {
         std::mem::take(&mut self.work)
+    }
+
+    /// The average number of synced watchers that have received a commit since the last call, and at least 1.
+    pub fn take_fan_out(&mut self) -> u32 {
+        let average = std::mem::take(&mut self.messages) / std::mem::take(&mut self.commits).max(1);
+        u32::try_from(average).unwrap_or(u32::MAX).max(1)
     }
 
     /// Opens a stream whose messages may use any amount of memory.

@@ -40,7 +40,9 @@ impl Hub {
         work: &mut Work,
     ) -> Result<(), ReadError> {
         let mut encoder = Encoder::new(commit);
+        self.commits += 1;
         for (topic, changes) in topics {
+            self.messages += self.topics[topic].synced.len();
             let filter = self.topics[topic].filter;
             let bytes = encoder.measure(&changes, &previous, filter, work)?;
             let mut events = None;

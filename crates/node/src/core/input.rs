@@ -34,6 +34,8 @@ pub enum Input<E: Engine> {
     Open(RangeId, Token),
     /// Whether frontends follow the commits of an open range, for watches or locks. Closing the range ends that, too.
     Watched(RangeId, bool),
+    /// A queue of a frontend is behind the commits of an open range.
+    Lag(RangeId, super::Queue, super::Lag),
     /// A request to transfer the leadership of a range to another node.
     MoveLeader(RangeId, Token, NodeId),
     /// An input whose sender has seen the catalog at this index. It waits until the shard knows as much.

@@ -27,6 +27,7 @@
 //! | `split` | keyspaces with many ranges: their writes, queries, splits and merges |
 //! | `cluster` | the life cycle of replicas, their moves and their recovery |
 //! | `disk` | what is written to the engine next, pauses for checkpoints, the queue of the log |
+//! | `backpressure` | delays writes while watches, backups, expiries or splits lag |
 //! | `jobs` | writes copies and restores; corruption checks, automatic compaction |
 //! | `backups` | continuous backups, and the requests to their stores |
 //! | `peers` | frames, forwarded requests, and the order of snapshots |
@@ -36,6 +37,7 @@
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
+mod backpressure;
 mod backups;
 mod blame;
 mod cluster;
@@ -94,6 +96,8 @@ use timers::{Timer, Timers};
 
 use crate::boot::{self, Recovered};
 
+pub(crate) use backpressure::LagMeter;
+pub use backpressure::{Lag, Queue, QueueCounts};
 pub use backups::StoreCall;
 pub use blame::Blame;
 pub use cluster::isolation::{Crashes, DEATHS_MAX};
@@ -182,6 +186,7 @@ pub struct Shard<E: Engine> {
     /// Whether [`Shard::begin`] was called.
     has_begun: bool,
     backlog: Backlog,
+    queues: backpressure::Measured,
     growth: Growth,
     held: Option<Held<E>>,
     /// A task for which the state engine had no space, and when to repeat it.
@@ -311,6 +316,7 @@ impl<E: Engine> Shard<E> {
             copies: BTreeMap::new(),
             has_begun: false,
             backlog: Backlog::default(),
+            queues: backpressure::Measured::default(),
             growth: Growth::default(),
             held: None,
             refused: None,
@@ -465,6 +471,7 @@ impl<E: Engine> Shard<E> {
             self.timers.next_deadline(),
             self.refused.as_ref().map(|&(at, _)| at),
             self.shared.throttle.next_deadline(),
+            self.shared.delays.next_deadline(),
             self.shared.forwarder.next_deadline(),
             self.shared.outbox.next_deadline(),
             self.shared.writes.next_deadline(),
@@ -519,7 +526,10 @@ impl<E: Engine> Shard<E> {
             Input::Frame(from, bytes) => self.frame(now, from, bytes)?,
             Input::Unreachable(node, lost_at) => self.unreachable(now, node, lost_at)?,
             Input::Undelivered(node, frame) => self.undelivered(now, node, frame),
-            Input::StepDown(token) => self.step_down(now, token)?,
+            Input::StepDown(token) => {
+                self.release_delayed(now, Duration::MAX)?;
+                self.step_down(now, token)?;
+            }
             Input::LogWritten(id) => {
                 self.erasures.unsynced.take_if(|last| *last == id);
                 if self.is_first() {
@@ -539,17 +549,18 @@ impl<E: Engine> Shard<E> {
             Input::ImportFailed(range) => self.import_failed(range),
             Input::StateFull(task, reason) => self.task_refused(now, task, &reason)?,
             Input::StoreAnswered(token, result) => {
-                self.effect_ended(token, backup::EffectResult::Store(result))
+                self.effect_ended(now, token, backup::EffectResult::Store(result))
             }
             Input::Persist(token) => self.persist(token),
             Input::Node(input) => self.step_node(now, input)?,
+            Input::Lag(range, queue, lag) => self.shared.delays.report(now, range, queue, lag),
             Input::Busy { percent } => self.observe_busy(percent),
             Input::Tick => self.tick(now)?,
         }
         Ok(())
     }
 
-    fn request(
+    fn request_now(
         &mut self,
         now: Duration,
         range: RangeRef,
@@ -605,6 +616,7 @@ impl<E: Engine> Shard<E> {
     fn tick(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.store.timeout(now)?;
         self.end_pause(now);
+        self.release_delayed(now, now)?;
         self.forwards_timeout(now);
         while let Some(range) = self.shared.flight.next_resumed() {
             if let Some(mut turn) = self.turn(range) {
@@ -662,6 +674,7 @@ impl<E: Engine> Shard<E> {
             Timer::RequestResizes => self.request_resizes(now)?,
             Timer::CancelStalledMoves => self.cancel_stalled_moves(now),
             Timer::TendIndexes => self.tend_indexes(now),
+            Timer::MeasureQueues => self.measure_queues(now)?,
             Timer::ReportProblems => self.report_problems(now)?,
             Timer::FindProblems => self.informed_control(now).find_problems(now),
             Timer::Sleep => {
@@ -687,6 +700,7 @@ impl<E: Engine> ShardState<E> {
             turn: 1,
             wakes: 0,
             throttle: Throttle::default(),
+            delays: backpressure::Delays::new(config.settings.request_timeout / 8),
             contacts: Contacts::default(),
             forwarder: Forwarder::new(&config.settings),
             asked: BTreeMap::new(),

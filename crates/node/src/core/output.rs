@@ -1,5 +1,6 @@
 //! The output of the core: what the threads around it must execute.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -150,6 +151,10 @@ pub struct Output<E: Engine> {
     pub ready: Vec<(Token, Result<(), Error>)>,
     /// The results of [`Input::Query`](super::Input::Query).
     pub answers: Vec<(Token, Result<etcd::split::Answer, Error>)>,
+    /// The peers that have answered queries for these ranges. Frontends may ask them [directly](etcd::split::Query::answer_directly).
+    pub answerers: BTreeMap<RangeId, NodeId>,
+    /// The data ranges whose local replicas have received queries. Frontends should answer the next ones.
+    pub queried: BTreeSet<RangeId>,
     /// Answers to [`NodeInput::LoadBegins`](super::NodeInput::LoadBegins). `None` if the job no longer waits for data.
     pub loaders: Vec<(Token, Option<super::Loader<E>>)>,
     /// The applied commits, in order, for watchers.
@@ -204,6 +209,8 @@ impl<E: Engine> Default for Output<E> {
             replies: Vec::new(),
             ready: Vec::new(),
             answers: Vec::new(),
+            answerers: BTreeMap::new(),
+            queried: BTreeSet::new(),
             loaders: Vec::new(),
             published: Vec::new(),
             tasks: Vec::new(),

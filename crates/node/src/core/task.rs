@@ -42,8 +42,8 @@ pub enum TaskKind {
     Hash,
     /// Writes the data of a new keyspace. Only a few such tasks run at a time.
     Load,
-    /// Prepares the next request of a backup.
-    Backup,
+    /// Must keep up with the writes: prepares a request of a backup, reads new events, or finds the key for a split.
+    Urgent,
 }
 
 /// What the core does when a task has run.

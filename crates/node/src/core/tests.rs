@@ -46,7 +46,13 @@ const DEFAULT: RangeId = catalog::FIRST_DEFAULT_RANGE;
 /// Reports that a member has this much free space.
 fn disk_with(free_bytes: u64) -> Input<MemEngine> {
     let (log_bytes, state_bytes) = (free_bytes, free_bytes);
-    NodeInput::DiskSpace(DiskSpace { log_bytes, state_bytes, capacity_bytes: None }).into()
+    NodeInput::DiskSpace(DiskSpace {
+        log_bytes,
+        log_live_bytes: 0,
+        state_bytes,
+        capacity_bytes: None,
+    })
+    .into()
 }
 
 /// The process number of node n is this number plus n.

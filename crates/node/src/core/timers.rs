@@ -37,6 +37,8 @@ pub(super) enum Timer {
     CancelStalledMoves,
     /// Reports the progress of backups, and writes their indexes.
     TendIndexes,
+    /// Measures the lags of backups, expiries and splits.
+    MeasureQueues,
     /// Tells control what is wrong with the ranges.
     ReportProblems,
     /// Updates the problems of the node.
@@ -61,7 +63,7 @@ enum Rhythm {
     WithGrowth,
 }
 
-const TABLE: [(Timer, Scope, Rhythm); 15] = [
+const TABLE: [(Timer, Scope, Rhythm); 16] = [
     (Timer::MeasureDisks, Scope::FirstShard, Rhythm::WithGrowth),
     (Timer::WatchShards, Scope::FirstShard, Rhythm::Heartbeat),
     (Timer::WatchNodes, Scope::FirstShard, Rhythm::WithGrowth),
@@ -74,6 +76,7 @@ const TABLE: [(Timer, Scope, Rhythm); 15] = [
     (Timer::RequestResizes, Scope::EachShard, Rhythm::WithGrowth),
     (Timer::CancelStalledMoves, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::TendIndexes, Scope::EachShard, Rhythm::Every(REGULAR)),
+    (Timer::MeasureQueues, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::ReportProblems, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::FindProblems, Scope::FirstShard, Rhythm::Every(REGULAR)),
     (Timer::Sleep, Scope::EachShard, Rhythm::Every(REGULAR)),
@@ -154,8 +157,8 @@ mod tests {
         let due = |timers: &mut Timers, now| Vec::from_iter(std::iter::from_fn(|| timers.pop(now)));
         let mut timers = Timers::new(REGULAR);
         timers.start_duties(Duration::ZERO, false);
-        assert_eq!(due(&mut timers, Duration::ZERO).len(), 9);
-        assert_eq!(due(&mut timers, REGULAR).len(), 8);
+        assert_eq!(due(&mut timers, Duration::ZERO).len(), 10);
+        assert_eq!(due(&mut timers, REGULAR).len(), 9);
         timers.observe_memtables(REGULAR, GROWTH_BYTES);
         assert_eq!(timers.next_deadline(), Some(2 * REGULAR));
         timers.observe_memtables(REGULAR, GROWTH_BYTES + 1);

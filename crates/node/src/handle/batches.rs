@@ -109,6 +109,20 @@ async fn deliver(mut groups: mpsc::UnboundedReceiver<Vec<Delivery>>) {
     }
 }
 
+/// Lets the other tasks of this thread add to a batch with `len` items, as long as `growth_min` arrive at a time.
+pub async fn end_of_burst(growth_min: usize, len: impl Fn() -> usize) {
+    let mut seen = 0;
+    for _ in 0..BATCH_FULL / BURST_MIN {
+        if !(seen + growth_min..BATCH_FULL).contains(&len()) {
+            return;
+        }
+        seen = len();
+        // Tasks that yield continue in any order. So only after two rounds have all connections had another turn.
+        yield_now().await;
+        yield_now().await;
+    }
+}
+
 /// Collects the requests of one thread for one keyspace, so that they share the wake-ups of threads and the frames to peers.
 pub struct Batcher {
     node: Handle,
@@ -185,13 +199,7 @@ impl Batcher {
 
     /// This task begins after all tasks that were ready when the first request of the batch arrived.
     async fn send_batch(self: Rc<Self>) {
-        let mut seen = 0;
-        while (seen + BURST_MIN..BATCH_FULL).contains(&self.unsent_len()) {
-            seen = self.unsent_len();
-            // Tasks that yield continue in any order. So only after two rounds have all connections had another turn.
-            yield_now().await;
-            yield_now().await;
-        }
+        end_of_burst(BURST_MIN, || self.unsent_len()).await;
         for (shard, events) in self.unsent.borrow_mut().iter_mut().enumerate() {
             if !events.is_empty() {
                 self.node.inbox.of(ShardId(shard)).send_all(std::mem::take(events));
@@ -256,7 +264,7 @@ impl Handle {
                 return None;
             }
         };
-        let reply = Reply::Answer { root: self.range(), range, recipient };
+        let reply = Reply::Answer(recipient);
         Some(self.inbox.question(Some(permits), reply, |token| Input::Query(range, token, query)))
     }
 }

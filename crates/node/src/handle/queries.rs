@@ -1,7 +1,8 @@
 //! Reads the data ranges of a split keyspace.
 //!
-//! After a query, the core thread *attaches* the local replica of its range to the root. Frontends then read this replica without
-//! the core. If they do not, it is detached, so that it can sleep.
+//! After a query, the core thread *attaches* the local replica of its range. Frontends then read this replica without the core, for their
+//! own clients and for other nodes. If they do not, it is detached, so that it can sleep. The core of the asking node names the peer that
+//! has answered, and its frontends ask that one for a few seconds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -9,21 +10,26 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use etcd::split::{Layout, Read, ReadKind, ReadStep, RootCache};
 use etcd::{Error, Request, Response};
-use multiraft::RangeId;
+use multiraft::{NodeId, RangeId};
 use mvcc::View;
 
 use super::{Handle, Served};
 
-/// A replica is detached after this many checks without a read. There are two in a second.
-const IDLE_CHECKS_MAX: u32 = 10;
+/// A replica is detached after this many checks without a read, and the core chooses a peer again. There are two checks in a second.
+const CHECKS_MAX: u32 = 10;
 
-/// The attached replicas of a root, each with the number of checks since its last read.
+/// The replicas of data ranges that frontends use without the core.
 #[derive(Default)]
-pub(crate) struct Attached(RwLock<BTreeMap<RangeId, (Arc<Served>, AtomicU32)>>);
+pub(crate) struct Attached {
+    /// Each with the number of checks since its last read.
+    local: RwLock<BTreeMap<RangeId, (Arc<Served>, AtomicU32)>>,
+    /// Each with the number of checks since the core has chosen it.
+    answerers: RwLock<BTreeMap<RangeId, (NodeId, u32)>>,
+}
 
 impl Attached {
     pub(crate) fn view(&self, range: RangeId) -> Option<View> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.local.read().unwrap_or_else(PoisonError::into_inner);
         let (served, idle) = all.get(&range)?;
         idle.store(0, Relaxed);
         // The replica may end at any time, so the check follows the view.
@@ -32,16 +38,27 @@ impl Attached {
     }
 
     pub(crate) fn attach(&self, served: Arc<Served>) {
-        self.0
+        self.local
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(served.range, (served, 0.into()));
     }
 
-    pub(crate) fn detach_unused(&self) {
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, (served, idle)| {
-            served.ended().is_none() && idle.fetch_add(1, Relaxed) < IDLE_CHECKS_MAX
+    /// See [`Output::answerers`](crate::core::Output::answerers).
+    pub(crate) fn set_answerers(&self, new: &BTreeMap<RangeId, NodeId>) {
+        for (&range, &node) in new {
+            self.answerers.write().unwrap_or_else(PoisonError::into_inner).insert(range, (node, 0));
+        }
+    }
+
+    /// Counts one check.
+    pub(crate) fn expire(&self) {
+        self.local.write().unwrap_or_else(PoisonError::into_inner).retain(|_, (served, idle)| {
+            served.ended().is_none() && idle.fetch_add(1, Relaxed) < CHECKS_MAX
+        });
+        self.answerers.write().unwrap_or_else(PoisonError::into_inner).retain(|_, (_, checks)| {
+            *checks += 1;
+            *checks < CHECKS_MAX
         });
     }
 }
@@ -72,7 +89,14 @@ impl Handle {
     /// The state of this node's replica of a data range, if it has one that was used recently.
     #[must_use]
     pub fn data_view(&self, range: RangeId) -> Option<View> {
-        self.served.attached.view(range)
+        self.shared.attached.view(range)
+    }
+
+    /// The peer that has recently answered the core's queries for a data range.
+    #[must_use]
+    pub fn answerer(&self, range: RangeId) -> Option<NodeId> {
+        let all = self.shared.attached.answerers.read().unwrap_or_else(PoisonError::into_inner);
+        all.get(&range).map(|&(node, _)| node)
     }
 
     /// Answers a request that needs no leader, in the state `root` or a later one.

@@ -22,9 +22,8 @@ const IN_FLIGHT_MODEST: usize = 128;
 pub(crate) struct Served {
     pub(crate) range: RangeId,
     reader: ArcSwap<Reader>,
-    /// If the range is a root: the last layout that was read, and the data ranges that frontends read on this node.
+    /// If the range is a root: the last layout that was read.
     pub(crate) layout: arc_swap::ArcSwapOption<etcd::split::Layout>,
-    pub(crate) attached: super::queries::Attached,
     feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
     /// The fields of [`RangeStatus`]. They change in every turn, and frontends read them for every call.
     term: AtomicU64,
@@ -34,7 +33,9 @@ pub(crate) struct Served {
     rate_limit: AtomicU32,
     generation: AtomicU64,
     timeline: AtomicU64,
-    /// How much of that limit the clients have used.
+    /// Until when the first range [delays](crate::core::Lag) the writes of this node, in milliseconds on its clock; 0 if it never has.
+    pub(super) lags_until_ms: AtomicU64,
+    /// How much of the rate limit the clients have used.
     pub(super) rate: Rate,
     /// The pending requests of this keyspace.
     pub(super) in_flight: Arc<Limit>,
@@ -53,7 +54,6 @@ impl Served {
             range,
             reader: ArcSwap::from_pointee(reader),
             layout: None.into(),
-            attached: super::queries::Attached::default(),
             feeds: Mutex::default(),
             term: AtomicU64::default(),
             leader: AtomicU64::default(),
@@ -62,6 +62,7 @@ impl Served {
             rate_limit: AtomicU32::default(),
             generation: AtomicU64::default(),
             timeline: AtomicU64::default(),
+            lags_until_ms: AtomicU64::default(),
             rate: Rate::default(),
             in_flight: Limit::new(IN_FLIGHT_MODEST),
             next_leader_at: Instant::now().into(),

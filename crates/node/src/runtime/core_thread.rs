@@ -283,10 +283,6 @@ impl CoreThread {
                 let _ = reply.send(self.shard.ranges_led());
                 return Ok(None);
             }
-            Event::Attach(root, range) => {
-                self.attach(&root, range);
-                return Ok(None);
-            }
             Event::Fatal(reason) => return Ok(Some(Ended::Fatal(reason))),
             Event::Stop => {
                 self.stop_by.get_or_insert(now + STOP_MAX);
@@ -390,11 +386,14 @@ impl CoreThread {
             }
         }
 
+        for &range in &output.queried {
+            self.attach(range);
+        }
+        self.shared.attached.set_answerers(&output.answerers);
         for (token, answer) in output.answers.drain(..) {
-            if let Some(Reply::Answer { root, range, recipient }) =
+            if let Some(Reply::Answer(recipient)) =
                 self.waiting.remove(&token).map(|asked| asked.reply)
             {
-                self.request_attachment(root, range);
                 results.add_answer(recipient, answer);
             }
         }
@@ -462,29 +461,14 @@ impl CoreThread {
         }
     }
 
-    /// A query for this range has ended. From now on, the frontends read a local replica of it themselves.
-    fn request_attachment(&mut self, root: RangeId, range: RangeId) {
-        if root != range
-            && let Some(root) = self.served.get(&root)
-            && root.layout.load().is_some()
+    /// Lets the frontends read the local replica of a data range themselves.
+    fn attach(&mut self, range: RangeId) {
+        if self.shared.attached.view(range).is_none()
             && self.shard.is_served_locally(range)
-            && root.attached.view(range).is_none()
-        {
-            let root = Arc::clone(root);
-            let owner = self.inbox.of(self.inbox.shards().of_data_range(range));
-            if owner.shard == self.inbox.shard {
-                self.attach(&root, range);
-            } else if owner.stuck_since().is_none() {
-                owner.send(Event::Attach(root, range));
-            }
-        }
-    }
-
-    fn attach(&mut self, root: &Served, range: RangeId) {
-        if self.shard.sound_view(range).is_some()
+            && self.shard.sound_view(range).is_some()
             && let Ok(served) = self.open(range)
         {
-            root.attached.attach(served);
+            self.shared.attached.attach(served);
         }
     }
 
@@ -518,8 +502,10 @@ impl CoreThread {
         }
         calls.update_rates(now);
         drop(calls);
+        if self.inbox.shard == ShardId::FIRST {
+            self.shared.attached.expire();
+        }
         self.served.retain(|&range, served| {
-            served.attached.detach_unused();
             let is_used = Arc::strong_count(served) > 1;
             if !is_used {
                 self.shard.keep_open(range, false);

@@ -123,6 +123,10 @@ impl Gauges {
         let (_, all_ranges) =
             engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
         shard.step(now, NodeInput::StateBytes(all_ranges).into())?;
+        let queues = &self.shared.metrics.queues;
+        queues.observe(&shard.status().counts.queues);
+        queues.memtable_bytes.set(signed(shard.memtable_bytes() as u64));
+        queues.runs.set(signed(engine.runs() as u64));
         let size = &self.shared.metrics.size;
         size.file.set(signed(engine.disk_bytes()));
         size.in_use.set(signed(in_use));
@@ -143,6 +147,7 @@ impl Gauges {
     fn disk_space(&self) -> DiskSpace {
         DiskSpace {
             log_bytes: RealDisk.free_bytes(&self.log_dir).unwrap_or(u64::MAX),
+            log_live_bytes: self.shared.metrics.queues.log_live_bytes.get().unsigned_abs(),
             state_bytes: self.shared.engine.room_bytes().unwrap_or(u64::MAX),
             capacity_bytes: rustix::fs::statvfs(&self.state_dir)
                 .ok()

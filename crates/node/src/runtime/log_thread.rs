@@ -15,7 +15,7 @@ use super::{Event, Inbox, guard};
 use crate::boot::LivenessLog;
 use crate::core::{DurableWrite, Input, LogQueue};
 use crate::core::{NodeInput, ShardId};
-use crate::metrics::{Metrics, timed};
+use crate::metrics::{Metrics, signed, timed};
 use crate::transport::Transport;
 
 /// The maximum number of commands before a sync. Limits how long the first one waits.
@@ -129,7 +129,10 @@ impl Writer {
         // Without new data the disk is not used, and the duration would distort the metric.
         let synced =
             if has_written { timed(&self.metrics.wal_fsync_seconds, sync) } else { sync() };
-        self.metrics.log_bytes.inner().store(self.log.stats().written_bytes, Ordering::Relaxed);
+        let stats = self.log.stats();
+        self.metrics.log_bytes.inner().store(stats.written_bytes, Ordering::Relaxed);
+        self.metrics.queues.log_file_bytes.set(signed(stats.file_bytes));
+        self.metrics.queues.log_live_bytes.set(signed(stats.live_bytes));
         let (frames, written) = synced.map_err(|error| error.to_string())?;
         self.transport.set_synced(self.log.synced_position());
         for frame in frames {

@@ -77,7 +77,7 @@ pub(crate) enum Reply {
     Response(oneshot::Sender<Result<Response, Error>>),
     Batched(Recipient<Response>),
     Ready(oneshot::Sender<Result<(), Error>>),
-    Answer { root: RangeId, range: RangeId, recipient: Recipient<etcd::split::Answer> },
+    Answer(Recipient<etcd::split::Answer>),
     Open(RangeId, oneshot::Sender<Result<Arc<Served>, Error>>),
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
     Loader(oneshot::Sender<Option<Loader<Engine>>>),
@@ -101,8 +101,6 @@ pub(crate) enum Event {
     Describe(Vec<RangeId>, oneshot::Sender<Result<Vec<RangeReport>, Error>>, [Permit; 2]),
     /// A request for the ranges that this member leads.
     RangesLed(oneshot::Sender<Vec<RangeId>>),
-    /// The frontends of this root should read the local replica of a data range themselves.
-    Attach(Arc<Served>, RangeId),
     Fatal(String),
     Stop,
 }

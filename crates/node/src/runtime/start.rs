@@ -401,7 +401,9 @@ fn restore(
     let options = storage::log::Options {
         must_exist: true,
         pacer: pacer.clone(),
-        ..storage::log::Options::default()
+        ..storage::log::Options::for_free_space(
+            crate::free_bytes(&log_dir(config, data)).unwrap_or(u64::MAX),
+        )
     };
     let (mut log, mut recovered) = open_log(config, data, identity, options)?;
     if recovered.torn {
@@ -544,6 +546,7 @@ fn shared(
         problems: ArcSwap::default(),
         dead_after: config.core.control.dead_after,
         member: Arc::clone(member),
+        attached: Default::default(),
         forwarded: Mutex::default(),
         calls: Mutex::default(),
         catalog_limits: config.core.catalog_limits,

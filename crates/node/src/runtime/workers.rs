@@ -30,7 +30,7 @@ pub(super) struct Workers {
     scan: Queue,
     evaluate: Queue,
     apply: Queue,
-    backup: Queue,
+    urgent: Queue,
     engine: Queue,
     inbox: Inbox,
     pacer: Arc<SleepingPacer>,
@@ -51,8 +51,8 @@ impl Workers {
             scan: queue("scan", count, Some(Priority::Low))?,
             evaluate: queue("evaluate", count, Some(Priority::Low))?,
             apply: queue("apply", count, Some(Priority::Low))?,
-            // With a low priority, a backup would fall behind when it is needed most.
-            backup: queue("backup", count, None)?,
+            // With a low priority, backups and watches would fall behind when they are needed most.
+            urgent: queue("urgent", count, None)?,
             // The budget limits this thread. With a low priority, the memtables would grow while the processors are busy.
             engine: queue("checkpoint", 1, None)?,
             inbox: inbox.clone(),
@@ -67,7 +67,7 @@ impl Workers {
             TaskKind::Hash => return self.run_detached("hash", Priority::Lowest, shard, task),
             TaskKind::Load => return self.run_detached("load", Priority::Low, shard, task),
             TaskKind::Evaluate => &self.evaluate,
-            TaskKind::Backup => &self.backup,
+            TaskKind::Urgent => &self.urgent,
             TaskKind::Apply => &self.apply,
             TaskKind::Checkpoint
             | TaskKind::Collect

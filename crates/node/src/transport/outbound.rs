@@ -284,6 +284,8 @@ impl Connector {
             }
             tokio::select! {
                 () = sleep(backoff) => {}
+                // Two processes behind one address are new each time, so some pause remains.
+                () = self.own.verifier.new_process.notified() => sleep(BACKOFF_MIN).await,
                 _ = self.closed.changed() => return,
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);

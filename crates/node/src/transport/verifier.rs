@@ -28,6 +28,8 @@ pub(crate) struct Verifier {
     identities: Mutex<Identities>,
     /// Lets all connections check whether their process still counts. The value says whether this node was rolled back.
     revocations: watch::Sender<bool>,
+    /// Notified when a new process of any member has answered, so that connections need not wait for their next attempt.
+    pub(super) new_process: tokio::sync::Notify,
     /// A node calls the address of one member only once at a time, however many processes claim it.
     turns: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<()>>>>,
 }
@@ -49,6 +51,7 @@ impl Verifier {
             incarnations,
             identities: Mutex::default(),
             revocations: watch::Sender::new(false),
+            new_process: tokio::sync::Notify::new(),
             turns: Mutex::default(),
         })
     }
@@ -76,8 +79,12 @@ impl Verifier {
 
     /// See [`Identities::reached`].
     pub(super) fn reached(&self, process: &Process) {
+        let is_new = !self.identities().is_verified(process);
         if self.identities().reached(process) {
             self.revocations.send_modify(|_| {});
+        }
+        if is_new && self.identities().is_verified(process) {
+            self.new_process.notify_waiters();
         }
     }
 

@@ -329,6 +329,13 @@ impl Raft {
         }
     }
 
+    pub(super) fn on_peer_started(&mut self, id: ReplicaId) {
+        let now = self.now;
+        if let Some(peer) = self.peer_mut(id) {
+            peer.on_message(now);
+        }
+    }
+
     pub(super) fn on_peer_late(&mut self, id: ReplicaId, epoch: Epoch) {
         let now = self.now;
         if let Some(peer) = self.peer_mut(id) {

@@ -249,6 +249,7 @@ impl Raft {
                 }
                 SupportInput::SupportWithdrawn { epoch } => self.on_support_withdrawn(epoch),
                 SupportInput::PeerAbsent(id) => self.on_peer_absent(id),
+                SupportInput::PeerStarted(id) => self.on_peer_started(id),
                 SupportInput::PeerLate { id, epoch } => self.on_peer_late(id, epoch),
                 SupportInput::PeerPresent { id, epoch } => self.on_peer_present(id, epoch),
             },

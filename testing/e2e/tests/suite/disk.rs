@@ -448,6 +448,53 @@ async fn race_for_space(server: &mut Server, disk: &Arc<SmallDisk>) -> Result<()
     check_keys(&client, 2).await
 }
 
+/// Writes three times the size of the disks to 1 MB of keys, and compacts after every 30 MB.
+fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
+    let disks = (0..members).map(|_| SmallDisk::mount(500)).collect::<Result<Vec<_>>>()?;
+    let mut unused = disks.iter();
+    let mut cluster = Cluster::spawn_with(&quorate()?, members, |settings| {
+        unused.next().expect("one for each").path().clone_into(&mut settings.data_dir);
+    })?;
+    cluster.wait_ready()?;
+    cluster.servers[members - stopped..].iter_mut().try_for_each(Server::kill)?;
+    let endpoint = cluster.servers[0].settings.endpoint();
+    e2e::server::wait_for("a leader", TIMEOUT, || e2e::shell::run(&endpoint, "put k v").ok())?;
+    block_on(async {
+        let client = Client::new(&endpoint)?;
+        let mut free_min = u64::MAX;
+        for number in 1..=1500 {
+            let mut revision = 0;
+            for (at, part) in value(number).chunks(VALUE_BYTES / 8).enumerate() {
+                let request = pb::PutRequest {
+                    key: key(at),
+                    value: Bytes::copy_from_slice(part),
+                    ..Default::default()
+                };
+                let response: pb::PutResponse = call(&client, method::kv::PUT, &request)
+                    .await
+                    .with_context(|| format!("after {number} MiB"))?;
+                revision = response.header.context("no header")?.revision;
+            }
+            if number % 30 == 0 {
+                let compact = pb::CompactionRequest { revision, physical: false };
+                let _: pb::CompactionResponse =
+                    call(&client, method::kv::COMPACT, &compact).await?;
+                free_min = free_min.min(disks[0].free_bytes()?);
+            }
+        }
+        println!("{members} members, {stopped} stopped: at least {} MiB were free", free_min >> 20);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "night: needs root"]
+fn little_data_never_fills_a_small_disk() {
+    for (members, stopped) in [(1, 0), (3, 0), (3, 1)] {
+        overwrite_on_small_disks(members, stopped).unwrap();
+    }
+}
+
 /// The file system of these tests has the intended size, and a panic unmounts it.
 #[test]
 #[ignore = "night: needs root"]

@@ -117,3 +117,22 @@ fn a_member_refuses_the_cluster_that_two_others_have_founded_again() {
         .map(drop)
     })());
 }
+
+/// A leader sends heartbeats to a silent member only every eight election timeouts. The new member must not wait for that.
+#[test]
+#[ignore = "night, alone: measures time"]
+fn a_member_that_starts_late_serves_at_once() {
+    check((|| {
+        let mut cluster = Cluster::start(&subject()?, 3)?;
+        let settings = cluster.joining("m4")?;
+        let add = format!("member add m4 --peer-urls={}", settings.peer_url());
+        wait_for("the new member", TIMEOUT, || run(&cluster.endpoints(), &add).ok())?;
+        std::thread::sleep(Duration::from_secs(3));
+        let began = std::time::Instant::now();
+        let endpoint = cluster.join(settings)?.settings.endpoint();
+        wait_for("a read", TIMEOUT, || run(&endpoint, "get key").ok())?;
+        println!("it serves after {:?}", began.elapsed());
+        ensure!(began.elapsed() < SOON, "the member has waited for a slow heartbeat");
+        Ok(())
+    })());
+}

@@ -161,6 +161,68 @@ fn a_node_that_drops_new_connections_delays_few_forwarded_clients() {
 
 #[test]
 #[ignore = "night: needs root and iptables"]
+fn progress_does_not_go_back_at_a_replica_that_lags() {
+    use pb::watch_request::RequestUnion;
+    use prost::Message as _;
+    in_own_network(|| {
+        let files = Files::new()?;
+        let cluster = five(&files, mark)?;
+        let nodes: Vec<_> = cluster.servers.iter().map(|server| &server.settings).collect();
+        wait_for("the leader", TIMEOUT, || {
+            leaders(&nodes[0].endpoint()).ok().filter(|all| all["a"] == "m2")
+        })?;
+        let cut = |one: usize, other: usize| Cut::link(nodes[one], nodes[other]);
+        let put = || run(&nodes[1].endpoint(), "--keyspace a put other v");
+        block_on(async {
+            let encode =
+                |request| pb::WatchRequest { request_union: Some(request) }.encode_to_vec().into();
+            let (sender, requests) = tokio::sync::mpsc::channel(1000);
+            let create = pb::WatchCreateRequest { key: "quiet".into(), ..Default::default() };
+            sender.send(encode(RequestUnion::CreateRequest(create))).await?;
+            let client = Client::new(&nodes[4].endpoint())?.with_keyspace("a");
+            let mut responses = client.stream(method::watch::WATCH, requests).await?;
+            let mut told = 0;
+            // Asks for the progress until it has this revision, and returns whether it has.
+            let mut reaches = async |goal: i64, patience: Duration| {
+                let began = Instant::now();
+                while told < goal && began.elapsed() < patience {
+                    sender
+                        .send(encode(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})))
+                        .await?;
+                    while let Ok(response) = tokio::time::timeout(
+                        Duration::from_millis(300),
+                        next_response(&mut responses),
+                    )
+                    .await
+                    {
+                        let response = response?;
+                        let revision = response.header.unwrap_or_default().revision;
+                        ensure!(
+                            !response.canceled && revision >= told,
+                            "after {told}: {response:?}"
+                        );
+                        told = revision;
+                    }
+                }
+                Ok(told >= goal)
+            };
+            let lagging = [0, 1, 3].map(|other| cut(2, other));
+            let relay = cut(2, 4);
+            (0..10).try_for_each(|_| put().map(drop))?;
+            ensure!(reaches(11, TIMEOUT).await?, "no progress");
+            let alone = [0, 1, 3].map(|other| cut(4, other));
+            drop(relay);
+            reaches(12, Duration::from_secs(20)).await?;
+            drop((lagging, alone));
+            put()?;
+            ensure!(reaches(12, TIMEOUT).await?, "no progress after the repair");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+#[ignore = "night: needs root and iptables"]
 fn watches_leave_a_replica_that_is_cut_off() {
     in_own_network(|| {
         let files = Files::new()?;

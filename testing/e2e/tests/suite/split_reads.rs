@@ -297,3 +297,31 @@ fn all_ranges_share_the_quota_and_a_compaction_frees_it() {
         fill(&client, 3).await
     }));
 }
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn frontends_answer_each_other_and_never_with_an_old_value() {
+    check(block_on(async {
+        let (cluster, clients) = start(&[])?;
+        let get = pb::RangeRequest { key: "k/2/a".into(), ..Default::default() };
+        let began = std::time::Instant::now();
+        for number in 0_u32.. {
+            let put = pb::PutRequest {
+                key: get.key.clone(),
+                value: number.to_string().into(),
+                ..Default::default()
+            };
+            clients[2].call::<_, ()>(kv::PUT, &put).await?;
+            ensure!(range(&clients[0], &get).await?.kvs[0].value == put.value);
+            let page = http_get(cluster.servers[0].settings.client_port, "/metrics", TIMEOUT)?;
+            let direct = page
+                .lines()
+                .find_map(|line| line.strip_prefix("quorate_server_direct_queries_total "));
+            if direct.context("no metric")?.parse::<u32>()? >= 20 {
+                break;
+            }
+            ensure!(began.elapsed() < TIMEOUT, "the queries pass the core");
+        }
+        Ok(())
+    }));
+}

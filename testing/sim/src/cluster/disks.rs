@@ -166,7 +166,7 @@ impl Cluster {
             | TaskKind::Free
             | TaskKind::Hash
             | TaskKind::Load
-            | TaskKind::Backup => {}
+            | TaskKind::Urgent => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
         task.run().map_err(cannot_write)?;

@@ -7,8 +7,7 @@
 //! 3. The node closes the range when the replica moves, when the keyspace is deleted, or when no client uses it. The
 //!    watches of a closed range lose their connections.
 //!
-//! Caveat: A watch connects to the serving node itself, and resumes at another one as a client of etcd does. In the product, the
-//! forwarding node does that for it.
+//! Caveat: The node that forwards a watch is not one of the simulated ones, so it never fails, and reaches all of them.
 
 use std::time::Duration;
 

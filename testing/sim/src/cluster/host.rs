@@ -126,6 +126,8 @@ pub(crate) struct Process {
     pub(crate) split_reads: super::split_reads::SplitReads,
     /// By the ids of the roots.
     pub(crate) root_caches: BTreeMap<RangeId, etcd::split::RootCache>,
+    /// The peers that the frontends ask directly.
+    pub(crate) answerers: BTreeMap<RangeId, NodeId>,
     pub(crate) queries: BTreeMap<Token, super::queries::Continuation>,
 
     /// The restores that wait for the id of their job, or for their loader, each with its data.
@@ -288,6 +290,10 @@ impl Host {
     pub(crate) fn disk_space(&self) -> DiskSpace {
         DiskSpace {
             log_bytes: self.disk.free_bytes(Path::new("/")).unwrap_or(u64::MAX),
+            log_live_bytes: self
+                .process
+                .as_ref()
+                .map_or(0, |process| process.log.stats().live_bytes),
             state_bytes: self.engine.room_bytes().unwrap_or(u64::MAX),
             capacity_bytes: None,
         }
@@ -599,6 +605,7 @@ impl Host {
             tokens: 0,
             waiting: BTreeMap::new(),
             split_reads: BTreeMap::new(),
+            answerers: BTreeMap::new(),
             root_caches: BTreeMap::new(),
             queries: BTreeMap::new(),
 

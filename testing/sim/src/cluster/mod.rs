@@ -102,6 +102,8 @@ pub(crate) enum Action {
     DeliverResponse(u64),
     /// A watch connects to a member.
     ConnectWatch(usize),
+    /// The regular work for a watch that a node forwards.
+    TendWatch(usize),
     /// A watch receives a message on one of its connections.
     ReceiveWatchMessage(usize, usize),
     /// The operator checks the cluster.
@@ -137,6 +139,8 @@ pub(crate) enum ProcessAction {
     LogEnds,
     JobEnds,
     Frontend(RangeId),
+    /// The answer of another frontend arrives.
+    DirectAnswer(node::core::Token, Box<etcd::split::Answer>),
     TargetedFault(&'static str),
     Fetched(ShardId, RangeId, FetchRequest),
     TaskDone(ShardId, Box<node::core::Task<host::Engine>>),
@@ -453,6 +457,7 @@ impl Cluster {
             Action::OperateBackups => self.operate_backups(),
             Action::OperateCommitWait => self.operate_commit_wait(),
             Action::VisitStore(visit) => self.visit_store(*visit),
+            Action::TendWatch(number) => self.tend_watch(number),
             Action::ConnectWatch(number) => self.connect_watch(number),
             Action::ReceiveWatchMessage(number, connection) => {
                 self.receive_watch_message(number, connection)

@@ -132,6 +132,7 @@ impl Core {
                 self.owner(descriptor.and_then(|found| found.root()).unwrap_or(*range))
             }
             Input::Open(range, _)
+            | Input::Lag(range, ..)
             | Input::Watched(range, _)
             | Input::MoveLeader(range, ..)
             | Input::SnapshotOffered(range, _)

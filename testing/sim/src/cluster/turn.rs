@@ -78,6 +78,9 @@ impl Cluster {
             ProcessAction::Tick(shard) => self.tick(id, shard),
             ProcessAction::Message(from, to) => self.deliver_message(id, from, to),
             ProcessAction::Resume(shard) => self.resume_shard(id, shard),
+            ProcessAction::DirectAnswer(token, answer) => {
+                self.query_answered(id, token, Ok(*answer))
+            }
             ProcessAction::Frontend(range) => self.frontend_turn(id, range),
             ProcessAction::TargetedFault(what) => {
                 self.inject_targeted_fault(id, what);
@@ -391,9 +394,7 @@ impl Cluster {
             self.commit_wait_answered(id, token, point.as_ref().err())?;
             self.read_index(id, token, point)?;
         }
-        for (token, answer) in output.answers {
-            self.query_answered(id, token, answer)?;
-        }
+        self.queries_answered(id, output.answerers, output.answers)?;
         for call in output.store_calls {
             self.check_may_call_store(id)?;
             self.call_store(id, shard, call);

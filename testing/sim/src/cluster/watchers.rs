@@ -8,20 +8,23 @@
 //! A watch belongs to a client, which receives messages at its own speed. If the client loses its connection, it
 //! connects to another member and resumes after the last revision that it has received. All messages are recorded for
 //! the check of the history.
+//!
+//! Every other watch is *forwarded*: its client keeps one connection, and [`Bookmarks`] continue the stream at the next hub.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::split::{Answer, EventsQuery};
-use etcd::watch::{Hub, QueryId, StreamId};
+use etcd::watch::{Bookmarks, Hub, QueryId, StreamId};
 use history::record::{
     Connection, Filters, Incarnation, Revision, Span, Watch, WatchContent, WatchMessage,
 };
 use multiraft::{NodeId, RangeId};
-use node::core::Input;
+use node::core::{Input, Lag, Queue};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
+use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::wire;
 
 use super::catalog::Keyspace;
@@ -121,6 +124,8 @@ pub(crate) struct Watcher {
     request: WatchRequest,
     record: Watch,
     line: Option<Line>,
+    /// `None` unless the watch is forwarded.
+    bookmarks: Option<Bookmarks>,
     /// The revision from which the watch resumes. `None` if it has not received any revision.
     next: Option<i64>,
     reading: bool,
@@ -173,6 +178,10 @@ impl Cluster {
         let range_end = if request.single { bytes::Bytes::new() } else { end(request.to) };
         let number = self.watchers.0.len();
         let next = request.back.map(|back| (self.clients.newest(keyspace) - back).max(1));
+        let is_forwarded = number % 2 == 1;
+        if is_forwarded {
+            self.post(self.now, Action::TendWatch(number));
+        }
         self.watchers.0.push(Watcher {
             keyspace,
             request,
@@ -185,6 +194,7 @@ impl Cluster {
                 ..Watch::default()
             },
             line: None,
+            bookmarks: is_forwarded.then(Bookmarks::default),
             next,
             reading: false,
             over: false,
@@ -224,10 +234,22 @@ impl Cluster {
         let (range, request, start) = (watcher.keyspace.range, watcher.request, watcher.next);
         let local = self.hosts[&at].clock.monotonic(self.now);
         let incarnation = self.hosts[&at].incarnation;
+        let bookmarks = watcher.bookmarks.as_ref().filter(|marks| marks.can_continue());
+        let continued =
+            bookmarks.and_then(|marks| Some((marks.next_id(), marks.watches().next()?)));
         self.show_state(at, range)?;
         let Some(frontend) = self.frontend(at, range) else { return Ok(()) };
         let stream = frontend.hub.open(local);
         frontend.streams.push((stream, number));
+        if let Some((next_id, watch)) = continued {
+            frontend.hub.adopt(stream, next_id, Some(&watch));
+            self.tally.count("watch continued by its node");
+            self.trace.story(
+                self.now,
+                format_args!("w{number} continues at n{:x} from {}", at.0, watch.start_revision),
+            );
+            return self.attach_stream(number, Line { node: at, incarnation, stream });
+        }
         let mut filters = Vec::new();
         filters.extend(request.no_put.then_some(0));
         filters.extend(request.no_delete.then_some(1));
@@ -251,7 +273,12 @@ impl Cluster {
         );
         self.trace.story(self.now, line);
         let watcher = &mut self.watchers.0[number];
-        watcher.line = Some(Line { node: at, incarnation, stream });
+        if let Some(bookmarks) = &mut watcher.bookmarks {
+            *bookmarks = Bookmarks::default();
+            bookmarks.sent(pb::WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            });
+        }
         watcher.record.connections.push(Connection {
             node: history::record::NodeId(small(at.0)),
             incarnation: Some(Incarnation(small(incarnation))),
@@ -259,8 +286,43 @@ impl Cluster {
             start: start.map(Revision),
             told: Vec::new(),
         });
-        self.step(at, Input::Watched(range, true))?;
-        self.frontend_turn(at, range)
+        self.attach_stream(number, Line { node: at, incarnation, stream })
+    }
+
+    fn attach_stream(&mut self, number: usize, line: Line) -> Result<(), Finding> {
+        let range = self.watchers.0[number].keyspace.range;
+        self.watchers.0[number].line = Some(line);
+        self.step(line.node, Input::Watched(range, true))?;
+        self.frontend_turn(line.node, range)
+    }
+
+    /// Until the faults end, a forwarded watch requests progress and moves to other hubs, and its hub reports lags.
+    pub(super) fn tend_watch(&mut self, number: usize) -> Result<(), Finding> {
+        let Watcher { over, line, keyspace: Keyspace { range, .. }, .. } = self.watchers.0[number];
+        if over || self.healed {
+            return Ok(());
+        }
+        self.post(self.now + self.plan.profile.election() / 4, Action::TendWatch(number));
+        let Some(line) = line.filter(|line| self.hosts[&line.node].paused_until <= self.now) else {
+            return Ok(());
+        };
+        match self.net.draw(32) {
+            0 => {
+                let own = self.draw_us(500_000);
+                self.step(line.node, Input::Lag(range, Queue::Watch, Lag { total: own, own }))
+            }
+            1..8 => {
+                self.watchers.0[number].reading = false;
+                self.disconnect_watch(number);
+                self.connect_watch(number)
+            }
+            8..20 => self.request_progress(number),
+            _ => {
+                let Some(frontend) = self.frontend(line.node, range) else { return Ok(()) };
+                let _may_be_full = frontend.hub.progress_for_bookmarks(line.stream);
+                self.frontend_turn(line.node, range)
+            }
+        }
     }
 
     pub(super) fn connect_later(&mut self, number: usize) {
@@ -400,13 +462,17 @@ impl Cluster {
         let bytes = message.to_bytes();
         self.trace.mix(&[number as u64]);
         self.trace.mix_bytes(&bytes);
+        let bookmarks = self.watchers.0[number].bookmarks.as_mut();
+        let is_for_client = bookmarks.map_or(Some(true), |marks| marks.received(bytes.clone()));
         let received = wire::WatchResponse::decode(bytes).ok();
         let received = received.and_then(|message| record::watch_response(&message));
-        let Some((header, said)) = received else {
+        let Some(((header, said), is_for_client)) = received.zip(is_for_client) else {
             return Err(("watch messages are valid", format!("w{number}: {message:?}")));
         };
         self.commit_wait.sees(self.now, range, header.0, None);
-        self.record_watch_message(number, header, said);
+        if is_for_client {
+            self.record_watch_message(number, header, said);
+        }
         if behind {
             self.wake_frontend(line.node, range, self.now);
         }

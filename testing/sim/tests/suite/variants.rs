@@ -216,6 +216,18 @@ mod every_variant_is_caught {
         search.end();
     }
 
+    /// A forwarded watch continues at a follower that is cut off.
+    #[test]
+    #[ignore = "ci: searches for seeds"]
+    fn progress_never_goes_back() {
+        let mut search = Search::new("bookmarks");
+        search.variant("BookmarksFollowLaggingHub", None, 1..=400, |seed| {
+            let violation = sim::run(&Plan::draw(seed), Detail::Nothing).violation;
+            violation.map_or(Ok(()), |violation| Err(violation.to_string()))
+        });
+        search.end();
+    }
+
     /// The shard of a blank heir reads the engine after another shard has written the keys. The state notices that with an assertion.
     #[test]
     #[ignore = "night: searches for seeds"]

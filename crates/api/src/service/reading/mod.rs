@@ -1,7 +1,7 @@
 //! Drives a read within the limits for clients: a list, a stream, a transaction that only reads, a hash or a preview.
 //!
 //! A hundred thousand keys take tens of milliseconds, and encoding them takes as long again. This must not block the other clients
-//! of the frontend thread. So a read has a small allowance there, and then continues in the [pool](crate::pool). The core asks other
+//! of the frontend thread. So a read has a small allowance there, and then continues in the [pool](crate::pool). It asks other
 //! nodes for the data ranges that have no local replica. Their rows count for the rate limit, too.
 //!
 //! A keyspace with one range is the case in which no step asks another node: see [`cursor`].
@@ -305,9 +305,9 @@ impl<'a> Reading<'a> {
         }
         self.wait_for_turn().await?;
         self.context.enter(Phase::OtherRanges);
-        let batcher = &self.context.keyspace.batcher;
+        let ranges = &self.context.keyspace.queries;
         let pending: Vec<_> =
-            queries.into_iter().map(|(range, query)| batcher.query(range, query)).collect();
+            queries.into_iter().map(|(range, query)| ranges.ask(range, query)).collect();
         let mut results = Vec::with_capacity(pending.len());
         for result in pending {
             results.push(result.await);

@@ -198,7 +198,7 @@ impl HistoryQuery {
         let EventKey { key, deleted, position } = event;
         let mut record = Bytes::new();
         if self.wants_records && !deleted {
-            let found = view.get(&key, Revision(revision))?;
+            let found = view.get_with(&key, Revision(revision), mvcc::Values::ReadOnce)?;
             let missing =
                 || EngineError::Corrupted(format!("no version for the event at {revision}"));
             record =

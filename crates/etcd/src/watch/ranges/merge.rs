@@ -152,7 +152,7 @@ impl Merge {
     }
 
     /// Requests the missing pages. Returns false if a range was lost, so that there may be no answer to wait for.
-    pub(super) fn ask(&mut self, now: Duration, queries: &mut Queries, is_patient: bool) -> bool {
+    pub(super) fn ask(&mut self, now: Duration, queries: &mut Queries, is_live: bool) -> bool {
         let share = self.bytes_max / self.sources.len().max(1);
         while let Some((place, is_first)) = self.next_to_ask() {
             if queries.silent().contains_key(&place) {
@@ -172,8 +172,9 @@ impl Merge {
                 bytes_max: share.max(free) as u64,
                 span_version: source.span_version,
                 must_advance,
+                is_live,
             };
-            source.asked = Some(queries.ask(now, place, query, is_patient));
+            source.asked = Some(queries.ask(now, place, query));
             self.in_flight += 1;
             self.refills += usize::from(!is_first);
         }

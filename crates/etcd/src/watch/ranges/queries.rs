@@ -82,16 +82,10 @@ impl Queries {
         &self.silent
     }
 
-    /// Sends a query. A patient reader waits longer for a range that is known to be slow.
-    pub(super) fn ask(
-        &mut self,
-        now: Duration,
-        place: Place,
-        query: EventsQuery,
-        is_patient: bool,
-    ) -> QueryId {
+    /// Sends a query. A reader of history waits longer for a range that is known to be slow.
+    pub(super) fn ask(&mut self, now: Duration, place: Place, query: EventsQuery) -> QueryId {
         let timeout = match self.patience.get(&place) {
-            Some(patience) if is_patient => patience,
+            Some(patience) if !query.is_live => patience,
             _ => &self.silence,
         };
         self.push(Pending { place, query, sent: now, deadline: Some(now + *timeout) })

@@ -113,7 +113,7 @@ impl Hub {
         };
         if stop == Stop::Pause {
             let ranges = self.ranges_mut();
-            let waits = replay.merge.ask(now, &mut ranges.queries, true);
+            let waits = replay.merge.ask(now, &mut ranges.queries, false);
             ranges.is_due |= !waits || work.is_used_up();
             ranges.replay = Some(replay);
             self.current = Some(current);

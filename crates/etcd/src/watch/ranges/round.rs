@@ -56,7 +56,7 @@ impl Hub {
         if has_ended {
             ranges.is_due |= is_outdated;
         } else {
-            let waits = round.merge.ask(now, &mut ranges.queries, false);
+            let waits = round.merge.ask(now, &mut ranges.queries, true);
             ranges.is_due |= !waits || work.is_used_up();
             ranges.round = Some(round);
         }

@@ -184,11 +184,7 @@ impl<E: Engine> Shard<E> {
                             Ok(())
                         })
                     });
-                    self.start_routine(
-                        TaskKind::Backup,
-                        Arc::new(target.location.clone()),
-                        routine,
-                    );
+                    self.start_for_stream(now, range, Arc::new(target.location.clone()), routine);
                 }
                 Action::Leave(archive) => self.leave_archive(now, archive),
                 Action::Log(reason) => {
@@ -237,7 +233,7 @@ impl<E: Engine> Shard<E> {
                     Ok(())
                 })
             });
-            self.start_routine(TaskKind::Backup, location, routine);
+            self.start_routine(TaskKind::Urgent, location, routine);
         }
     }
 

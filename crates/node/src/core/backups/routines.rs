@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use backup::store::{Location, StoreRequest};
 use backup::{Effect, EffectResult, Routine, RoutineStep};
+use multiraft::RangeId;
 use mvcc::engine::Engine;
 
 use crate::core::task::Then;
@@ -32,6 +33,9 @@ struct Hosted<E: Engine> {
     kind: TaskKind,
     location: Arc<Location>,
     routine: Routine<Then<E>>,
+    /// If it writes a segment: the first range of its keyspace, and since when it has waited for nothing but this node.
+    segment_of: Option<RangeId>,
+    works_since: Option<Duration>,
 }
 
 /// The routines that wait for an effect. Their owners limit their number.
@@ -74,26 +78,49 @@ impl<E: Engine> Shard<E> {
         location: Arc<Location>,
         routine: Routine<Then<E>>,
     ) {
-        self.shared
-            .output
-            .tasks
-            .push(Hosted { kind, location, routine }.resume(EffectResult::Continue));
+        let hosted = Hosted { kind, location, routine, segment_of: None, works_since: None };
+        self.shared.output.tasks.push(hosted.resume(EffectResult::Continue));
+    }
+
+    /// The same for a routine of a stream. The work for a segment counts for [backpressure](crate::core::backpressure).
+    pub(super) fn start_for_stream(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        location: Arc<Location>,
+        routine: Routine<Then<E>>,
+    ) {
+        let segment_of = self.backups.streams.is_uploading(range).then_some(range);
+        let hosted = Hosted {
+            kind: TaskKind::Urgent,
+            location,
+            routine,
+            segment_of,
+            works_since: Some(now),
+        };
+        self.shared.output.tasks.push(hosted.resume(EffectResult::Continue));
     }
 
     fn routine_stopped(
         &mut self,
         now: Duration,
-        hosted: Hosted<E>,
+        mut hosted: Hosted<E>,
         step: RoutineStep<Then<E>>,
     ) -> Result<(), Fatal> {
         if hosted.routine.is_cancelled() {
             self.shared.output.tasks.push(Task::free((hosted, step)));
             return Ok(());
         }
+        if let Some((range, since)) = hosted.segment_of.zip(hosted.works_since.take()) {
+            self.queues.backups.entry(range).or_default().add_work(now.saturating_sub(since));
+        }
         let effect = match step {
             RoutineStep::Done(then) => return then(self, now),
             RoutineStep::Needs(effect) => effect,
         };
+        if matches!(&effect, Effect::Query(range, _) if self.is_served_locally(*range)) {
+            hosted.works_since = Some(now);
+        }
         let routines = &mut self.backups.routines;
         routines.last_token += 1;
         let token = Token(routines.last_token);
@@ -111,9 +138,18 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    pub(in crate::core) fn effect_ended(&mut self, token: Token, result: EffectResult) {
-        let hosted =
+    pub(in crate::core) fn effect_ended(
+        &mut self,
+        now: Duration,
+        token: Token,
+        result: EffectResult,
+    ) {
+        let mut hosted =
             self.backups.routines.waiting.remove(&token).expect("each effect has one result");
+        // A query that takes longer has waited for a replica that lags or has failed.
+        let silence = self.shared.config.replica.election_timeout / 4;
+        hosted.works_since =
+            hosted.works_since.filter(|&since| now < since + silence).or(Some(now));
         self.shared.output.tasks.push(hosted.resume(result));
     }
 
@@ -125,13 +161,13 @@ impl<E: Engine> Shard<E> {
         let is_own = |(token, _): &mut (Token, _)| TOKENS.contains(&token.0);
         for (token, answer) in self.shared.output.answers.extract_if(.., is_own).collect::<Vec<_>>()
         {
-            self.effect_ended(token, EffectResult::Answer(answer));
+            self.effect_ended(now, token, EffectResult::Answer(answer));
         }
         while let Some(&(_, token)) =
             self.backups.routines.pauses.first().filter(|&&(end, _)| end <= now)
         {
             self.backups.routines.pauses.pop_first();
-            self.effect_ended(token, EffectResult::Continue);
+            self.effect_ended(now, token, EffectResult::Continue);
         }
     }
 }

@@ -7,7 +7,8 @@
 //!    begins, in which every range with new data writes it.
 //! 2. Maintenance. *Moves* replace the span of a range by a received snapshot. *Garbage collection* removes what
 //!    compaction has made obsolete, and clears unfinished snapshots; the ranges take turns. It alternates with *merges*
-//!    of the engine's files. One task of maintenance may run between two rounds, so that a high load cannot starve it.
+//!    of the engine's files. One task of maintenance may run between two rounds, so that a high load cannot starve it,
+//!    and after it the steps that the last round [owes](super::collection).
 //! 3. Reloads. After a write, the other ranges read from an old snapshot of the engine, which keeps the disk space of
 //!    everything that has changed since. The tasks of the first two kinds reload some ranges, too.
 //!
@@ -32,6 +33,7 @@ use mvcc::engine::{Engine, EngineError, Merging};
 use mvcc::{Done, Job, Revision};
 use raft::LogIndex;
 
+use super::collection::CollectionDebt;
 use crate::boot::{partitions_of, range_of};
 use crate::core::range::Group;
 use crate::core::task::Then;
@@ -81,6 +83,7 @@ pub(in crate::core) struct Backlog {
     /// Ranges with obsolete rows, and the last one that had its turn.
     garbage: RangeSet,
     collected_last: Option<RangeId>,
+    pub(super) debt: CollectionDebt,
     /// Partitions that no range uses any more.
     superseded: BTreeSet<u64>,
     /// Ranges whose state is in their staging partition.
@@ -119,6 +122,11 @@ pub(in crate::core) struct Backlog {
 impl Backlog {
     pub(in crate::core) fn memtable_bytes(&self) -> usize {
         self.memtable_bytes
+    }
+
+    /// The ranges with versions that a compaction has made obsolete.
+    pub(in crate::core) fn garbage(&self) -> impl Iterator<Item = RangeId> {
+        self.garbage.iter()
     }
 
     pub(in crate::core) fn rounds_done(&self) -> u64 {
@@ -230,6 +238,15 @@ impl<E: Engine> Shard<E> {
         if self.backlog.last_task == Some(TaskKind::Checkpoint) && has_time {
             self.maintain(now)?;
         }
+        if self.backlog.is_free()
+            && !self.backlog.garbage.is_empty()
+            && now >= self.backlog.maintains_from
+            && !self.shared.throttle.is_full_for(now, Duration::ZERO)
+            && self.backlog.debt.take_step()
+        {
+            self.backlog.merged_last = false;
+            self.collect();
+        }
         if self.backlog.busy.is_empty() {
             self.freeze(now);
         }
@@ -335,6 +352,7 @@ impl<E: Engine> Shard<E> {
         if backlog.rounds_begun < self.shared.node.marks.rounds {
             backlog.rounds_begun = self.shared.node.marks.rounds;
             backlog.round = backlog.changed.clone();
+            backlog.debt.round_begins(self.shared.config.normal_priority.state.collect_changes);
             if backlog.round.is_empty() {
                 backlog.rounds_done = backlog.rounds_begun;
             }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `log_queue` | what the log thread appends next |
 //! | `backlog` | what is written to the state engine next |
+//! | `collection` | how much garbage collection precedes the next checkpoint |
 //! | `throttle` | when writes wait for checkpoints |
 //! | `growth` | which keyspaces are refused before a disk is full |
 //!
@@ -13,6 +14,8 @@
 //! the decisions to the ranges.
 
 pub(super) mod backlog;
+
+mod collection;
 
 pub(super) mod growth;
 
@@ -96,6 +99,8 @@ impl<E: Engine> Shard<E> {
     pub(super) fn plan_writes(&mut self, now: Duration) -> Result<(), Fatal> {
         if !self.shared.output.published.is_empty() {
             self.applied_at = Some(now);
+            let commits = self.shared.output.published.iter();
+            self.backlog.debt.applied(commits.map(|(_, commit)| commit.change_count()).sum());
         }
         let total = self.total_usage(now);
         if self.is_first() {

@@ -76,6 +76,7 @@ impl<E: Engine> Shard<E> {
         let mut found = self.sizes.quota_problems(&catalog, limits, leads).map_err(state_error)?;
         found.extend(self.sizes.large_range_problems(&catalog, leads).map_err(state_error)?);
         found.extend(self.saturation_problem()?);
+        found.extend(self.backpressure_problem());
         found.extend(self.stalled_ranges(now)?);
         found.extend(self.moves.stalled.iter().cloned());
         found.extend(self.stuck_resizes(now)?);

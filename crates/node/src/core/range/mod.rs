@@ -37,6 +37,7 @@ use self::flight::Flight;
 use self::share::{Contention, Share};
 use self::size::RowBytes;
 use self::transfer::HandedOver;
+use crate::core::backpressure::{Delayed, Delays};
 use crate::core::cluster::lifecycle::CatalogChanges;
 use crate::core::disk::throttle::Throttle;
 use crate::core::jobs::Checks;
@@ -260,7 +261,7 @@ impl<E: Engine> Group<E> {
         }
         let expires = self.may_expire() && !self.routes.expiry_waits;
         let report = self.range_role.data().and_then(|data| data.report_at);
-        let coordinator = self.range_role.root().and_then(|root| root.coordinator.next_deadline());
+        let coordinator = self.range_role.root().and_then(|root| root.next_deadline());
         let busy = self.busy.as_ref().and_then(long::Busy::deadline);
         let machine = if expires { self.machine.next_deadline() } else { None };
         [
@@ -293,6 +294,7 @@ pub(super) struct ShardState<E: Engine> {
     /// How often a range has woken.
     pub(super) wakes: u64,
     pub(super) throttle: Throttle,
+    pub(super) delays: Delays<Delayed>,
     pub(super) contacts: Contacts,
     pub(super) forwarder: Forwarder,
     /// For each peer, the ranges that may wait for a read index from it.

@@ -54,9 +54,15 @@ impl<E: Engine> Turn<'_, E> {
             true => 0,
             false => self.shared.limits(self.group.range).catchup_entries,
         };
+        let mut limit = durable.saturating_sub(kept);
+        // Entries have any size, so their number does not bound the log. A long one keeps only what is about to be sent.
+        if self.shared.node.marks.is_log_long {
+            let fed = self.raft().peers().filter(|peer| peer.flow == raft::PeerFlow::Replicate);
+            limit = limit.max(fed.map(|peer| peer.matched.0).fold(durable, u64::min));
+        }
         // An entry that a quorum has on disk may be applied, and written by a checkpoint, before it is durable in this
         // member's own log. The log is never truncated beyond what is durable in it.
-        LogIndex(durable.saturating_sub(kept)).min(self.raft().durable())
+        LogIndex(limit).min(self.raft().durable())
     }
 
     /// Ends the pins that are no longer needed, and truncates the log.

@@ -187,10 +187,13 @@ pub struct Counts {
     pub commit_waits: u64,
     /// The sum of these waits.
     pub commit_waited: Duration,
+    /// The work that follows the writes.
+    pub queues: super::QueueCounts,
 }
 
 impl Counts {
     fn add(&mut self, other: &Self) {
+        self.queues.add(&other.queues);
         self.ranges += other.ranges;
         self.ranges_led += other.ranges_led;
         self.ranges_unsettled += other.ranges_unsettled;
@@ -304,6 +307,7 @@ impl<E: Engine> Shard<E> {
             raft_messages: self.shared.raft_messages + self.shared.outbox.messages_sent,
             resizes: self.shared.resizing.applied,
             confirmed_by_lease: self.shared.confirmed_by_lease,
+            queues: self.queues.counts,
             commit_waits: self.shared.commit_waits,
             commit_waited: self.shared.commit_waited,
             confirmed_by_quorum: self.shared.confirmed_by_quorum,

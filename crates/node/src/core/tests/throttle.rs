@@ -1,6 +1,7 @@
 //! The memtables of a member whose checkpoints do not keep up.
 
 use super::*;
+use crate::core::{Lag, Queue};
 
 const BYTES_MAX: usize = 100_000;
 const PUTS: u64 = 200;
@@ -228,4 +229,26 @@ fn proposed_at_once(has_neighbour: bool) -> usize {
 #[test]
 fn a_range_limits_its_bytes_in_flight_only_while_another_one_has_clients() {
     assert_eq!((proposed_at_once(false), proposed_at_once(true)), (20, 3));
+}
+
+#[test]
+fn the_lag_of_a_leader_delays_all_writers_and_that_of_a_follower_only_its_own() {
+    for (lagging, expected) in [(1, [false, false, false]), (2, [true, false, true])] {
+        let mut cluster = Cluster::new();
+        cluster.elect(1, &NODES);
+        let own = 3 * Queue::Watch.tolerance();
+        cluster.handle(lagging, Input::Lag(DEFAULT, Queue::Watch, Lag { total: own, own }));
+        for node in NODES {
+            cluster.put(node, node, "key");
+        }
+        let keep_alive = Request::LeaseKeepAlive(Default::default());
+        cluster.handle(lagging, Input::Client(DEFAULT.into(), Token(9), keep_alive.into()));
+        cluster.deliver_all(&NODES);
+        assert_eq!(NODES.map(|node| is_put(cluster.replies.get(&node))), expected);
+        assert!(cluster.replies.contains_key(&9), "a keep-alive waits");
+        cluster.now += Duration::from_millis(101);
+        cluster.handle(lagging, Input::Tick);
+        cluster.deliver_all(&NODES);
+        assert!(NODES.iter().all(|node| is_put(cluster.replies.get(node))));
+    }
 }

@@ -3,6 +3,9 @@
 //! [`OutgoingQueries`] decides where the queries of this node go, and [`IncomingQueries`] keeps those that its replicas cannot answer
 //! yet. This module connects both with the replicas, the frames and the worker threads. A query for a local replica takes the same steps
 //! as one for a peer, without the frames.
+//!
+//! Most small queries do not get here. The core tells the frontends which replica has answered, and they ask that one directly for a while.
+//! They return to the core with each query that it does not answer at once.
 
 mod held_watches;
 mod incoming;
@@ -122,6 +125,12 @@ impl<E: Engine> Shard<E> {
                 Some(Outcome::Working(_)) => Reply::Working,
                 None => Reply::Refused,
             };
+            if from != self.shared.config.node
+                && matches!(reply, Reply::Done(Ok(_)))
+                && let Some(range) = self.outgoing_queries.range_of(id)
+            {
+                self.shared.output.answerers.insert(range, from);
+            }
             self.outgoing_queries.replied(now, from, id, reply);
         }
         Ok(())
@@ -161,6 +170,9 @@ impl<E: Engine> Shard<E> {
         if self.incoming_queries.is_running(from, id) {
             self.reply_to_query(now, from, id, Reply::Working);
             return Ok(());
+        }
+        if self.groups.get(range).is_some_and(|group| group.is_data_range()) {
+            self.shared.output.queried.insert(range);
         }
         match view {
             // A blank replica is about to inherit its keys.
@@ -207,7 +219,8 @@ impl<E: Engine> Shard<E> {
             return Ok(());
         }
         let limits = self.shared.config.machine.limits.clone();
-        let mut task = Task::once(TaskKind::Scan, move || {
+        let kind = if asked.query.is_urgent { TaskKind::Urgent } else { TaskKind::Scan };
+        let mut task = Task::once(kind, move || {
             let answer = asked.query.answer(&view, &limits);
             Box::new(move |core: &mut Shard<E>, now| {
                 core.incoming_queries.end(from, id);

@@ -210,6 +210,11 @@ impl OutgoingQueries {
         self.due.insert((now, id));
     }
 
+    /// The range of a pending query.
+    pub(super) fn range_of(&self, id: u64) -> Option<RangeId> {
+        Some(self.pending.get(&id)?.asked.range)
+    }
+
     /// Processes a reply. An answer is also welcome from a replica that was given up.
     pub(super) fn replied(&mut self, now: Duration, from: NodeId, id: u64, reply: Reply) {
         let Some(pending) = self.pending.get_mut(&id) else { return };

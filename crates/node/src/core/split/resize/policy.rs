@@ -16,6 +16,9 @@ use super::sample::WriteSample;
 /// The smaller half must have at least this part of the size limit.
 const SMALLER_HALF_SHARE: u64 = 8;
 
+/// Less growth beyond the limit does no harm, however low that is.
+const OUTGROWN_BYTES_MIN: u64 = 64 << 20;
+
 /// What the leader does about the size of its range.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SizeStep {
@@ -35,6 +38,9 @@ pub(in crate::core) struct SplitPolicy {
     splits_only_for_space: bool,
     /// The leader sends no request before this time.
     pub(super) asks_at: Duration,
+    /// The size with which the range was first found too large, and since when it has grown by its limit in addition.
+    excess_from_bytes: Option<u64>,
+    outgrown_since: Option<Duration>,
     last_search: Option<Box<Search>>,
     /// Whether the last complete search has found no key.
     pub(super) is_indivisible: bool,
@@ -67,6 +73,8 @@ impl SplitPolicy {
     pub(in crate::core) fn forget(&mut self) {
         self.last_search = None;
         self.is_indivisible = false;
+        self.excess_from_bytes = None;
+        self.outgrown_since = None;
         self.stop_sampling();
         self.asks_at = Duration::ZERO;
     }
@@ -75,6 +83,20 @@ impl SplitPolicy {
     pub(super) fn bytes_max(&self, disk_bytes: u64) -> Option<u64> {
         self.range_bytes
             .map(|bytes| if self.splits_only_for_space { bytes.max(disk_bytes / 4) } else { bytes })
+    }
+
+    /// Takes the size of the range. Only growth counts for backpressure, so that a lower limit delays no writes.
+    pub(super) fn observe_size(&mut self, now: Duration, bytes: u64, bytes_max: u64) {
+        let can_split = bytes > bytes_max && !self.is_indivisible;
+        self.excess_from_bytes = can_split.then(|| self.excess_from_bytes.unwrap_or(bytes));
+        let growth_bytes = self.excess_from_bytes.map_or(0, |from| bytes.saturating_sub(from));
+        self.outgrown_since = (growth_bytes > bytes_max.max(OUTGROWN_BYTES_MIN))
+            .then(|| self.outgrown_since.unwrap_or(now));
+    }
+
+    /// Since when the writes are faster than the split.
+    pub(in crate::core) fn outgrown_since(&self) -> Option<Duration> {
+        self.outgrown_since
     }
 
     /// The next step of a range that is too large, and has `stored_bytes` in the engine.
@@ -149,6 +171,16 @@ mod tests {
         );
         policy.found(Some(("k".into(), 400)));
         assert_eq!(policy.size_step(1300), SizeStep::Split("k".into()));
+    }
+
+    #[test]
+    fn only_growth_beyond_the_limit_outruns_a_split() {
+        let mut policy = policy();
+        let since = [(1, 5000), (2, 5400), (3, 5600), (4, 5700), (5, 400)].map(|(second, mib)| {
+            policy.observe_size(Duration::from_secs(second), mib << 20, 512 << 20);
+            policy.outgrown_since().map(|since| since.as_secs())
+        });
+        assert_eq!(since, [None, None, Some(3), Some(3), None]);
     }
 
     #[test]

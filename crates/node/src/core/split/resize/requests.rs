@@ -42,6 +42,7 @@ impl<E: Engine> Shard<E> {
         let group = self.groups.get_mut(range).expect("the range is awake");
         let bytes = group.size_bytes_near(|bytes| bytes > bytes_max).map_err(state_error)?;
         self.sizes.observe_range(range, bytes, bytes_max, group.split_policy.is_indivisible);
+        group.split_policy.observe_size(now, bytes, bytes_max);
         // A compaction may be about to make the range small again.
         if bytes <= bytes_max || (group.machine.state().has_garbage() && bytes / 2 <= bytes_max) {
             return Ok(());
@@ -59,7 +60,7 @@ impl<E: Engine> Shard<E> {
                 group.used_at = now;
                 let search = move || state.middle_key(BOUNDARY_BYTES_MAX);
                 let mut turn = self.turn(range).expect("the range is awake");
-                turn.spawn(TaskKind::Scan, Origin::None, search, move |turn, _, middle| {
+                turn.spawn(TaskKind::Urgent, Origin::None, search, move |turn, _, middle| {
                     if turn.group.machine.view().span_version() == version {
                         turn.group.split_policy.found(middle.map_err(state_error)?);
                     }

@@ -12,6 +12,7 @@ use mvcc::engine::Engine;
 use raft::{LogIndex, Payload};
 
 use super::patience;
+use crate::core::backpressure::QUEUES_OF_CHANGES;
 use crate::core::range::flight::InFlightBytes;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
@@ -43,6 +44,9 @@ pub(in crate::core) struct RootReplica {
     pub(in crate::core) reporters: BTreeMap<RangeId, NodeId>,
     /// The last entries of the latest rounds, the oldest first.
     rounds: [LogIndex; ROUNDS_MAX],
+    /// When the last round has begun, and until when [backpressure](crate::core::backpressure) holds the next one.
+    decided_at: Duration,
+    paused_until: Option<Duration>,
     /// Whether some data ranges may not have followed a compaction. The root does not sleep meanwhile.
     pub(in crate::core) is_unsettled: bool,
     pub(in crate::core) merge_policy: MergePolicy,
@@ -56,9 +60,15 @@ impl RootReplica {
             reports: None,
             reporters: BTreeMap::new(),
             rounds: Default::default(),
+            decided_at: Duration::ZERO,
+            paused_until: None,
             is_unsettled: true,
             merge_policy: MergePolicy::default(),
         }
+    }
+
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        self.coordinator.next_deadline().into_iter().chain(self.paused_until).min()
     }
 
     /// See [`Reports::restore_layout`].
@@ -77,6 +87,7 @@ impl RootReplica {
 
     pub(in crate::core) fn follow(&mut self) {
         self.reports = None;
+        self.paused_until = None;
         self.reporters.clear();
         self.merge_policy = MergePolicy::default();
         self.coordinator.follow();
@@ -157,14 +168,29 @@ impl<E: Engine> Turn<'_, E> {
         } else {
             self.group.machine.applied().index
         };
+        // The coordinator must not take a pause for the silence of a range.
+        let pause = self
+            .shared
+            .delays
+            .delay(self.group.range, &QUEUES_OF_CHANGES)
+            .min(patience(&self.shared.config) / 3);
         let Group { range_role, machine, .. } = &mut *self.group;
-        let Some(RootReplica { coordinator, reports: Some(reports), rounds, .. }) =
-            range_role.root_mut()
+        let Some(RootReplica {
+            coordinator,
+            reports: Some(reports),
+            rounds,
+            decided_at,
+            paused_until,
+            ..
+        }) = range_role.root_mut()
         else {
             return Ok(false);
         };
         let are_all_in_flight = rounds[0].0 > ended;
+        *paused_until =
+            (!pause.is_zero() && now < *decided_at + pause).then_some(*decided_at + pause);
         if !may_propose
+            || paused_until.is_some()
             || are_all_in_flight
             || !reports.has_news(coordinator)
             || machine.clock_refusal(now).is_some()
@@ -183,6 +209,7 @@ impl<E: Engine> Turn<'_, E> {
             }
         }
         if !payloads.is_empty() {
+            *decided_at = now;
             self.propose(now, payloads, None);
             let last = self.raft().last().index;
             let rounds = &mut self.group.range_role.root_mut().expect("this is a root").rounds;
