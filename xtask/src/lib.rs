@@ -60,6 +60,9 @@ Builds:
   lab-wasm                     compiles the lab to WebAssembly for `quorate-lab export --wasm`, and prints the file
 
 Measurements:
+  lasting [--write] [OPTION VALUE]...
+                               the load of a control plane for minutes, next to a real etcd (--help)
+  largest [OPTION VALUE]...    the life of a keyspace with ten million objects, in stages (--help)
   compare [--write] [OPTION VALUE]...
                                throughput, latency, CPU and memory next to a real etcd (--help)
   stalls [OPTION VALUE]...     the slowest put during background work, next to a real etcd (--help)
@@ -141,8 +144,8 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "failover" => e2e::failover(rest),
         "blackbox" => e2e::program("blackbox", rest),
         "lab-speed" => e2e::program("lab_speed", rest),
-        "compare" | "stalls" | "footprint" | "auth-cost" | "large" | "ranges" | "shards"
-        | "split" => {
+        "compare" | "lasting" | "largest" | "stalls" | "footprint" | "auth-cost" | "large"
+        | "ranges" | "shards" | "split" => {
             let measure = ["run", "--quiet", "--locked", "--package", "quorate-measure", "--"];
             run::cargo(&measure).args(args).run()
         }

@@ -46,6 +46,8 @@ pub struct LoadConfig {
     pub keyspaces: u64,
     /// The size of a value in bytes.
     pub value_bytes: usize,
+    /// The part of a value that compression cannot remove, from 0 to 100.
+    pub random_percent: u8,
     /// Whether the values are objects of Kubernetes. They have their own sizes.
     pub objects: bool,
     /// The number of HTTP/2 connections; each thread has at least one. The clients use them in turn.
@@ -142,7 +144,7 @@ fn prepare(config: &LoadConfig) -> Result<Arc<Data>, BenchError> {
         keyspaces: config.keyspaces,
         value_bytes: config.value_bytes,
         objects: config.objects,
-        pool: value_pool(config.value_bytes, config.seed),
+        pool: value_pool(config.value_bytes, config.random_percent, config.seed),
         revisions: Revisions::new(if is_update { config.keys.count() } else { 0 }),
     });
     if config.fill {
@@ -355,6 +357,7 @@ mod tests {
             keys: Keys::new("k", 4, 10, Distribution::Uniform),
             keyspaces: 0,
             value_bytes: 8,
+            random_percent: 100,
             objects: false,
             connections: 1,
             clients: 4,

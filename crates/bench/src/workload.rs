@@ -459,14 +459,18 @@ pub(crate) fn keyspace_name(nth: u64) -> String {
     format!("bench-{}", nth + 1)
 }
 
-/// Creates the pool of random bytes from which values of up to `value_bytes` are cut.
-pub fn value_pool(value_bytes: usize, seed: u64) -> Bytes {
+/// Creates the pool of random bytes from which values of up to `value_bytes` are cut. Of each 100 bytes, only the
+/// first `random_percent` are random.
+pub fn value_pool(value_bytes: usize, random_percent: u8, seed: u64) -> Bytes {
     let mut random = Random::new(seed);
     let mut pool = BytesMut::with_capacity(POOL_BYTES + value_bytes);
     while pool.len() < POOL_BYTES + value_bytes {
         pool.put_u64(random.next_u64());
     }
     pool.truncate(POOL_BYTES + value_bytes);
+    for chunk in pool.chunks_mut(100) {
+        chunk.iter_mut().skip(random_percent.into()).for_each(|byte| *byte = b' ');
+    }
     pool.freeze()
 }
 
@@ -503,7 +507,7 @@ mod tests {
                 keyspaces,
                 value_bytes: 0,
                 objects: false,
-                pool: value_pool(0, 1),
+                pool: value_pool(0, 100, 1),
                 revisions,
             };
             for drawn in 0..100 {
@@ -557,7 +561,7 @@ mod tests {
     #[test]
     fn a_pool_is_large_enough_for_every_value() {
         for value_bytes in [0, 1, 256, 1 << 20] {
-            assert_eq!(value_pool(value_bytes, 1).len(), POOL_BYTES + value_bytes);
+            assert_eq!(value_pool(value_bytes, 33, 1).len(), POOL_BYTES + value_bytes);
         }
     }
 }

@@ -3,6 +3,8 @@
 package main
 
 import (
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"flag"
 	"log"
@@ -18,9 +20,15 @@ import (
 
 var (
 	endpoints = flag.String("endpoints", "http://127.0.0.1:2379", "URLs of the members, separated by commas")
-	duration  = flag.Duration("duration", 3*time.Second, "duration of the workloads json-get and keyspaces")
+	duration  = flag.Duration("duration", 3*time.Second, "duration of the workloads json-get, keyspaces and lasting")
 	objects   = flag.Int("objects", 100_000, "number of objects")
 	keyspaces = flag.Int("keyspaces", 1000, "number of active keyspaces, from bench-1 on")
+	user      = flag.String("user", "", "NAME:PASSWORD")
+	authority = flag.String("cacert", "", "the authority of the servers, for TLS")
+
+	watchEndpoint = flag.String("watch-endpoint", "", "URL for the watch of the workload lasting, instead of the first endpoint")
+	administrator = flag.String("administrator", "", "NAME:PASSWORD for its compactions")
+	rate          = flag.Int("rate", 0, "its updates per second; 0 for as many as possible")
 )
 
 var workloads = map[string]func(){
@@ -35,6 +43,7 @@ var workloads = map[string]func(){
 	"watch-previous": func() { watchHistory(clientv3.WithPrevKV()) },
 	"json-get":       getJSON,
 	"keyspaces":      useKeyspaces,
+	"lasting":        lasting,
 }
 
 func main() {
@@ -101,7 +110,19 @@ func endpoint(nth int) string {
 }
 
 func connect(nth int) *clientv3.Client {
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint(nth)}})
+	return connectTo(endpoint(nth), *user)
+}
+
+func connectTo(url, login string) *clientv3.Client {
+	config := clientv3.Config{Endpoints: []string{url}}
+	config.Username, config.Password, _ = strings.Cut(login, ":")
+	if *authority != "" {
+		pem, err := os.ReadFile(*authority)
+		check(err)
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		require(config.TLS.RootCAs.AppendCertsFromPEM(pem), "the authority is invalid")
+	}
+	client, err := clientv3.New(config)
 	check(err)
 	return client
 }

@@ -32,6 +32,7 @@ pub(crate) mod auth;
 pub(crate) mod chart;
 mod cluster;
 pub(crate) mod footprint;
+pub(crate) mod lasting;
 mod machine;
 mod results;
 pub(crate) mod stalls;

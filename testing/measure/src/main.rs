@@ -4,6 +4,7 @@ mod compare;
 mod cpu_limit;
 mod given;
 mod large;
+mod largest;
 mod process;
 mod ranges;
 
@@ -20,6 +21,8 @@ fn dispatch(args: &[String]) -> Result<()> {
     let (task, rest) = args.split_first().map_or(("", &[][..]), |(task, rest)| (task, rest));
     match task {
         "compare" => compare::run(rest),
+        "lasting" => compare::lasting::run(rest),
+        "largest" => largest::run(rest),
         "stalls" => compare::stalls::run(rest),
         "footprint" => compare::footprint::run(rest),
         "auth-cost" => compare::auth::run(rest),

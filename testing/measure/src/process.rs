@@ -62,6 +62,16 @@ pub(crate) fn rss_anon_mib(pid: u32) -> Result<f64> {
     status_mib(pid, "RssAnon:")
 }
 
+/// Returns the bytes that a process has caused to be written to disks.
+pub(crate) fn written_bytes(pid: u32) -> Result<f64> {
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+    Ok(io
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "))
+        .context("/proc/PID/io has no write_bytes")?
+        .parse()?)
+}
+
 fn status_mib(pid: u32, name: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with(name));

@@ -138,6 +138,9 @@ struct Load {
     /// Write objects of Kubernetes instead of random bytes: mostly pods and events, about 3 KB on average
     #[arg(long, conflicts_with = "value_size")]
     objects: bool,
+    /// The part of each value that is random. Compression removes the rest
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(..=100), conflicts_with = "objects")]
+    random_percent: u8,
     /// Seed for keys and values
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
@@ -303,6 +306,7 @@ impl Load {
             keys,
             keyspaces: self.keyspaces,
             objects: self.objects,
+            random_percent: self.random_percent,
             value_bytes: self.common.value_size,
             connections: self.common.connections,
             clients: self.clients,

@@ -215,30 +215,38 @@ impl Cluster {
             .args(["bench", "-w", "json"])
             .args(line.split(' '))
             .args(self.user.iter().flat_map(|user| ["--user", user]))
-            .args(["--quiet", "--endpoints"]);
+            .arg("--quiet");
         if tls {
-            let authority = self.members.file(CERTIFICATES).join("ca.crt");
-            command.arg(&self.tls_endpoints).arg("--cacert").arg(authority);
+            command.args(self.tls_flags());
         } else {
-            command.arg(&self.endpoints);
+            command.args(["--endpoints", &self.endpoints]);
         }
         output(&mut command)
     }
 
     /// Runs one of the Go programs, and returns its output.
     fn go(&self, name: &str, line: &str) -> Result<String> {
+        output(self.go_command(name)?.args(line.split(' ')))
+    }
+
+    pub(super) fn go_command(&self, name: &str) -> Result<Command> {
         let mut command = self.generator(&go_programs()?.join(name));
         // With fewer collections, the client is less often the limit.
-        output(
-            command.env("GOGC", "400").args(["--endpoints", &self.endpoints]).args(line.split(' ')),
-        )
+        command.env("GOGC", "400").args(["--endpoints", &self.endpoints]);
+        Ok(command)
+    }
+
+    /// The arguments with which a load uses TLS.
+    pub(super) fn tls_flags(&self) -> [String; 2] {
+        let authority = self.members.file(CERTIFICATES).join("ca.crt");
+        [format!("--endpoints={}", self.tls_endpoints), format!("--cacert={}", authority.display())]
     }
 
     fn generator(&self, program: &Path) -> Command {
         self.load_core.map_or_else(|| Command::new(program), |core| pinned(core, program))
     }
 
-    fn cpu_seconds(&self) -> Result<f64> {
+    pub(super) fn cpu_seconds(&self) -> Result<f64> {
         self.members.servers.iter().filter_map(Server::pid).map(cpu_seconds).sum()
     }
 

@@ -103,7 +103,7 @@ fn data_mib_at_rest(cluster: &Cluster) -> Result<f64> {
 }
 
 /// The allocated space of all files in a directory.
-fn disk_bytes(dir: &Path) -> Result<u64> {
+pub(crate) fn disk_bytes(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use anyhow::{Context, Result, ensure};
 
 use super::chart::{self, Panel, Row};
+use super::lasting::{FIGURES, SETUPS};
 use super::systems::System::{self, Etcd, Quorate, TunedEtcd};
 use super::workloads::{Generator, Pace, Part, REQUESTS, Workload};
 
@@ -180,6 +181,45 @@ impl Results {
             out.push_str(&self.table(shared.map(|one| (one.name, one.title)), &[THROUGHPUT]));
         }
         out
+    }
+
+    /// The table of the lasting load, with a row for each run.
+    pub(super) fn lasting(&self) -> String {
+        if self.is_disturbed() {
+            return DISTURBED.to_owned();
+        }
+        let mut out = format!(
+            "| | updates/s | relative to etcd, and to the tuned one | {} |\n|{}\n",
+            FIGURES.join(" | "),
+            "---|".repeat(3 + FIGURES.len())
+        );
+        for (name, title, baseline) in SETUPS {
+            for system in System::ALL {
+                let Some(speed) = self.median(name, THROUGHPUT, system) else { continue };
+                let ratios: Vec<_> =
+                    self.lasting_ratios(name, baseline).map(Spread::text).collect();
+                let head = match system {
+                    Quorate => format!("**Quorate,** {title} | {speed:.0} | {}", ratios.join(", ")),
+                    _ if name == "plain" => format!("{} | {speed:.0} | -", system.name()),
+                    _ => format!("{}, {title} | {speed:.0} | -", system.name()),
+                };
+                let cells = FIGURES
+                    .map(|figure| self.median(name, figure, system).map_or("-".to_owned(), number));
+                let _infallible = writeln!(out, "| {head} | {} |", cells.join(" | "));
+            }
+        }
+        format!("{out}\n{}", self.description())
+    }
+
+    /// Quorate's throughput in a setup, relative to that of the default and the tuned etcd.
+    fn lasting_ratios(&self, setup: &str, baseline: &str) -> impl Iterator<Item = Spread> {
+        let both = |system| {
+            Some([
+                self.rounds(baseline, THROUGHPUT, system)?,
+                self.rounds(setup, THROUGHPUT, Quorate)?,
+            ])
+        };
+        [Etcd, TunedEtcd].map(both).into_iter().flatten().map(Spread::of_ratios)
     }
 
     /// The lowest ratio of all rounds, against the default and the tuned etcd.
