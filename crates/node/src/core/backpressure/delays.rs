@@ -2,6 +2,9 @@
 //!
 //! The delay grows with the square of the lag beyond its tolerance. So it is gentle near the limit, and still slows thousands of clients,
 //! each of which waits for its last write. It has a maximum, so backpressure alone never makes a write time out.
+//!
+//! A delay rises at once, but fades slowly. A lag shows an overload only afterwards, so writers that were released at once would fill
+//! the queue again before it could tell.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,11 +19,28 @@ const DELAY_AT_DOUBLE: Duration = Duration::from_millis(25);
 /// Several threads report the same queue. The longest lag hides shorter ones for this time.
 const HIDES_FOR: Duration = Duration::from_millis(150);
 
+/// A delay that its lag no longer demands halves in about this time, and ends below the minimum.
+const HALF_LIFE: Duration = Duration::from_millis(500);
+const DELAY_MIN: Duration = Duration::from_micros(100);
+
+/// One queue of one range.
+#[derive(Default)]
+struct Pressure {
+    lag: Lag,
+    reported_at: Duration,
+    delay: Duration,
+}
+
+fn delay_for(queue: Queue, lag: Lag, delay_max: Duration) -> Duration {
+    let excess = lag.own.saturating_sub(queue.tolerance()).div_duration_f64(queue.tolerance());
+    DELAY_AT_DOUBLE.mul_f64((excess * excess).min(delay_max.div_duration_f64(DELAY_AT_DOUBLE)))
+}
+
 /// See the [module](self).
 pub(in crate::core) struct Delays<W> {
     delay_max: Duration,
-    /// With the times of their reports.
-    lags: BTreeMap<(RangeId, Queue), (Lag, Duration)>,
+    lags: BTreeMap<(RangeId, Queue), Pressure>,
+    faded_at: Duration,
     /// By the end of their delay, and their number. Their senders limit how many there are.
     held: BTreeMap<(Duration, u64), W>,
     /// The number of writes that were held so far.
@@ -29,7 +49,13 @@ pub(in crate::core) struct Delays<W> {
 
 impl<W> Delays<W> {
     pub(in crate::core) fn new(delay_max: Duration) -> Self {
-        Self { delay_max, lags: BTreeMap::new(), held: BTreeMap::new(), count: 0 }
+        Self {
+            delay_max,
+            lags: BTreeMap::new(),
+            faded_at: Duration::ZERO,
+            held: BTreeMap::new(),
+            count: 0,
+        }
     }
 
     pub(in crate::core) fn report(
@@ -39,34 +65,40 @@ impl<W> Delays<W> {
         queue: Queue,
         lag: Lag,
     ) {
-        let (old, at) = self.lags.entry((range, queue)).or_default();
-        if (lag.own, lag.total) >= (old.own, old.total) || now >= *at + HIDES_FOR {
-            *old = lag;
-            *at = now;
+        let old = self.lags.entry((range, queue)).or_default();
+        if (lag.own, lag.total) >= (old.lag.own, old.lag.total)
+            || now >= old.reported_at + HIDES_FOR
+        {
+            *old = Pressure {
+                lag,
+                reported_at: now,
+                delay: old.delay.max(delay_for(queue, lag, self.delay_max)),
+            };
         }
     }
 
-    pub(super) fn forget_old(&mut self, now: Duration) {
-        self.lags.retain(|_, (_, at)| now < *at + Lag::VALID_FOR);
+    /// Forgets old reports, and lowers the delays. Call it regularly.
+    pub(super) fn fade(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.faded_at, now));
+        let factor = (1.0 - elapsed.div_duration_f64(2 * HALF_LIFE)).max(0.0);
+        self.lags.retain(|&(_, queue), one| {
+            if now >= one.reported_at + Lag::VALID_FOR {
+                one.lag = Lag::default();
+            }
+            let faded = Some(one.delay.mul_f64(factor)).filter(|delay| *delay >= DELAY_MIN);
+            one.delay = faded.unwrap_or_default().max(delay_for(queue, one.lag, self.delay_max));
+            one.lag != Lag::default() || !one.delay.is_zero()
+        });
     }
 
     /// All reported lags, each with the delay that it causes.
     pub(super) fn lags(&self) -> impl Iterator<Item = (RangeId, Queue, Lag, Duration)> {
-        self.lags
-            .iter()
-            .map(|(&(range, queue), &(lag, _))| (range, queue, lag, self.delay_for(queue, lag)))
-    }
-
-    fn delay_for(&self, queue: Queue, lag: Lag) -> Duration {
-        let excess = lag.own.saturating_sub(queue.tolerance()).div_duration_f64(queue.tolerance());
-        DELAY_AT_DOUBLE
-            .mul_f64((excess * excess).min(self.delay_max.div_duration_f64(DELAY_AT_DOUBLE)))
+        self.lags.iter().map(|(&(range, queue), one)| (range, queue, one.lag, one.delay))
     }
 
     /// The delay for a write to a range, which adds work to these queues.
     pub(in crate::core) fn delay(&self, range: RangeId, queues: &[Queue]) -> Duration {
-        let delay =
-            |&queue| self.lags.get(&(range, queue)).map(|&(lag, _)| self.delay_for(queue, lag));
+        let delay = |&queue| self.lags.get(&(range, queue)).map(|one| one.delay);
         queues.iter().filter_map(delay).max().unwrap_or_default()
     }
 
@@ -116,6 +148,7 @@ mod tests {
             if ms % 100 == 0 {
                 let lag = meter.measure(now, now - *waiting.front().unwrap_or(&now));
                 delays.report(now, RANGE, queue, lag);
+                delays.fade(now);
                 longest = if ms < 60_000 { lag.total } else { longest.max(lag.total) };
             }
         }
@@ -123,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn writers_settle_at_the_speed_of_the_queue() {
+    fn the_lag_stays_bounded_and_the_queue_mostly_busy() {
         for (clients, queue) in
             [(10, Queue::Watch), (64, Queue::Watch), (1000, Queue::Watch), (10, Queue::Backup)]
         {
             let (writes, lag) = run(clients, queue);
             assert!(
-                (240_000..330_000).contains(&writes) && lag < 15 * queue.tolerance(),
+                (180_000..330_000).contains(&writes) && lag < 15 * queue.tolerance(),
                 "{clients} clients: {writes} writes, {lag:?}"
             );
         }
@@ -145,7 +178,7 @@ mod tests {
         delays.report(hour + MS, RANGE, Queue::Watch, Lag::default());
         assert_eq!(delays.delay(RANGE, &Queue::ALL), 800 * MS);
         assert_eq!(delays.delay(RangeId(8), &Queue::ALL), Duration::ZERO);
-        delays.forget_old(hour + Lag::VALID_FOR);
+        delays.fade(hour + Lag::VALID_FOR);
         assert_eq!(delays.delay(RANGE, &Queue::ALL), Duration::ZERO);
     }
 }

@@ -104,7 +104,7 @@ impl<E: Engine> Shard<E> {
         self.measure_expiries(now, are_nodes_well);
         self.measure_splits(now, are_nodes_well)?;
 
-        self.shared.delays.forget_old(now);
+        self.shared.delays.fade(now);
         let mut counts = QueueCounts::default();
         for (_, queue, lag, delay) in self.shared.delays.lags() {
             counts.lags[queue as usize] = counts.lags[queue as usize].max(lag.total);
