@@ -242,7 +242,7 @@ impl<E: Engine> Shard<E> {
             && !self.backlog.garbage.is_empty()
             && now >= self.backlog.maintains_from
             && !self.shared.throttle.is_full_for(now, Duration::ZERO)
-            && self.backlog.debt.take_step()
+            && self.backlog.debt.take_step(now)
         {
             self.backlog.merged_last = false;
             self.collect();
@@ -352,7 +352,11 @@ impl<E: Engine> Shard<E> {
         if backlog.rounds_begun < self.shared.node.marks.rounds {
             backlog.rounds_begun = self.shared.node.marks.rounds;
             backlog.round = backlog.changed.clone();
-            backlog.debt.round_begins(self.shared.config.normal_priority.state.collect_changes);
+            let config = &self.shared.config;
+            backlog.debt.round_begins(
+                config.normal_priority.state.collect_changes,
+                now.saturating_add(config.checkpoints.interval),
+            );
             if backlog.round.is_empty() {
                 backlog.rounds_done = backlog.rounds_begun;
             }
