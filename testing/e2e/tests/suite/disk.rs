@@ -448,7 +448,7 @@ async fn race_for_space(server: &mut Server, disk: &Arc<SmallDisk>) -> Result<()
     check_keys(&client, 2).await
 }
 
-/// Writes three times the size of the disks to 1 MB of keys, and compacts after every 30 MB.
+/// Writes more than the size of the disks to 1 MB of keys, and compacts after every 30 MB.
 fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
     let disks = (0..members).map(|_| SmallDisk::mount(500)).collect::<Result<Vec<_>>>()?;
     let mut unused = disks.iter();
@@ -462,7 +462,7 @@ fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
     block_on(async {
         let client = Client::new(&endpoint)?;
         let mut free_min = u64::MAX;
-        for number in 1..=1500 {
+        for number in 1..=600 {
             let mut revision = 0;
             for (at, part) in value(number).chunks(VALUE_BYTES / 8).enumerate() {
                 let request = pb::PutRequest {

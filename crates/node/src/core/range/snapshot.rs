@@ -57,7 +57,12 @@ impl<E: Engine> Turn<'_, E> {
         let mut limit = durable.saturating_sub(kept);
         // Entries have any size, so their number does not bound the log. A long one keeps only what is about to be sent.
         if self.shared.node.marks.is_log_long {
-            let fed = self.raft().peers().filter(|peer| peer.flow == raft::PeerFlow::Replicate);
+            // A follower that has stopped may keep its flow. It has then acknowledged nothing since the last truncation.
+            let truncated = self.raft().truncated().index;
+            let fed = self
+                .raft()
+                .peers()
+                .filter(|peer| peer.flow == raft::PeerFlow::Replicate && peer.matched > truncated);
             limit = limit.max(fed.map(|peer| peer.matched.0).fold(durable, u64::min));
         }
         // An entry that a quorum has on disk may be applied, and written by a checkpoint, before it is durable in this
