@@ -522,7 +522,7 @@ impl<D: Disk> Log<D> {
             self.seal()?;
         }
         let freed = self.segments.release_before(self.first_durable, 0);
-        let deleted = freed.and_then(|()| self.segments.delete_free());
+        let deleted = freed.and_then(|()| self.segments.delete_free(self.tail));
         self.publish_files();
         deleted.map_err(|error| self.fail("a segment could not be deleted", &error))
     }

@@ -237,8 +237,13 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Deletes the files that are kept for reuse.
-    pub(super) fn delete_free(&mut self) -> io::Result<()> {
+    /// Deletes the files that are kept for reuse. An unfinished file remains only if it will be the segment after `tail`.
+    pub(super) fn delete_free(&mut self, tail: Position) -> io::Result<()> {
+        if self.last() > Some(tail.segment)
+            && let Some(growing) = self.growing.take()
+        {
+            self.disk.remove(&self.dir.join(&growing.file.name))?;
+        }
         while let Some(file) = self.free.last() {
             self.disk.remove(&self.dir.join(&file.name))?;
             self.free.pop();
