@@ -18,7 +18,7 @@
 //!
 //! # Caveats
 //!
-//! - Positions are only in memory. If all peers have restarted, too, nobody notices a rollback.
+//! - Positions are only in memory. If all peers have restarted, too, no peer notices a rollback.
 //! - If one name leads to different processes from different nodes, each of these nodes accepts another one, and reports the second.
 
 use std::collections::BTreeMap;
@@ -99,7 +99,7 @@ pub struct Identities {
     /// According to peers with a newer catalog.
     learned: BTreeMap<NodeId, PeerAddress>,
     peers: BTreeMap<NodeId, Peer>,
-    /// When this node has last asked for a list, and whom.
+    /// When this node has last asked for a list, and which peer.
     asked: Option<(Duration, NodeId)>,
 }
 

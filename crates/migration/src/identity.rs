@@ -28,7 +28,7 @@ pub struct History {
     pub identity: Identity,
     /// Its timeline, and the ancestors of that.
     pub lineage: Lineage,
-    /// Its settings, which nobody has checked. An etcd has none.
+    /// Its settings, which are not validated yet. An etcd has none.
     pub settings: KeyspaceSettings,
 }
 

@@ -148,7 +148,7 @@ impl<D: Disk> DataDir<D> {
         }
     }
 
-    /// Makes `identity` the owner, durably, whoever it was before.
+    /// Makes `identity` the owner, durably, in place of any earlier owner.
     ///
     /// # Errors
     /// `Io`.

@@ -96,7 +96,7 @@ impl LagMeter {
 mod tests {
     use super::*;
 
-    /// Each phase has the seconds of work and of waiting, and the lag afterwards. Returns the own lags.
+    /// Each phase has the seconds of work and of waiting, and the lag afterwards. Returns `Lag::own` after each.
     fn own_lags<const N: usize>(first_lag_s: u64, phases: [[u64; 3]; N]) -> [u64; N] {
         let mut meter = LagMeter::default();
         let mut now = Duration::ZERO;
