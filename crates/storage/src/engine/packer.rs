@@ -35,6 +35,13 @@ const SAMPLES_PER_TEST: usize = 4;
 /// Training takes about as long as compressing all values between two trials. So failures double that distance, up to this factor.
 const BACKOFF_MAX: usize = 32;
 
+/// Levels of Zstandard that may replace the thorough one, the fastest first. The first skips over random bytes and has no entropy coding.
+/// It takes less than a third of the time, and is as good for values that consist of long known and long random pieces.
+const FAST_LEVELS: [i32; 2] = [-7, 1];
+
+/// A fast level may need one more byte for this many.
+const BYTES_PER_LOST_BYTE: usize = 12;
+
 /// A dictionary of Zstandard. Each file has copies of those that its values need.
 pub(super) struct Dictionary {
     /// The number of the file that was being written when the dictionary was trained.
@@ -57,14 +64,31 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// Returns `None` if Zstandard finds no dictionary for these values.
-    fn train(id: u64, values: &[Vec<u8>], options: &EngineOptions) -> Option<Encoder> {
-        let content = zstd::dict::from_samples(values, 2 * options.block_bytes).ok()?;
-        // A packed value is compressed only once, so the better level is worth its time.
-        let level = options.compression_levels[1];
-        let mut compressor = Compressor::with_dictionary(level, &content).ok()?;
-        compressor.set_parameter(CParameter::DictIdFlag(false)).ok()?;
-        Some(Encoder { dictionary: Dictionary::new(id, content)?, compressor })
+    fn new(dictionary: &Arc<Dictionary>, level: i32) -> io::Result<Encoder> {
+        let mut compressor = Compressor::with_dictionary(level, &dictionary.content)?;
+        compressor.set_parameter(CParameter::DictIdFlag(false))?;
+        Ok(Encoder { dictionary: Arc::clone(dictionary), compressor })
+    }
+
+    /// The fastest encoder that packs `tests` almost as well as the thorough one. `None` if they need more than `bytes_max`.
+    fn choose(
+        dictionary: &Arc<Dictionary>,
+        tests: &[Sample],
+        bytes_max: usize,
+        options: &EngineOptions,
+    ) -> io::Result<Option<Encoder>> {
+        let mut thorough = Encoder::new(dictionary, options.compression_levels[1])?;
+        let least = thorough.packed_bytes(tests)?;
+        if least > bytes_max {
+            return Ok(None);
+        }
+        for level in FAST_LEVELS {
+            let mut fast = Encoder::new(dictionary, level)?;
+            if fast.packed_bytes(tests)? <= bytes_max.min(least + least / BYTES_PER_LOST_BYTE) {
+                return Ok(Some(fast));
+            }
+        }
+        Ok(Some(thorough))
     }
 
     pub(super) fn pack(&mut self, value: &[u8]) -> io::Result<Vec<u8>> {
@@ -139,8 +163,8 @@ impl Packer {
         }
     }
 
-    /// Returns an encoder that needs at most an eighth more space than shared blocks. Prefers the current one, so that files
-    /// need few dictionaries.
+    /// Returns an encoder that needs at most an eighth more space than shared blocks. Prefers the current dictionary, so that files
+    /// need few of them.
     fn trial(&mut self, file: u64, options: &EngineOptions) -> io::Result<Option<Encoder>> {
         let mut tests = Vec::new();
         let mut training = Vec::new();
@@ -160,14 +184,18 @@ impl Packer {
             return Ok(None);
         }
         let bytes_max = shared_bytes + shared_bytes / 8;
-        if let Some(mut current) = self.encoder.take()
-            && current.packed_bytes(&tests)? <= bytes_max
+        if let Some(current) = self.encoder.take()
+            && let Some(encoder) = Encoder::choose(&current.dictionary, &tests, bytes_max, options)?
         {
-            return Ok(Some(current));
+            return Ok(Some(encoder));
         }
         self.next_id = file + 1;
-        let Some(mut new) = Encoder::train(file, &training, options) else { return Ok(None) };
-        Ok((new.packed_bytes(&tests)? <= bytes_max).then_some(new))
+        // Zstandard finds no dictionary for some values.
+        let content = zstd::dict::from_samples(&training, 2 * options.block_bytes).ok();
+        match content.and_then(|content| Dictionary::new(file, content)) {
+            Some(new) => Encoder::choose(&new, &tests, bytes_max, options),
+            None => Ok(None),
+        }
     }
 }
 
@@ -220,6 +248,23 @@ pub(super) mod tests {
     #[test]
     fn values_that_only_resemble_their_neighbours_share_blocks() {
         assert_eq!(offer(&mut Packer::default(), 1, |number| noise(number / 4, 80)), None);
+    }
+
+    #[test]
+    fn the_fastest_level_is_chosen_unless_it_wastes_space() {
+        let known = noise(0, 250);
+        let dictionary = Dictionary::new(1, known.clone()).unwrap();
+        let chooses_fastest = |own: Vec<u8>| {
+            let value = [own, known.clone()].concat();
+            let tests = [vec![value.clone()]];
+            let chosen =
+                Encoder::choose(&dictionary, &tests, usize::MAX, &EngineOptions::default());
+            let mut fastest = Encoder::new(&dictionary, FAST_LEVELS[0]).unwrap();
+            chosen.unwrap().unwrap().pack(&value).unwrap() == fastest.pack(&value).unwrap()
+        };
+        // Entropy coding saves a little of the first, and half of the second.
+        assert!(chooses_fastest(noise(1, 1000).iter().map(|byte| byte % 192).collect()));
+        assert!(!chooses_fastest(noise(1, 1000).iter().map(|byte| byte % 16).collect()));
     }
 
     #[test]
