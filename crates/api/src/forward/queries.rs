@@ -39,9 +39,6 @@ const TURN: Duration = Duration::from_millis(1);
 /// A batch waits for this part of an election timeout, and for two round trips.
 const PATIENCE_PER_TIMEOUT: u32 = 10;
 
-/// After a batch without an answer, the queries for that peer go to the core for this many election timeouts.
-const AVOIDED_TIMEOUTS: u32 = 2;
-
 /// A query that gets no answer returns to its caller.
 type Caller = oneshot::Sender<Result<Answer, Query>>;
 
@@ -56,7 +53,6 @@ struct Batch {
 struct Peer {
     next: Batch,
     is_sending: bool,
-    is_avoided: bool,
 }
 
 /// The queries of one keyspace on one frontend thread.
@@ -102,9 +98,7 @@ impl Queries {
     fn peer_for(&self, range: RangeId, query: &Query) -> Option<NodeId> {
         let node = self.node.answerer(range)?;
         let has_room = |peer: &Peer| {
-            !peer.is_avoided
-                && peer.next.queries.len() < BATCH_QUERIES_MAX
-                && peer.next.bytes < BATCH_BYTES_MAX
+            peer.next.queries.len() < BATCH_QUERIES_MAX && peer.next.bytes < BATCH_BYTES_MAX
         };
         (query.may_be_direct() && self.peers.borrow().get(&node).is_none_or(has_room))
             .then_some(node)
@@ -155,8 +149,7 @@ impl Queries {
             self.deliver(head.queries, callers, Vec::new());
             let later = take();
             self.deliver(later.queries, later.callers, Vec::new());
-            self.with_peer(node, |peer| peer.is_avoided = true);
-            tokio::time::sleep(AVOIDED_TIMEOUTS * timeout).await;
+            self.node.answerer_was_silent(node);
         }
         self.peers.borrow_mut().remove(&node);
     }

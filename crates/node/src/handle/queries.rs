@@ -18,13 +18,47 @@ use super::{Handle, Served};
 /// A replica is detached after this many checks without a read, and the core chooses a peer again. There are two checks in a second.
 const CHECKS_MAX: u32 = 10;
 
+/// Frontends avoid a peer for this many checks after it has left a batch unanswered.
+const SILENT_CHECKS: u32 = 4;
+
 /// The replicas of data ranges that frontends use without the core.
 #[derive(Default)]
 pub(crate) struct Attached {
     /// Each with the number of checks since its last read.
     local: RwLock<BTreeMap<RangeId, (Arc<Served>, AtomicU32)>>,
-    /// Each with the number of checks since the core has chosen it.
-    answerers: RwLock<BTreeMap<RangeId, (NodeId, u32)>>,
+    answerers: RwLock<Answerers>,
+}
+
+/// The peers that frontends ask directly. Each entry has the number of checks since its creation.
+#[derive(Default)]
+struct Answerers {
+    chosen: BTreeMap<RangeId, (NodeId, u32)>,
+    /// The core of such a peer may still answer, so the local core may choose it again.
+    silent: BTreeMap<NodeId, u32>,
+}
+
+impl Answerers {
+    fn get(&self, range: RangeId) -> Option<NodeId> {
+        let (node, _) = self.chosen.get(&range)?;
+        (!self.silent.contains_key(node)).then_some(*node)
+    }
+
+    fn choose(&mut self, range: RangeId, node: NodeId) {
+        self.chosen.insert(range, (node, 0));
+    }
+
+    fn was_silent(&mut self, node: NodeId) {
+        self.silent.insert(node, 0);
+    }
+
+    fn expire(&mut self) {
+        let stays = |checks: &mut u32, max| {
+            *checks += 1;
+            *checks < max
+        };
+        self.chosen.retain(|_, (_, checks)| stays(checks, CHECKS_MAX));
+        self.silent.retain(|_, checks| stays(checks, SILENT_CHECKS));
+    }
 }
 
 impl Attached {
@@ -47,7 +81,7 @@ impl Attached {
     /// See [`Output::answerers`](crate::core::Output::answerers).
     pub(crate) fn set_answerers(&self, new: &BTreeMap<RangeId, NodeId>) {
         for (&range, &node) in new {
-            self.answerers.write().unwrap_or_else(PoisonError::into_inner).insert(range, (node, 0));
+            self.answerers.write().unwrap_or_else(PoisonError::into_inner).choose(range, node);
         }
     }
 
@@ -56,10 +90,7 @@ impl Attached {
         self.local.write().unwrap_or_else(PoisonError::into_inner).retain(|_, (served, idle)| {
             served.ended().is_none() && idle.fetch_add(1, Relaxed) < CHECKS_MAX
         });
-        self.answerers.write().unwrap_or_else(PoisonError::into_inner).retain(|_, (_, checks)| {
-            *checks += 1;
-            *checks < CHECKS_MAX
-        });
+        self.answerers.write().unwrap_or_else(PoisonError::into_inner).expire();
     }
 }
 
@@ -96,7 +127,17 @@ impl Handle {
     #[must_use]
     pub fn answerer(&self, range: RangeId) -> Option<NodeId> {
         let all = self.shared.attached.answerers.read().unwrap_or_else(PoisonError::into_inner);
-        all.get(&range).map(|&(node, _)| node)
+        all.get(range)
+    }
+
+    /// Notes that a peer has left a batch of direct queries unanswered. For two seconds, it is no [`Handle::answerer`].
+    pub fn answerer_was_silent(&self, node: NodeId) {
+        self.shared
+            .attached
+            .answerers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .was_silent(node);
     }
 
     /// Answers a request that needs no leader, in the state `root` or a later one.
@@ -129,5 +170,28 @@ impl Handle {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_peer_is_avoided_for_a_while_even_if_the_core_chooses_it() {
+        let mut answerers = Answerers::default();
+        answerers.choose(RangeId(8), NodeId(2));
+        answerers.was_silent(NodeId(1));
+        for _ in 0..SILENT_CHECKS {
+            answerers.choose(RangeId(7), NodeId(1));
+            assert_eq!(answerers.get(RangeId(7)), None);
+            assert_eq!(answerers.get(RangeId(8)), Some(NodeId(2)));
+            answerers.expire();
+        }
+        for _ in 1..CHECKS_MAX {
+            assert_eq!(answerers.get(RangeId(7)), Some(NodeId(1)));
+            answerers.expire();
+        }
+        assert_eq!(answerers.get(RangeId(7)), None);
     }
 }

@@ -153,11 +153,10 @@ impl<E: Engine> Shard<E> {
     ) -> Result<bool, Fatal> {
         let is_only_range = !keyspace.is_split() && range.root().is_none();
         let range = range.id();
-        let Some(nonce) =
-            keyspace.copy_nonce.filter(|_| is_only_range && self.ranges.led.contains(&range))
-        else {
+        let Some(nonce) = keyspace.copy_nonce else { return Ok(true) };
+        if !is_only_range || !self.ranges.led.contains(&range) {
             return Ok(true);
-        };
+        }
         self.wake(now, range)?;
         let Some(group) = self.groups.get(range).filter(|group| group.may_propose()) else {
             return Ok(false);

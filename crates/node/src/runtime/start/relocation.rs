@@ -68,8 +68,10 @@ pub fn relocate(
                 identity.member_id
             )));
         }
-        for member in members.iter().filter(|_| !is_repeated) {
-            new.entry(member.id).or_default();
+        if !is_repeated {
+            for member in &members {
+                new.entry(member.id).or_default();
+            }
         }
     }
     for (id, urls) in new {
