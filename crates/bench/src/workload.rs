@@ -17,8 +17,8 @@ use proto::etcdserverpb as pb;
 use crate::RequestError;
 use crate::revisions::{Revisions, mod_revision};
 
-/// The size of the pool of random bytes from which values are cut.
-const POOL_BYTES: usize = 1 << 16;
+/// The size of the pool of random bytes from which values are cut. In a small one, values overlap so often that a store compresses them.
+const POOL_BYTES: usize = 8 << 20;
 
 /// The exponent of the Zipf distribution, as in YCSB.
 const ZIPF_THETA: f64 = 0.99;
