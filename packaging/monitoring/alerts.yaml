@@ -173,7 +173,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Writes wait for the processors of a node, and no split or move has helped. See `quorate status`."
+          summary: "Writes wait for the processors of a node, or for a queue that is behind. See `quorate status`."
           runbook: runbooks.md#a-node-is-saturated
       - alert: QuorateStuckMove
         expr: max by (kind) (quorate_problems{job="quorate",kind="stuck_move"}) > 0

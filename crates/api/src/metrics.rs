@@ -35,6 +35,8 @@ const CLIENT_VERSIONS_MAX: usize = 64;
 const HEALTH_SUCCESS: &str = "The total number of successful health checks";
 const HEALTH_FAILURES: &str = "The total number of failed health checks";
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
+const OVERTAKEN_WATCHES: &str =
+    "Running watches that a compaction has cancelled, because they were behind";
 const DIRECT_QUERIES: &str =
     "Reads of data ranges that other nodes have answered without their core threads";
 const FORWARDED_CALLS: &str =
@@ -152,6 +154,7 @@ pub struct Metrics {
     pub(crate) continued_streams: Counter,
     pub(crate) refused_streams: Counter,
     pub(crate) refused_watches: Counter,
+    pub(crate) overtaken_watches: Counter,
     pub(crate) oversized_watches: Counter,
     pub(crate) stale_reads_local: Counter,
     pub(crate) stale_reads_waited: Counter,
@@ -225,6 +228,7 @@ impl Metrics {
             continued_streams: counter(r, "quorate_server_continued_streams", CONTINUED_STREAMS),
             refused_streams: counter(r, "quorate_server_refused_streams", REFUSED_STREAMS),
             refused_watches: counter(r, "quorate_server_refused_watches", REFUSED_WATCHES),
+            overtaken_watches: counter(r, "quorate_server_overtaken_watches", OVERTAKEN_WATCHES),
             oversized_watches: counter(r, "quorate_server_oversized_watches", OVERSIZED_WATCHES),
             rate_limited_calls: counter(r, "quorate_server_rate_limited_calls", RATE_LIMITED),
             fenced_writes: counter(r, "quorate_server_fenced_writes", FENCED_WRITES),

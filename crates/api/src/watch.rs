@@ -7,7 +7,7 @@
 //! A stream may buffer [`UNRESERVED_BYTES`] of messages, which are only charged to its connection. For more it needs a
 //! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
 //!
-//! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events. This thread reads new events of local replicas itself.
+//! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events. This thread reads the events of local replicas itself.
 //! The hub of a keyspace with one range takes the events from the commits instead. A query would add a read of
 //! the state to each event. Only the hub knows this difference: the feed, the streams and their limits are the same.
 //!
@@ -319,6 +319,15 @@ impl Watches {
             }
         }
         let mut hub = self.hub.borrow_mut();
+        let watches = hub.take_overtaken();
+        if watches > 0 {
+            keyspace.metrics.overtaken_watches.inc_by(watches);
+            tracing::warn!(
+                keyspace = keyspace.node.keyspace_name(),
+                watches,
+                "a compaction has cancelled watches that were behind"
+            );
+        }
         hub.set_term(term);
         hub.set_cluster_id(cluster_id);
         self.notify_streams(&mut hub);
@@ -420,6 +429,7 @@ async fn send_queries(keyspace: &Rc<Keyspace>) -> bool {
     while let Some((id, range, query)) = next() {
         has_asked = true;
         let generation = watches.generation.get();
+        let is_live = query.is_live;
         let query = Query::from(query);
         let began = Instant::now();
         if let Some(answer) =
@@ -435,7 +445,7 @@ async fn send_queries(keyspace: &Rc<Keyspace>) -> bool {
             });
         }
         let took = began.elapsed();
-        watches.has_published(keyspace, took);
+        watches.has_published(keyspace, if is_live { took } else { Duration::ZERO });
         turn += took;
         if turn >= READING_TURN {
             turn = Duration::ZERO;

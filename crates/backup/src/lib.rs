@@ -64,7 +64,7 @@ pub use memory::MemoryStore;
 pub use names::{ArchiveId, BaseName, ChainId};
 pub use restore::{NewRange, StateReader, build_range};
 pub use routine::{Effect, EffectResult, Io, Routine, RoutineStep, Running};
-pub use stream::{Action, Finished, Status};
+pub use stream::{Action, Finished, Purpose, Status};
 pub use streams::Streams;
 pub use verify::Verified;
 pub use walk::RestorePoint;

@@ -51,11 +51,20 @@ pub enum Action {
     /// Proposes this request in the range. It may be lost.
     Propose(ProtectRequest),
     /// Runs a routine, and passes its result to [`Streams::finish`](crate::Streams::finish) unless it was cancelled.
-    Run(Arc<Target>, Routine<Finished>),
+    Run(Purpose, Arc<Target>, Routine<Finished>),
     /// Asks the catalog for new archives, because another cluster writes this one. The request may be lost.
     Leave(ArchiveId),
     /// Logs that a new chain begins, for this reason.
     Log(&'static str),
+}
+
+/// What a routine of a stream does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It writes new changes, so it must keep up with the writers.
+    Segment,
+    /// It writes a base or a summary, or checks the archive.
+    Background,
 }
 
 /// The result of an [`Action::Run`].
@@ -106,10 +115,10 @@ impl Lane {
         self.running.is_none() && self.paused_until <= now
     }
 
-    fn start(&mut self, target: &Arc<Target>, routine: Routine<Work>) -> Action {
+    fn start(&mut self, purpose: Purpose, target: &Arc<Target>, routine: Routine<Work>) -> Action {
         assert!(self.running.is_none(), "a lane has one routine");
         self.running = Some(routine.running());
-        Action::Run(Arc::clone(target), routine.map(Finished))
+        Action::Run(purpose, Arc::clone(target), routine.map(Finished))
     }
 
     fn end(&mut self, now: Duration, error: Option<&BackupError>) {
@@ -314,7 +323,7 @@ impl Stream {
         let work = async move |io| {
             Work::Check(presence::check(&io, &directory, base, segments).await.map(|()| time_ms))
         };
-        Some(self.background.start(&wanted.target, Routine::new(1, work)))
+        Some(self.background.start(Purpose::Background, &wanted.target, Routine::new(1, work)))
     }
 
     fn read_row(&mut self, view: &View) -> Result<(), Error> {
@@ -536,9 +545,11 @@ impl Stream {
         let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
         let work =
             async move |io| Work::Segment(keyspace.write_segment(&io, writer, uploaded, end).await);
-        visit
-            .actions
-            .push(self.segment.start(&visit.wanted.target, Routine::new(SEGMENT_ATTEMPTS, work)));
+        visit.actions.push(self.segment.start(
+            Purpose::Segment,
+            &visit.wanted.target,
+            Routine::new(SEGMENT_ATTEMPTS, work),
+        ));
     }
 
     fn upload_base(&mut self, visit: &mut Visit<'_>) {
@@ -560,9 +571,11 @@ impl Stream {
         let writer = Writer::new(&directory, head, &self.limits);
         let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
         let work = async move |io| Work::Base(keyspace.write_base(&io, writer, view).await);
-        visit
-            .actions
-            .push(self.background.start(&visit.wanted.target, Routine::new(BASE_ATTEMPTS, work)));
+        visit.actions.push(self.background.start(
+            Purpose::Background,
+            &visit.wanted.target,
+            Routine::new(BASE_ATTEMPTS, work),
+        ));
     }
 
     /// The last segment of the next block, if that is complete.
@@ -583,9 +596,11 @@ impl Stream {
             let work = async move |io| {
                 Work::Summary(summary::write(&io, &directory, base.number, last, &limits).await)
             };
-            visit.actions.push(
-                self.background.start(&visit.wanted.target, Routine::new(SEGMENT_ATTEMPTS, work)),
-            );
+            visit.actions.push(self.background.start(
+                Purpose::Background,
+                &visit.wanted.target,
+                Routine::new(SEGMENT_ATTEMPTS, work),
+            ));
         }
     }
 

@@ -170,12 +170,6 @@ impl Streams {
         self.set_due(range, Some(now));
     }
 
-    /// Whether a routine writes a segment of this stream.
-    #[must_use]
-    pub fn is_uploading(&self, range: RangeId) -> bool {
-        self.entries.get(&range).is_some_and(|entry| entry.stream.is_uploading())
-    }
-
     /// Whether a range may sleep with this applied index.
     #[must_use]
     pub fn is_settled(&self, range: RangeId, index: u64) -> bool {

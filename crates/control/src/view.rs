@@ -54,6 +54,8 @@ pub struct Marks {
     pub is_disk_full: bool,
     /// Whether the log is so large for its disk that it should keep no entries for followers which are down.
     pub is_log_long: bool,
+    /// Whether the log has taken half of its room, so that it must keep no entries for any follower.
+    pub is_log_too_long: bool,
     /// Whether this node falls behind because its log has no space.
     pub log_refuses: bool,
     /// Whether this node was removed from the cluster.

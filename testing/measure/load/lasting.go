@@ -112,6 +112,7 @@ func watchAll(watched *atomic.Int64) {
 	if url == "" {
 		url = endpoint(0)
 	}
+	time.Sleep(*watchDelay)
 	ctx := clientv3.WithRequireLeader(context.Background())
 	for response := range connectTo(url, *user).Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(watched.Load()+1)) {
 		check(response.Err())

@@ -27,6 +27,7 @@ var (
 	authority = flag.String("cacert", "", "the authority of the servers, for TLS")
 
 	watchEndpoint = flag.String("watch-endpoint", "", "URL for the watch of the workload lasting, instead of the first endpoint")
+	watchDelay    = flag.Duration("watch-delay", 0, "how far behind the watch of the lasting load begins")
 	administrator = flag.String("administrator", "", "NAME:PASSWORD for its compactions")
 	rate          = flag.Int("rate", 0, "its updates per second; 0 for as many as possible")
 )

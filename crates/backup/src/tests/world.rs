@@ -294,7 +294,7 @@ impl World {
             for action in self.streams.tend(self.now, range, &leader).unwrap() {
                 match action {
                     Action::Propose(request) => self.execute(Request::Protect(request)),
-                    Action::Run(_, routine) => {
+                    Action::Run(.., routine) => {
                         self.routines.push((routine, EffectResult::Continue))
                     }
                     Action::Leave(_) => self.asks_to_leave = true,

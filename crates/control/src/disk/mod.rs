@@ -84,6 +84,7 @@ impl Disks {
         view.marks.is_log_long = found.log_live_bytes > found.log_bytes / FREE_BYTES_PER_LOG_BYTE;
         view.marks.measurements += 1;
         let log_room = found.log_bytes.saturating_sub(self.needed_bytes(FullDisk::Log, view));
+        view.marks.is_log_too_long = found.log_live_bytes > log_room;
         let state_room = found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State, view));
         view.room_bytes = log_room.min(state_room);
         let used_bytes = self.checkpoints.state_bytes;

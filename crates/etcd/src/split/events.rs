@@ -139,14 +139,14 @@ impl EventsQuery {
     /// # Errors
     /// [`ReadError::Future`] if the replica lacks the last revision, and those of the engine.
     pub fn answer(&self, view: &View) -> Result<EventPage, ReadError> {
-        self.answer_reading(view, PAGE_BYTES_MAX)
+        self.answer_until(view, |read_bytes| read_bytes > PAGE_BYTES_MAX)
     }
 
-    /// The same with a page that ends when the replica has read this much.
-    pub(super) fn answer_reading(
+    /// The same with a page that ends when the replica has read enough. The test gets the size of the changes so far.
+    pub(super) fn answer_until(
         &self,
         view: &View,
-        read_bytes_max: u64,
+        is_enough: impl Fn(u64) -> bool,
     ) -> Result<EventPage, ReadError> {
         let from = Revision(self.from.revision);
         let to = Revision(self.to);
@@ -179,7 +179,7 @@ impl EventsQuery {
                 if is_wanted {
                     page_bytes += event.bytes() as u64;
                 }
-                if !is_required && (page_bytes > self.bytes_max || read_bytes > read_bytes_max) {
+                if !is_required && (page_bytes > self.bytes_max || is_enough(read_bytes)) {
                     let next_key =
                         Some(event.key).filter(|key| offset > 0 && key.len() <= HINT_BYTES_MAX);
                     return Ok(EventPage { next: at, next_key, ..page });

@@ -182,8 +182,8 @@ impl Query {
     pub fn may_be_direct(&self) -> bool {
         let is_suitable = match &self.kind {
             Some(QueryKind::Keys(request)) => request.limit <= DIRECT_KEYS_MAX,
-            Some(QueryKind::Compares(_)) => true,
-            Some(QueryKind::Events(query)) => query.is_live,
+            // Old events, too. On a worker with a low priority, a watch that has once fallen behind would never catch up with busy writers.
+            Some(QueryKind::Compares(_) | QueryKind::Events(_)) => true,
             _ => false,
         };
         is_suitable && !self.is_large()
@@ -200,10 +200,13 @@ impl Query {
             return self.answer_if_small(view, limits)?.ok();
         };
         self.check(view).ok()?;
-        let _budget = Budget::new(limits);
+        let budget = Budget::new(limits);
+        // A short value may cost a whole block. The page ends before that exhausts the budget.
+        let is_enough = |read_bytes| {
+            read_bytes > DIRECT_PAGE_BYTES || budget.used_bytes() > limits.bytes_at_once as u64 / 2
+        };
         let counter = Arc::new(RowCounter { rows: 0.into(), rows_max: usize::MAX });
-        let page =
-            query.answer_reading(&view.monitored(counter.clone()), DIRECT_PAGE_BYTES).ok()?;
+        let page = query.answer_until(&view.monitored(counter.clone()), is_enough).ok()?;
         Some(Answer {
             rows: counter.rows.load(Relaxed) as u64,
             kind: Some(AnswerKind::Events(page)),

@@ -270,7 +270,10 @@ impl Hub {
             let Some(watcher) = self.watchers.get(key) else { continue };
             match &self.streams[watcher.stream].unfinished {
                 Some(other) if other.watcher != key => self.stall(key, from),
-                _ => self.end_watch(key, Kind::Compacted { compacted }),
+                _ => {
+                    self.overtaken += u64::from(from > watcher.start);
+                    self.end_watch(key, Kind::Compacted { compacted });
+                }
             }
         }
     }

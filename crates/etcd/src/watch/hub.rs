@@ -125,9 +125,10 @@ pub struct Hub {
     pub(super) barrier: Option<Revision>,
     /// See [`Hub::take_work`].
     pub(super) work: usize,
-    /// The published commits and their messages, for [`Hub::take_fan_out`].
-    pub(super) commits: usize,
-    pub(super) messages: usize,
+    /// See [`Hub::take_fan_out`].
+    pub(super) fan_out: usize,
+    /// See [`Hub::take_overtaken`].
+    pub(super) overtaken: u64,
     pub(super) deadlines: BTreeSet<(Duration, StreamKey)>,
     /// The number of watchers that are not synced.
     pub(super) behind: usize,
@@ -158,8 +159,8 @@ impl Hub {
             promises: Vec::new(),
             barrier: None,
             work: 0,
-            commits: 0,
-            messages: 0,
+            fan_out: 0,
+            overtaken: 0,
             deadlines: BTreeSet::new(),
             behind: 0,
             ranges: None,
@@ -212,10 +213,14 @@ impl Hub {
         std::mem::take(&mut self.work)
     }
 
-    /// The average number of synced watchers that have received a commit since the last call, and at least 1.
+    /// The most watchers or topics for which the hub has repeated the work of one change since the last call, and at least 1.
     pub fn take_fan_out(&mut self) -> u32 {
-        let average = std::mem::take(&mut self.messages) / std::mem::take(&mut self.commits).max(1);
-        u32::try_from(average).unwrap_or(u32::MAX).max(1)
+        u32::try_from(std::mem::take(&mut self.fan_out)).unwrap_or(u32::MAX).max(1)
+    }
+
+    /// The number of watches that a compaction has cancelled since the last call. Those that were still at a requested start do not count.
+    pub fn take_overtaken(&mut self) -> u64 {
+        std::mem::take(&mut self.overtaken)
     }
 
     /// Opens a stream whose messages may use any amount of memory.

@@ -40,9 +40,9 @@ impl Hub {
         work: &mut Work,
     ) -> Result<(), ReadError> {
         let mut encoder = Encoder::new(commit);
-        self.commits += 1;
+        let messages = topics.iter().map(|(topic, _)| self.topics[*topic].synced.len()).sum();
+        self.fan_out = self.fan_out.max(messages);
         for (topic, changes) in topics {
-            self.messages += self.topics[topic].synced.len();
             let filter = self.topics[topic].filter;
             let bytes = encoder.measure(&changes, &previous, filter, work)?;
             let mut events = None;
@@ -71,7 +71,7 @@ impl Hub {
     /// The topics with synced watchers that want events of the commit, with the positions of these changes. `None` if
     /// finding them is too much work.
     pub(super) fn matching_topics(
-        &self,
+        &mut self,
         commit: &Commit,
         work: &mut Work,
     ) -> Option<Vec<(TopicKey, Vec<usize>)>> {
@@ -81,13 +81,17 @@ impl Hub {
                 return None;
             }
             work.compare(&change.key);
+            // A topic takes time even if it wants no event.
+            let mut visited = 0;
             self.index.containing(&change.key, |key| {
+                visited += 1;
                 work.compare(&change.key);
                 let topic = &self.topics[key];
                 if topic.filter.matches(change) && !topic.synced.is_empty() {
                     pairs.push((key, at));
                 }
             });
+            self.fan_out = self.fan_out.max(visited);
         }
         pairs.sort_unstable();
         let mut topics: Vec<(TopicKey, Vec<usize>)> = Vec::new();
@@ -120,6 +124,7 @@ impl Hub {
         }
         let watchers: Vec<_> = self.watchers.iter().map(|(key, _)| key).collect();
         self.work += watchers.len() * Work::MESSAGE;
+        self.fan_out = self.fan_out.max(watchers.len());
         for key in watchers {
             if let WatcherState::Synced { from, .. } = self.watchers[key].state
                 && from <= revision

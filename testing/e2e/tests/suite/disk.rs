@@ -448,15 +448,27 @@ async fn race_for_space(server: &mut Server, disk: &Arc<SmallDisk>) -> Result<()
     check_keys(&client, 2).await
 }
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum LastMember {
+    Well,
+    Stopped,
+    /// It runs for a moment now and then, so the leader keeps entries and sends snapshots.
+    Slow,
+}
+
 /// Writes more than the size of the disks to 1 MB of keys, and compacts after every 30 MB.
-fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
+fn overwrite_on_small_disks(members: usize, last: LastMember) -> Result<()> {
     let disks = (0..members).map(|_| SmallDisk::mount(500)).collect::<Result<Vec<_>>>()?;
     let mut unused = disks.iter();
     let mut cluster = Cluster::spawn_with(&quorate()?, members, |settings| {
         unused.next().expect("one for each").path().clone_into(&mut settings.data_dir);
     })?;
     cluster.wait_ready()?;
-    cluster.servers[members - stopped..].iter_mut().try_for_each(Server::kill)?;
+    match last {
+        LastMember::Well => {}
+        LastMember::Stopped => cluster.servers[members - 1].kill()?,
+        LastMember::Slow => cluster.servers[members - 1].pause()?,
+    }
     let endpoint = cluster.servers[0].settings.endpoint();
     e2e::server::wait_for("a leader", TIMEOUT, || e2e::shell::run(&endpoint, "put k v").ok())?;
     block_on(async {
@@ -475,6 +487,11 @@ fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
                     .with_context(|| format!("after {number} MiB"))?;
                 revision = response.header.context("no header")?.revision;
             }
+            if last == LastMember::Slow && number % 8 == 0 {
+                cluster.servers[members - 1].resume()?;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                cluster.servers[members - 1].pause()?;
+            }
             if number % 30 == 0 {
                 let compact = pb::CompactionRequest { revision, physical: false };
                 let _: pb::CompactionResponse =
@@ -482,7 +499,11 @@ fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
                 free_min = free_min.min(disks[0].free_bytes()?);
             }
         }
-        println!("{members} members, {stopped} stopped: at least {} MiB were free", free_min >> 20);
+        println!("{members} members, {last:?}: at least {} MiB were free", free_min >> 20);
+        for server in cluster.servers.iter().take(2) {
+            let full = server.log_with("disk is full");
+            ensure!(full.is_empty(), "{full:?}");
+        }
         Ok(())
     })
 }
@@ -490,9 +511,16 @@ fn overwrite_on_small_disks(members: usize, stopped: usize) -> Result<()> {
 #[test]
 #[ignore = "night: needs root"]
 fn little_data_never_fills_a_small_disk() {
-    for (members, stopped) in [(1, 0), (3, 0), (3, 1)] {
-        overwrite_on_small_disks(members, stopped).unwrap();
+    for (members, last) in [(1, LastMember::Well), (3, LastMember::Well), (3, LastMember::Stopped)]
+    {
+        overwrite_on_small_disks(members, last).unwrap();
     }
+}
+
+#[test]
+#[ignore = "night: needs root"]
+fn a_slow_follower_never_fills_the_small_disks_of_the_others() {
+    overwrite_on_small_disks(3, LastMember::Slow).unwrap();
 }
 
 /// The file system of these tests has the intended size, and a panic unmounts it.

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use launch::server::wait_for;
@@ -27,6 +28,7 @@ misses anything, or if Quorate's lags, memory or disk space keep growing in a ru
                        backup     a continuous backup to a directory
                        split      three data ranges
                        gateway    the watch uses a fourth node, which has no replica
+                       late       the watch begins five seconds behind, and must catch up
                        secure     the clients use TLS, and log in as a user with one role
   --seconds N        duration of each run [default: 135]
   --rate N           updates per second [default: as many as possible]
@@ -62,6 +64,7 @@ const LEVELS: [(&str, f64); 4] =
 /// In a shorter run, caches and history still fill up.
 const STEADY_SECONDS_MIN: u64 = 300;
 
+const PATIENCE: Duration = Duration::from_secs(120);
 const MEMBERS: usize = 3;
 const OBJECTS: u64 = 64_000;
 const OBJECT_BYTES: f64 = 3000.0;
@@ -86,7 +89,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         .map_or_else(|| SETUPS.map(|(name, ..)| name).to_vec(), |names| names.split(',').collect());
     for word in setups.iter().flat_map(|setup| setup.split('+')) {
         ensure!(
-            ["plain", "backup", "split", "gateway", "secure"].contains(&word),
+            ["plain", "backup", "split", "gateway", "late", "secure"].contains(&word),
             "unknown setup {word:?}\n{HELP}"
         );
     }
@@ -157,6 +160,9 @@ impl Run {
         if has("gateway") {
             run.add_gateway()?;
         }
+        if has("late") {
+            run.flags.push("--watch-delay=5s".to_owned());
+        }
         if has("split") {
             for third in [1, 2] {
                 run.administer(&format!(
@@ -171,7 +177,10 @@ impl Run {
         if run.has_backup {
             let directory = run.cluster.members.file("backup");
             std::fs::create_dir(&directory)?;
-            run.administer(&format!("backup enable file://{}", directory.display()))?;
+            run.administer(&format!(
+                "backup enable --allow-constrained file://{}",
+                directory.display()
+            ))?;
         }
         if has("secure") {
             run.add_users()?;
@@ -186,15 +195,18 @@ impl Run {
     }
 
     fn add_gateway(&mut self) -> Result<()> {
-        let update =
-            || self.administer("keyspace update default --replicas 3 --constraint role!=gateway");
-        wait_for("all nodes", std::time::Duration::from_secs(60), || update().ok())
-            .or_else(|_| update())?;
         let token = format!("--token={}", self.administer("node token")?.trim());
         let settings =
             self.cluster.members.joining_node("gateway", &[&token, "--locality=role=gateway"])?;
         self.flags.push(format!("--watch-endpoint={}", settings.client_url()));
-        self.cluster.members.join(settings)?.wait_ready()
+        self.cluster.members.join(settings)?.wait_ready()?;
+        let update =
+            || self.administer("keyspace update default --replicas 3 --constraint role!=gateway");
+        wait_for("the gateway's locality", PATIENCE, || update().ok()).or_else(|_| update())?;
+        wait_for("a gateway without a replica", PATIENCE, || {
+            let ranges = self.administer("range list --keyspace default").ok()?;
+            (!ranges.contains("gateway")).then_some(())
+        })
     }
 
     fn add_users(&mut self) -> Result<()> {

@@ -315,9 +315,34 @@ fn a_compaction_cancels_a_stalled_watch() {
     assert!(message.canceled && !message.created);
     assert_eq!((message.watch_id, message.compact_revision), (0, 9));
     assert_eq!(case.hub.counts().watchers, 0);
+    assert_eq!(case.hub.take_overtaken(), 1);
     case.watch(stream, "k", 9);
     case.catch_up(100);
     assert_eq!(case.received(stream), [9, 10, 11], "a watch can start at the compacted revision");
+    case.watch(stream, "k", 5);
+    case.catch_up(100);
+    assert!(case.take(stream).expect("the start is too old").canceled);
+    assert_eq!(case.hub.take_overtaken(), 0);
+}
+
+#[test]
+fn watches_that_want_no_event_count_as_fan_out() {
+    let mut case = Case::new(Limits::default());
+    let stream = case.open();
+    let no_puts = proto::etcdserverpb::watch_create_request::FilterType::Noput;
+    for number in 0..100 {
+        let range_end = format!("l{number}").into();
+        case.watch_with(
+            stream,
+            WatchCreateRequest { range_end, filters: vec![no_puts.into()], ..one("k") },
+        );
+    }
+    for key in ["a", "k", "z"] {
+        case.put_and_publish(key, 1);
+    }
+    assert_eq!(case.hub.take_fan_out(), 100, "other commits do not dilute it");
+    case.put_and_publish("a", 1);
+    assert_eq!(case.hub.take_fan_out(), 1);
 }
 
 #[test]

@@ -80,6 +80,14 @@ impl LagMeter {
         self.worked += time;
     }
 
+    /// Like [`LagMeter::measure`], for a queue that has either worked or waited during the whole time since the last call.
+    pub(crate) fn sample(&mut self, now: Duration, total: Duration, has_worked: bool) -> Lag {
+        if has_worked && let Some(last) = self.measured_at {
+            self.add_work(now.saturating_sub(last));
+        }
+        self.measure(now, total)
+    }
+
     /// The writers are not responsible for the lag that the first call finds.
     pub(crate) fn measure(&mut self, now: Duration, total: Duration) -> Lag {
         let worked_s = std::mem::take(&mut self.worked).as_secs_f64();
@@ -123,6 +131,16 @@ mod tests {
             [0; 2],
             "a new leader after an outage"
         );
+    }
+
+    #[test]
+    fn a_sampled_queue_owns_only_what_its_work_exceeds_its_waiting() {
+        let mut meter = LagMeter::default();
+        let own = [(0, false), (30, false), (40, true), (65, true)].map(|(seconds, has_worked)| {
+            let now = Duration::from_secs(seconds);
+            meter.sample(now, now, has_worked).own.as_secs()
+        });
+        assert_eq!(own, [0, 0, 0, 5]);
     }
 
     #[test]

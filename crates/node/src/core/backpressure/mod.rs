@@ -63,7 +63,9 @@ pub(super) struct Measured {
     /// The backups that lack changes.
     pub(super) backups: BTreeMap<RangeId, LagMeter>,
     /// The deadline of the oldest expired lease, in the ranges that have one.
-    expiries: BTreeMap<RangeId, Duration>,
+    expiries: BTreeMap<RangeId, (Duration, LagMeter)>,
+    /// The ranges that have outgrown their limit.
+    splits: BTreeMap<RangeId, LagMeter>,
 }
 
 impl<E: Engine> Shard<E> {
@@ -131,18 +133,18 @@ impl<E: Engine> Shard<E> {
     }
 
     fn measure_expiries(&mut self, now: Duration, are_nodes_well: bool) {
-        let before = std::mem::take(&mut self.queues.expiries);
+        let mut before = std::mem::take(&mut self.queues.expiries);
         for (range, group) in self.groups.iter() {
             let Some(due) = group.machine.next_expiry().filter(|due| *due < now) else { continue };
-            self.queues.expiries.insert(range, due);
-            let advances = before.get(&range).is_some_and(|earlier| *earlier < due);
-            let total = now - due;
-            let own = if advances && (are_nodes_well || !group.is_root()) {
-                total
-            } else {
-                Duration::ZERO
-            };
-            self.shared.delays.report(now, range, Queue::Expiry, Lag { total, own });
+            let (earlier, mut meter) = before.remove(&range).unwrap_or_default();
+            let has_worked = earlier < due && (are_nodes_well || !group.is_root());
+            self.shared.delays.report(
+                now,
+                range,
+                Queue::Expiry,
+                meter.sample(now, now - due, has_worked),
+            );
+            self.queues.expiries.insert(range, (due, meter));
         }
     }
 
@@ -151,13 +153,15 @@ impl<E: Engine> Shard<E> {
         let outgrown: Vec<_> = leaders
             .filter_map(|(range, group)| Some((range, group.split_policy.outgrown_since()?)))
             .collect();
+        let mut before = std::mem::take(&mut self.queues.splits);
         for (range, since) in outgrown {
             // Otherwise the split waits for something else, such as a move or a job.
             let is_running =
                 self.placed(range)?.is_some_and(|placed| placed.keyspace.resizes.running.is_some());
-            let total = now.saturating_sub(since);
-            let own = if is_running && are_nodes_well { total } else { Duration::ZERO };
-            self.shared.delays.report(now, range, Queue::Split, Lag { total, own });
+            let mut meter = before.remove(&range).unwrap_or_default();
+            let lag = meter.sample(now, now.saturating_sub(since), is_running && are_nodes_well);
+            self.shared.delays.report(now, range, Queue::Split, lag);
+            self.queues.splits.insert(range, meter);
         }
         Ok(())
     }
@@ -169,8 +173,9 @@ impl<E: Engine> Shard<E> {
         let node = self.shared.node.nodes.get(self.shared.config.node)?.label();
         let keyspace = &self.groups.get(range)?.keyspace;
         (delay >= NOTICEABLE).then(|| {
-            let text = format!("node {node} delays the writes of keyspace {keyspace}, so that the queue `{}` keeps up", queue.name());
-            let remedy = "give the node more processor time, or write less: see \"Writes are delayed\" in docs/guides/runbooks.md";
+            let delayed = if queue == Queue::Expiry { "new leases" } else { "writes" };
+            let text = format!("node {node} delays the {delayed} of keyspace {keyspace}, so that the queue `{}` keeps up", queue.name());
+            let remedy = "give the node more processor time, or less load: see \"Writes are delayed\" in docs/guides/runbooks.md";
             Problem::new(ProblemKind::Saturated, &format!("{node}/keyspace {keyspace}"), text, remedy).of([keyspace])
         })
     }

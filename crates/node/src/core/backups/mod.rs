@@ -177,14 +177,20 @@ impl<E: Engine> Shard<E> {
             match action {
                 Action::Wake => self.wake(now, range)?,
                 Action::Propose(request) => self.ask(now, range, Request::Protect(request)),
-                Action::Run(target, routine) => {
+                Action::Run(purpose, target, routine) => {
                     let routine = routine.map(move |finished| -> Then<E> {
                         Box::new(move |core, now| {
                             core.backups.streams.finish(now, range, finished);
                             Ok(())
                         })
                     });
-                    self.start_for_stream(now, range, Arc::new(target.location.clone()), routine);
+                    self.start_for_stream(
+                        now,
+                        range,
+                        purpose,
+                        Arc::new(target.location.clone()),
+                        routine,
+                    );
                 }
                 Action::Leave(archive) => self.leave_archive(now, archive),
                 Action::Log(reason) => {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backup::store::{Location, StoreRequest};
-use backup::{Effect, EffectResult, Routine, RoutineStep};
+use backup::{Effect, EffectResult, Purpose, Routine, RoutineStep};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 
@@ -62,11 +62,15 @@ impl<E: Engine> Hosted<E> {
         if self.routine.is_cancelled() {
             return Task::free((self, result));
         }
-        Task::paced(self.kind, move |pause| {
+        // The workers take the keyspaces in turn, so a segment does not wait behind all full backups.
+        let range = self.segment_of;
+        let mut task = Task::paced(self.kind, move |pause| {
             let step = self.routine.resume(result);
             pause();
             Box::new(move |core, now| core.routine_stopped(now, self, step))
-        })
+        });
+        task.range = range;
+        task
     }
 }
 
@@ -87,10 +91,11 @@ impl<E: Engine> Shard<E> {
         &mut self,
         now: Duration,
         range: RangeId,
+        purpose: Purpose,
         location: Arc<Location>,
         routine: Routine<Then<E>>,
     ) {
-        let segment_of = self.backups.streams.is_uploading(range).then_some(range);
+        let segment_of = (purpose == Purpose::Segment).then_some(range);
         let hosted = Hosted {
             kind: TaskKind::Urgent,
             location,

@@ -188,9 +188,14 @@ impl<E: Engine> Shard<E> {
         self.refusals_change(now)
     }
 
-    /// A disk of this node has become full. Slow followers now receive a snapshot instead of old entries.
+    /// A disk of this node has become full.
     pub(super) fn disk_fills(&mut self, now: Duration) -> Result<(), Fatal> {
         self.hand_over_ranges(now)?;
+        self.shorten_log(now)
+    }
+
+    /// Drops the entries that the log keeps for slow followers. These receive a snapshot instead.
+    pub(super) fn shorten_log(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.pins.clear();
         for range in self.groups() {
             self.truncate_log(now, range)?;

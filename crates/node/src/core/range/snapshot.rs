@@ -49,8 +49,8 @@ impl<E: Engine> Turn<'_, E> {
     /// The index up to which the log may be truncated, without regard to pins. Entries for slow followers are kept.
     pub(in crate::core) fn truncation_limit(&self) -> LogIndex {
         let durable = self.group.machine.state().durable().index;
-        // With a full disk, slow followers receive a snapshot instead.
-        let kept = match self.shared.is_disk_full() {
+        // Without room, slow followers receive a snapshot instead.
+        let kept = match self.shared.is_disk_full() || self.shared.node.marks.is_log_too_long {
             true => 0,
             false => self.shared.limits(self.group.range).catchup_entries,
         };

@@ -445,6 +445,9 @@ impl<E: Engine> Shard<E> {
         if (new.log_refuses && !old.log_refuses) || (new.is_removed && !old.is_removed) {
             self.answer_without_applying();
         }
+        if new.is_log_too_long && !new.is_disk_full && new.measurements != old.measurements {
+            self.shorten_log(now)?;
+        }
         if new.is_disk_full && !old.is_disk_full {
             self.disk_fills(now)?;
         }
