@@ -115,6 +115,11 @@ fn transfer(
         let compare = async |endpoint: &str, keyspace: &str| {
             let client = connect(endpoint, keyspace)?;
             let found = contents(&client).await.context(keyspace.to_owned())?;
+            let mut expected = expected.clone();
+            if ["restored", "copied"].contains(&keyspace) {
+                // A new keyspace has no alarms, so that the copy of a frozen one takes writes.
+                *expected.last_mut().context("no alarms")? = "[]".to_owned();
+            }
             ensure!(found == expected, "{keyspace}: {found:.100?} instead of {expected:.100?}");
             verify(&client).await.context(keyspace.to_owned())
         };
