@@ -380,9 +380,14 @@ impl<E: Engine> Turn<'_, E> {
         }
         let nodes = &self.shared.node.nodes.all;
         let is_down = |range: &catalog::RangeDescriptor| {
-            range.is_refilling
-                || range.placement.is_lost(nodes)
-                || !range.placement.has_quorum(nodes)
+            // A copy serves no client yet, so it can wait for nodes that start. It would otherwise fork a second time while it serves.
+            let has_quorum = match keyspace.copy_nonce {
+                Some(_) => range
+                    .placement
+                    .has_quorum_where(nodes, |node| node.health < placement::Health::Dead),
+                None => range.placement.has_quorum(nodes),
+            };
+            range.is_refilling || range.placement.is_lost(nodes) || !has_quorum
         };
         if catalog.ranges_of(keyspace)?.iter().any(is_down) {
             root.announce_recoveries(keyspace.recoveries, fork);
