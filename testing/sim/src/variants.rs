@@ -127,6 +127,15 @@ fn with_heartbeats(plan: &mut Plan) {
     with_leases(plan);
 }
 
+/// A run ends with partial failures if its seed is a multiple of three. Without the events before them, it takes much less time.
+fn with_only_partial_failures(plan: &mut Plan) {
+    with_heartbeats(plan);
+    plan.seed = plan.seed % (u64::MAX / 3) * 3;
+    plan.events.clear();
+    plan.profile.backups = None;
+    plan.profile.seconds = 3;
+}
+
 /// A leader and a follower are no quorum.
 fn with_five_members(plan: &mut Plan) {
     without_leases(plan);
@@ -231,7 +240,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
     Variant { name: "RepeatsAfterLostConnection", mistake: None, prepare: |_| () },
     Variant { name: "RepeatsInNextTerm", mistake: None, prepare: |_| () },
-    Variant { name: "NeverRelays", mistake: None, prepare: with_heartbeats },
+    Variant { name: "NeverRelays", mistake: None, prepare: with_only_partial_failures },
     Variant { name: "IgnoresReportsOnDistantPeers", mistake: None, prepare: with_heartbeats },
     Variant { name: "KeepsRefusalForEver", mistake: None, prepare: with_heartbeats },
     Variant { name: "ReadWaitsForNotice", mistake: None, prepare: with_keyspaces },

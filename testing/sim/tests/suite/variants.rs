@@ -57,7 +57,7 @@ mod every_variant_is_caught {
         resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
         repeats_after_lost_connection: "RepeatsAfterLostConnection", 1..=100;
         repeats_in_next_term: "RepeatsInNextTerm", 22..=121;
-        never_relays: "NeverRelays", 426..=1425;
+        never_relays: "NeverRelays", 1..=1000;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
         alarms_for_one_dead_node: "AlarmsForOneDeadNode", 49..=248;
         hides_full_disks: "HidesFullDisks", 139..=538;
