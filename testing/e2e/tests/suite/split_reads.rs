@@ -325,3 +325,23 @@ fn frontends_answer_each_other_and_never_with_an_old_value() {
         Ok(())
     }));
 }
+
+/// A second fork would cancel the watches of the copy's first clients.
+#[test]
+#[ignore = "night: needs the server's binary"]
+fn a_copy_forks_once_although_a_data_range_starts_late() -> Result<()> {
+    /// Long enough for the others to take the node for down.
+    const LATE_BY: std::time::Duration = std::time::Duration::from_secs(12);
+
+    let (mut cluster, _) = block_on(async { start(&[]) })?;
+    cluster.servers.iter_mut().try_for_each(e2e::server::Server::kill)?;
+    e2e::lives::relocate(&cluster.servers, &["--copy=one"])?;
+    cluster.servers[..2].iter_mut().try_for_each(e2e::server::Server::restart)?;
+    std::thread::sleep(LATE_BY);
+    cluster.servers[2].restart()?;
+    let call = |line| run(&cluster.endpoints(), line);
+    wait_for("all ranges", TIMEOUT, || call("del k --prefix --keyspace=split").ok())?;
+    let shown = e2e::shell::json(call("keyspace show split -w json"))?;
+    ensure!(shown["timelines"].as_array().is_some_and(|all| all.len() == 2), "{shown}");
+    Ok(())
+}
