@@ -456,7 +456,7 @@ enum LastMember {
     Slow,
 }
 
-/// Writes more than the size of the disks to 1 MB of keys, and compacts after every 30 MB.
+/// Writes more than the size of the disks to a few keys, and compacts after every 30 MB.
 fn overwrite_on_small_disks(members: usize, last: LastMember) -> Result<()> {
     let disks = (0..members).map(|_| SmallDisk::mount(500)).collect::<Result<Vec<_>>>()?;
     let mut unused = disks.iter();
@@ -474,11 +474,14 @@ fn overwrite_on_small_disks(members: usize, last: LastMember) -> Result<()> {
     block_on(async {
         let client = Client::new(&endpoint)?;
         let mut free_min = u64::MAX;
+        let mut paused_at = Instant::now();
+        // With more data, a snapshot for the slow member lasts.
+        let data_mib = if last == LastMember::Slow { 10 } else { 1 };
         for number in 1..=600 {
             let mut revision = 0;
             for (at, part) in value(number).chunks(VALUE_BYTES / 8).enumerate() {
                 let request = pb::PutRequest {
-                    key: key(at),
+                    key: key(8 * (number % data_mib) + at),
                     value: Bytes::copy_from_slice(part),
                     ..Default::default()
                 };
@@ -487,10 +490,11 @@ fn overwrite_on_small_disks(members: usize, last: LastMember) -> Result<()> {
                     .with_context(|| format!("after {number} MiB"))?;
                 revision = response.header.context("no header")?.revision;
             }
-            if last == LastMember::Slow && number % 8 == 0 {
+            if last == LastMember::Slow && paused_at.elapsed() >= Duration::from_millis(400) {
                 cluster.servers[members - 1].resume()?;
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                tokio::time::sleep(Duration::from_millis(15)).await;
                 cluster.servers[members - 1].pause()?;
+                paused_at = Instant::now();
             }
             if number % 30 == 0 {
                 let compact = pb::CompactionRequest { revision, physical: false };
