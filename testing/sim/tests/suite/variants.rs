@@ -47,7 +47,7 @@ mod every_variant_is_caught {
         keeps_leading_in_higher_term: "KeepsLeadingInHigherTerm", 1..=10;
         reads_before_applying: "ReadsBeforeApplying", 1..=10;
         confuses_replica_and_node: "ConfusesReplicaAndNode", 1..=60;
-        writes_during_first_split: "WritesDuringFirstSplit", 22..=121;
+        writes_during_first_split: "WritesDuringFirstSplit", 26..=125;
     }
 
     searches! {
@@ -55,47 +55,49 @@ mod every_variant_is_caught {
         stores_term_without_vote: "StoresTermWithoutVote", 1..=10;
         skips_directory_sync: "SkipsDirectorySync", 6..=15;
         resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
-        repeats_after_lost_connection: "RepeatsAfterLostConnection", 1..=100;
-        repeats_in_next_term: "RepeatsInNextTerm", 22..=121;
-        never_relays: "NeverRelays", 1..=1000;
+        repeats_after_lost_connection: "RepeatsAfterLostConnection", 6..=105;
+        repeats_in_next_term: "RepeatsInNextTerm", 45..=144;
+        never_relays: "NeverRelays", 17..=1016;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
         alarms_for_one_dead_node: "AlarmsForOneDeadNode", 49..=248;
         hides_full_disks: "HidesFullDisks", 139..=538;
         writes_checkpoint_before_log: "WritesCheckpointBeforeLog", 1..=20;
-        waits_for_report_of_leader: "WaitsForReportOfLeader", 58..=257;
+        waits_for_report_of_leader: "WaitsForReportOfLeader", 92..=291;
         stays_full: "StaysFull", 5..=64;
         never_reports_log_space: "NeverReportsLogSpace", 1..=60;
         never_repeats_checkpoint: "NeverRepeatsCheckpoint", 1..=60;
         ignores_failed_snapshot: "IgnoresFailedSnapshot", 1..=60;
         ignores_failed_import: "IgnoresFailedImport", 10..=69;
-        leaves_snapshot_in_staging: "LeavesSnapshotInStaging", 1..=60;
+        leaves_snapshot_in_staging: "LeavesSnapshotInStaging", 3..=62;
         forgets_replica_too_early: "ForgetsReplicaTooEarly", 207..=306;
         founds_replica_again: "FoundsReplicaAgain", 1..=60;
-        removes_member_with_replicas: "RemovesMemberWithReplicas", 4..=120;
-        sleeps_with_leases: "SleepsWithLeases", 1..=60;
+        removes_member_with_replicas: "RemovesMemberWithReplicas", 10..=126;
+        sleeps_with_leases: "SleepsWithLeases", 4..=63;
         adds_replica_too_early: "AddsReplicaTooEarly", 9..=64;
         balances_without_margin: "BalancesWithoutMargin", 1..=60;
         erases_replica_too_early: "ErasesReplicaTooEarly", 107..=206;
-        removes_voter_first: "RemovesVoterFirst", 1..=60;
+        removes_voter_first: "RemovesVoterFirst", 5..=64;
         reports_move_too_early: "ReportsMoveTooEarly", 1..=60;
         reuses_replica_id: "ReusesReplicaId", 13..=67;
         serves_replaced_replica: "ServesReplacedReplica", 1..=60;
         transfers_to_lagging_replica: "TransfersToLaggingReplica", 6..=65;
         paces_late_checkpoints: "PacesLateCheckpoints", 7..=66;
         ignores_new_members: "IgnoresNewMembers", 5..=64;
-        waits_for_dead_loader: "WaitsForDeadLoader", 28..=127;
+        waits_for_dead_loader: "WaitsForDeadLoader", 40..=139;
         bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 17..=416;
-        recovers_from_any_replica: "RecoversFromAnyReplica", 56..=155;
+        recovers_from_any_replica: "RecoversFromAnyReplica", 71..=170;
         skips_read_index_outside_default: "SkipsReadIndexOutsideDefault", 9..=28;
-        watches_moved_replica: "WatchesMovedReplica", 1..=60;
-        never_reads_ahead: "NeverReadsAhead", 1..=200;
-        reuses_name_before_other_shard: "ReusesNameBeforeOtherShard", 1..=200;
-        shard_acts_before_checkpoint: "ShardActsBeforeCheckpoint", 1..=200;
-        stuck_shard_keeps_leaders: "StuckShardKeepsLeaders", 1..=200;
-        trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 1..=400;
-        sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
+        watches_moved_replica: "WatchesMovedReplica", 5..=64;
+        never_reads_ahead: "NeverReadsAhead", 3..=202;
+        reuses_name_before_other_shard: "ReusesNameBeforeOtherShard", 39..=238;
+        shard_acts_before_checkpoint: "ShardActsBeforeCheckpoint", 19..=218;
+        stuck_shard_keeps_leaders: "StuckShardKeepsLeaders", 15..=214;
+        trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 5..=404;
+        sends_snapshot_during_split: "SendsSnapshotDuringSplit", 47..=246;
         ends_merge_before_last_step: "EndsMergeBeforeLastStep", 48..=247;
-        sleeps_before_upload: "SleepsBeforeUpload", 1..=60;
+        copy_keeps_backups: "CopyKeepsBackups", 1..=100;
+        copy_keeps_timelines: "CopyKeepsTimelines", 1..=100;
+        sleeps_before_upload: "SleepsBeforeUpload", 4..=63;
         confirms_despite_proposals: "ConfirmsDespiteProposals", 5..=104;
         backs_up_constrained_keyspace: "BacksUpConstrainedKeyspace", 1..=60;
     }
@@ -154,14 +156,14 @@ mod every_variant_is_caught {
     #[ignore = "night: searches for seeds"]
     fn each_rule_about_backups_works() {
         let mut search = Search::new("simulated backups");
-        for (name, rule) in [
-            ("DataRangeKeepsNothing", "each gap has a reason"),
-            ("RestoresWholeSegments", "a listed moment can be restored"),
-            ("BacksUpOnlyKeys", "a restore returns the state of its moment"),
-            ("TakesSilentKeyspaceForIdle", "a backup is complete up to the time that it claims"),
-            ("ExpiresBaseOfKeptMoment", "a moment remains for its retention"),
+        for (name, first, rule) in [
+            ("DataRangeKeepsNothing", 25, "each gap has a reason"),
+            ("RestoresWholeSegments", 1, "a listed moment can be restored"),
+            ("BacksUpOnlyKeys", 1, "a restore returns the state of its moment"),
+            ("TakesSilentKeyspaceForIdle", 1, "a backup is complete up to the time that it claims"),
+            ("ExpiresBaseOfKeptMoment", 5, "a moment remains for its retention"),
         ] {
-            search.variant(name, None, 1..=200, |seed| {
+            search.variant(name, None, first..=200, |seed| {
                 let mut plan = Plan::draw_resized(seed);
                 plan.add_backups(1);
                 let violation = sim::run(&plan, Detail::Nothing).violation;
@@ -178,7 +180,7 @@ mod every_variant_is_caught {
     #[ignore = "night: searches for seeds"]
     fn the_rule_about_fencing_tokens_works() {
         let mut search = Search::new("fencing");
-        search.variant("RevivesOldTokens", None, 37..=436, |seed| {
+        search.variant("RevivesOldTokens", None, 40..=439, |seed| {
             match sim::run(&Plan::draw_split(seed), Detail::Nothing).violation {
                 Some(found) if found.rule == "an old fencing token stays invalid" => {
                     Err(found.to_string())
@@ -196,7 +198,7 @@ mod every_variant_is_caught {
     fn late_split_keeps_newer_replica() {
         let violation = |seed| sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
         let (mut search, last) = (Search::new("late split"), std::cell::Cell::new(0));
-        search.variant("OverwritesNewerHeir", None, 60..=259, |seed| {
+        search.variant("OverwritesNewerHeir", None, 174..=373, |seed| {
             last.set(seed);
             violation(seed).map_or(Ok(()), |violation| Err(violation.to_string()))
         });
@@ -221,7 +223,7 @@ mod every_variant_is_caught {
     #[ignore = "ci: searches for seeds"]
     fn progress_never_goes_back() {
         let mut search = Search::new("bookmarks");
-        search.variant("BookmarksFollowLaggingHub", None, 1..=400, |seed| {
+        search.variant("BookmarksFollowLaggingHub", None, 50..=449, |seed| {
             let violation = sim::run(&Plan::draw(seed), Detail::Nothing).violation;
             violation.map_or(Ok(()), |violation| Err(violation.to_string()))
         });
