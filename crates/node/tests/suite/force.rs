@@ -44,7 +44,10 @@ fn the_last_member_continues_alone() {
         node.stop();
         std::fs::remove_dir_all(&configs[at].data_dir).unwrap();
     }
+    let last = data(&nodes[kept]).status().last;
     assert!(run(put(&data(&nodes[kept]), "unknown")).is_err());
+    // On a slow machine, the leader may have stepped down before the write.
+    let is_appended = data(&nodes[kept]).status().last > last;
     nodes[kept].stop();
     drop(nodes);
 
@@ -57,7 +60,8 @@ fn the_last_member_continues_alone() {
         for id in &lost {
             assert!(node.handle().view().node_record(*id).unwrap().unwrap().is_removed);
         }
-        assert!(has(&node, "committed") && has(&node, "unknown"), "round {round}");
+        assert!(has(&node, "committed"), "round {round}");
+        assert!(has(&node, "unknown") || !is_appended, "round {round}");
         run(put(&data(&node), &format!("round {round}"))).unwrap();
         node.stop();
     }
@@ -87,7 +91,7 @@ fn a_new_member_joins(dir: &Path, first: &Config, first_id: u64) {
     let joined = Node::start(&config).unwrap();
     run(serves(&data(&joined)));
     run(put(&data(&joined), "together")).unwrap();
-    assert!(has(&joined, "unknown") && has(&joined, "round 2"));
+    assert!(has(&joined, "committed") && has(&joined, "round 2"));
     assert_eq!(members(&joined).len(), 2);
     assert!(members(&joined).contains(&first_id));
     joined.stop();
