@@ -475,11 +475,11 @@ fn overwrite_on_small_disks(members: usize, last: LastMember) -> Result<()> {
         let client = Client::new(&endpoint)?;
         let mut free_min = u64::MAX;
         let mut paused_at = Instant::now();
-        // With more data, a snapshot for the slow member lasts.
-        let data_mib = if last == LastMember::Slow { 10 } else { 1 };
+        // With more data and larger entries, the slow member needs many of its moments to catch up.
+        let (data_mib, parts) = if last == LastMember::Slow { (10, 1) } else { (1, 8) };
         for number in 1..=600 {
             let mut revision = 0;
-            for (at, part) in value(number).chunks(VALUE_BYTES / 8).enumerate() {
+            for (at, part) in value(number).chunks(VALUE_BYTES / parts).enumerate() {
                 let request = pb::PutRequest {
                     key: key(8 * (number % data_mib) + at),
                     value: Bytes::copy_from_slice(part),
@@ -492,7 +492,7 @@ fn overwrite_on_small_disks(members: usize, last: LastMember) -> Result<()> {
             }
             if last == LastMember::Slow && paused_at.elapsed() >= Duration::from_millis(400) {
                 cluster.servers[members - 1].resume()?;
-                tokio::time::sleep(Duration::from_millis(15)).await;
+                tokio::time::sleep(Duration::from_millis(3)).await;
                 cluster.servers[members - 1].pause()?;
                 paused_at = Instant::now();
             }
