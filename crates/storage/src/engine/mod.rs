@@ -377,7 +377,9 @@ impl<D: Disk> LsmEngine<D> {
     /// Makes a writer pay for merges that have fallen behind. This limits runs and garbage under any load.
     fn merge_overdue(&self) -> Result<()> {
         for table in Table::ALL {
-            let overdue = || self.current().0.usage[table as usize].overdue_steps(&self.options);
+            // This debt does not shrink with the first steps. A full merge that paused at the limit would leave the newer garbage behind.
+            let owed = self.current().0.usage[table as usize].steps_for_garbage(&self.options);
+            let overdue = || owed + self.current().0.usage[table as usize].steps_for_runs();
             for _ in (0..).take_while(|&done| done < overdue()) {
                 match self.merge_some(&[table], Merging::SaveWork) {
                     // The write may free space.

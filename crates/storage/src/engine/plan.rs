@@ -58,6 +58,9 @@ const FRAGMENTS_MAX: usize = 512;
 /// A file has about this fraction of the size of its table, within the limits of the options.
 const FILES_PER_TABLE: usize = 64;
 
+/// One write waits for at most about half of a full merge.
+const OWED_STEPS_MAX: usize = FILES_PER_TABLE / 2;
+
 /// A full merge rewrites three bytes for each byte of garbage that it removes. If it is postponed until half of the table is garbage, it
 /// rewrites one. A table may use this much space for that.
 fn postponed_garbage_bytes(options: &EngineOptions) -> usize {
@@ -103,13 +106,21 @@ impl Usage {
         (self.live_bytes / FILES_PER_TABLE).clamp(options.file_bytes_min, options.file_bytes_max)
     }
 
-    /// The number of steps by which merges have fallen behind.
-    pub(super) fn overdue_steps(&self, options: &EngineOptions) -> usize {
-        let postponed = self.live_bytes.min(postponed_garbage_bytes(options));
-        let garbage =
-            self.garbage_bytes / self.live_bytes.max(2 * postponed).max(options.file_bytes_max);
+    /// The number of steps of merges that a write owes because the table has too many runs.
+    pub(super) fn steps_for_runs(&self) -> usize {
         let keys = (self.key_bytes / LONG_KEYS_BYTES).saturating_sub(3);
-        self.runs.saturating_sub(RUNS_MAX) + garbage.min(RUNS_MAX) + keys
+        self.runs.saturating_sub(RUNS_MAX) + keys
+    }
+
+    /// The number of steps that a write owes because the table has too much garbage.
+    ///
+    /// For each multiple of the tolerated garbage, a write merges as many bytes as the largest files have. The steps of a small table
+    /// are much smaller than a checkpoint, so a fixed number of them would remove less garbage than each checkpoint adds.
+    pub(super) fn steps_for_garbage(&self, options: &EngineOptions) -> usize {
+        let postponed = self.live_bytes.min(postponed_garbage_bytes(options));
+        let tolerated = self.live_bytes.max(postponed / 2 * 3).max(options.file_bytes_max);
+        let steps = (options.file_bytes_max / self.file_bytes(options)).min(OWED_STEPS_MAX);
+        (self.garbage_bytes / tolerated * steps).min(OWED_STEPS_MAX)
     }
 
     fn has_long_keys(&self) -> bool {

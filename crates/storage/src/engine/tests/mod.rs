@@ -316,6 +316,29 @@ fn a_writer_that_never_merges_cannot_pile_up_runs() {
     assert!(engine.disk_bytes() < engine.size_bytes().unwrap().0 * 3 / 4, "values are compressed");
 }
 
+/// The sizes are a thousandth of those of a saturated node: each checkpoint adds history, and garbage collection removes older history.
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn a_writer_that_never_merges_cannot_pile_up_garbage() {
+    let options = EngineOptions {
+        file_bytes_min: 4 << 10,
+        file_bytes_max: 128 << 10,
+        ..EngineOptions::default()
+    };
+    let engine = LsmEngine::open(SimDisk::new(5), Path::new(DIR), options).unwrap();
+    let keys = |round: u64| (0..64).map(move |row| Bytes::from(format!("{row:02}/{round:03}")));
+    let mut bytes_max = 0;
+    for round in 4..80 {
+        let put = |key| Write::Put(Table::Versions, key, vec![7; 1000].into());
+        let delete = |key| Write::Delete(Table::Versions, key);
+        engine.write(&keys(round).map(put).collect::<Vec<_>>()).unwrap();
+        engine.write(&keys(round - 4).map(delete).collect::<Vec<_>>()).unwrap();
+        bytes_max = bytes_max.max(engine.size_bytes().unwrap().0);
+    }
+    let (_, live_bytes) = engine.size_bytes().unwrap();
+    assert!(bytes_max < live_bytes * 7 / 2, "{bytes_max} bytes for {live_bytes}");
+}
+
 #[test]
 fn a_table_with_long_keys_has_few_runs_and_short_bounds() {
     let engine =
