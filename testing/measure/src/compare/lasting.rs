@@ -282,6 +282,15 @@ impl Run {
         Ok(figures)
     }
 
+    /// The status has no lag until the leader has reported one, which it does soon after it begins the backup.
+    fn backup_lag_s(&self) -> Result<f64> {
+        let ask = || {
+            let status = serde_json::from_str(&self.administer("backup status -w json")?)?;
+            Ok(number(&status, "/keyspaces/0/age_ms")? / 1e3)
+        };
+        wait_for("the lag of the backup", PATIENCE, || ask().ok()).or_else(|_| ask())
+    }
+
     fn sample(&self, line: &Value) -> Result<Sample> {
         let server_cpu_s = self.cluster.cpu_seconds()?;
         let mut written = 0.0;
@@ -293,13 +302,7 @@ impl Run {
             memory_mib = memory_mib.max(rss_anon_mib(pid)?);
             disk_mib = disk_mib.max((disk_bytes(&server.settings.data_dir)? >> 20) as f64);
         }
-        let mut backup_lag_s = 0.0;
-        if self.has_backup {
-            backup_lag_s = number(
-                &serde_json::from_str(&self.administer("backup status -w json")?)?,
-                "/keyspaces/0/age_ms",
-            )? / 1e3;
-        }
+        let backup_lag_s = if self.has_backup { self.backup_lag_s()? } else { 0.0 };
         Ok(Sample {
             at_s: number(line, "/at_s")?,
             revision: number(line, "/revision")?,
