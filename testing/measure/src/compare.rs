@@ -347,10 +347,11 @@ fn stored(file: &str) -> Result<Results> {
 }
 
 /// The generated sections of the documentation: the page, the name of the section, and its text.
-fn sections() -> Result<[(&'static str, &'static str, String); 5]> {
+fn sections() -> Result<[(&'static str, &'static str, String); 6]> {
     let requests = stored(REQUESTS.file)?;
     let brief = |part: &Part, figures: &[&str]| anyhow::Ok(stored(part.file)?.brief(part, figures));
     Ok([
+        (PAGE, "lasting", stored(lasting::FILE)?.lasting()),
         (PAGE, "summary", requests.summary()),
         (PAGE, "results", requests.all_figures(&REQUESTS)),
         (PAGE, "objects", brief(&OBJECTS, &[SERVER])?),
@@ -364,7 +365,7 @@ fn sections() -> Result<[(&'static str, &'static str, String); 5]> {
 }
 
 fn chart() -> Result<String> {
-    Ok(stored(REQUESTS.file)?.chart(&stored(CONTROL_PLANES)?))
+    Ok(stored(REQUESTS.file)?.chart(&stored(lasting::FILE)?, &stored(CONTROL_PLANES)?))
 }
 
 fn write_pages() -> Result<()> {
@@ -397,11 +398,12 @@ mod tests {
     fn the_claim_of_the_readme_holds_in_every_round() {
         let readme = std::fs::read_to_string(run::root().join("README.md")).unwrap();
         let claim = readme.split_once("| at least ").unwrap().1.split_once('x').unwrap().0;
-        for workload in ["put-64", "put-1000", "update-64"] {
-            let lowest = stored(REQUESTS.file).unwrap().lowest_throughput(workload).unwrap();
+        let results = stored(lasting::FILE).unwrap();
+        for (setup, _, baseline) in lasting::SETUPS {
+            let lowest = results.lowest_lasting(setup, baseline).unwrap();
             assert!(
                 lowest >= claim.parse().unwrap(),
-                "README.md claims too much: {workload} has {lowest}x"
+                "README.md claims too much: {setup} has {lowest}x"
             );
         }
     }

@@ -163,7 +163,7 @@ fn the_allocations_do_not_grow() {
     })());
 }
 
-/// Prints the table of docs/measurements/comparison.md. With `QUORATE_DUMPS=DIR`, the profiles remain there, for `callgrind_annotate`.
+/// Prints the table of docs/measurements/costs.md. With `QUORATE_DUMPS=DIR`, the profiles remain there, for `callgrind_annotate`.
 #[test]
 #[ignore = "night, alone: needs Valgrind"]
 fn instructions_under_callgrind() {

@@ -223,13 +223,23 @@ impl Results {
     }
 
     /// The lowest ratio of all rounds, against the default and the tuned etcd.
-    pub(super) fn lowest_throughput(&self, workload: &str) -> Option<f64> {
+    pub(super) fn lowest_lasting(&self, setup: &str, baseline: &str) -> Option<f64> {
+        self.lasting_ratios(setup, baseline).map(|ratio| ratio.low).reduce(f64::min)
+    }
+
+    /// The same for a burst.
+    fn lowest_throughput(&self, workload: &str) -> Option<f64> {
         let pairs = PAIRS.iter().filter_map(|&pair| self.both(pair, workload, THROUGHPUT));
         pairs.map(|both| Spread::of_ratios(both).low).reduce(f64::min)
     }
 
-    /// The chart of README.md. It leaves out TLS and JSON, for which etcd's defaults are especially slow.
-    pub(super) fn chart(&self, control_planes: &Self) -> String {
+    /// The chart of README.md. Its bursts leave out TLS and JSON, for which etcd's defaults are especially slow.
+    pub(super) fn chart(&self, lasting: &Self, control_planes: &Self) -> String {
+        let updates = |(setup, title, baseline)| {
+            let ratio = lasting.lowest_lasting(setup, baseline)?;
+            let bars = [(1.0, "1x".to_owned()), (ratio, format!("{}x", number(ratio)))];
+            (!lasting.is_disturbed()).then_some(Row { name: title, bars })
+        };
         let throughput = |workload: &Workload| {
             let ratio = self.lowest_throughput(workload.name)?;
             let bound = if self.is_limited(workload.name, Quorate) { "≥ " } else { "" };
@@ -246,7 +256,11 @@ impl Results {
             ["etcd", "Quorate"],
             &[
                 Panel {
-                    title: "Throughput of three nodes, in our worst round (more is better)",
+                    title: "Updates of a control plane, for minutes (more is better)",
+                    rows: SETUPS.into_iter().filter_map(updates).collect(),
+                },
+                Panel {
+                    title: "Bursts of requests, in our worst round (more is better)",
                     rows: REQUESTS.workloads.iter().filter_map(throughput).collect(),
                 },
                 Panel {
