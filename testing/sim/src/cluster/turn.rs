@@ -81,7 +81,7 @@ impl Cluster {
             ProcessAction::DirectAnswer(token, answer) => {
                 self.query_answered(id, token, Ok(*answer))
             }
-            ProcessAction::Frontend(range) => self.frontend_turn(id, range),
+            ProcessAction::Frontend(range) => self.frontend_alarm(id, range),
             ProcessAction::TargetedFault(what) => {
                 self.inject_targeted_fault(id, what);
                 Ok(())

@@ -354,8 +354,18 @@ impl Cluster {
         }
     }
 
+    /// A frontend has one timer, but the agenda keeps the alarms that a turn has replaced. If those
+    /// caused turns, each would set an alarm of its own, and their number would only grow.
+    pub(super) fn frontend_alarm(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
+        let turn_at = self.frontend(id, range).and_then(|frontend| frontend.turn_at);
+        if turn_at.is_none_or(|at| at > self.now) {
+            return Ok(());
+        }
+        self.frontend_turn(id, range)
+    }
+
     /// Executes a turn of a frontend.
-    pub(super) fn frontend_turn(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
+    fn frontend_turn(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
         let local = host.clock.monotonic(self.now);
         let term = host.raft_of(range).map(raft::Raft::term);
