@@ -409,6 +409,14 @@ mod tests {
     }
 
     #[test]
+    fn the_comparison_describes_one_commit() {
+        let lasting = stored(lasting::FILE).unwrap();
+        for part in [&REQUESTS, &OBJECTS, &BENCHMARK] {
+            assert_eq!(stored(part.file).unwrap().commit(), lasting.commit(), "{}", part.file);
+        }
+    }
+
+    #[test]
     fn the_order_alternates_and_variants_have_fewer_rounds() {
         let turns =
             |round| parse("--systems etcd,Quorate,tuned").unwrap().turns(OBJECTS.rounds, round);
