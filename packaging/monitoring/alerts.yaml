@@ -132,6 +132,20 @@ groups:
         annotations:
           summary: "A core thread of {{ $labels.instance }} does not answer, so the node gives up its leaders. See `quorate status`."
           runbook: runbooks.md#a-shard-is-stuck
+      - alert: QuorateStuckThread
+        expr: quorate_problems{job="quorate",kind="stuck_thread"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A thread of {{ $labels.instance }} is stuck, so its clients get no answers. See `quorate status`."
+          runbook: runbooks.md#a-thread-is-stuck
+      - alert: QuorateQuarantined
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="quarantined"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="quarantined"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A job or the service discovery of keyspace {{ $labels.keyspace }} is paused. See `quorate status`."
+          runbook: runbooks.md#a-job-or-a-mirror-is-paused
       - alert: QuorateStalledRange
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="stalled_range"})

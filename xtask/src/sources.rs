@@ -37,6 +37,7 @@ const DETERMINISTIC: &[&str] = &[
 /// Paths whose code has no compressed idioms. Add each module that is new or rewritten.
 const PLAIN: &[&str] = &[
     "crates/api/",
+    "crates/bounded/",
     "crates/cli/src/commands/guard.rs",
     "crates/cli/src/commands/inherited.rs",
     "crates/cli/src/commands/lock.rs",

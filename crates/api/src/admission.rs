@@ -3,18 +3,20 @@
 //!
 //! The limits of a keyspace count only the calls of its *tenant*. Otherwise a stranger could use them up.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etcd::{Code, Error};
+use etcd::{Code, Error, Need};
 use node::{Cost, Handle, Lane};
 
 use crate::attribution::phases::Phase;
-use crate::budget::{Reservation, StreamSlot, Use};
+use crate::budget::{Reservation, StreamSlot, Tenant, Use};
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::keyspace::with_name;
+use crate::message::REQUEST_LISTS_BYTES_MAX;
 use crate::operations;
 use crate::protocol::Requests;
 
@@ -26,9 +28,6 @@ const RESERVED_BYTES_MIN: usize = 16 << 10;
 
 /// The memory of a decoded operation or comparison. A growing list is up to twice as large as its content.
 const OPERATION_BYTES: usize = 2 * size_of::<proto::etcdserverpb::RequestOp>();
-
-/// The memory for each byte of a message with a list of texts. An empty text has two bytes.
-const TEXTS_FACTOR: usize = size_of::<String>();
 
 /// What a call holds until it ends.
 #[derive(Default)]
@@ -59,9 +58,13 @@ impl Context {
     /// Counts a stream, or a call that may wait for other clients.
     pub(crate) async fn open_stream(&self) -> Result<(), Failure> {
         if !self.is_tenant().await || self.client().is_node || self.call.concerns_cluster() {
-            return Ok(());
+            let at_source = self.at_source().filter(|call| call.is_of_tenant());
+            return at_source.map_or(Ok(()), |call| self.count_stream(call.tenant()));
         }
-        let tenant = &self.keyspace.tenant;
+        self.count_stream(&self.keyspace.tenant)
+    }
+
+    fn count_stream(&self, tenant: &Arc<Tenant>) -> Result<(), Failure> {
         let max = self.api.config.keyspace_streams_max;
         let slot = tenant.open_stream(max).ok_or_else(|| {
             self.api.metrics.refused_streams.inc();
@@ -88,6 +91,9 @@ impl Context {
         }
         self.enter(Phase::Request);
         if let Some(bytes) = messages.next_size().await?.filter(|n| *n >= RESERVED_BYTES_MIN) {
+            if self.call.is_for_catalog() {
+                Box::pin(self.require_administrator()).await?;
+            }
             Box::pin(self.reserve_request(bytes)).await?;
             messages.set_reserved(bytes);
             self.set_receiving(true);
@@ -124,7 +130,10 @@ impl Context {
                 Ok(count.ok_or(Error::TooManyOps)? * OPERATION_BYTES)
             }
             Call::Range | Call::Put | Call::DeleteRange => Ok(0),
-            call if call.concerns_cluster() => Ok(request.len() * TEXTS_FACTOR),
+            call if call.concerns_cluster() => {
+                // No item of a list is shorter, or needs more memory, than an empty operation.
+                Ok(request.len() + REQUEST_LISTS_BYTES_MAX.min(request.len() / 2 * OPERATION_BYTES))
+            }
             _ => Ok(request.len()),
         }
     }
@@ -136,6 +145,17 @@ impl Context {
         let reserved = account.reserve_within(Use::Requests, bytes, timeout).await?;
         self.admitted.borrow_mut().request = Some(Box::new(reserved));
         Ok(())
+    }
+
+    /// Refuses a large request for the catalog before it takes memory. The handlers check small ones, so that the audit log has their arguments.
+    async fn require_administrator(&self) -> Result<(), Failure> {
+        if self.require(Need::Root).await.is_ok() {
+            return Ok(());
+        }
+        self.audit(|| Some(serde_json::json!({})));
+        // This node may not have applied the caller's role yet.
+        crate::read_index::linearizable_view(&self.keyspace).await?;
+        self.require(Need::Root).await
     }
 
     /// Raises the reservation to `bytes`. A call that waits holds none, so only its message counts meanwhile.
@@ -169,7 +189,8 @@ impl Context {
     /// The node, if the keyspace has a rate limit for this client.
     pub(crate) fn rate_limit(&self) -> Option<&Handle> {
         let node = &self.keyspace.node;
-        let is_limited = node.rate_limit().is_some() && !self.client().is_node && !self.is_remote();
+        let is_limited =
+            node.rate().limit().is_some() && !self.client().is_node && !self.is_remote();
         is_limited.then_some(node)
     }
 
@@ -181,7 +202,7 @@ impl Context {
     /// Counts work of this call against the rate limit. It delays later calls.
     pub(crate) fn charge_rate(&self, cost: impl FnOnce() -> Cost) {
         if let Some(node) = self.rate_limited() {
-            node.charge(Lane::Calls, cost());
+            node.rate().charge(Lane::Calls, cost());
         }
     }
 
@@ -199,11 +220,11 @@ impl Context {
             _ => return Ok(()),
         };
         self.admitted.borrow_mut().is_charged = lane != Lane::Logins;
-        if node.try_admit(lane, cost) {
+        if node.rate().try_admit(lane, cost) {
             return Ok(());
         }
         self.api.metrics.rate_limited_calls.inc();
-        self.within_rate_wait(node, node.admit(lane, cost)).await
+        self.within_rate_wait(node.keyspace_name(), node.rate().admit(lane, cost)).await
     }
 
     /// Waits until this call may begin a large read. Only one runs at a time in a keyspace with a rate limit, because its
@@ -211,14 +232,14 @@ impl Context {
     pub(crate) async fn turn_to_read(&self) -> Result<Option<node::ReadTurn>, Failure> {
         let Some(node) = self.rate_limited() else { return Ok(None) };
         self.enter(Phase::RateLimit);
-        let turn = node.turn_to_read().await;
-        self.within_rate_wait(node, node.without_debt()).await?;
+        let turn = node.rate().turn_to_read().await;
+        self.within_rate_wait(node.keyspace_name(), node.rate().without_debt()).await?;
         Ok(Some(turn))
     }
 
-    async fn within_rate_wait(
+    pub(crate) async fn within_rate_wait(
         &self,
-        node: &Handle,
+        keyspace: &str,
         admitted: impl Future<Output = ()>,
     ) -> Result<(), Failure> {
         // The call must have time to run before its client gives up.
@@ -229,7 +250,7 @@ impl Context {
         let admitted = tokio::time::timeout(wait, admitted).await;
         self.began.set(Instant::now());
         self.enter(Phase::Other);
-        admitted.map_err(|_| with_name(Error::RateLimited, node.keyspace_name()))
+        admitted.map_err(|_| with_name(Error::RateLimited, keyspace))
     }
 
     /// Waits until the rate limit allows a request on a stream. It never fails, because that would end the whole stream.
@@ -237,10 +258,10 @@ impl Context {
         let cost = Cost::CALL + Cost::of_bytes(bytes);
         if let Some(node) = self.rate_limit()
             && self.is_tenant().await
-            && !node.try_admit(lane, cost)
+            && !node.rate().try_admit(lane, cost)
         {
             self.api.metrics.rate_limited_calls.inc();
-            node.admit(lane, cost).await;
+            node.rate().admit(lane, cost).await;
         }
     }
 }

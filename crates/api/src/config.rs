@@ -23,6 +23,8 @@ pub struct ApiConfig {
     pub dialer: Option<Arc<dyn migration::source::Dialer>>,
     /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
     pub client_memory_bytes: usize,
+    /// The memory for reading backups, and the snapshots of sources.
+    pub imports: node::ImportMemory,
     /// The maximum number of watches of one keyspace.
     pub keyspace_watches_max: usize,
     /// The maximum number of streams of one keyspace, including calls that wait for a lock or an election.
@@ -73,6 +75,7 @@ impl Default for ApiConfig {
             audit: None,
             dialer: None,
             client_memory_bytes: 1 << 30,
+            imports: node::ImportMemory::default(),
             keyspace_watches_max: 1_000_000,
             keyspace_streams_max: 250_000,
             memory_wait_max: Duration::from_secs(30),
@@ -96,6 +99,13 @@ impl Default for ApiConfig {
 }
 
 impl ApiConfig {
+    /// The limits of a call that reads a backup. Several such calls share the memory in which imports sort.
+    pub(crate) fn backup_limits(&self) -> backup::Limits {
+        let node::ImportMemory { at_once, sort_bytes, rows_bytes, .. } = self.imports;
+        let sort_bytes = sort_bytes / crate::pool::ARCHIVE_CALLS * at_once;
+        backup::Limits { sort_bytes, rows_bytes, ..backup::Limits::default() }
+    }
+
     /// The maximum number of operations and comparisons in a transaction and all its inner ones.
     pub(crate) fn operations_max(&self) -> usize {
         self.limits.max_txn_ops.max(128).saturating_pow(2)

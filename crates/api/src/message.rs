@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use bounded::DecodeError;
 use bytes::{BufMut as _, Bytes};
 use etcd::{Code, Request as EtcdRequest};
 use prost::Message;
@@ -25,19 +26,52 @@ const WASTED_BYTES_MAX: usize = 512;
 /// The maximum size of a response message in grpc-go.
 const SEND_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Decodes a message without its prefix.
+/// The memory for the lists of a request other than a transaction. It suffices for 65,000 keys or texts.
+pub(crate) const REQUEST_LISTS_BYTES_MAX: usize = 4 << 20;
+
+/// The same for a response of a node, whose keys a tenant has chosen. It suffices for 130,000 events, or four times as many keys.
+const RESPONSE_LISTS_BYTES_MAX: usize = 50 << 20;
+
+/// Decodes a request without its prefix.
 ///
 /// # Errors
-/// If the message is malformed.
+/// If the message is malformed, or its lists are too long.
 pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Failure> {
-    let invalid = |error| Failure::internal(format!("grpc: error unmarshalling request: {error}"));
+    decode_within(message, REQUEST_LISTS_BYTES_MAX)
+}
+
+/// Decodes a response with its prefix.
+pub(crate) fn decode_response<M: Message + Default>(response: &Bytes) -> Result<M, Failure> {
+    decode_within(response.slice(PREFIX_BYTES..), RESPONSE_LISTS_BYTES_MAX)
+}
+
+fn decode_within<M: Message + Default>(
+    message: Bytes,
+    lists_bytes_max: usize,
+) -> Result<M, Failure> {
     let bytes = message.len();
-    let decoded = M::decode(message).map_err(invalid)?;
+    // Texts are copied.
+    let bytes_max = bytes.saturating_add(lists_bytes_max);
+    let decoded: M = bounded::decode(message, bytes_max)?;
     // Most of the message may consist of unknown or repeated fields.
     if bytes > WASTED_BYTES_MAX && 2 * decoded.encoded_len() + WASTED_BYTES_MAX < bytes {
-        return M::decode(Bytes::from(decoded.encode_to_vec())).map_err(invalid);
+        return Ok(bounded::decode(decoded.encode_to_vec().into(), bytes_max)?);
     }
     Ok(decoded)
+}
+
+impl From<DecodeError> for Failure {
+    fn from(error: DecodeError) -> Self {
+        match error {
+            DecodeError::Malformed(_) => {
+                Self::internal(format!("grpc: error unmarshalling request: {error}"))
+            }
+            DecodeError::TooLarge(_) => Self::new(
+                Code::ResourceExhausted,
+                format!("quorate: a message is too large: {error}"),
+            ),
+        }
+    }
 }
 
 /// Encodes a message with its prefix.
@@ -108,7 +142,8 @@ pub(crate) fn state_request_of(call: Call) -> Option<ReadRequest> {
     let read: ReadRequest = match call {
         Call::Range => |message| decode(message).map(EtcdRequest::Range),
         Call::Put => |message| decode(message).map(EtcdRequest::Put),
-        Call::Txn => |message| decode(message).map(EtcdRequest::Txn),
+        // Its operations were counted before, because etcd has an error for too many of them.
+        Call::Txn => |message| decode_within(message, usize::MAX).map(EtcdRequest::Txn),
         Call::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
         Call::Compact => |message| decode(message).map(EtcdRequest::Compact),
         Call::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),

@@ -47,6 +47,11 @@ fn includes(granted: &str, wanted: &str) -> bool {
 }
 
 impl Selector {
+    /// Whether the certificate permits the calls of administrators.
+    pub(crate) fn may_administer(&self) -> bool {
+        self.allowed.is_empty() || self.allowed.iter().any(|name| includes(name, SYSTEM_KEYSPACE))
+    }
+
     /// Selects the keyspace of a request with this authority and this value of `quorate-keyspace`.
     pub(crate) fn select<'a>(
         &'a self,

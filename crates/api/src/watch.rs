@@ -369,7 +369,7 @@ fn memory_of(commit: &Commit) -> usize {
 
 /// Counts work of the hub against the rate limit. Events never wait for it, but the calls that cause them do.
 fn charge_work(keyspace: &Keyspace, work: usize) {
-    keyspace.node.charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
+    keyspace.node.rate().charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
 }
 
 /// Drives the hub of a frontend: reads old events for watchers that lag behind, and handles deadlines.
@@ -459,7 +459,7 @@ async fn send_queries(keyspace: &Rc<Keyspace>) -> bool {
 fn receive(keyspace: &Keyspace, generation: u64, id: QueryId, answer: Option<Answer>) {
     let Keyspace { node, watches, .. } = keyspace;
     let rows = answer.as_ref().and_then(|answer| usize::try_from(answer.rows).ok());
-    node.charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
+    node.rate().charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
     if generation == watches.generation.get() {
         watches.hub.borrow_mut().answer(watches.now(), id, answer.and_then(Answer::into_events));
         watches.wake.notify_one();

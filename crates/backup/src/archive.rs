@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use prost::Message as _;
 use proto::quoratepb::KeyspaceCreateRequest;
 
 use crate::format::{Changes, Description, Head, Position, Role};
@@ -414,8 +413,9 @@ pub(crate) fn description_of(head: &Head) -> Result<Option<Description>, BackupE
     if encoded.len() > DESCRIPTION_BYTES_MAX {
         return Err(BackupError::invalid(&head.name, "its description is too large"));
     }
-    let Description { keyspace, follow } = Description::decode(&encoded[..])
-        .map_err(|error| BackupError::invalid(&head.name, error))?;
+    let Description { keyspace, follow } =
+        bounded::decode(encoded.to_vec().into(), DESCRIPTION_BYTES_MAX)
+            .map_err(|error| BackupError::invalid(&head.name, error))?;
     let KeyspaceCreateRequest {
         settings,
         rules,

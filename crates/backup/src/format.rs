@@ -25,6 +25,8 @@ pub struct Limits {
     pub base_after_bytes: u64,
     /// The memory in which a restore sorts changes. With more of them, it reads the segments several times.
     pub sort_bytes: usize,
+    /// The memory for the leases, users and roles of a restore. A lease needs 150 bytes.
+    pub rows_bytes: usize,
     /// The number of segments that a shard uploads to one target at a time. It writes a quarter as many bases and summaries.
     pub uploads: usize,
 }
@@ -36,6 +38,7 @@ impl Default for Limits {
             summary_bytes: 16 << 20,
             base_after_bytes: 64 << 20,
             sort_bytes: 128 << 20,
+            rows_bytes: 1 << 30,
             uploads: 16,
         }
     }

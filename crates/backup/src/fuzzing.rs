@@ -170,7 +170,11 @@ async fn restore(io: &Io, archive: &Archive, moment: Moment) -> Result<(), Backu
     let engine = (Arc::new(MemEngine::new()), mvcc::Limits::default());
     // So little memory makes the reader pass over the segments several times.
     let limits = Limits { sort_bytes: 400, ..Limits::default() };
-    let view = build_range(io, &point, &NewRange::Whole, engine, &limits, |_| Ok(())).await?.view();
+    let view = build_range(io, &point, &NewRange::Whole, engine, &limits, |_| {
+        Ok::<_, crate::BackupError>(())
+    })
+    .await?
+    .view();
     etcd::check_state(&view, Expected { origin: Origin::Outside, own_row: b"" }, &|| {})
         .map_err(|error| BackupError::Impossible(error.to_string()))?;
     let records = view.scan(&mvcc::KeySpan::all(), view.revision());

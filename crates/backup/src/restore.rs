@@ -5,7 +5,7 @@
 //!
 //! Caveat: each data range of a split keyspace reads all segments after the base. These are at most about as large as the base.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,8 +24,12 @@ const PAGE_BYTES: usize = 256 << 10;
 /// The memory of an entry of a map, without its key and value.
 const ENTRY_BYTES: usize = 128;
 
-/// The maximum memory for the leases, users and roles of a state. It suffices for seven million leases.
-const ROWS_BYTES_MAX: usize = 1 << 30;
+fn too_many_rows(bytes_max: usize) -> BackupError {
+    let text = format!(
+        "its leases and users need more than {bytes_max} bytes. If it really had so many, raise --memory-bytes"
+    );
+    BackupError::Impossible(text)
+}
 
 /// The newest value of some keys or rows, and the memory that they need. `None` is a deletion.
 #[derive(Default)]
@@ -55,25 +59,20 @@ impl Newest {
     }
 
     /// The rows begin with those of the base, so they need no tombstones.
-    fn apply_row(&mut self, change: &Change) -> Result<(), BackupError> {
+    fn apply_row(&mut self, change: &Change, bytes_max: usize) -> Result<(), BackupError> {
         if change.value.is_some() {
             self.insert(change);
         } else {
             self.remove(&change.key);
         }
-        if self.bytes > ROWS_BYTES_MAX {
-            return Err(BackupError::Impossible(format!(
-                "its leases and users exceed {ROWS_BYTES_MAX} bytes"
-            )));
-        }
-        Ok(())
+        if self.bytes > bytes_max { Err(too_many_rows(bytes_max)) } else { Ok(()) }
     }
 }
 
 /// Reads the live keys of a span. Each method fails with an error that names a missing, damaged or foreign object. Do not continue then.
 pub struct StateReader {
     point: RestorePoint,
-    sort_bytes: usize,
+    limits: Limits,
     span: KeySpan,
     base: Head,
     base_keys: Changes,
@@ -125,13 +124,13 @@ impl StateReader {
         let mut base_next = base_keys.next(io).await?;
         while let Some(change) = base_next.take_if(|next| next.is_row || next.key < span.start) {
             if let Some(rows) = &mut rows {
-                rows.apply_row(&change)?;
+                rows.apply_row(&change, limits.rows_bytes)?;
             }
             base_next = base_keys.next(io).await?;
         }
         let mut reader = Self {
             point: point.clone(),
-            sort_bytes: limits.sort_bytes,
+            limits: *limits,
             window: span.clone(),
             span,
             base,
@@ -155,12 +154,12 @@ impl StateReader {
                 }
                 if change.is_row {
                     if let Some(rows) = &mut rows {
-                        rows.apply_row(&change)?;
+                        rows.apply_row(&change, self.limits.rows_bytes)?;
                     }
                 } else if self.window.contains(&change.key) {
                     keys.insert(&change);
                 }
-                while keys.bytes > self.sort_bytes && keys.values.len() > 1 {
+                while keys.bytes > self.limits.sort_bytes && keys.values.len() > 1 {
                     let highest = keys.values.keys().next_back().expect("there are two").clone();
                     keys.remove(&highest);
                     self.window.end = Some(highest);
@@ -179,8 +178,9 @@ impl StateReader {
             && let Some(encoded) = self.next(io).await?
         {
             bytes += ENTRY_BYTES + encoded.len();
+            // One short record must not keep its whole object in memory.
             page.push(
-                Record::decode(encoded)
+                Record::decode(Bytes::copy_from_slice(&encoded))
                     .map_err(|error| BackupError::Impossible(error.to_string()))?,
             );
         }
@@ -235,25 +235,27 @@ pub enum NewRange {
 ///
 /// # Errors
 /// Those of [`StateReader`], of the engine, and of `count`.
-pub async fn build_range<E: Engine>(
+pub async fn build_range<E: Engine, X: From<BackupError>>(
     io: &Io,
     point: &RestorePoint,
     kind: &NewRange,
     (engine, engine_limits): (Arc<E>, mvcc::Limits),
     limits: &Limits,
-    mut count: impl FnMut(usize) -> Result<(), etcd::Error>,
-) -> Result<State<E>, BackupError> {
+    mut count: impl FnMut(usize) -> Result<(), X>,
+) -> Result<State<E>, X> {
     let span = if let NewRange::Data(span) = kind { Some(span) } else { None };
-    let mut builder = Builder::begin(engine, engine_limits, point.cut(), span)?;
+    let mut builder =
+        Builder::begin(engine, engine_limits, point.cut(), span).map_err(BackupError::from)?;
     let (mut reader, rows) = match span {
         Some(span) => (StateReader::open(io, point, span.keys(), limits).await?, Vec::new()),
         None => StateReader::open_with_rows(io, point, limits).await?,
     };
     for row in rows {
-        builder.row(row)?;
+        builder.row(row).map_err(BackupError::from)?;
     }
     // W3: A root stores no keys, but must know which ranges have keys of each lease.
-    let mut holders = BTreeMap::<LeaseId, BTreeSet<(usize, usize)>>::new();
+    let mut holders = BTreeMap::<LeaseId, Vec<(usize, usize)>>::new();
+    let mut holders_bytes = 0;
     loop {
         let records = reader.next_page(io).await?;
         if records.is_empty() {
@@ -271,19 +273,29 @@ pub async fn build_range<E: Engine>(
             };
             if let Some(lease) = record.lease {
                 let places = layout.places_of(&KeySpan::one(&record.key()));
-                holders.entry(lease).or_default().insert((places.start, places.end));
+                let ((), usage) = bounded::measure(|| {
+                    // The keys come in order, so a lease that has keys in all ranges needs one item.
+                    let known = holders.entry(lease).or_default();
+                    match known.last_mut() {
+                        Some((_, end)) if *end >= places.start => *end = places.end,
+                        _ => known.push((places.start, places.end)),
+                    }
+                });
+                holders_bytes += usage.held_bytes;
             }
         }
-        if holders.len() > ROWS_BYTES_MAX / ENTRY_BYTES {
-            return Err(BackupError::Impossible("its keys have too many leases".to_owned()));
+        if holders_bytes > limits.rows_bytes {
+            return Err(too_many_rows(limits.rows_bytes).into());
         }
         count(page.versions.iter().map(|version| version.content.len()).sum())?;
-        builder.page(page)?;
+        builder.page(page).map_err(BackupError::from)?;
     }
     if let NewRange::Root(layout) = kind {
         for (lease, places) in holders {
-            builder.holders(layout, lease, places)?;
+            builder
+                .holders(layout, lease, places.into_iter().collect())
+                .map_err(BackupError::from)?;
         }
     }
-    Ok(builder.finish()?)
+    Ok(builder.finish().map_err(BackupError::from)?)
 }

@@ -7,6 +7,11 @@ use crate::read::{Bucket, Entry, Problem, ReadAt, ReadError, Reader, Root};
 /// If the header of a freelist contains this count, the first word of the list contains the number of pages.
 const COUNT_IN_BODY: u16 = 0xFFFF;
 
+/// The memory for the pages above any page, which each reader holds. Those of etcd need kilobytes.
+const ABOVE_BYTES_MAX: u64 = 16 << 20;
+/// The memory for a parsed element, and for its place in the check.
+const ELEMENT_BYTES: u64 = 256;
+
 impl<R: ReadAt> Reader<R> {
     /// Reads the whole database, and checks that every page below the high water mark is either reachable exactly once
     /// or in the freelist. Needs one bit of memory per page.
@@ -18,7 +23,7 @@ impl<R: ReadAt> Reader<R> {
         let words = usize::try_from(self.meta.high_water.div_ceil(64)).unwrap_or(usize::MAX);
         let mut pages = Pages { seen: vec![0; words] };
         pages.mark(PageId(0), 2)?;
-        self.check_bucket(&self.root(), &mut pages)?;
+        self.check_bucket(&self.root(), 0, &mut pages)?;
         // A file without a freelist does not list its free pages, so every page that is not reachable is free.
         if self.meta.freelist != NO_FREELIST {
             self.check_freelist(&mut pages)?;
@@ -29,26 +34,41 @@ impl<R: ReadAt> Reader<R> {
         Ok(())
     }
 
-    fn check_bucket(&self, bucket: &Bucket<'_, R>, pages: &mut Pages) -> Result<(), ReadError> {
+    fn check_bucket(
+        &self,
+        bucket: &Bucket<'_, R>,
+        above_bytes: u64,
+        pages: &mut Pages,
+    ) -> Result<(), ReadError> {
         let mut stack = Vec::new();
         match &bucket.root {
-            Root::Page(id) => stack.push((*id, KeyRange::default())),
+            Root::Page(id) => stack.push((*id, KeyRange::default(), above_bytes)),
             Root::Inline(_) => {
                 let node = bucket.root_node()?;
+                let above_bytes = above_bytes + node.elements.len() as u64 * ELEMENT_BYTES;
                 for index in 0..node.elements.len() {
-                    self.check_entry(bucket, &node, index, pages)?;
+                    self.check_entry(bucket, &node, index, above_bytes, pages)?;
                 }
             }
         }
-        while let Some((id, range)) = stack.pop() {
+        while let Some((id, range, above_bytes)) = stack.pop() {
+            if above_bytes > ABOVE_BYTES_MAX {
+                return Err(Problem::TooDeep.at(id));
+            }
             let (header, bytes) = self.load(id)?;
+            let above_bytes =
+                above_bytes + bytes.len() as u64 + u64::from(header.count) * ELEMENT_BYTES;
             pages.mark(id, u64::from(header.overflow) + 1)?;
             let node = Node::parse(id, header, bytes, &range)?;
             for index in 0..node.elements.len() {
                 match node.kind {
-                    NodeKind::Leaf => self.check_entry(bucket, &node, index, pages)?,
+                    NodeKind::Leaf => self.check_entry(bucket, &node, index, above_bytes, pages)?,
                     NodeKind::Branch => {
-                        stack.push((node.elements[index].child, node.child_range(index, &range)));
+                        stack.push((
+                            node.elements[index].child,
+                            node.child_range(index, &range),
+                            above_bytes,
+                        ));
                     }
                 }
             }
@@ -61,11 +81,12 @@ impl<R: ReadAt> Reader<R> {
         bucket: &Bucket<'_, R>,
         node: &Node,
         index: usize,
+        above_bytes: u64,
         pages: &mut Pages,
     ) -> Result<(), ReadError> {
         match bucket.entry(node, index)? {
             Entry::Value { .. } => Ok(()),
-            Entry::Bucket { bucket, .. } => self.check_bucket(&bucket, pages),
+            Entry::Bucket { bucket, .. } => self.check_bucket(&bucket, above_bytes, pages),
         }
     }
 

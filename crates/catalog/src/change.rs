@@ -11,10 +11,10 @@ use proto::etcdserverpb as pb;
 
 use crate::resizes::{self, ResizeRequest};
 use crate::{
-    AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, JobChange,
+    AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, Incident, JobChange,
     KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, Relocation,
     SettingsChange, administrators, backups, events, jobs, keyspaces, manual, members, nodes,
-    ranges, settings,
+    quarantine, ranges, settings,
 };
 
 /// A change that etcd's API does not have.
@@ -56,11 +56,14 @@ pub enum Change {
     /// Stores the addresses that nodes were given while they were stopped.
     #[prost(message, tag = "12")]
     Relocation(Relocation),
+    /// A job or a mirror has harmed a node.
+    #[prost(message, tag = "13")]
+    Incident(Incident),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     change: Option<Change>,
 }
 
@@ -93,6 +96,7 @@ requests! {
     ResizeRequest => Resize,
     BackupChange => Backup,
     Relocation => Relocation,
+    Incident => Incident,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -268,6 +272,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Settings(change) => settings::change(editor, change)?,
         Change::Backup(change) => backups::change(editor, *change)?,
         Change::Relocation(relocation) => relocation.store(editor)?,
+        Change::Incident(incident) => quarantine::report(editor, incident)?,
         Change::Events(report) => events::report(editor, report)?,
         Change::Administrators(change) => administrators::change(editor.txn, &change)?,
     }

@@ -94,9 +94,18 @@ pub struct Keyspace {
     /// In a [copy of the cluster](crate::Separation), until the keyspace has its own timeline: the random number for that fork.
     #[prost(fixed64, optional, tag = "19")]
     pub copy_nonce: Option<u64>,
+    /// The incidents of its [mirrors](crate::Owner::Mirror).
+    #[prost(message, optional, boxed, tag = "20")]
+    pub mirror_quarantine: Option<Box<crate::Quarantine>>,
 }
 
 impl Keyspace {
+    /// Why no node may mirror its services, if that is so.
+    #[must_use]
+    pub fn mirror_pause(&self) -> Option<&str> {
+        self.mirror_quarantine.as_ref()?.pause()
+    }
+
     /// Its id.
     #[must_use]
     pub fn id(&self) -> KeyspaceId {
@@ -238,7 +247,7 @@ pub enum KeyspaceAction {
     Abort = 3,
     /// Names the node that should lead.
     SetLeader = 4,
-    /// Lets the nodes start the replicas that they have isolated.
+    /// Lets the nodes start the replicas that they have isolated, and continue its paused jobs and mirrors.
     Retry = 5,
     /// Replaces a data range without any replica by an empty one, or by one with the data of a streamed load.
     Refill = 6,
@@ -358,7 +367,16 @@ pub(crate) fn change(
             update(editor, keyspace, change)?;
         }
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
-        KeyspaceAction::Retry => ranges::retry(editor, &keyspace)?,
+        KeyspaceAction::Retry => {
+            let had_isolated = ranges::retry(editor, &keyspace)?;
+            if !crate::quarantine::release(editor, &keyspace)? && !had_isolated {
+                let text = format!(
+                    "keyspace {} has no isolated replica, and nothing of it is paused",
+                    keyspace.name
+                );
+                return Err(Error::Unsafe(text));
+            }
+        }
         KeyspaceAction::Refill if keyspace.phase() != KeyspacePhase::Ready => {
             return Err(Error::KeyspaceNotReady);
         }

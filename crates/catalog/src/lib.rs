@@ -52,6 +52,7 @@ mod manual;
 mod members;
 mod networks;
 mod nodes;
+mod quarantine;
 mod ranges;
 mod read;
 mod relocation;
@@ -74,8 +75,8 @@ pub use following::rules_like_members;
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
 pub use inheritance::Inheritance;
 pub use jobs::{
-    FollowJob, Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair,
-    Replacement, Separation, Work,
+    FollowJob, ImportQuota, Job, JobAction, JobChange, JobState, Load, LoadedState, OverQuota,
+    Recovery, Repair, Replacement, Separation, Work,
 };
 pub use keys::Subject;
 pub use keyspace_settings::{DEFAULT_RANGE_BYTES, check_keyspace_settings};
@@ -88,6 +89,7 @@ pub use members::{cluster_id, member_id};
 pub use networks::Networks;
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
 pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
+pub use quarantine::{Incident, Owner, Quarantine};
 pub use ranges::{
     FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor, RangeRecovery,
     RangeRef, RangeStep, SYSTEM_RANGE, Settled,

@@ -413,15 +413,15 @@ pub(crate) fn set_leader(
     put(txn, &range)
 }
 
-/// Asks the nodes to start the isolated replicas of a keyspace.
-pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<(), Error> {
+/// Asks the nodes to start the isolated replicas of a keyspace. Returns whether it has any.
+pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<bool, Error> {
     let name = &keyspace.name;
     let mut ranges = Vec::new();
     for id in keyspace.ranges().chain(keyspace.resizes.reserved()) {
         ranges.extend(editor.txn.descriptor(id)?);
     }
     if !ranges.iter().any(|range| range.placement.has_isolated()) {
-        return Err(Error::Unsafe(format!("keyspace {name} has no isolated replica")));
+        return Ok(false);
     }
     for mut range in ranges {
         range.placement.retry();
@@ -433,7 +433,8 @@ pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<
         editor,
         "keyspace",
         format!("the isolated replicas of keyspace {name} start again"),
-    )
+    )?;
+    Ok(true)
 }
 
 /// Replaces the rules of a keyspace, which then does not follow the members. The caller stores the keyspace.

@@ -4,9 +4,6 @@ use std::ffi::{c_int, c_long, c_void};
 use std::io;
 use std::process::ExitCode;
 
-#[global_allocator]
-static ALLOCATOR: node::CountingAllocator = node::CountingAllocator;
-
 /// The number of mimalloc's option `purge_delay`, for which its Rust crate has no constant.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 

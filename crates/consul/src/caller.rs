@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{CallOptions, Client, Dispatcher, Failure};
-use discovery::{Consistency, Error, ErrorKind, Host, Limits, State};
+use discovery::ops::Span;
+use discovery::{Consistency, Error, ErrorKind, Host, Limits, State, layout};
 use etcd::Code;
 use proto::etcdserverpb as pb;
 use tokio::sync::OwnedMutexGuard;
@@ -171,6 +172,19 @@ impl<'a> Caller<'a> {
                 (result, _) => return result.map_err(|failure| error_of(&failure)),
             }
         }
+    }
+
+    /// Fails if the secret is wrong, or if the keyspace needs credentials and the caller has none.
+    pub(crate) async fn authenticate(&self) -> Result<(), Error> {
+        let read = pb::RangeRequest {
+            count_only: true,
+            ..Consistency::Stale.range(Span::key(layout::ROOT))
+        };
+        let attempt = async |to: Dispatcher| match to.range(&read).await {
+            Err(failure) if !is_one_of(&failure, &[etcd::Error::PermissionDenied]) => Err(failure),
+            _ => Ok(()),
+        };
+        self.call(None, attempt).await
     }
 
     /// Like a Consul without ACLs, a keyspace without authentication accepts any secret.

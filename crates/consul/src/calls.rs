@@ -2,8 +2,10 @@
 
 use std::io::Write;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use api::budget::Charge;
 use api::{Client, Dispatcher, LocalFuture};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -14,7 +16,7 @@ use discovery::query::{self, Query, QueryKind};
 use discovery::records::{Node, Session};
 use discovery::registry::{self, Change};
 use discovery::wire::{self, Call, RawRequest, ReadOptions};
-use discovery::{Consistency, Error, ErrorKind, Host as _, Topic, authorize, sessions};
+use discovery::{Consistency, Error, ErrorKind, Host as _, Limits, Topic, authorize, sessions};
 use http::header::{
     AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, X_CONTENT_TYPE_OPTIONS,
 };
@@ -42,11 +44,8 @@ pub const RESPONSE_HEADERS: [&str; 4] = [
 /// The version of Consul whose behaviour this frontend has. Clients choose their calls by it.
 const CONSUL_VERSION: &str = "1.7.3";
 
-/// Larger bodies are parsed in the pool.
+/// Larger bodies are parsed in the pool, and only after the login of their sender.
 const PARSE_HERE_BYTES_MAX: usize = 16 << 10;
-
-/// The memory of a parsed request for each byte of its JSON. An empty tag has three bytes.
-const PARSED_FACTOR: usize = 8;
 
 /// After this time without a confirmation, a stale answer says that no leader is known.
 const LEADER_KNOWN_MAX: Duration = Duration::from_secs(5);
@@ -110,25 +109,15 @@ impl Consul {
         body: Option<Bytes>,
     ) -> Result<Response<Bytes>, Error> {
         let body = body.ok_or_else(|| wire::too_large(self.config.limits.value_bytes_max))?;
-        let json_bytes = if head.uri.path().starts_with("/v1/kv/") { 0 } else { body.len() };
-        let _charge = client.account.charge(PARSED_FACTOR * json_bytes);
-        let parse = self.parser(client, head, body);
-        let request = if json_bytes <= PARSE_HERE_BYTES_MAX {
-            parse()?
-        } else {
-            Box::pin(self.api.run_large(&client.account, parse))
-                .await
-                .map_err(|failure| error_of(&failure))??
-        };
-
-        let host = head.headers.get(HOST).map(HeaderValue::as_bytes);
-        let named = request.datacenter.as_deref().map(str::as_bytes);
-        let keyspace = self.api.select_or(client, host, named, &self.config.keyspace);
-        let keyspace = keyspace.map_err(|failure| error_of(&failure))?;
-        if keyspace == catalog::SYSTEM_KEYSPACE {
-            return Err(no_path("the keyspace system has no services"));
+        if json_in(head, &body).len() > PARSE_HERE_BYTES_MAX {
+            let (sender, _charge) = self.parse(client, head, &body, wire::parse_sender).await?;
+            let (keyspace, secret) = self.identify(client, head, sender)?;
+            Box::pin(Caller::of_client(self, &keyspace, client, secret.as_deref()).authenticate())
+                .await?;
         }
-        let secret = request.token.or_else(|| secret_in(head));
+        let (request, _charge) = self.parse(client, head, &body, wire::parse).await?;
+        drop(body);
+        let (keyspace, secret) = self.identify(client, head, request.sender)?;
         let mut caller = Caller::of_client(self, &keyspace, client, secret.as_deref());
         let needs = needed_permission(&request.call);
         self.run(&mut caller, client, request.call, request.read).await.map_err(|error| match error
@@ -179,12 +168,31 @@ impl Consul {
         }
     }
 
-    fn parser(
+    /// The keyspace and the secret of a request.
+    fn identify(
         &self,
         client: &Client,
         head: &Parts,
-        body: Bytes,
-    ) -> impl FnOnce() -> Result<wire::Request, Error> + use<> {
+        sender: wire::Sender,
+    ) -> Result<(String, Option<String>), Error> {
+        let host = head.headers.get(HOST).map(HeaderValue::as_bytes);
+        let named = sender.datacenter.as_deref().map(str::as_bytes);
+        let keyspace = self.api.select_or(client, host, named, &self.config.keyspace);
+        let keyspace = keyspace.map_err(|failure| error_of(&failure))?;
+        if keyspace == catalog::SYSTEM_KEYSPACE {
+            return Err(no_path("the keyspace system has no services"));
+        }
+        Ok((keyspace, sender.token.or_else(|| secret_in(head))))
+    }
+
+    /// Runs a parser, and charges the client for its result.
+    async fn parse<T: Send + 'static>(
+        &self,
+        client: &Client,
+        head: &Parts,
+        body: &Bytes,
+        parser: fn(RawRequest<'_>, &Limits) -> Result<T, Error>,
+    ) -> Result<(T, Charge), Error> {
         let caller = match client.peer {
             Remote::Tcp(address) => address.ip().to_canonical(),
             Remote::Unix => std::net::Ipv4Addr::LOCALHOST.into(),
@@ -192,7 +200,11 @@ impl Consul {
         let method = head.method.clone();
         let uri = head.uri.clone();
         let limits = self.config.limits;
-        move || {
+        let account = Arc::clone(&client.account);
+        let json = json_in(head, body);
+        let is_small = json.len() <= PARSE_HERE_BYTES_MAX;
+        let body = body.clone();
+        let work = move || {
             let raw = RawRequest {
                 method: method.as_str(),
                 path: uri.path(),
@@ -200,8 +212,17 @@ impl Consul {
                 body: &body,
                 caller: &caller.to_string(),
             };
-            wire::parse(raw, &limits)
+            let expanded =
+                account.expand(wire::parsed_bytes(&json, &limits), || parser(raw, &limits));
+            let (parsed, charge) = expanded.map_err(|failure| error_of(&failure))?;
+            Ok((parsed?, charge))
+        };
+        if is_small {
+            return work();
         }
+        Box::pin(self.api.run_large(&client.account, work))
+            .await
+            .map_err(|failure| error_of(&failure))?
     }
 
     /// The ids of the members, with the host and port of their client URLs. Their peer URLs are not for tenants.
@@ -216,6 +237,11 @@ impl Consul {
         let leader = Dispatcher::of_node(&self.api, keyspace).status().await.ok()?.leader;
         self.addresses().find(|(id, _)| *id == leader).map(|(_, address)| address)
     }
+}
+
+/// The body, unless it is the value of an entry.
+fn json_in(head: &Parts, body: &Bytes) -> Bytes {
+    if head.uri.path().starts_with("/v1/kv/") { Bytes::new() } else { body.clone() }
 }
 
 fn needed_permission(call: &Call) -> &'static str {

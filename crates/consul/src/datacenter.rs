@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Dispatcher;
-use catalog::{Keyspace, KeyspaceId, KeyspaceSettings};
+use catalog::{Keyspace, KeyspaceId, KeyspaceSettings, Owner};
 use discovery::ops::Span;
 use discovery::upkeep::Upkeep;
 use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
@@ -17,7 +17,8 @@ use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::Consul;
-use crate::caller::{Caller, PATIENCE, error_of};
+use crate::caller::{Caller, PATIENCE, error_of, no_path};
+use crate::datacenters::keyspace_named;
 use crate::mirror::Mirror;
 use crate::pace::Pace;
 
@@ -51,6 +52,8 @@ struct Report {
 pub(crate) struct Datacenter {
     pub(crate) name: String,
     pub(crate) id: KeyspaceId,
+    /// Whether the catalog forbids a mirror. The keyspace is opened again when this changes.
+    pub(crate) is_paused: bool,
     settings: RefCell<KeyspaceSettings>,
     /// The last mirror that was complete. It may have ended.
     complete: RefCell<Option<Rc<Mirror>>>,
@@ -78,6 +81,7 @@ impl Datacenter {
     pub(crate) fn new(keyspace: Keyspace) -> Self {
         Self {
             id: keyspace.id(),
+            is_paused: keyspace.mirror_pause().is_some(),
             name: keyspace.name,
             settings: RefCell::new(keyspace.settings),
             complete: RefCell::default(),
@@ -178,10 +182,24 @@ impl Datacenter {
 
     /// Keeps a mirror, until the task is aborted.
     pub(crate) async fn run(self: Rc<Self>, consul: Rc<Consul>) {
+        if self.is_paused {
+            self.fail(&no_path(
+                "service discovery is paused for this keyspace: see `quorate status`",
+            ));
+            return std::future::pending().await;
+        }
+        consul.node().watchdog().run_for(Owner::Mirror(self.id.0), self.run_mirrors(&consul)).await;
+    }
+
+    async fn run_mirrors(&self, consul: &Rc<Consul>) {
+        // The catalog may have paused the mirror while it waited for the report of an incident.
+        if keyspace_named(consul, &self.name).is_ok_and(|now| now.mirror_pause().is_some()) {
+            return std::future::pending().await;
+        }
         // The history may be compacted, or contain the excess that has ended an earlier mirror. So only one attempt uses it.
-        let Err(mut error) = self.run_mirror(&consul, REPLAYED_REVISIONS).await;
+        let Err(mut error) = self.run_mirror(consul, REPLAYED_REVISIONS).await;
         if self.last_known().is_none() {
-            Err(error) = self.run_mirror(&consul, 0).await;
+            Err(error) = self.run_mirror(consul, 0).await;
         }
         loop {
             self.fail(&error);
@@ -201,7 +219,7 @@ impl Datacenter {
                 Some((format!("cannot load the services: {error}"), remedy.to_owned())),
             );
             tokio::time::sleep(delay).await;
-            Err(error) = self.run_mirror(&consul, 0).await;
+            Err(error) = self.run_mirror(consul, 0).await;
         }
     }
 

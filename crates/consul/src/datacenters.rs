@@ -49,7 +49,7 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         self.task.abort();
-        self.datacenter.evict(&no_path("the keyspace was deleted or replaced"));
+        self.datacenter.evict(&no_path("the keyspace was deleted, replaced or paused"));
     }
 }
 
@@ -146,7 +146,10 @@ impl Datacenters {
         if self.version.replace(version) == version {
             return;
         }
-        self.open.borrow_mut().retain(|_, open| update(consul, &open.datacenter));
+        // A task only ends by a panic, whose report changes the catalog.
+        self.open
+            .borrow_mut()
+            .retain(|_, open| !open.task.is_finished() && update(consul, &open.datacenter));
         let listed = consul.node().view().keyspaces_with_discovery().unwrap_or_default();
         let names = listed.into_iter().map(|one| one.name).chain([consul.config.keyspace.clone()]);
         self.always_open.replace(names.filter(|name| self.open(consul, name).is_ok()).collect());
@@ -189,10 +192,13 @@ fn missing_keyspace(consul: &Consul, node: &str) -> Option<Problem> {
     ))
 }
 
-/// Copies the settings from the catalog. Returns whether the keyspace still exists.
+/// Copies the settings from the catalog. Returns false if the keyspace was deleted, paused or released.
 fn update(consul: &Consul, datacenter: &Datacenter) -> bool {
     match keyspace_named(consul, &datacenter.name) {
-        Ok(keyspace) if keyspace.id() == datacenter.id => {
+        Ok(keyspace)
+            if keyspace.id() == datacenter.id
+                && keyspace.mirror_pause().is_some() == datacenter.is_paused =>
+        {
             datacenter.set_settings(keyspace.settings);
             true
         }

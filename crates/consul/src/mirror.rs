@@ -209,9 +209,7 @@ impl Mirror {
             // No reader may run between the change and its publication, or it would take a cached answer for current.
             let apply = || {
                 let topics = self.state.borrow_mut().apply(consul.node().now(), events);
-                for topic in topics {
-                    self.subscriptions.publish(topic, self.revision());
-                }
+                self.subscriptions.publish(&topics, self.revision());
             };
             self.pace.run(apply).await;
             self.check_size(consul)?;

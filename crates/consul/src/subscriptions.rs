@@ -1,7 +1,7 @@
 //! Tells blocking queries and cached answers that their topic has changed.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 use discovery::Topic;
@@ -40,24 +40,31 @@ impl Subscriptions {
         new
     }
 
-    /// Publishes a change. That of a key also reaches all its prefixes.
-    pub(crate) fn publish(&self, topic: Topic, revision: i64) {
+    /// Publishes the changes of one revision. That of a key also reaches all its prefixes.
+    ///
+    /// It needs at most one lookup for each subscription and a few for each key, however many prefixes the keys share.
+    pub(crate) fn publish(&self, topics: &BTreeSet<Topic>, revision: i64) {
         let all = self.0.borrow();
-        if let Some(subscription) = all.get(&topic) {
-            notify(subscription, revision);
-        }
-        let Topic::Key(mut key) = topic else { return };
-        // The longest subscribed prefix of the key is also a prefix of the last subscription up to the key. So each step shortens the
-        // key, and the number of subscriptions does not matter.
-        while let Some((Topic::Prefix(last), subscription)) =
-            all.range(..=Topic::Prefix(key.clone())).next_back()
-        {
-            let common = key.chars().zip(last.chars()).take_while(|(a, b)| a == b);
-            key.truncate(common.map(|(one, _)| one.len_utf8()).sum());
-            if key == *last {
+        let mut previous = None;
+        for topic in topics {
+            if let Some(subscription) = all.get(topic) {
                 notify(subscription, revision);
-                if key.pop().is_none() {
-                    return;
+            }
+            let Topic::Key(key) = topic else { continue };
+            // The keys are in order, so the previous one has reached all prefixes that this one shares with any earlier one.
+            let len_min = previous.replace(key).map_or(0, |previous| common_len(previous, key) + 1);
+            let mut rest = key.clone();
+            // The longest subscribed prefix of the key is also a prefix of the last subscription up to the key. So each step shortens it.
+            while rest.len() >= len_min
+                && let Some((Topic::Prefix(last), subscription)) =
+                    all.range(..=Topic::Prefix(rest.clone())).next_back()
+            {
+                rest.truncate(common_len(&rest, last));
+                if rest == *last {
+                    notify(subscription, revision);
+                    if rest.pop().is_none() {
+                        break;
+                    }
                 }
             }
         }
@@ -69,6 +76,11 @@ impl Subscriptions {
             notify(subscription, i64::MAX);
         }
     }
+}
+
+/// The length of the common prefix, in bytes.
+fn common_len(a: &str, b: &str) -> usize {
+    a.chars().zip(b.chars()).take_while(|(a, b)| a == b).map(|(one, _)| one.len_utf8()).sum()
 }
 
 fn notify(subscription: &Weak<Subscription>, revision: i64) {
@@ -117,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_reaches_exactly_its_prefixes_among_any_subscriptions() {
+    fn keys_reach_exactly_their_prefixes_among_any_subscriptions() {
         let texts = ["", "a", "aa", "aä", "aäa", "aö", "aöö", "b"];
         for subset in 0..1 << texts.len() {
             let all = Subscriptions::default();
@@ -126,10 +138,14 @@ mod tests {
             let subscribe =
                 |prefix: &'static str| (prefix, all.subscribe(Topic::Prefix(prefix.into()), 0));
             let subscribed: Vec<_> = chosen.map(subscribe).collect();
-            for (before, key) in (0..).zip(texts) {
-                all.publish(Topic::Key(key.into()), before + 1);
+            let pairs = texts.iter().flat_map(|&first| texts.map(|second| [first, second]));
+            for (before, keys) in (0..).zip(pairs) {
+                all.publish(&keys.map(|key| Topic::Key(key.into())).into(), before + 1);
                 for (prefix, one) in &subscribed {
-                    assert_eq!(one.has_changed_after(before), key.starts_with(prefix));
+                    assert_eq!(
+                        one.has_changed_after(before),
+                        keys.iter().any(|key| key.starts_with(prefix))
+                    );
                 }
             }
             drop(subscribed);

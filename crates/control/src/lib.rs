@@ -90,6 +90,8 @@ pub struct Settings {
     pub disk_reserve_bytes: u64,
     /// The share of the time that background work may take while clients are active, from 1 to 100 (no limit).
     pub background_percent: u32,
+    /// The number of copies and restores that the node writes at a time.
+    pub imports_at_once: usize,
 }
 
 impl Default for Settings {
@@ -98,6 +100,7 @@ impl Default for Settings {
             dead_after: Duration::from_secs(300),
             disk_reserve_bytes: 96 << 20,
             background_percent: 50,
+            imports_at_once: 4,
         }
     }
 }

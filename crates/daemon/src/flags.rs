@@ -364,7 +364,7 @@ flags! {
             /// as many bases [default: 16]
             backup_uploads: "backup-uploads" "QUORATE_BACKUP_UPLOADS" u64;
             /// Memory in which a restore sorts the changes after its base. With more changes, it reads them several times.
-            /// A node runs four restores at a time [default: 134217728]
+            /// A node runs up to four restores at a time [default: 1/8 of --memory-bytes, at most 134217728]
             restore_sort_bytes: "restore-sort-bytes" "QUORATE_RESTORE_SORT_BYTES" u64;
             /// Maximum number of keyspaces, without default [default: 100000]
             max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;

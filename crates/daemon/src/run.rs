@@ -278,18 +278,19 @@ async fn serve(
     }
 }
 
-/// Warns once if authentication is enabled, but anyone who reaches a peer URL can act as a node. Never returns.
+/// Warns once if anyone who reaches a peer URL can act as a node: at once if it has no TLS, and otherwise when authentication is enabled.
+/// Never returns.
 async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
     let is_open =
         |url: &&Url| !(is_local(url) || url.tls && config.peer_tls.requires_certificates());
-    if let Some(url) = config.listen_peer_urls.iter().find(is_open) {
+    if let Some(url) = config.listen_peer_urls.iter().filter(is_open).min_by_key(|url| url.tls) {
         let mut permissions = etcd::Permissions::default();
-        while !permissions.is_enabled(&handle.view()).unwrap_or(false) {
+        while url.tls && !permissions.is_enabled(&handle.view()).unwrap_or(false) {
             tokio::time::sleep(AUTH_POLL).await;
         }
         tracing::warn!(
             %url,
-            "authentication is enabled, but anyone who reaches this peer URL can read and change all data. Use https \
+            "anyone who reaches this peer URL can read and change all data, without a password. Use https \
              with --peer-trusted-ca-file, or a firewall"
         );
     }
@@ -362,11 +363,18 @@ fn texts(urls: &[Url]) -> Vec<String> {
 /// The configuration of the node.
 pub fn node_config(config: &StartConfig) -> node::Config {
     let cluster = config.initial_cluster.iter();
+    // The node must be able to read what it writes. A change has its key twice.
+    let written_bytes =
+        2 * (config.node.core.backup.part_bytes + config.node.limits.max_request_bytes);
+    let object_bytes = config.node.memory.imports().object_bytes.max(written_bytes);
     node::Config {
         listen_peer_urls: texts(&config.listen_peer_urls),
         advertise_peer_urls: texts(&config.advertise_peer_urls),
         initial_cluster: cluster.map(|(name, urls)| (name.clone(), texts(urls))).collect(),
-        stores: std::sync::Arc::new(objects::RealStores::new()),
+        stores: std::sync::Arc::new(
+            objects::RealStores::new()
+                .reading_within(object_bytes, config.node.memory.total_bytes / 4),
+        ),
         ..config.node.clone()
     }
 }

@@ -22,7 +22,7 @@ const SESSION: &str = "00000000-0000-0000-0000-000000000001";
 const RECORDS: &str = r#"nodes/n {"Node":{"Name":"n","Address":"h","Meta":{"a":"b"}},"Checks":[{"ID":"c","Status":"passing"}]}
 services/s/n/i {"Node":{"Name":"n"},"Service":{"ID":"i","Name":"s","Tags":["t"]},"Checks":[{"ID":"t","Kind":{"TTL":"9s"},"DeregisterAfter":"1m"}]}
 services/s/n/i/t 1
-sessions/ids/00000000-0000-0000-0000-000000000001 {"Node":"n","LockDelay":"15s","NodeChecks":["c"]}
+sessions/ids/00000000-0000-0000-0000-000000000001 {"Node":"n","LockDelay":"15s","NodeChecks":["c","t"]}
 sessions/locks/k {"Session":"00000000-0000-0000-0000-000000000001"}
 sessions/locks/l {"Delay":"15s"}"#;
 
@@ -72,7 +72,7 @@ impl Host for DirectHost {
 /// A request as `METHOD PATH?QUERY BODY`, with a path below `/v1/`. Registrations and new sessions are then stored.
 ///
 /// # Panics
-/// If a request stores a value that nodes would ignore.
+/// If a request stores a value that nodes would ignore, or needs more memory than it is charged for.
 #[must_use]
 pub fn consul_request(data: &[u8]) -> bool {
     let mut parts = data.splitn(3, |byte| *byte == b' ');
@@ -82,7 +82,11 @@ pub fn consul_request(data: &[u8]) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
     let limits = Limits::default();
     let raw = RawRequest { method: &method, path, query, body: &body, caller: "n" };
-    let Ok(request) = wire::parse(raw, &limits) else { return false };
+    let (request, usage) = bounded::measure(|| wire::parse(raw, &limits));
+    // The connection is charged for the path, of which a call keeps a few copies.
+    let charged_bytes = 2 * target.len() + wire::parsed_bytes(&body, &limits);
+    bounded::assert_charged("a request", usage.peak_bytes, charged_bytes);
+    let Ok(request) = request else { return false };
 
     let mut state = State::new(1, limits);
     for (key, value) in writes(RECORDS.as_bytes()) {
@@ -123,6 +127,7 @@ pub fn consul_request_samples() -> Vec<Vec<u8>> {
         r#"PUT agent/check/register {"Name":"c","ServiceID":"i","TTL":"1.5h","DeregisterCriticalServiceAfter":"2m"}"#,
         r#"PUT agent/service/register {"name":"s","Port":80,"Tags":["a"],"Meta":{"k":"v"},"Weights":{"Passing":2,"Warning":1}}"#,
         r#"PUT agent/service/register {"Name":"w","Checks":[{"HTTP":"http://h/","Header":{"a":["b"]},"Interval":"5s"},{"TTL":9000000000}]}"#,
+        r#"PUT agent/service/register {"Name":"x","Checks":[{"TTL":"1s"},{"TTL":"2s"}]}"#,
         r#"PUT catalog/register {"Node":"m","Address":"::1","Service":{"Service":"s"},"Check":{"Name":"c","Definition":{"TCP":"h:1","Interval":"5s"}}}"#,
         r#"PUT catalog/deregister {"Node":"n","CheckID":"c"}"#,
         r#"PUT session/create {"TTL":"10s","LockDelay":15,"Behavior":"delete","Checks":["c"]}"#,
@@ -134,7 +139,7 @@ pub fn consul_request_samples() -> Vec<Vec<u8>> {
 /// Writes through etcd's API, one on each line: `KEY VALUE`, or only `KEY` for a deletion. The keys are below `/consul/`.
 ///
 /// # Panics
-/// If an answer changes without its index, or if a node that starts afterwards gives other answers.
+/// If an answer changes without its index, if a node that starts afterwards gives other answers, or if it counts too little memory.
 #[must_use]
 pub fn consul_records(data: &[u8]) -> bool {
     let mut state = State::new(1, Limits::default());
@@ -152,13 +157,34 @@ pub fn consul_records(data: &[u8]) -> bool {
         last = next;
     }
     let mut loaded = State::new(state.revision(), Limits::default());
-    for one in stored.values().flatten() {
-        loaded.load(Duration::ZERO, one);
-    }
+    let ((), usage) = bounded::measure(|| {
+        for one in stored.values().flatten() {
+            loaded.load(Duration::ZERO, one);
+        }
+    });
+    bounded::assert_charged("a mirror", usage.held_bytes, loaded.bytes());
+    check_memory_of_many(stored.values().flatten());
     for (watched, loaded) in last.iter().zip(answers(&loaded)) {
         assert_eq!(watched.body, loaded.body, "answers depend only on the stored keys");
     }
     state.invalid().is_empty()
+}
+
+/// A tenant repeats its most expensive key. So this function compares the memory that each key adds to a state, for a thousand of them.
+fn check_memory_of_many<'a>(stored: impl Iterator<Item = &'a KeyValue>) {
+    /// A single key may have to allocate a node in each of its maps.
+    const NODES_BYTES: usize = 4 << 10;
+    let mut state = State::new(1, Limits::default());
+    for one in stored {
+        let before = state.bytes();
+        let ((), usage) = bounded::measure(|| state.load(Duration::ZERO, one));
+        let held_bytes = usage.held_bytes.saturating_sub(NODES_BYTES);
+        bounded::assert_charged(
+            "a mirror of 1,000 such keys",
+            1000 * held_bytes,
+            1000 * (state.bytes() - before),
+        );
+    }
 }
 
 /// All kinds of keys, and their deletions.

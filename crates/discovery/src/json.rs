@@ -1,23 +1,11 @@
 //! Measures JSON without parsing it. Its memory depends on its structure: a check of three bytes takes two hundred.
 
+use bounded::json::structure;
+
 use crate::{Error, Limits};
 
 /// The size of the status and the indexes of a check, which change without a registration.
 pub(crate) const RESULT_BYTES: usize = 128;
-
-/// The bytes outside of texts. Of each text, only the opening quote remains.
-pub(crate) fn structure(json: &[u8]) -> impl Iterator<Item = u8> {
-    let mut bytes = json.iter().copied();
-    std::iter::from_fn(move || {
-        let byte = bytes.next()?;
-        if byte == b'"' {
-            while bytes.find(|inner| matches!(inner, b'"' | b'\\')) == Some(b'\\') {
-                bytes.next();
-            }
-        }
-        Some(byte)
-    })
-}
 
 /// Refuses a value or a request with more structure than any record has.
 pub(crate) fn check_structure(json: &[u8], limits: &Limits) -> Result<(), Error> {

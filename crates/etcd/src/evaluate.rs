@@ -181,6 +181,23 @@ impl<'a> Evaluation<'a> {
         checks: &mut Checks,
         leases: &LeaseFacts,
     ) -> Result<Outcome, Refusal> {
+        let result = self.request_in_scope(command, checks, leases);
+        if let Ok(Outcome { write_batch: Some(WriteBatch { commit: Some(commit), .. }), .. }) =
+            &result
+            && let Some(bytes_max) = self.config.limits.deleted_key_bytes_max
+            && command.caller != crate::Caller::Node
+        {
+            kv::tombstones::check(commit, bytes_max)?;
+        }
+        result
+    }
+
+    fn request_in_scope(
+        &self,
+        command: &Command,
+        checks: &mut Checks,
+        leases: &LeaseFacts,
+    ) -> Result<Outcome, Refusal> {
         let mut usage = self.usage();
         match self.scope {
             Scope::Local => {}
@@ -285,6 +302,9 @@ impl Leading {
         };
         assert_eq!(write_batch.term, self.term, "this leader has evaluated the request");
         self.keyspace.proposed(&write_batch, event);
+        if let Some(commit) = &write_batch.commit {
+            self.tombstones.add(commit);
+        }
         if let (split::Role::Data(data), Some(preamble)) = (role, &write_batch.preamble) {
             data.proposed(preamble);
         }

@@ -38,6 +38,9 @@ const ALARMS_MAX: usize = 1024;
 /// [`Limits::accounts_bytes_max`], so no keyspace can have written more.
 const ACCOUNT_BYTES_MAX: usize = 8 << 20;
 
+/// The size of all users and roles, with their hashes. That setting allows less.
+const ALL_ACCOUNTS_BYTES_MAX: usize = 8 * ACCOUNT_BYTES_MAX;
+
 /// What a role of a user, or a permission of a role, counts in addition to its encoding.
 const ACCOUNT_ITEM_BYTES: usize = 16;
 
@@ -97,6 +100,7 @@ pub fn check_state(
         auth_revision: 0,
         alarms: 0,
         attached: 0,
+        accounts_bytes: 0,
         role_bytes: BTreeMap::new(),
     };
     checker.number("the revision", view.revision().0.cast_unsigned())?;
@@ -129,6 +133,16 @@ pub fn check_state(
     Ok(())
 }
 
+/// Checks that a state from outside has no more leases than its leader may keep in memory.
+///
+/// # Errors
+/// If it has more, or cannot be read.
+pub fn check_leases(view: &View, limits: &Limits) -> Result<(), StateError> {
+    let max = limits.leases_max;
+    let excess = view.meta_span(&KeySpan::prefix(meta::LEASES))?.nth(max).transpose()?;
+    require(excess.is_none(), || format!("it has more than {max} leases: raise --max-leases"))
+}
+
 struct Checker<'a> {
     view: &'a View,
     expected: Expected<'a>,
@@ -136,6 +150,7 @@ struct Checker<'a> {
     auth_revision: u64,
     alarms: usize,
     attached: u64,
+    accounts_bytes: usize,
     /// The sizes of the roles in data from outside. Their rows precede those of the users, too.
     role_bytes: BTreeMap<Vec<u8>, usize>,
 }
@@ -166,7 +181,7 @@ impl Checker<'_> {
             self.user(name, key, value)
         } else if let Some(name) = key.strip_prefix(meta::ROLES) {
             if self.expected.origin == Origin::Outside {
-                let bytes = account_bytes(key, &value)?;
+                let bytes = self.count_account(key, &value)?;
                 is_small("role", name, bytes)?;
                 self.role_bytes.insert(name.to_vec(), bytes);
             }
@@ -211,10 +226,20 @@ impl Checker<'_> {
         }
     }
 
-    fn user(&self, name: &[u8], key: &Bytes, value: Bytes) -> Result<(), StateError> {
+    /// Returns the size of a user or a role, and adds it to the total.
+    fn count_account(&mut self, key: &[u8], row: &[u8]) -> Result<usize, StateError> {
+        require(self.accounts_bytes <= ALL_ACCOUNTS_BYTES_MAX, || {
+            format!("its users and roles have more than {ALL_ACCOUNTS_BYTES_MAX} bytes")
+        })?;
+        let bytes = account_bytes(key, row)?;
+        self.accounts_bytes += bytes + 4 * ACCOUNT_ITEM_BYTES;
+        Ok(bytes)
+    }
+
+    fn user(&mut self, name: &[u8], key: &Bytes, value: Bytes) -> Result<(), StateError> {
         let own_bytes = match self.expected.origin {
             Origin::Cluster => 0,
-            Origin::Outside => account_bytes(key, &value)?,
+            Origin::Outside => self.count_account(key, &value)?,
         };
         is_small("user", name, own_bytes)?;
         let user: UserRow = decode(key, value)?;

@@ -114,7 +114,8 @@ pub use duration::{parse_age, parse_duration};
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
 pub use imported::{
-    BUMPED_REVISION_MAX, Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_state,
+    BUMPED_REVISION_MAX, Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_leases,
+    check_state,
 };
 pub use keyspace::auth::{
     Administrators, Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, login,

@@ -37,6 +37,8 @@ pub struct Limits {
     pub lease_extension: Duration,
     /// The size of the state above which writes that add data are rejected; `None` disables the quota.
     pub quota_bytes: Option<u64>,
+    /// The total length of the keys that the next request may delete. [`Machine::limit_deletions`](crate::Machine::limit_deletions) sets it.
+    pub deleted_key_bytes_max: Option<u64>,
     /// Whether new users, roles and permissions add data like a put. In etcd they do not, but a tenant could fill the
     /// disks with them.
     pub users_count_as_data: bool,
@@ -70,6 +72,7 @@ impl Default for Limits {
             max_expiries_at_once: 500,
             lease_extension: Duration::from_secs(1),
             quota_bytes: None,
+            deleted_key_bytes_max: None,
             users_count_as_data: false,
             max_proposals_in_flight: 1 << 14,
             name_bytes_max: 4096,

@@ -36,6 +36,7 @@ use crate::keyspace;
 use crate::kv::budget::Budget;
 use crate::kv::draft::Draft;
 use crate::kv::overlay::Overlay;
+use crate::kv::tombstones::Tombstones;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::long::{Long, Running};
@@ -223,6 +224,7 @@ pub(crate) struct Leading {
     pub(crate) keyspace: keyspace::Leader,
     pub(crate) long: Option<Running>,
     pub(crate) clock: CommitClock,
+    pub(crate) tombstones: Tombstones,
 }
 
 impl<E: Engine> Machine<E> {
@@ -307,6 +309,17 @@ impl<E: Engine> Machine<E> {
         self.config.limits.quota_bytes = bytes;
     }
 
+    /// Limits the total length of the deleted keys that wait for a compaction. Call it before each request that may delete any.
+    pub fn limit_deletions(&mut self, bytes_max: Option<u64>) {
+        let Some(leading) = &mut self.leading else { return };
+        let waiting_bytes =
+            leading.tombstones.observe(self.state.revision(), self.state.compacted());
+        let limits = &mut self.config.limits;
+        let longest_key = limits.max_request_bytes as u64;
+        limits.deleted_key_bytes_max =
+            bytes_max.map(|max| max.max(longest_key).saturating_sub(waiting_bytes));
+    }
+
     /// Makes this member the leader of `term`. It must have applied an entry of that term. Each lease gets its whole
     /// TTL again, plus the extension.
     ///
@@ -324,8 +337,14 @@ impl<E: Engine> Machine<E> {
         if let Some(data) = self.data_range_mut() {
             data.lead(term);
         }
-        self.leading =
-            Some(Leading { term, overlay: Overlay::default(), keyspace, long: None, clock });
+        self.leading = Some(Leading {
+            term,
+            overlay: Overlay::default(),
+            keyspace,
+            long: None,
+            clock,
+            tombstones: Tombstones::default(),
+        });
         Ok(())
     }
 

@@ -20,7 +20,7 @@ const ITEM_BYTES: usize = 64;
 pub struct Reach {
     /// The maximum number of keys in the response.
     pub returned_max: usize,
-    /// Whether the state determines the number of rows that it reads.
+    /// Whether the state determines the number of rows that it reads, or the size of those that it writes.
     pub scans: bool,
     /// The number of its operations and comparisons.
     pub operations: usize,
@@ -128,6 +128,31 @@ impl Request {
         }
     }
 
+    /// The size of the stored users, roles or guards that the request writes again, or must decode. A small grant rewrites its whole role.
+    ///
+    /// # Errors
+    /// Those of the view.
+    pub fn rewritten_bytes(&self, view: &View) -> Result<usize, Error> {
+        let size = |row: &[u8]| Ok::<_, Error>(view.meta_get(row)?.map_or(0, |value| value.len()));
+        let user = |name: &str| size(&meta::user(name.as_bytes()));
+        let role = |name: &str| size(&meta::role(name.as_bytes()));
+        match self {
+            Self::RoleGrantPermission(grant) => role(&grant.name),
+            Self::RoleRevokePermission(revoke) => role(&revoke.role),
+            Self::UserGrantRole(grant) => Ok(user(&grant.user)? + role(&grant.role)?),
+            Self::UserRevokeRole(revoke) => user(&revoke.name),
+            Self::UserChangePassword(change) => user(&change.name),
+            Self::RoleDelete(_) => {
+                let all =
+                    crate::keyspace::auth::auth_row(&crate::kv::draft::Draft::new(view, None))?
+                        .bytes;
+                Ok(usize::try_from(all.unwrap_or(0)).unwrap_or(usize::MAX))
+            }
+            Self::GuardAdd(_) | Self::GuardRemove(_) => size(meta::GUARDS),
+            _ => Ok(0),
+        }
+    }
+
     /// How much a request for the leader can return and read.
     #[must_use]
     pub fn reach(&self) -> Reach {
@@ -143,7 +168,7 @@ impl Request {
             (scans, operations) = (scans || !read.range_end.is_empty(), operations + 1);
             Ok::<_, std::convert::Infallible>(read.returned_max)
         });
-        Reach { returned_max, scans, operations }
+        Reach { returned_max, scans: scans || self.keeps_values(), operations }
     }
 
     /// The approximate size of the response to a request for the leader, if its state is that of `view`.

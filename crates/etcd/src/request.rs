@@ -318,14 +318,18 @@ impl Request {
     /// An upper bound for what the quota counts. It includes the values that puts keep with `ignore_value`.
     #[must_use]
     pub fn growth_bytes_max(&self, limits: &Limits) -> u64 {
-        let keeps_values = match self {
+        let kept_bytes = if self.keeps_values() { limits.write_batch_bytes_max as u64 } else { 0 };
+        self.growth_bytes(limits).saturating_add(kept_bytes)
+    }
+
+    /// Whether it has a put with `ignore_value`.
+    pub(crate) fn keeps_values(&self) -> bool {
+        match self {
             Request::Put(put) => put.ignore_value,
             Request::Txn(txn) => quota::keeps_values(txn),
             Request::Subrequest(subrequest) => subrequest.puts().any(|put| put.ignore_value),
             _ => false,
-        };
-        let kept_bytes = if keeps_values { limits.write_batch_bytes_max as u64 } else { 0 };
-        self.growth_bytes(limits).saturating_add(kept_bytes)
+        }
     }
 
     /// Whether the request can write much more than its own size, although it adds nothing to the quota.

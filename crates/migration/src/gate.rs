@@ -16,7 +16,7 @@ use proto::quoratepb::Source;
 
 use crate::link::{AnyResponse, Link};
 use crate::record::{Follow, Position, Stage};
-use crate::source::{self, CallError, Connection, Credentials, Dialer, Head};
+use crate::source::{self, CallError, Connection, Credentials, Dialer, Head, UnaryCalls};
 use crate::time::{Clock, until};
 
 /// For how long a call searches a member of the source that serves it, and the pause after it has tried all.
@@ -259,8 +259,8 @@ impl<O: Observer> Gate<O> {
             return Ok(());
         }
         let read = RangeRequest { serializable: true, ..source::smallest_read() };
-        match source::unary::<()>(connection, Head { path: kv::RANGE, ..head.clone() }, &read).await
-        {
+        let calls = UnaryCalls::within(source::SMALL_BYTES_MAX);
+        match calls.call::<()>(connection, Head { path: kv::RANGE, ..head.clone() }, &read).await {
             Err(error)
                 if error.is(&Error::PermissionDenied) || error.is(&Error::AuthOldRevision) =>
             {
@@ -276,7 +276,9 @@ impl<O: Observer> Gate<O> {
     /// # Errors
     /// If it is from another cluster than the source.
     pub fn check_response(&self, response: &Bytes) -> Result<(), CallError> {
-        if source::decode::<AnyResponse>(response)?.is_of_other_cluster(&self.record) {
+        if (AnyResponse { header: source::decode_header(response)? })
+            .is_of_other_cluster(&self.record)
+        {
             return Err(CallError::Lost("another cluster has answered".to_owned()));
         }
         Ok(())

@@ -29,6 +29,7 @@
 //! | M8 | After a recovery or a restore, the job lifts no alarm from before, and promotes only on a new request. | The lost entries may have recorded a takeover. |
 //! | M9 | The job copies only from a source whose [history](History) contains that of the copy. | The copy may have the last of the data that the source has lost. |
 //! | M10 | While the source has a freeze that the job does not own, the gates refuse reads. | Another keyspace may have taken over, and has later writes. |
+//! | M11 | A node passes on no password and no token of an administrator of its cluster, except to the source of `default`. | A tenant may run the source. |
 //!
 //! # Caveats
 //!
@@ -38,6 +39,9 @@
 
 #![expect(async_fn_in_trait, reason = "each job and each gate stays on one thread")]
 
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod gate;
 pub mod handover;
 mod identity;

@@ -9,7 +9,7 @@ use proto::etcdserverpb::ResponseHeader;
 use proto::method::{auth, maintenance};
 
 use crate::record::Follow;
-use crate::source::{self, CallError, Connection, Credentials, Dialer, Head};
+use crate::source::{self, CallError, Connection, Credentials, Dialer, Head, UnaryCalls};
 use crate::time::{Clock, until};
 
 /// The memory that a call of a client can take at a node without being read.
@@ -25,7 +25,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct AnyResponse {
     #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
+    pub(crate) header: Option<ResponseHeader>,
 }
 
 impl AnyResponse {
@@ -94,7 +94,7 @@ impl Link {
 async fn greet(connection: &dyn Connection) -> Result<AnyResponse, CallError> {
     for path in [maintenance::STATUS, auth::STATUS] {
         let head = Head::new(path, Credentials::Anonymous);
-        match source::unary(connection, head, &()).await {
+        match UnaryCalls::within(source::SMALL_BYTES_MAX).call(connection, head, &()).await {
             Err(error) if !error.is_of_member() => {}
             outcome => return outcome,
         }

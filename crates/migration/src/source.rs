@@ -1,5 +1,6 @@
 //! The way to a source: gRPC without its transport. Requests are encoded messages, and responses also have gRPC's prefix.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -7,12 +8,15 @@ use bytes::Bytes;
 use etcd::guards::FencingTokens;
 use etcd::{Code, Effect, Error};
 pub use futures_util::future::LocalBoxFuture;
-use prost::Message;
+use prost::{Message, encoding};
 use proto::etcdserverpb as pb;
+use proto::mvccpb::{Event, KeyValue};
 use proto::quoratepb::Source;
 
+use crate::link::AnyResponse;
+
 /// The size of the prefix of a response: a flag and the length.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Why a call to the source has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -153,13 +157,98 @@ pub trait Responses {
     fn next(&mut self) -> LocalBoxFuture<'_, Result<Option<Bytes>, CallError>>;
 }
 
-/// Decodes a response with its prefix.
+/// Decodes a response with its prefix, into at most `bytes_max` of further memory.
+pub(crate) fn decode<M: Message + Default>(
+    response: &Bytes,
+    bytes_max: usize,
+) -> Result<M, CallError> {
+    let encoded = response.slice(PREFIX_BYTES.min(response.len())..);
+    bounded::decode(encoded, bytes_max).map_err(|error| match error {
+        bounded::DecodeError::TooLarge(_) => too_large(bytes_max),
+        error => malformed(error),
+    })
+}
+
+fn malformed(reason: impl std::fmt::Display) -> CallError {
+    CallError::Lost(format!("a malformed response: {reason}"))
+}
+
+/// Removes the first field of a message, and returns its number and its encoding. This takes constant time, so it refuses groups.
+fn take_field<'a>(rest: &mut &'a [u8]) -> Result<(u32, &'a [u8]), CallError> {
+    let before = *rest;
+    let (number, wire_type) = encoding::decode_key(rest).map_err(malformed)?;
+    if wire_type == encoding::WireType::StartGroup {
+        return Err(malformed("a group"));
+    }
+    encoding::skip_field(wire_type, number, rest, Default::default()).map_err(malformed)?;
+    Ok((number, &before[..before.len() - rest.len()]))
+}
+
+/// The value of a field among the first few of a nested message, which has its length before it.
+fn find_field(mut nested: &[u8], number: u32) -> Option<&[u8]> {
+    encoding::decode_varint(&mut nested).ok()?;
+    let mut fields = (0..8).map_while(|_| take_field(&mut nested).ok());
+    fields.find(|field| field.0 == number)?.1.get(1..)
+}
+
+/// Decodes only the header of a response with its prefix. It is the first field.
 ///
 /// # Errors
 /// If it is malformed.
-pub fn decode<M: Message + Default>(response: &Bytes) -> Result<M, CallError> {
-    M::decode(response.slice(PREFIX_BYTES.min(response.len())..))
-        .map_err(|error| CallError::Lost(format!("a malformed response: {error}")))
+pub fn decode_header(response: &Bytes) -> Result<Option<pb::ResponseHeader>, CallError> {
+    let mut rest = response.get(PREFIX_BYTES..).unwrap_or_default();
+    if rest.is_empty() {
+        return Ok(None);
+    }
+    match take_field(&mut rest)? {
+        (1, field) if field.len() > SMALL_BYTES_MAX => Err(too_large(SMALL_BYTES_MAX)),
+        (_, field) => Ok(AnyResponse::decode(field).map_err(malformed)?.header),
+    }
+}
+
+/// Decodes the response of a watch for a gate. Of its events, only the revision of the last one remains.
+///
+/// Gates run on shared threads, where decoding millions of empty events would take seconds. So this only steps over them.
+///
+/// # Errors
+/// If it is malformed.
+pub fn decode_with_last_event(response: &Bytes) -> Result<pb::WatchResponse, CallError> {
+    // The numbers of `WatchResponse.events`, `Event.kv` and `KeyValue.mod_revision`.
+    const EVENTS: u32 = 11;
+    const KV: u32 = 2;
+    const MOD_REVISION: u32 = 3;
+    /// Each event has a key and a revision.
+    const EVENT_BYTES_MIN: usize = 9;
+
+    let mut rest = response.get(PREFIX_BYTES..).unwrap_or_default();
+    let mut others = Vec::new();
+    let mut last = None;
+    while !rest.is_empty() {
+        match take_field(&mut rest)? {
+            (EVENTS, field) if field.len() < EVENT_BYTES_MIN => {
+                return Err(malformed("an empty event"));
+            }
+            (EVENTS, field) => last = Some(&field[1..]),
+            (_, field) if others.len() + field.len() > SMALL_BYTES_MAX => {
+                return Err(too_large(SMALL_BYTES_MAX));
+            }
+            (_, field) => others.extend_from_slice(field),
+        }
+    }
+    let mut decoded = pb::WatchResponse::decode(&others[..]).map_err(malformed)?;
+    if let Some(event) = last {
+        let mut revision =
+            find_field(event, KV).and_then(|kv| find_field(kv, MOD_REVISION)).unwrap_or_default();
+        let mod_revision = encoding::decode_varint(&mut revision).map_err(malformed)?.cast_signed();
+        let kv = Some(KeyValue { mod_revision, ..KeyValue::default() });
+        decoded.events.push(Event { kv, ..Event::default() });
+    }
+    Ok(decoded)
+}
+
+pub(crate) fn too_large(bytes_max: usize) -> CallError {
+    let message = format!("a response that needs more than {bytes_max} bytes");
+    CallError::Status { code: Code::ResourceExhausted, message, is_without_effect: false }
 }
 
 /// The error for a call that has ended too early.
@@ -168,8 +257,11 @@ pub fn ended() -> CallError {
     CallError::Lost("it has ended the call".to_owned())
 }
 
-/// The maximum size of a response. Its decoded form can be six times as large.
-const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// The maximum size of a response for the job. Its decoded form may need as much again.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+/// The same for a response that a gate needs for itself. Each client can cause one.
+pub(crate) const SMALL_BYTES_MAX: usize = 16 << 10;
 
 /// The lowest key, which also stands for "no end".
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
@@ -180,14 +272,9 @@ pub(crate) async fn receive<M: Message + Default>(
 ) -> Result<Option<M>, CallError> {
     let Some(len) = responses.next_len().await? else { return Ok(None) };
     if len > RESPONSE_BYTES_MAX {
-        let message = format!("a response with more than {RESPONSE_BYTES_MAX} bytes");
-        return Err(CallError::Status {
-            code: Code::ResourceExhausted,
-            message,
-            is_without_effect: false,
-        });
+        return Err(too_large(RESPONSE_BYTES_MAX));
     }
-    responses.next().await?.as_ref().map(decode).transpose()
+    responses.next().await?.map(|response| decode(&response, RESPONSE_BYTES_MAX)).transpose()
 }
 
 /// The cheapest read that checks its caller.
@@ -195,13 +282,66 @@ pub(crate) fn smallest_read() -> pb::RangeRequest {
     pb::RangeRequest { key: FIRST_KEY, count_only: true, ..Default::default() }
 }
 
-/// Makes a call with one request and one response.
-pub(crate) async fn unary<A: Message + Default>(
-    connection: &dyn Connection,
-    head: Head,
-    request: &impl Message,
-) -> Result<A, CallError> {
-    let mut responses = connection.call(head, request.encode_to_vec().into());
-    let response = receive(&mut *responses).await?.ok_or_else(ended)?;
-    responses.next_len().await.map(|_| response)
+/// Makes calls with one request and one response. The responses that arrive at the same time share one limit.
+pub(crate) struct UnaryCalls {
+    bytes_max: usize,
+    arriving_bytes: Cell<usize>,
+}
+
+/// A response of this size, which counts until this value is dropped.
+struct Arriving<'a>(&'a UnaryCalls, usize);
+
+impl Drop for Arriving<'_> {
+    fn drop(&mut self) {
+        self.0.arriving_bytes.set(self.0.arriving_bytes.get() - self.1);
+    }
+}
+
+impl UnaryCalls {
+    pub(crate) fn within(bytes_max: usize) -> Self {
+        Self { bytes_max, arriving_bytes: Cell::new(0) }
+    }
+
+    pub(crate) async fn call<A: Message + Default>(
+        &self,
+        connection: &dyn Connection,
+        head: Head,
+        request: &impl Message,
+    ) -> Result<A, CallError> {
+        let mut responses = connection.call(head, request.encode_to_vec().into());
+        let len = responses.next_len().await?.ok_or_else(ended)?;
+        if len > self.bytes_max - self.arriving_bytes.get() {
+            return Err(too_large(self.bytes_max));
+        }
+        self.arriving_bytes.set(self.arriving_bytes.get() + len);
+        let _arriving = Arriving(self, len);
+        let response = responses.next().await?.ok_or_else(ended)?;
+        // The source can delay the end of the call, so the response is only expanded afterwards.
+        responses.next_len().await?;
+        decode(&response, self.bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gate_finds_the_header_and_the_last_revision() {
+        let event = |key: &'static str, mod_revision| Event {
+            kv: Some(KeyValue { key: key.into(), mod_revision, ..KeyValue::default() }),
+            ..Event::default()
+        };
+        let header = Some(pb::ResponseHeader { cluster_id: 7, ..Default::default() });
+        let response =
+            |events| pb::WatchResponse { header, watch_id: 3, events, ..Default::default() };
+        let sent = |events| {
+            Bytes::from([vec![0; PREFIX_BYTES], response(events).encode_to_vec()].concat())
+        };
+        let two = sent(vec![event("a", 2), Event { r#type: 1, ..event("b", 300) }]);
+        assert_eq!(decode_header(&two), Ok(header));
+        assert_eq!(decode_with_last_event(&two), Ok(response(vec![event("", 300)])));
+        assert_eq!(decode_with_last_event(&sent(Vec::new())), Ok(response(Vec::new())));
+        decode_with_last_event(&sent(vec![Event::default(), event("a", 2)])).unwrap_err();
+    }
 }

@@ -29,7 +29,7 @@ pub(crate) use batches::{Recipient, Results};
 pub(crate) use calls::Calls;
 pub use jobs::{Access, Chunks};
 pub use lag::LagReporter;
-pub use rate::{Cost, Lane, ReadTurn};
+pub use rate::{Cost, Lane, Rate, ReadTurn};
 pub(crate) use served::Served;
 
 use crate::Engine;
@@ -50,6 +50,7 @@ const OPERATION_BYTES: usize = size_of::<proto::etcdserverpb::RequestOp>();
 pub(crate) struct NodeResources {
     pub(crate) cluster_id: u64,
     pub(crate) crash_file: Arc<crate::runtime::CrashFile>,
+    pub(crate) watchdog: Arc<crate::Watchdog>,
     pub(crate) node: NodeId,
     /// See [`CoreConfig::process`](crate::core::CoreConfig::process).
     pub(crate) process: u32,
@@ -324,6 +325,13 @@ impl Handle {
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
         self.shared.metrics.shards.register(registry);
+        self.shared.watchdog.register(registry);
+    }
+
+    /// What watches the threads, the jobs and the mirrors of this node.
+    #[must_use]
+    pub fn watchdog(&self) -> &crate::Watchdog {
+        &self.shared.watchdog
     }
 
     /// Asks all shards at once, and waits for all. Returns the first error.

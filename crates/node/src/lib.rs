@@ -6,7 +6,6 @@
 //! The deterministic [`core`] makes the decisions about replicas, requests and jobs. The threads in `runtime` wait for disks,
 //! peers and clocks. A [`Handle`] only submits requests, and waits for their results.
 
-mod allocations;
 pub mod boot;
 mod config;
 pub mod core;
@@ -27,7 +26,6 @@ mod transport;
 pub mod versions;
 mod wire;
 
-pub use allocations::CountingAllocator;
 pub use config::{Config, InitialState};
 pub use core::{
     AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, Queue, RangeReport,
@@ -38,15 +36,15 @@ pub use descriptors::{
 };
 pub use env::DiskFile;
 pub use handle::{Access, Batcher, Chunks, FEED_COMMITS_MAX, Handle, end_of_burst};
-pub use handle::{Cost, LagReporter, Lane, ReadTurn};
+pub use handle::{Cost, LagReporter, Lane, Rate, ReadTurn};
 pub use imported::check_imported;
-pub use memory::Memory;
+pub use memory::{ImportMemory, Memory};
 pub use multiraft::{NodeId, RangeId};
 pub use node_set::NodeSet;
 pub use runtime::{
     ClockErrorSource, Node, Outcome, Priority, Relocated, Restore, RestoreError, RestoredRevisions,
-    ShardLoad, StartError, Stopped, divide_temporarily, record_crash, refill_temporarily, relocate,
-    restore, restore_temporarily,
+    ShardLoad, StartError, Stopped, Watchdog, divide_temporarily, record_crash, refill_temporarily,
+    relocate, restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

@@ -29,6 +29,26 @@ pub struct Memory {
     pub total_bytes: usize,
 }
 
+/// The memory for data from a file, a backup or a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ImportMemory {
+    /// The number of imports of one kind that run at a time.
+    pub at_once: usize,
+    /// The memory in which each one sorts. With less, it needs more passes.
+    pub sort_bytes: usize,
+    /// The memory for the leases, users and roles of a backup. The least amount suffices for the default limits of a keyspace.
+    pub rows_bytes: usize,
+    /// The largest object that the node reads from a store. An object has 4 MiB, and one more key with its value.
+    pub object_bytes: usize,
+}
+
+impl Default for ImportMemory {
+    /// The sizes for a large machine.
+    fn default() -> Self {
+        Memory::of(usize::MAX).imports()
+    }
+}
+
 impl Memory {
     /// [`Memory::of`] treats less memory like this amount.
     pub const BYTES_MIN: usize = 64 * MIB;
@@ -45,6 +65,18 @@ impl Memory {
             log_cache_bytes: MIB,
             client_bytes: bytes / 4,
             total_bytes: bytes,
+        }
+    }
+
+    /// The share of imports.
+    #[must_use]
+    pub fn imports(&self) -> ImportMemory {
+        let bytes = self.total_bytes;
+        ImportMemory {
+            at_once: (bytes / (1024 * MIB)).clamp(1, 4),
+            sort_bytes: (bytes / 8).min(128 * MIB),
+            rows_bytes: (bytes / 8).clamp(48 * MIB, 1024 * MIB),
+            object_bytes: (bytes / 32).clamp(16 * MIB, backup::store::OBJECT_BYTES_MAX),
         }
     }
 

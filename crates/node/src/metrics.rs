@@ -284,7 +284,7 @@ impl Metrics {
             (&self.leader_changes, status.leader_changes),
             (&self.late_heartbeats, status.late_heartbeats),
             (&self.raft_messages, status.counts.raft_messages),
-            (&self.allocations, crate::allocations::total()),
+            (&self.allocations, bounded::allocations()),
             (&self.resizes, status.counts.resizes),
             (&self.proposals_failed, status.counts.proposals_failed),
             (&self.confirmed_by_lease, status.counts.confirmed_by_lease),

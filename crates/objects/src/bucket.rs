@@ -11,10 +11,13 @@ use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, PutMode, RetryConfig};
 
 use crate::address::{BucketAddress, Provider, Setting, is_endpoint_setting, is_name, prefix_of};
-use crate::http::{Cause, Failure, Transport, causes, code_between};
+use crate::http::{
+    BODY_BYTES_MAX, Cause, Failure, REPLY_BYTES_MAX, Transport, causes, code_between,
+};
 use crate::{envelope, secrets};
 
-const DIRECTORIES_MAX: usize = 1_000_000;
+/// The memory for the names in one directory. It suffices for several times the most keyspaces.
+const DIRECTORIES_BYTES_MAX: usize = 32 << 20;
 /// The number of directories that one request checks for objects at a time.
 const CHECKS_MAX: usize = 8;
 
@@ -112,10 +115,16 @@ impl Bucket {
         self.access == *access
     }
 
-    pub(crate) async fn execute(&self, request: StoreRequest) -> StoreResult {
+    pub(crate) async fn execute(
+        &self,
+        request: StoreRequest,
+        object_bytes_max: usize,
+    ) -> StoreResult {
         match request {
             StoreRequest::Create(name, object) => self.create(&name, object).await,
-            StoreRequest::Get(name) => self.get(&name).await.map(StoreReply::Object),
+            StoreRequest::Get(name) => {
+                self.get(&name, object_bytes_max).await.map(StoreReply::Object)
+            }
             StoreRequest::List { directory, after } => {
                 self.list(&directory, after.as_deref(), NAMES_MAX).await.map(StoreReply::Names)
             }
@@ -150,15 +159,19 @@ impl Bucket {
         }
     }
 
-    async fn get(&self, name: &str) -> Result<Bytes, StoreError> {
-        match self.client.get_opts(&self.key(name).into(), GetOptions::default()).await {
-            Ok(response) if response.meta.size > envelope::STORED_BYTES_MAX as u64 => {
-                Err(envelope::too_large())
+    async fn get(&self, name: &str, bytes_max: usize) -> Result<Bytes, StoreError> {
+        let path = self.key(name).into();
+        match BODY_BYTES_MAX
+            .scope(bytes_max, self.client.get_opts(&path, GetOptions::default()))
+            .await
+        {
+            Ok(response) if response.meta.size > bytes_max as u64 => {
+                Err(envelope::too_large(bytes_max))
             }
             Ok(response) => response.bytes().await.map_err(|error| failed(&error)),
             Err(error) if is_missing(&error) => Err(StoreError::NotFound),
             Err(error) if matches!(cause(&error), Some(Cause::TooLarge)) => {
-                Err(envelope::too_large())
+                Err(envelope::too_large(bytes_max))
             }
             Err(error) => Err(failed(&error)),
         }
@@ -194,8 +207,8 @@ impl Bucket {
             for object in &page.result.objects {
                 let Some(name) = self.name_in(directory, &object.location) else { continue };
                 // Some tools mark a directory with an empty object, whose final `/` is lost here.
-                let is_marker =
-                    object.size == 0 && self.get(name).await == Err(StoreError::NotFound);
+                let is_marker = object.size == 0
+                    && self.get(name, REPLY_BYTES_MAX).await == Err(StoreError::NotFound);
                 if !is_marker && after.is_none_or(|after| name > after) {
                     names.push(name.to_owned());
                 }
@@ -206,26 +219,32 @@ impl Bucket {
                 names.truncate(count_max);
                 return Ok(names);
             }
-            options =
-                PaginatedListOptions { page_token: page.page_token, max_keys: None, ..options };
+            options = PaginatedListOptions {
+                page_token: page.page_token,
+                max_keys: Some(NAMES_MAX),
+                ..options
+            };
         }
     }
 
     async fn directories(&self, directory: &str) -> Result<Vec<String>, StoreError> {
-        let mut options =
-            PaginatedListOptions { delimiter: Some("/".into()), ..Default::default() };
+        let mut options = PaginatedListOptions {
+            delimiter: Some("/".into()),
+            max_keys: Some(NAMES_MAX),
+            ..Default::default()
+        };
+        let mut bytes = 0;
         let mut names = Vec::new();
         loop {
             let page = self.page(directory, &options).await?;
             for path in &page.result.common_prefixes {
                 if let Some(name) = self.name_in(directory, path) {
+                    bytes += size_of::<String>() + name.len();
                     names.push(name.to_owned());
                 }
             }
-            if names.len() > DIRECTORIES_MAX {
-                return Err(StoreError::Failed(format!(
-                    "it has more than {DIRECTORIES_MAX} directories"
-                )));
+            if bytes > DIRECTORIES_BYTES_MAX {
+                return Err(StoreError::Failed("it has too many directories".to_owned()));
             }
             options.page_token = page.page_token;
             if options.page_token.is_none() {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use backup::store::{NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
 
 use crate::address::{is_name, prefix_of};
-use crate::envelope::{self, STORED_BYTES_MAX};
+use crate::envelope;
 use crate::progress::Progress;
 
 /// The directory for incomplete files. It is not a valid name, so listings skip it.
@@ -45,9 +45,9 @@ impl<'a> Directory<'a> {
         Self { root, progress }
     }
 
-    pub(crate) fn execute(&self, request: StoreRequest) -> StoreResult {
+    pub(crate) fn execute(&self, request: StoreRequest, object_bytes_max: usize) -> StoreResult {
         check_root(self.root).map_err(StoreError::Failed)?;
-        let result = self.dispatch(request);
+        let result = self.dispatch(request, object_bytes_max);
         // If the share was unmounted meanwhile, files have only seemed to be missing.
         check_root(self.root).map_err(StoreError::Failed)?;
         self.progress.record();
@@ -56,10 +56,10 @@ impl<'a> Directory<'a> {
         })?
     }
 
-    fn dispatch(&self, request: StoreRequest) -> io::Result<StoreResult> {
+    fn dispatch(&self, request: StoreRequest, object_bytes_max: usize) -> io::Result<StoreResult> {
         let reply = match request {
             StoreRequest::Create(name, object) => return self.create(&name, &object),
-            StoreRequest::Get(name) => return self.get(&name),
+            StoreRequest::Get(name) => return self.get(&name, object_bytes_max),
             StoreRequest::List { directory, after } => StoreReply::Names(self.list(
                 &prefix_of(&directory),
                 &after.unwrap_or_default(),
@@ -135,14 +135,14 @@ impl<'a> Directory<'a> {
         Ok(())
     }
 
-    fn get(&self, name: &str) -> io::Result<StoreResult> {
+    fn get(&self, name: &str, bytes_max: usize) -> io::Result<StoreResult> {
         let path = self.root.join(name);
         let metadata = if_present(fs::symlink_metadata(&path))?;
         let Some(metadata) = metadata.filter(fs::Metadata::is_file) else {
             return Ok(Err(StoreError::NotFound));
         };
-        if metadata.len() > STORED_BYTES_MAX as u64 {
-            return Ok(Err(envelope::too_large()));
+        if metadata.len() > bytes_max as u64 {
+            return Ok(Err(envelope::too_large(bytes_max)));
         }
         let Some(file) = if_present(File::open(path))? else {
             return Ok(Err(StoreError::NotFound));

@@ -15,7 +15,9 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::{digest, hkdf, hmac};
 
 /// The maximum size with the envelope. zstd adds at most 1/256 to data that it cannot compress.
-pub(crate) const STORED_BYTES_MAX: usize = OBJECT_BYTES_MAX + OBJECT_BYTES_MAX / 128;
+pub(crate) const fn stored_bytes_max(content_bytes: usize) -> usize {
+    content_bytes + content_bytes / 128
+}
 
 const MAGIC: &[u8; 7] = b"QUORATE";
 const VERSION: u8 = 1;
@@ -29,6 +31,7 @@ const NEWER: &str = "it has an unknown format: use a newer version of Quorate";
 const DAMAGED: &str = "it is damaged";
 const RENAMED: &str = "it was written under another name";
 const NEEDS_KEY: &str = "it is encrypted: give the key file";
+const NEEDS_MEMORY: &str = "it is too large for this node: raise --memory-bytes";
 const OTHER_KEY: &str = "it is encrypted with another key";
 const NOT_ENCRYPTED: &str = "it is not encrypted, although a key file is given";
 
@@ -101,9 +104,13 @@ pub(crate) fn random<const BYTES: usize>() -> std::io::Result<[u8; BYTES]> {
     Ok(bytes)
 }
 
-/// The error for an object with more than [`STORED_BYTES_MAX`].
-pub(crate) fn too_large() -> StoreError {
-    StoreError::Invalid(format!("{FOREIGN}: it is too large"))
+/// The error for a stored object with more than this size.
+pub(crate) fn too_large(bytes_max: usize) -> StoreError {
+    if bytes_max < stored_bytes_max(OBJECT_BYTES_MAX) {
+        error_of(NEEDS_MEMORY)
+    } else {
+        StoreError::Invalid(format!("{FOREIGN}: it is too large"))
+    }
 }
 
 pub(crate) fn seal(name: &str, content: &[u8], key: Option<&Key>) -> Result<Bytes, StoreError> {
@@ -127,6 +134,7 @@ pub(crate) fn open(
     name: &str,
     mut object: Vec<u8>,
     key: Option<&Key>,
+    bytes_max: usize,
 ) -> Result<Bytes, &'static str> {
     let header = Header::decode(&object)?;
     if header.name_hash != hash(name.as_bytes()) {
@@ -145,7 +153,22 @@ pub(crate) fn open(
             cipher.open_in_place(nonce, Aad::from(encoded_header), body).map_err(|_| DAMAGED)?
         }
     };
-    decompress(compressed, OBJECT_BYTES_MAX).ok_or(DAMAGED)
+    // `seal` declares the size. An object that lies about it is damaged.
+    match zstd::zstd_safe::get_frame_content_size(compressed) {
+        Ok(Some(bytes)) if bytes > bytes_max as u64 && bytes <= OBJECT_BYTES_MAX as u64 => {
+            Err(NEEDS_MEMORY)
+        }
+        _ => decompress(compressed, bytes_max).ok_or(DAMAGED),
+    }
+}
+
+/// The error for a refusal of [`open`]. A lack of memory says nothing about the object, which another node may be able to read.
+pub(crate) fn error_of(text: &str) -> StoreError {
+    if text == NEEDS_MEMORY {
+        StoreError::Failed(text.to_owned())
+    } else {
+        StoreError::Invalid(text.to_owned())
+    }
 }
 
 fn decompress(compressed: &[u8], bytes_max: usize) -> Option<Bytes> {
@@ -170,7 +193,7 @@ pub mod fuzzing {
     #[must_use]
     pub fn envelope(data: &[u8]) -> bool {
         let _content = decompress(data.get(HEADER_BYTES..).unwrap_or_default(), 32 << 10);
-        let opened = KEYS.iter().find_map(|key| open("name", data.to_vec(), *key).ok());
+        let opened = KEYS.iter().find_map(|key| open("name", data.to_vec(), *key, 32 << 10).ok());
         let Some(content) = opened else { return false };
         assert_eq!(content, CONTENT, "a changed object is rejected");
         true
@@ -186,6 +209,18 @@ pub mod fuzzing {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn open(name: &str, object: Vec<u8>, key: Option<&Key>) -> Result<Bytes, &'static str> {
+        super::open(name, object, key, OBJECT_BYTES_MAX)
+    }
+
+    #[test]
+    fn an_object_above_the_limit_of_its_reader_is_not_damaged() {
+        let within =
+            |bytes| super::open("a", seal("a", &[0; 1000], None).unwrap().into(), None, bytes);
+        assert!(within(1000).is_ok());
+        assert!(matches!(within(999).map_err(error_of), Err(StoreError::Failed(_))));
+    }
 
     const KEY: Option<&Key> = Some(&Key([1; 32]));
 

@@ -19,7 +19,6 @@ use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Certificate, Client, Response, StatusCode};
 use tokio::time::Instant;
 
-use crate::envelope::STORED_BYTES_MAX;
 use crate::progress::{CURRENT, Progress};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,6 +31,14 @@ const CODE_BYTES_MAX: usize = 48;
 const CAUSE_CHARS_MAX: usize = 160;
 /// Where a cloud gives credentials to its machines. `object_store` asks there last.
 const METADATA_HOSTS: [&str; 2] = ["169.254.169.254", "metadata.google.internal"];
+
+/// The size of a response that is no object. It suffices for a page of the longest names.
+pub(crate) const REPLY_BYTES_MAX: usize = 2 << 20;
+
+tokio::task_local! {
+    /// Replaces [`REPLY_BYTES_MAX`] while this task reads an object.
+    pub(crate) static BODY_BYTES_MAX: usize;
+}
 
 /// Why an HTTP request has failed.
 #[derive(Debug)]
@@ -164,7 +171,8 @@ impl Transport {
             let code = code_between(&String::from_utf8_lossy(&body), "<Code>", "</Code>");
             return Err(Cause::Refused { status, code });
         }
-        let body = read_body(&mut response, STORED_BYTES_MAX, &progress).await?;
+        let bytes_max = BODY_BYTES_MAX.try_with(|bytes| *bytes).unwrap_or(REPLY_BYTES_MAX);
+        let body = read_body(&mut response, bytes_max, &progress).await?;
         // `object_store` would take any web page for an empty listing.
         let is_listing = head.uri.query().is_some_and(|query| query.contains("list-type=2"));
         if is_listing && !String::from_utf8_lossy(&body).contains("<List") {

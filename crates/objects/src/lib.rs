@@ -20,7 +20,7 @@ mod tests;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use backup::store::{Location, StoreError, StoreRequest, StoreResult, Stores};
+use backup::store::{Location, OBJECT_BYTES_MAX, StoreError, StoreRequest, StoreResult, Stores};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
@@ -28,7 +28,7 @@ use crate::address::Address;
 use crate::bucket::{Access, Bucket};
 #[cfg(feature = "fuzzing")]
 pub use crate::envelope::fuzzing;
-use crate::queue::Queues;
+use crate::queue::{Queues, ReadLimits};
 
 /// Executes requests on its own threads, which start with the first request.
 ///
@@ -36,6 +36,7 @@ use crate::queue::Queues;
 #[derive(Debug)]
 pub struct RealStores {
     silence_max: Duration,
+    reads: ReadLimits,
     worker: Mutex<Option<Worker>>,
     queues: Queues,
 }
@@ -50,7 +51,22 @@ impl RealStores {
     /// Returns stores whose requests fail after this time without progress.
     #[must_use]
     pub fn with_silence_max(silence_max: Duration) -> Self {
-        Self { silence_max, worker: Mutex::default(), queues: Queues::default() }
+        Self {
+            silence_max,
+            reads: ReadLimits { object_bytes: OBJECT_BYTES_MAX, at_once: queue::RUNNING_MAX },
+            worker: Mutex::default(),
+            queues: Queues::default(),
+        }
+    }
+
+    /// Lets the read of an object above `object_bytes` fail, and the reads of each location share `memory_bytes`. A few compressed
+    /// kilobytes can be an object of any size.
+    #[must_use]
+    pub fn reading_within(self, object_bytes: usize, memory_bytes: usize) -> Self {
+        let object_bytes = object_bytes.clamp(1, OBJECT_BYTES_MAX);
+        // A read holds the object with and without its compression.
+        let at_once = (memory_bytes / (2 * object_bytes)).clamp(1, queue::RUNNING_MAX);
+        Self { reads: ReadLimits { object_bytes, at_once }, ..self }
     }
 
     fn runtime(&self) -> Result<Handle, String> {
@@ -72,7 +88,7 @@ impl Default for RealStores {
 impl Stores for RealStores {
     fn begin(&self, location: &Location, request: StoreRequest, done: Callback) {
         let admitted = address::check_request(&request)
-            .and_then(|()| Ok((self.runtime()?, self.queues.of(location)?)));
+            .and_then(|()| Ok((self.runtime()?, self.queues.of(location, self.reads)?)));
         match admitted {
             Ok((runtime, queue)) => {
                 let silence_max = self.silence_max;

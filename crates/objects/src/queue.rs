@@ -20,17 +20,24 @@ pub(crate) const RUNNING_MAX: usize = 16;
 /// The number of requests that wait or run, for each location.
 const REQUESTS_MAX: usize = 16_384;
 
+/// Bounds the memory that one location can fill with objects.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadLimits {
+    pub(crate) object_bytes: usize,
+    pub(crate) at_once: usize,
+}
+
 /// All queues, the least recently used one first. Each request holds one reference to its queue.
 #[derive(Debug, Default)]
 pub(crate) struct Queues(Mutex<Vec<Arc<Queue>>>);
 
 impl Queues {
     /// Returns the queue for one more request.
-    pub(crate) fn of(&self, location: &Location) -> Result<Arc<Queue>, String> {
+    pub(crate) fn of(&self, location: &Location, limits: ReadLimits) -> Result<Arc<Queue>, String> {
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let queue = match queues.iter().rposition(|queue| queue.location == *location) {
             Some(index) => queues.remove(index),
-            None => Arc::new(Queue::new(location)?),
+            None => Arc::new(Queue::new(location, limits)?),
         };
         if queues.len() == LOCATIONS_MAX {
             let idle = queues.iter().position(|queue| Arc::strong_count(queue) == 1);
@@ -51,16 +58,21 @@ pub(crate) struct Queue {
     location: Location,
     address: Address,
     slots: Arc<Semaphore>,
+    /// A get needs one of these, too.
+    read_slots: Semaphore,
+    object_bytes_max: usize,
     progress: Arc<Progress>,
     bucket: Mutex<Option<Arc<Bucket>>>,
 }
 
 impl Queue {
-    fn new(location: &Location) -> Result<Self, String> {
+    fn new(location: &Location, limits: ReadLimits) -> Result<Self, String> {
         Ok(Self {
             location: location.clone(),
             address: Address::of(location)?,
             slots: Arc::new(Semaphore::new(RUNNING_MAX)),
+            read_slots: Semaphore::new(limits.at_once),
+            object_bytes_max: limits.object_bytes,
             progress: Progress::new(Instant::now(), None),
             bucket: Mutex::default(),
         })
@@ -73,11 +85,17 @@ impl Queue {
         silence_max: Duration,
     ) -> StoreResult {
         let start = Instant::now();
+        let read_slot =
+            self.read_slots.acquire_many(matches!(request, StoreRequest::Get(_)).into());
+        let _read_slot = self.progress.limit(start, silence_max, read_slot).await?;
         let slot = Arc::clone(&self.slots).acquire_owned();
         let slot = self.progress.limit(start, silence_max, slot).await?.map_err(|_| canceled())?;
         let progress = Progress::new(self.progress.last(), Some(Arc::clone(&self.progress)));
-        let running =
-            Arc::new(Running { queue: self, progress: Arc::clone(&progress), _slot: slot });
+        let running = Arc::new(Running {
+            queue: Arc::clone(&self),
+            progress: Arc::clone(&progress),
+            _slot: slot,
+        });
         let work = CURRENT.scope(Arc::clone(&progress), Box::pin(running.execute(request)));
         progress.limit(start, silence_max, work).await?
     }
@@ -117,12 +135,15 @@ impl Running {
                 else {
                     unreachable!("a get returns an object");
                 };
-                let opened =
-                    self.blocking(move |_| envelope::open(&name, object.into(), key.as_ref()));
-                opened
-                    .await?
-                    .map(StoreReply::Object)
-                    .map_err(|text| StoreError::Invalid(text.to_owned()))
+                let opened = self.blocking(move |running| {
+                    envelope::open(
+                        &name,
+                        object.into(),
+                        key.as_ref(),
+                        running.queue.object_bytes_max,
+                    )
+                });
+                opened.await?.map(StoreReply::Object).map_err(envelope::error_of)
             }
             other => self.send(other).await,
         }
@@ -130,16 +151,17 @@ impl Running {
 
     /// Executes a request whose object is in its envelope.
     async fn send(self: &Arc<Self>, request: StoreRequest) -> StoreResult {
+        let bytes_max = envelope::stored_bytes_max(self.queue.object_bytes_max);
         match self.queue.address.clone() {
             Address::Directory(root) => {
                 self.blocking(move |running| {
-                    Directory::new(&root, &running.progress).execute(request)
+                    Directory::new(&root, &running.progress).execute(request, bytes_max)
                 })
                 .await?
             }
             Address::Bucket(address) => {
                 let bucket = self.blocking(move |running| running.queue.bucket(&address)).await?;
-                bucket.map_err(StoreError::Failed)?.execute(request).await
+                bucket.map_err(StoreError::Failed)?.execute(request, bytes_max).await
             }
         }
     }
@@ -158,6 +180,8 @@ impl Running {
 mod tests {
     use super::*;
 
+    const LIMITS: ReadLimits = ReadLimits { object_bytes: 1, at_once: 1 };
+
     fn location(number: usize) -> Location {
         Location { url: format!("file:///{number}"), ..Location::default() }
     }
@@ -165,20 +189,21 @@ mod tests {
     #[test]
     fn only_an_idle_location_makes_room_for_another() {
         let queues = Queues::default();
-        let mut busy: Vec<_> =
-            (0..LOCATIONS_MAX).map(|number| queues.of(&location(number)).unwrap()).collect();
-        queues.of(&location(LOCATIONS_MAX)).unwrap_err();
+        let mut busy: Vec<_> = (0..LOCATIONS_MAX)
+            .map(|number| queues.of(&location(number), LIMITS).unwrap())
+            .collect();
+        queues.of(&location(LOCATIONS_MAX), LIMITS).unwrap_err();
         busy.remove(7);
-        queues.of(&location(LOCATIONS_MAX)).unwrap();
-        assert!(Arc::ptr_eq(&busy[0], &queues.of(&location(0)).unwrap()));
+        queues.of(&location(LOCATIONS_MAX), LIMITS).unwrap();
+        assert!(Arc::ptr_eq(&busy[0], &queues.of(&location(0), LIMITS).unwrap()));
     }
 
     #[test]
     fn each_location_has_its_own_limit_for_requests() {
         let queues = Queues::default();
         let _waiting: Vec<_> =
-            (0..REQUESTS_MAX).map(|_| queues.of(&location(0)).unwrap()).collect();
-        queues.of(&location(0)).unwrap_err();
-        queues.of(&location(1)).unwrap();
+            (0..REQUESTS_MAX).map(|_| queues.of(&location(0), LIMITS).unwrap()).collect();
+        queues.of(&location(0), LIMITS).unwrap_err();
+        queues.of(&location(1), LIMITS).unwrap();
     }
 }

@@ -123,7 +123,7 @@ fn responses_of_other_servers_are_failures_and_not_shown() {
 fn a_huge_object_is_not_downloaded() {
     assert_eq!(
         error_after(get(), &["200 OK\r\nContent-Length: 9000000000\r\n\r\n"]),
-        envelope::too_large()
+        envelope::too_large(usize::MAX)
     );
 }
 

@@ -705,6 +705,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_table_of_access_has_each_path() {
+        let table = include_str!("../../../docs/reference/access.md");
+        for path in PAGES {
+            assert!(table.contains(&format!("`{path}`")), "{path}");
+        }
+    }
+
+    #[test]
     fn query_parameters_are_parsed() {
         let query = Query("exclude=NOSPACE&exclude=CORRUPT&verbose&serializable=true");
         assert_eq!(query.all("exclude").collect::<Vec<_>>(), ["NOSPACE", "CORRUPT"]);

@@ -199,6 +199,7 @@ impl FrontendThread {
         };
         in_thread(name, runtime, move || async move {
             let FrontendThread { number, node, resources, load, incoming, discovery, dns } = self;
+            tokio::task::spawn_local(node.watchdog().watch_frontend());
             let frontend = Frontend::new(node, resources, load, seed(number), discovery);
             if let Some(consul) = &frontend.consul {
                 consul.serve_dns(dns, seed(number));
@@ -254,6 +255,10 @@ impl Acceptor {
             tokio::task::spawn_local(
                 Arc::clone(&resources.certificates).follow(resources.tls.clone(), node.clone()),
             );
+            let watched = node.clone();
+            tokio::task::spawn_local(async move {
+                watched.watchdog().run(&watched, api::process::allocated_bytes).await
+            });
             tokio::task::spawn_local(guard_memory(resources.clone()));
             tokio::task::spawn_local(close_slow_clients(resources.clone()));
             tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));

@@ -9,6 +9,8 @@
 //! - The result does not depend on how a stream is split.
 //! - The memory in use is limited by the length of the input, not by lengths that the input contains
 //!   ([`Target::memory`]).
+//! - Whatever counts its memory for a limit holds at most twice that much ([`bounded::assert_charged`]). [`amplify`] searches for inputs
+//!   that hold more, or that take too long.
 //! - Accepted data can be used. For example, a leader can write to an accepted state, and an accepted log can be written and
 //!   opened again.
 //!
@@ -32,16 +34,13 @@
 //!   `etcd_snapshot`) therefore correct them first.
 //! - The functions that restore a snapshot into a data directory are not covered, but the decoder of the snapshot is.
 
+pub mod amplify;
 pub mod corpus;
 mod database;
-mod memory;
 pub mod mutate;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
-
-#[global_allocator]
-static ALLOCATOR: memory::Counting = memory::Counting;
 
 /// The maximum memory that a target may use at a time, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,6 +222,15 @@ pub const TARGETS: &[Target] = &[
         samples: backup::fuzzing::index_samples,
         has_checksums: false,
         memory: SERVED,
+        bytes_max: 500,
+    },
+    Target {
+        name: "source_events",
+        reads: "the events that the source of a keyspace sends",
+        check: migration::fuzzing::source_events,
+        samples: migration::fuzzing::source_events_samples,
+        has_checksums: false,
+        memory: DECODED,
         bytes_max: 500,
     },
     Target {
@@ -440,7 +448,7 @@ impl Target {
     #[must_use]
     pub fn run(&self, data: &[u8]) -> bool {
         let data = &data[..data.len().min(self.bytes_max)];
-        let (accepted, peak_bytes) = memory::peak_bytes(|| (self.check)(data));
+        let (accepted, bounded::Usage { peak_bytes, .. }) = bounded::measure(|| (self.check)(data));
         let allowed = self.memory.base + self.memory.per_byte * data.len();
         assert!(
             peak_bytes <= allowed,

@@ -41,7 +41,9 @@ fn dispatch() -> Result<()> {
             }
             Ok(())
         }
-        ["replay", name, given] => replay(target(name)?, given),
+        ["replay", name, given] => {
+            replay(&Target { bytes_max: fuzz::amplify::BYTES_MAX, ..*target(name)? }, given)
+        }
         ["run", name, ref options @ ..] => run(target(name)?, options),
         ["unpack", name, directory] => unpack(target(name)?, Path::new(directory)),
         ["pack", name, directory] => pack(target(name)?, Path::new(directory)),

@@ -18,7 +18,7 @@ const EDGES: [u64; 12] = [
     u64::MAX,
 ];
 
-fn below(rng: &mut SplitMix64, end: usize) -> usize {
+pub(crate) fn below(rng: &mut SplitMix64, end: usize) -> usize {
     usize::try_from(rng.below(end.max(1) as u64)).unwrap_or(0)
 }
 

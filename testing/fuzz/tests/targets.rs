@@ -6,7 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use env::SplitMix64;
-use fuzz::{BROKEN, TARGETS, Target, corpus, mutate};
+use fuzz::{BROKEN, TARGETS, Target, amplify, corpus, mutate};
 
 fn variable(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -89,6 +89,21 @@ fn each_target_accepts_one_of_its_samples() {
             assert!(sample.len() <= target.bytes_max, "{}: {} bytes", target.name, sample.len());
         }
     }
+}
+
+/// These targets compare their memory with a charge.
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn no_input_costs_much_more_than_its_charge() {
+    let rng = &mut SplitMix64::new(variable("QUORATE_FUZZ_SEED", 1));
+    let searches = usize::try_from(variable("QUORATE_FUZZ_CASES", 2_000) / 20).unwrap();
+    let mut violations = Vec::new();
+    for name in ["consul_request", "consul_records", "source_events"] {
+        let target = fuzz::target(name).unwrap();
+        let mut samples = (target.samples)().into_iter().cycle().take(searches);
+        violations.extend(samples.find_map(|sample| amplify::search(target, &sample, rng).err()));
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]

@@ -313,8 +313,12 @@ impl Server {
 
     /// Returns the ID that Linux has given to the thread of a shard.
     pub fn core_thread(&self, shard: usize) -> Result<u32> {
+        self.thread(&format!("core-{shard}"))
+    }
+
+    /// The same for the thread with this name.
+    pub fn thread(&self, wanted: &str) -> Result<u32> {
         let pid = self.pid().with_context(|| format!("{} does not run", self.settings.name))?;
-        let wanted = format!("core-{shard}");
         for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             let task = task?;
             // Another thread may have ended meanwhile.

@@ -11,10 +11,6 @@ use sim::cluster::scale::{self, CalmCluster, Costs};
 use sim::variants::{self, VARIANTS, Variant};
 use sim::{Detail, Plan};
 
-/// A simulation spends much of its time on small allocations.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 const HELP: &str = "\
 Usage: quorate-sim COMMAND
 

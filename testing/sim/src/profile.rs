@@ -196,6 +196,7 @@ impl BackupProfile {
             base_after_bytes: one_of(rng, &[300, 5_000, 1 << 20]),
             sort_bytes: one_of(rng, &[1_000, 1 << 20]),
             uploads: one_of(rng, &[1, 16]),
+            ..backup::Limits::default()
         }
     }
 }

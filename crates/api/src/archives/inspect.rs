@@ -185,7 +185,9 @@ impl Visit {
         if self.found.is_empty() {
             let point =
                 self.open.archive.resolve(io, &self.name, Moment::Newest, None).await?.point;
-            let keys = read_state(io, &self.name, &point, &self.events).await?.keys;
+            let keys = read_state(io, &self.name, &point, &self.open.store.limits, &self.events)
+                .await?
+                .keys;
             self.found.push(Kind::Verified(pb::BackupVerified {
                 revision: point.revision,
                 keys,

@@ -31,8 +31,12 @@ struct CheckedReader {
 
 impl CheckedReader {
     /// Also returns a state that has only the rows.
-    async fn open(io: &Io, point: &RestorePoint) -> Result<(Self, View), BackupError> {
-        let (reader, rows) = StateReader::open_with_rows(io, point, &Limits::default()).await?;
+    async fn open(
+        io: &Io,
+        point: &RestorePoint,
+        limits: &Limits,
+    ) -> Result<(Self, View), BackupError> {
+        let (reader, rows) = StateReader::open_with_rows(io, point, limits).await?;
         let mut builder =
             Builder::begin(Arc::new(MemEngine::new()), mvcc::Limits::default(), point.cut(), None)?;
         for row in rows {
@@ -62,9 +66,10 @@ pub(crate) async fn read_state(
     io: &Io,
     keyspace: &str,
     point: &RestorePoint,
+    limits: &Limits,
     events: &Events,
 ) -> Result<ReadState, BackupError> {
-    let (mut reader, rows) = CheckedReader::open(io, point).await?;
+    let (mut reader, rows) = CheckedReader::open(io, point, limits).await?;
     while !reader.next_page(io).await?.is_empty() {
         events.progress(|| format!("{keyspace}: {} keys read", reader.keys));
     }
@@ -106,7 +111,9 @@ fn write_file(
     path: &Path,
     events: &Events,
 ) -> Result<Guards, Failure> {
-    let (reader, rows) = store.run_here(async move |io| CheckedReader::open(&io, &point).await)?;
+    let limits = store.limits;
+    let (reader, rows) =
+        store.run_here(async move |io| CheckedReader::open(&io, &point, &limits).await)?;
     let mut unfinished = Some(reader);
     let next_page = || {
         let mut reader = unfinished.take()?;

@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use backup::store::{Location, Stores};
-use backup::{BackupError, Effect, EffectResult, Io, Routine, RoutineStep};
+use backup::{BackupError, Effect, EffectResult, Io, Limits, Routine, RoutineStep};
 use tokio::sync::oneshot;
 
 use super::refusal;
@@ -27,18 +27,26 @@ const CANCEL_POLL: Duration = Duration::from_millis(100);
 pub struct Store {
     stores: Arc<dyn Stores>,
     location: Arc<Location>,
+    pub(crate) limits: Limits,
     _slot: Option<Arc<Slot>>,
 }
 
 impl Store {
     /// Checks the URL and the files of a location, for a process that is no node.
     pub async fn open(stores: Arc<dyn Stores>, location: Location) -> Result<Self, Failure> {
-        Self { stores, location: location.into(), _slot: None }.checked().await
+        Self { stores, location: location.into(), limits: Limits::default(), _slot: None }
+            .checked()
+            .await
     }
 
     /// A store for the call that has this slot.
-    pub(crate) fn of_call(stores: Arc<dyn Stores>, location: Location, slot: Arc<Slot>) -> Self {
-        Self { stores, location: location.into(), _slot: Some(slot) }
+    pub(crate) fn of_call(
+        stores: Arc<dyn Stores>,
+        location: Location,
+        limits: Limits,
+        slot: Arc<Slot>,
+    ) -> Self {
+        Self { stores, location: location.into(), limits, _slot: Some(slot) }
     }
 
     /// Another location of the catalog, for the same call.
@@ -160,6 +168,7 @@ mod tests {
         let store = Store::of_call(
             silent.clone(),
             Location::default(),
+            Limits::default(),
             slots.acquire(Party::Default).await.into(),
         );
         tokio::select! {

@@ -264,6 +264,20 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     Ok(claims.filter(|claims| claims.has_index(suffix)))
 }
 
+/// Whether the catalog accepts a token, even an expired one. This is fast enough for each call, so of JSON Web Tokens it knows only those that
+/// this node has verified.
+pub(crate) fn is_of_administrator(catalog: &Keyspace, token: &[u8]) -> Result<bool, Error> {
+    let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+    if let Some(known) = catalog.authenticator.verified.get(token) {
+        return Ok([KeyspaceId::SYSTEM, KeyspaceId::DEFAULT].contains(&known.keyspace_id));
+    }
+    let signed = str::from_utf8(token).ok().and_then(|text| text.rsplit_once('.'));
+    let key = catalog.permissions.borrow_mut().token_key(&catalog.node.view())?;
+    Ok(key
+        .zip(signed)
+        .is_some_and(|(key, (signed, _))| tokens::verify(&Jwt::of_secret(&key), signed).is_some()))
+}
+
 /// Issues a token for a user whose password was correct at this auth revision.
 ///
 /// # Errors

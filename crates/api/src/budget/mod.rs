@@ -112,7 +112,7 @@ pub struct Charge {
 }
 
 /// A message that holds `T` until its last byte was sent.
-struct Held<T>(Bytes, T);
+pub(crate) struct Held<T>(pub(crate) Bytes, pub(crate) T);
 
 impl<T> AsRef<[u8]> for Held<T> {
     fn as_ref(&self) -> &[u8] {
@@ -278,6 +278,24 @@ impl Account {
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         self.change(0, bytes);
         Charge { account: Arc::clone(self), bytes }
+    }
+
+    /// Runs a parser that may need `bytes`, if the budget has space for them. Returns its result with a charge for what that really holds.
+    ///
+    /// # Errors
+    /// If the account is closed, for example because of this charge.
+    pub fn expand<T>(
+        self: &Arc<Self>,
+        bytes: usize,
+        parse: impl FnOnce() -> T,
+    ) -> Result<(T, Charge), crate::Failure> {
+        let mut charge = self.charge(bytes);
+        if self.is_closed() {
+            return Err(etcd::Error::TooManyRequests.into());
+        }
+        let (parsed, usage) = bounded::measure(parse);
+        charge.set(usage.held_bytes);
+        Ok((parsed, charge))
     }
 
     /// Charges for a message as long as any part of it exists.

@@ -8,7 +8,7 @@ use super::{Budget, lock};
 
 /// The clients of a keyspace: its users, or everyone while it has no authentication.
 pub struct Tenant {
-    budget: Arc<Budget>,
+    pub(crate) budget: Arc<Budget>,
     /// The name of the keyspace.
     pub name: String,
     /// Never 0, which stands for strangers.
@@ -16,6 +16,10 @@ pub struct Tenant {
     /// The number of its watches.
     pub(crate) watches: AtomicUsize,
     streams: AtomicUsize,
+    /// The rate limit for the calls that this node passes on to the source of the keyspace.
+    pub(crate) source_rate: node::Rate,
+    /// The same for calls that may be those of strangers.
+    pub(crate) unchecked_source_rate: node::Rate,
 }
 
 /// A stream or a waiting call that counts for its tenant until this value is dropped.
@@ -43,6 +47,8 @@ impl Budget {
             id: accounts.next_id,
             watches: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),
+            source_rate: node::Rate::default(),
+            unchecked_source_rate: node::Rate::default(),
         });
         accounts.tenants.insert(name.to_owned(), Arc::downgrade(&tenant));
         tenant

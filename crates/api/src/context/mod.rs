@@ -232,6 +232,7 @@ impl Context {
         }
         if let Some(gate) = gate {
             SourceCall::check(&self.options)?;
+            crate::follow::credentials::check_token(self, &name)?;
             if let Some(id) = gate.observer.reused_name_of {
                 self.client.age.check(id)?;
             }

@@ -3,10 +3,10 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -15,10 +15,10 @@ use tokio::task::AbortHandle;
 
 use super::Dispatcher;
 use crate::api::Drain;
-use crate::budget::{Account, Charge};
+use crate::budget::{Account, Charge, Held, lock};
 use crate::context::{PendingCall, Reply};
 use crate::failure::Failure;
-use crate::message::{PREFIX_BYTES, check_request_size, copy_out, decode, first_len};
+use crate::message::{check_request_size, copy_out, first_len};
 use crate::protocol::{CALL_BYTES, LocalFuture, Requests, Responder, ResponseStream};
 
 /// A larger response is decoded in the pool, because it can have so many keys that other clients would have to wait.
@@ -174,13 +174,21 @@ pub(super) fn run_unary(
 /// Decodes a response that has its prefix.
 pub(super) async fn decode_response<A: Message + Default + 'static>(
     dispatcher: &Dispatcher,
-    mut message: Bytes,
+    message: Bytes,
 ) -> Result<A, Failure> {
-    message.advance(PREFIX_BYTES);
     if message.len() <= DECODE_HERE_BYTES_MAX {
-        return decode(message);
+        return crate::message::decode_response(&message);
     }
-    dispatcher.api.run_large(&dispatcher.client.account, move || decode(message)).await?
+    let account = &dispatcher.client.account;
+    // The keys of the result share the buffer of the message, so that buffer keeps the charge for as long as they exist.
+    let charge = Arc::new(Mutex::new(account.charge(0)));
+    let message = Bytes::from_owner(Held(message, Arc::clone(&charge)));
+    let work = move || {
+        let (decoded, usage) = bounded::measure(|| crate::message::decode_response(&message));
+        lock(&charge).set(usage.held_bytes);
+        decoded
+    };
+    dispatcher.api.run_large(account, work).await?
 }
 
 /// A running call with a stream of responses. Dropping it cancels the call.

@@ -1,17 +1,20 @@
-//! Makes the calls of clients at the source. Their messages are not decoded, but count against the memory budget.
+//! Makes the calls of clients at the source. Their messages are not decoded, but count against the memory budget and the rate limit.
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd::{Code, Error};
 use migration::source::{self, CallError, Connection, Credentials, Head, Responses};
 use migration::{CallKind, WINDOW_BYTES};
-use proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction};
+use node::{Cost, Lane, Rate};
+use proto::etcdserverpb::{AlarmRequest, AuthenticateRequest, alarm_request::AlarmAction};
+use serde_json::json;
 
 use super::gates::SourceGate;
 use crate::attribution::phases::Phase;
-use crate::budget::Meter;
+use crate::budget::{Meter, Tenant};
 use crate::call::{Call, CallOptions};
 use crate::context::{Context, OpenStream};
 use crate::failure::Failure;
@@ -60,6 +63,65 @@ impl SourceCall<'_> {
         Ok(())
     }
 
+    pub(crate) fn tenant(&self) -> &Arc<Tenant> {
+        &self.gate.observer.tenant
+    }
+
+    /// Whether the source has accepted a call of this connection. Only the source can tell a user from a stranger.
+    pub(crate) fn is_of_tenant(&self) -> bool {
+        self.context.client().account.tenant().is_some_and(|own| Arc::ptr_eq(own, self.tenant()))
+    }
+
+    /// Whether a success of this call proves that it is the tenant's. Some versions of etcd serve all other calls to anyone.
+    fn is_checked(&self) -> bool {
+        use Call::{Authenticate, DeleteRange, Put, Range, Txn};
+        let call = self.context.call;
+        self.is_of_tenant()
+            || matches!(call, Authenticate | Range | Put | DeleteRange)
+            || (call == Txn && self.token().is_some())
+    }
+
+    fn rate(&self) -> &Rate {
+        if self.is_checked() {
+            &self.tenant().source_rate
+        } else {
+            &self.tenant().unchecked_source_rate
+        }
+    }
+
+    /// Passes a call through the gate, within the rate limit. The call of an unknown client counts only once the source has accepted it,
+    /// so a stranger cannot use up the limit.
+    async fn pass<T>(
+        &self,
+        kind: CallKind,
+        request: &Bytes,
+        send: impl AsyncFn(&Rc<dyn Connection>, Credentials) -> Result<T, CallError>,
+    ) -> Result<Option<T>, Failure> {
+        let context = self.context;
+        let name = &self.tenant().name;
+        let rate = self.rate();
+        let is_public = context.call == Call::AuthStatus;
+        let is_limited = context.call.lane() == Some(Lane::Calls) && !is_public;
+        let (before, after) = match (is_limited, self.is_of_tenant()) {
+            (false, _) => (Cost::NONE, Cost::NONE),
+            (true, true) => (Cost::CALL, Cost::NONE),
+            (true, false) => (Cost::NONE, Cost::CALL),
+        };
+        if is_limited && rate.limit().is_some() && !rate.try_admit(Lane::Calls, before) {
+            context.api.metrics.rate_limited_calls.inc();
+            context.within_rate_wait(name, rate.admit(Lane::Calls, before)).await?;
+        }
+        context.enter(Phase::OtherNode);
+        let outcome = self.gate.pass(kind, self.token(), send).await;
+        if outcome.is_ok() && !is_public {
+            if self.is_checked() {
+                context.client().account.belongs_to(self.tenant());
+            }
+            rate.charge(Lane::Calls, after + Cost::of_bytes(request.len()));
+        }
+        Ok(outcome?)
+    }
+
     pub(crate) fn token(&self) -> Option<&[u8]> {
         self.context.options.token.as_deref()
     }
@@ -100,6 +162,7 @@ impl SourceCall<'_> {
         responses: &mut dyn Responses,
     ) -> Result<Option<Bytes>, CallError> {
         let Some(bytes) = responses.next_len().await? else { return Ok(None) };
+        self.rate().charge(Lane::Calls, Cost::of_bytes(bytes));
         let mut meter = Meter::default();
         if bytes >= RESERVED_BYTES_MIN {
             let account = &self.context.client().account;
@@ -119,22 +182,29 @@ impl SourceCall<'_> {
     /// Makes a call with one response. Returns `None` if the keyspace must serve it.
     pub(crate) async fn exchange(&self, request: &Bytes) -> Result<Option<Bytes>, Failure> {
         let context = self.context;
-        context.enter(Phase::OtherNode);
+        let kind = kind_of(context.call, request)?;
+        // Only the source knows the caller.
+        if matches!(kind, CallKind::Administration) {
+            context.audit(|| Some(json!({ "passed_to_source": true })));
+        }
+        if context.call == Call::Authenticate {
+            let name = decode::<AuthenticateRequest>(request.clone())?.name;
+            context.audit(|| Some(json!({ "user": crate::audit::short(&name) })));
+            Box::pin(super::credentials::check_login(context, &self.tenant().name, request))
+                .await?;
+        }
         let send = async |connection: &Rc<dyn Connection>, credentials| {
             let mut responses = self.begin(&**connection, credentials, request).await?;
             let response = self.receive(&mut *responses).await?.ok_or_else(source::ended)?;
             self.gate.check_response(&response)?;
             responses.next_len().await.map(|_| response)
         };
-        let Some(response) =
-            self.gate.pass(kind_of(context.call, request)?, self.token(), send).await?
-        else {
+        let Some(response) = self.pass(kind, request, send).await? else {
             return Ok(None);
         };
         // The source has checked the caller, but its members would lead the client back to it.
         if context.call == Call::MemberList {
-            let header =
-                source::decode::<proto::etcdserverpb::MemberListResponse>(&response)?.header;
+            let header = source::decode_header(&response)?;
             let own = members::of_catalog(context, decode(request.clone())?).await?;
             return context
                 .encode(&proto::etcdserverpb::MemberListResponse { header, ..own })
@@ -168,7 +238,7 @@ impl SourceCall<'_> {
             Ok(())
         };
         let kind = if is_observer { CallKind::Lasting } else { CallKind::Write };
-        match self.gate.pass(kind, self.token(), send).await? {
+        match self.pass(kind, request, send).await? {
             None if has_sent.get() && !is_observer => Err(Error::TimeoutDueToConnectionLost.into()),
             passed => Ok(passed.is_some()),
         }

@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::runner::Runner;
 use super::service::{DEFAULT_HAS_KEYS, WOULD_OPEN_CLUSTER, first_key};
+use super::turns::Turn;
 use crate::snapshot::{ConvertError, SnapshotFile};
 
 /// The beginning of the names of the temporary directories. A node deletes them when it starts.
@@ -30,7 +31,7 @@ pub(super) struct SnapshotDownload {
     file: File,
     bytes: u64,
     next_sync_at: u64,
-    permit: OwnedSemaphorePermit,
+    turn: Turn,
 }
 
 fn failed(error: impl Display) -> Stop {
@@ -38,9 +39,9 @@ fn failed(error: impl Display) -> Stop {
 }
 
 impl SnapshotDownload {
-    pub(super) fn new(runner: Runner, permit: OwnedSemaphorePermit) -> Result<Self, Stop> {
+    pub(super) fn new(runner: Runner, turn: Turn) -> Result<Self, Stop> {
         let file = tempfile::tempfile_in(&runner.config.snapshot_dir).map_err(failed)?;
-        Ok(Self { runner, file, bytes: 0, next_sync_at: 0, permit })
+        Ok(Self { runner, file, bytes: 0, next_sync_at: 0, turn })
     }
 
     fn require_space(&self, bytes: u64) -> Result<(), Stop> {
@@ -57,14 +58,17 @@ impl SnapshotDownload {
         self,
         read: impl FnOnce(&Runner, SnapshotFile) -> Result<T, ConvertError> + Send + 'static,
     ) -> Result<(T, OwnedSemaphorePermit), Stop> {
-        let Self { runner, file, permit, .. } = self;
+        let Self { runner, file, turn, .. } = self;
+        let permit = runner.conversions.clone().acquire_owned().await.map_err(failed)?;
+        drop(turn);
         let work = move || {
             node::Priority::Low.apply();
             if bolt::etcd::verify(&file).map_err(failed)? != Digest::Verified {
                 return Err(failed("it has no checksum"));
             }
-            let found =
-                SnapshotFile::open(file, "its database").and_then(|file| read(&runner, file));
+            let open =
+                || SnapshotFile::open(file, "its database").and_then(|file| read(&runner, file));
+            let found = runner.catalog.watchdog().work_for(catalog::Owner::Job(runner.job), open);
             Ok((found.map_err(failed)?, permit))
         };
         tokio::task::spawn_blocking(work).await.map_err(failed)?
@@ -100,14 +104,24 @@ impl Download for SnapshotDownload {
                 .tempdir_in(&runner.config.snapshot_dir)?;
             let revisions = file.revisions()?;
             // The alarms belong to the members of the source.
-            let view = node::restore_temporarily(dir.path(), revisions, |restore| {
-                file.write_accounts(restore)?;
-                file.write_leases(restore)?;
-                file.write_history(restore, revisions.compacted, &mut |_, _, _| {}).map(drop)
-            })?;
-            Ok((view, dir))
+            let view = node::restore_temporarily(
+                dir.path(),
+                revisions,
+                runner.config.imports.sort_bytes,
+                |restore| {
+                    file.write_accounts(restore)?;
+                    file.write_leases(restore)?;
+                    file.write_history(restore, revisions.compacted, &mut |_, _, _| {}).map(drop)
+                },
+            )?;
+            // The load reports a chunk that cannot be read.
+            let bytes = view.export().map_while(Result::ok).map(|chunk| chunk.len() as u64).sum();
+            Ok((view, dir, bytes))
         });
-        let ((view, dir), permit) = converted.await?;
+        let ((view, dir, bytes), permit) = converted.await?;
+        runner.admit_snapshot(bytes)?;
+        etcd::check_leases(&view, &runner.config.limits)
+            .map_err(|error| Stop::Refused(error.to_string()))?;
         check_former_ranges(&runner).await?;
         check_administrators(&runner, Permissions::default().is_enabled(&view)?)?;
 

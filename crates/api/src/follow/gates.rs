@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use catalog::{Catalog as _, FollowJob, JobState, KeyspaceId};
 use etcd::Error;
@@ -13,6 +14,7 @@ use node::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
+use crate::budget::Tenant;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
 use crate::read_index::linearizable_view;
@@ -25,6 +27,7 @@ pub(crate) struct JobObserver {
     /// Its calls share their read indexes.
     system: Rc<Keyspace>,
     job: u64,
+    pub(super) tenant: Arc<Tenant>,
     /// The id of the keyspace, if a deleted one had its name.
     pub(crate) reused_name_of: Option<KeyspaceId>,
     /// `None` if the keyspace was given up.
@@ -53,7 +56,13 @@ impl JobObserver {
         self.position.borrow().is_some_and(|position| position.stage() > Stage::Copying)
     }
 
-    fn start(system: &Rc<Keyspace>, job: u64, follow: &FollowJob, reuses_name: bool) -> Self {
+    fn start(
+        system: &Rc<Keyspace>,
+        job: u64,
+        follow: &FollowJob,
+        name: &str,
+        reuses_name: bool,
+    ) -> Self {
         let (sender, position) = watch::channel(Some(follow.record.position));
         let catalog = system.node.clone();
         let task = tokio::task::spawn_local(async move {
@@ -68,6 +77,7 @@ impl JobObserver {
             catalog: system.node.clone(),
             system: Rc::clone(system),
             job,
+            tenant: system.tenant.budget.tenant(name),
             reused_name_of: reuses_name.then_some(KeyspaceId(follow.keyspace)),
             position,
             task: task.abort_handle(),
@@ -153,8 +163,13 @@ impl Gates {
             {
                 Some(gate) => gate,
                 None => {
-                    let observer =
-                        JobObserver::start(system, job.id, follow, view.was_used(&job.keyspace)?);
+                    let observer = JobObserver::start(
+                        system,
+                        job.id,
+                        follow,
+                        &job.keyspace,
+                        view.was_used(&job.keyspace)?,
+                    );
                     let seed = system.node.member_id().to_le_bytes()[0].into();
                     Rc::new(Gate::new(
                         observer,
@@ -164,6 +179,9 @@ impl Gates {
                     ))
                 }
             };
+            let settings = view.keyspace(KeyspaceId(follow.keyspace))?.unwrap_or_default().settings;
+            gate.observer.tenant.source_rate.set_limit(settings.rate_limit());
+            gate.observer.tenant.unchecked_source_rate.set_limit(settings.rate_limit());
             current.insert(job.keyspace, gate);
         }
         self.by_keyspace.replace(current);

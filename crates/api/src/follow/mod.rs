@@ -6,14 +6,17 @@
 //! | `runner`, `download` | the threads of the jobs, and their temporary files |
 //! | `gates` | which keyspaces follow a source, for one frontend thread |
 //! | `calls` | the calls of clients at the source. `service::watch_source` has the watches |
+//! | `credentials` | what a source must not receive |
 //!
 //! To a call, the source is like another node with a replica. After the takeover, the call finds a real one in the usual way.
 
 pub(crate) mod calls;
+pub(crate) mod credentials;
 mod download;
 pub(crate) mod gates;
 pub(crate) mod runner;
 pub(crate) mod service;
+mod turns;
 
 use std::sync::Arc;
 

@@ -195,8 +195,7 @@ pub(crate) fn restored_record(described: Bytes, revision: i64) -> Result<Box<Fol
     if described.len() > 3 * SOURCE_BYTES_MAX {
         return Err(refused("the backup has an invalid source"));
     }
-    let Follow { source, identity, source_settings, .. } =
-        Follow::decode(described).map_err(refused)?;
+    let Follow { source, identity, source_settings, .. } = crate::message::decode(described)?;
     if let Some(mistake) = mistake(&pb::KeyspaceCreateRequest::default(), &source) {
         return Err(refused(format!("the backup has an invalid source: {mistake}")));
     }

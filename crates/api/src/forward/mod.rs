@@ -47,7 +47,7 @@ use crate::client::Client;
 use crate::context::OpenStream;
 use crate::failure::Failure;
 use crate::keyspace::with_name;
-use crate::message::{PREFIX_BYTES, decode};
+use crate::message::decode;
 
 /// The maximum number of placements that a frontend thread keeps.
 const PLACEMENTS_MAX: usize = 4096;
@@ -408,6 +408,6 @@ impl Api {
     ) -> Result<A, Failure> {
         let (response, _) =
             Route::new(self, outgoing).exchange(request.encode_to_vec().into()).await?;
-        decode(response.slice(PREFIX_BYTES..))
+        crate::message::decode_response(&response)
     }
 }

@@ -31,7 +31,7 @@ const SHARED_READS: usize = 8;
 const SHARED_SNAPSHOTS: usize = 4;
 
 /// The number of calls that read continuous backups at a time. Each can need the memory of two restores.
-const ARCHIVE_CALLS: usize = 4;
+pub(crate) const ARCHIVE_CALLS: usize = 4;
 
 /// The limits of long work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,7 +33,7 @@ pub(crate) async fn authenticate(
     context.audit_user(&request.name);
     context.client().account.belongs_to(&keyspace.tenant);
     if let Some(node) = context.rate_limit() {
-        node.charge(Lane::Logins, Cost::CALL);
+        node.rate().charge(Lane::Logins, Cost::CALL);
     }
     // If the password has changed meanwhile, the auth revision in the token shows it.
     let token = auth::issue(keyspace, request.name, login.revision).await?;

@@ -40,7 +40,7 @@ impl Monitor for Touched {
 impl Drop for Touched {
     fn drop(&mut self) {
         // The first row is part of the call.
-        self.node.charge(Lane::Calls, Cost::of_rows(self.rows.get_mut().saturating_sub(1)));
+        self.node.rate().charge(Lane::Calls, Cost::of_rows(self.rows.get_mut().saturating_sub(1)));
     }
 }
 
@@ -60,10 +60,12 @@ pub(crate) fn needs_preview(context: &Context, request: &Request) -> bool {
         || (reach.scans && context.rate_limited().is_some())
 }
 
-/// Charges for the data ranges that take part in a request for the leader.
-pub(crate) fn charge_ranges(context: &Context, command: &Command) -> Result<(), Error> {
+/// Charges for the rows that a request for the leader rewrites, and for the data ranges that take part in it.
+pub(crate) fn charge_write(context: &Context, command: &Command) -> Result<(), Error> {
     let Some(node) = context.rate_limited() else { return Ok(()) };
     let root = node.view();
+    let bytes = command.request.rewritten_bytes(&root)?;
+    context.charge_rate(|| Cost::of_bytes(bytes));
     if node.is_split(&root) {
         let as_root =
             context.keyspace.permissions.borrow_mut().check(&root, &command.caller, Need::Root);
@@ -102,6 +104,6 @@ pub(crate) fn refund_release(context: &Context, response: &Response) {
             _ => true,
         }
     {
-        node.refund_upkeep();
+        node.rate().refund(Lane::Upkeep);
     }
 }

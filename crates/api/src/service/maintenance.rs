@@ -16,7 +16,7 @@ use super::requests;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
-use crate::message::{PREFIX_BYTES, decode, encode};
+use crate::message::encode;
 use crate::pool::CancelOnDrop;
 use crate::protocol::{MessageSender, ResponseStream, Stalled};
 use crate::scratch::Scratch;
@@ -64,7 +64,7 @@ pub(crate) async fn status(
 
 /// A response of another node to `Status`, with the id of this one. Operators use this call to identify an endpoint.
 pub(crate) fn with_own_id(context: &Context, response: &Bytes) -> Result<Bytes, Failure> {
-    let mut status: pb::StatusResponse = decode(response.slice(PREFIX_BYTES..))?;
+    let mut status: pb::StatusResponse = crate::message::decode_response(response)?;
     let own = context.keyspace.raft_status();
     status.header.get_or_insert_default().member_id = own.member_id;
     status.is_learner = own.is_learner;
@@ -265,7 +265,7 @@ pub(crate) async fn snapshot(
             })?;
             metrics.sent(call, bytes.len());
             if let Some(handle) = &limited {
-                handle.charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()));
+                handle.rate().charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()));
             }
             pacer.pause();
             sender.send(bytes).map_err(|_| Error::Canceled)?;

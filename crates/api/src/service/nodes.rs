@@ -121,6 +121,11 @@ pub(crate) async fn list(
     let timeout = if request.largest_keys { SEARCH_TIMEOUT } else { REPORT_TIMEOUT };
     let requests = nodes.iter().filter(|node| node.is_up()).map(|node| (node.id, request));
     let responses = peer::ask(&context.api, (Call::PeerReport, timeout), requests).await;
+    let is_mute = |node: &&Node| {
+        let has_timed_out = matches!(responses.get(&node.id), Some(Err(failure)) if failure.code == Code::DeadlineExceeded);
+        has_timed_out && node.health == Health::Steady
+    };
+    let mute: Vec<_> = handle.nodes().iter().filter(is_mute).map(status::mute_node).collect();
     let reports: BTreeMap<u64, pb::PeerReportResponse> =
         responses.into_iter().filter_map(|(node, report)| Some((node, report.ok()?))).collect();
     let view = handle.view();
@@ -145,7 +150,7 @@ pub(crate) async fn list(
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let sizes = reports.values().flat_map(|report| report.size_bytes.clone());
     let rates = reports.values().flat_map(|report| report.calls_per_s.clone());
-    let problems = reports.values().flat_map(|report| &report.problems);
+    let problems = reports.values().flat_map(|report| &report.problems).chain(&mute);
     let ages_ms: BTreeMap<_, _> =
         reports.values().flat_map(|report| report.backup_ages_ms.clone()).collect();
     Ok(pb::NodeListResponse {

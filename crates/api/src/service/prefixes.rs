@@ -21,7 +21,6 @@ use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::forward::{Outgoing, Target};
-use crate::message::{PREFIX_BYTES, decode};
 use crate::protocol::ResponseStream;
 
 /// A page ends at this number of entries, at this size of their keys, or after this number of parts.
@@ -171,6 +170,6 @@ async fn first_part(
         Err(failure) = Box::pin(stream) => return Err(failure),
         message = receiver => message.map_err(|_| requests::wrong_response_type())?,
     };
-    let part: wire::RangeStreamResponse = decode(message.slice(PREFIX_BYTES..))?;
+    let part: wire::RangeStreamResponse = crate::message::decode_response(&message)?;
     Ok(part.range_response.unwrap_or_default())
 }

@@ -51,7 +51,7 @@ pub(crate) async fn run(
             return Ok(());
         }
         match context.rate_limited() {
-            Some(handle) => handle.without_debt().await,
+            Some(handle) => handle.rate().without_debt().await,
             None => tokio::task::yield_now().await,
         }
     }

@@ -73,7 +73,7 @@ async fn run<T: Send + 'static>(
             if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {
                 Box::pin(screen(keyspace, &command)).await?;
             }
-            cost::charge_ranges(context, &command)?;
+            cost::charge_write(context, &command)?;
             let meter = if cost::needs_preview(context, &command.request) {
                 Box::pin(cost::preview(context, &command.request)).await?
             } else {

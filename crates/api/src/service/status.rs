@@ -34,6 +34,18 @@ pub(super) fn own_problems(handle: &Handle) -> Vec<pb::Problem> {
     handle.problems().iter().map(convert).collect()
 }
 
+/// The problem of a node that sends heartbeats, but no report. The thread that would tell its problems may be the stuck one.
+pub(super) fn mute_node(node: &placement::Node) -> pb::Problem {
+    pb::Problem {
+        kind: ProblemKind::StuckThread.name().to_owned(),
+        subject: node.label(),
+        text: format!("node {} runs, but does not answer calls", node.label()),
+        remedy: "read its log, and restart it if this lasts. See \"A thread is stuck\" in docs/guides/runbooks.md".to_owned(),
+        since_s: crate::monitor::unix_time().as_secs(),
+        ..pb::Problem::default()
+    }
+}
+
 /// Adds the problems that only other nodes can know to those of this node. A problem began when the first node noticed it.
 pub(super) fn merge_problems<'a>(
     own: Vec<pb::Problem>,

@@ -144,10 +144,14 @@ async fn admit(context: &Context, request: &WatchRequest) -> Result<Option<Strin
 
 /// Returns the reason if the request creates a watch, and the keyspace has too many.
 fn above_limit(context: &Context, request: &WatchRequest) -> Option<String> {
-    let tenant = &context.keyspace.tenant;
-    let max = context.api.config.keyspace_watches_max;
     let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
-    (creates && tenant.watches.load(Relaxed) >= max).then(|| {
+    if creates { too_many(context, &context.keyspace.tenant) } else { None }
+}
+
+/// Returns the reason if a keyspace may not have another watch.
+pub(super) fn too_many(context: &Context, tenant: &crate::budget::Tenant) -> Option<String> {
+    let max = context.api.config.keyspace_watches_max;
+    (tenant.watches.load(Relaxed) >= max).then(|| {
         context.api.metrics.refused_watches.inc();
         format!(
             "quorate: keyspace {} has {max} watches on this node: cancel some, or raise --max-keyspace-watches",

@@ -4,6 +4,7 @@
 
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use etcd::{Code, Error};
 use migration::handover::Handover;
@@ -83,6 +84,40 @@ fn failure_of(error: CallError) -> Failure {
     }
 }
 
+/// The watches that the source has accepted on one stream. They count for the limit of the keyspace.
+struct TenantWatches<'a> {
+    call: &'a SourceCall<'a>,
+    count: usize,
+}
+
+impl TenantWatches<'_> {
+    /// Fails above the limit. That ends the stream, because only the source can refuse a single watch.
+    fn set(&mut self, count: usize) -> Result<(), CallError> {
+        let tenant = self.call.tenant();
+        let before = std::mem::replace(&mut self.count, count);
+        if count <= before {
+            tenant.watches.fetch_sub(before - count, Relaxed);
+            return Ok(());
+        }
+        self.call.context.client().account.belongs_to(tenant);
+        let refusal = super::watch::too_many(self.call.context, tenant);
+        tenant.watches.fetch_add(count - before, Relaxed);
+        refusal.map_or(Ok(()), |message| {
+            Err(CallError::Status {
+                code: Code::ResourceExhausted,
+                message,
+                is_without_effect: true,
+            })
+        })
+    }
+}
+
+impl Drop for TenantWatches<'_> {
+    fn drop(&mut self) {
+        self.call.tenant().watches.fetch_sub(self.count, Relaxed);
+    }
+}
+
 struct Relay<'a> {
     session: &'a Session<'a>,
     call: &'a SourceCall<'a>,
@@ -110,16 +145,18 @@ impl Relay<'_> {
         let Session { context, bookmarks, .. } = self.session;
         let out = self.session.out();
         let of_client = CountedWatches::new(context.record.usage());
+        let mut of_tenant = TenantWatches { call: self.call, count: 0 };
         loop {
             responses.next_len().await?.ok_or_else(source::ended)?;
             self.handover.arriving();
             self.call.writable(out).await;
             let message = self.call.receive(responses).await?.ok_or_else(source::ended)?;
             self.call.gate.check_response(&message)?;
-            let response = source::decode(&message)?;
+            let response = source::decode_with_last_event(&message)?;
             if self.handover.received(self.call.gate.observer.now(), &response) {
                 let mut bookmarks = bookmarks.borrow_mut();
                 bookmarks.received_from_etcd(&response).ok_or_else(source::ended)?;
+                of_tenant.set(bookmarks.watches().len())?;
                 of_client.set(bookmarks.watches().len());
                 context.count_sent(message.len());
                 out.put(message, None);

@@ -87,6 +87,7 @@ impl World {
                 base_after_bytes: 3000,
                 sort_bytes: 1000,
                 uploads: 4,
+                ..Limits::default()
             },
         )
     }
@@ -349,7 +350,8 @@ impl World {
         let limits = self.limits;
         let engine = (Arc::new(MemEngine::new()), mvcc::Limits::default());
         let state = self.store.run(async move |io| {
-            build_range(&io, &point, &kind, engine, &limits, |_| Ok(())).await
+            build_range(&io, &point, &kind, engine, &limits, |_| Ok::<_, crate::BackupError>(()))
+                .await
         })?;
         Ok(Contents::of(&state.view()))
     }

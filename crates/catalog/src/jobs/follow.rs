@@ -28,12 +28,18 @@ pub struct FollowJob {
     /// Whether the keyspace is `default`, and still has its former ranges instead of a copy.
     #[prost(bool, tag = "3")]
     pub has_former_ranges: bool,
-    /// See [`Load::fits_quota_to_data`].
     #[prost(bool, tag = "4")]
-    fits_quota_to_data: bool,
+    has_default_quota: bool,
 }
 
 impl FollowJob {
+    /// Whether the next load [raises the quota](Load::fits_quota_to_data). Only the first copy does, for which an administrator waits.
+    /// Otherwise a source could grow without a limit, by compacting the events that the quota has refused.
+    #[must_use]
+    pub fn fits_quota_to_data(&self) -> bool {
+        self.has_default_quota && self.record.stage() == Stage::Copying
+    }
+
     /// The settings of the source, unless they are invalid.
     #[must_use]
     pub fn inheritance(&self) -> crate::Inheritance {
@@ -93,7 +99,7 @@ pub(crate) fn begin(
     super::check_limit(editor)?;
     let job = super::begin(editor, &change.name)?;
     let has_former_ranges = found.is_some();
-    let fits_quota_to_data = change.settings.quota_bytes.is_none();
+    let has_default_quota = change.settings.quota_bytes.is_none();
     // The copy has one range, so its boundaries wait in the queue.
     let split_at = std::mem::take(&mut change.split_at);
     let mut keyspace = match found {
@@ -114,7 +120,7 @@ pub(crate) fn begin(
         )?;
     }
     let mut follow =
-        FollowJob { record, keyspace: keyspace.id, has_former_ranges, fits_quota_to_data };
+        FollowJob { record, keyspace: keyspace.id, has_former_ranges, has_default_quota };
     keyspaces::update(editor, keyspace, change)?;
     let step = next_step(editor, &mut follow, &editor.nodes()?)?;
     let id = job.id;
@@ -218,7 +224,7 @@ pub(crate) fn reload(
         return Err(Error::KeyspaceNotReady);
     }
     let load =
-        Load { is_copy_of_source: true, fits_quota_to_data: follow.fits_quota_to_data, ..load };
+        Load { is_copy_of_source: true, fits_quota_to_data: follow.fits_quota_to_data(), ..load };
     follow.has_former_ranges = false;
     follow.record.is_restored = false;
     let step = Step::Continues(job.status.clone());
@@ -234,6 +240,9 @@ pub(super) fn change(
     change: &migration::Change,
 ) -> Result<Response, Error> {
     let (job, mut follow) = running(editor, id)?;
+    if matches!(change.action(), Action::Promote | Action::Claim) {
+        job.check_unpaused()?;
+    }
     let keyspace =
         editor.txn.keyspace(KeyspaceId(follow.keyspace))?.ok_or(Error::KeyspaceNotFound)?;
     let record = &mut follow.record;

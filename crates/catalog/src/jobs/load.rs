@@ -108,6 +108,47 @@ impl Load {
     pub fn is_restore(&self) -> bool {
         self.is_streamed || self.backup.is_some()
     }
+
+    /// The quota that limits the load into this keyspace. A copy or a refill adds nothing that the cluster has not accepted before.
+    #[must_use]
+    pub fn quota(&self, keyspace: &Keyspace, limits: &etcd::Limits) -> ImportQuota {
+        let applies = self.is_restore() && !self.is_refill && !self.fits_quota_to_data;
+        ImportQuota(Some(keyspace.effective_quota(limits)).filter(|&bytes| applies && bytes > 0))
+    }
+}
+
+/// The limit for the data that a file, a backup or a source brings into a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ImportQuota(Option<u64>);
+
+/// Data exceeds a quota of this number of bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OverQuota(pub u64);
+
+impl ImportQuota {
+    /// Checks the size of the data so far.
+    ///
+    /// # Errors
+    /// If it exceeds the quota by more than a quarter and 1 MiB. A full keyspace can be that far above it, and its backup must remain usable.
+    pub fn check(self, bytes: u64) -> Result<(), OverQuota> {
+        match self.0 {
+            Some(quota) if bytes > quota.saturating_add(quota / 4 + (1 << 20)) => {
+                Err(OverQuota(quota))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl OverQuota {
+    /// Identifies this error in the status of a job, and in a response.
+    pub const TEXT: &str = "the data exceeds the quota";
+}
+
+impl std::fmt::Display for OverQuota {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {} bytes, so the keyspace needs a higher --quota", Self::TEXT, self.0)
+    }
 }
 
 /// The state that all ranges of an attempt load.
@@ -262,6 +303,12 @@ pub(super) fn next_step(
         return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
     };
     let ranges = editor.txn.ranges_of(&keyspace)?;
+    if job.pause().is_some() && !load.is_loaded {
+        if !ranges.is_empty() {
+            end_attempt(editor, keyspace, load)?;
+        }
+        return Ok(Step::Continues(String::new()));
+    }
     if ranges.is_empty() {
         (job.done, job.total) = (0, 0);
         return choose_node(editor, &mut keyspace, load, nodes);
@@ -397,7 +444,14 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         JobAction::Claim => load.process = load.process.or(Some(change.process)),
         JobAction::Retry => step = retry(editor, keyspace, &mut load, error)?,
         _ if load.process != Some(change.process) => {}
-        JobAction::Fail => step = Step::Failed(error),
+        JobAction::Pause if !load.is_streamed => {
+            job.quarantine = Some(crate::Quarantine::because(format!(
+                "{error}: run `quorate keyspace update {} --quota SIZE`",
+                job.keyspace
+            )));
+            step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
+        }
+        JobAction::Fail | JobAction::Pause => step = Step::Failed(error),
         JobAction::Loaded if load.is_refill => {
             (load.is_loaded, job.done, job.total) = (true, done, done);
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;

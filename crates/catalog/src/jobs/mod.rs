@@ -11,12 +11,13 @@ mod replacement;
 pub(crate) mod separation;
 
 use etcd::{Error, Response, Transaction};
+use migration::Stage;
 use prost::Message;
 
 pub use follow::FollowJob;
 pub(crate) use load::begin_load;
 pub(crate) use load::check_source;
-pub use load::{Load, LoadedState};
+pub use load::{ImportQuota, Load, LoadedState, OverQuota};
 pub use recovery::Recovery;
 pub(crate) use recovery::{notice_forced_removals, ranges_may_move};
 pub(crate) use refill::begin as begin_refill;
@@ -25,7 +26,7 @@ pub use separation::Separation;
 
 use crate::change::Editor;
 use crate::read::{count, records, store};
-use crate::{Catalog as _, KeyspaceId, RangeDescriptor, events, keys, keyspaces};
+use crate::{Catalog as _, KeyspaceId, Quarantine, RangeDescriptor, events, keys, keyspaces};
 
 /// The record of a job.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -57,6 +58,9 @@ pub struct Job {
     /// `None` if a later version has written the record.
     #[prost(oneof = "Work", tags = "9, 10, 11, 12, 13, 14")]
     pub work: Option<Work>,
+    /// Its incidents.
+    #[prost(message, optional, boxed, tag = "15")]
+    pub quarantine: Option<Box<Quarantine>>,
 }
 
 /// Whether a job has ended, and how.
@@ -110,6 +114,32 @@ pub struct Repair {
 }
 
 impl Job {
+    /// Why the job waits for an administrator, if it does. It still finishes a takeover, or lifts its freeze, because clients wait for that.
+    #[must_use]
+    pub fn pause(&self) -> Option<&str> {
+        let is_urgent = self.follow().is_some_and(|FollowJob { record, .. }| {
+            record.stage() == Stage::Promoted
+                || (record.stage() < Stage::Promoted && record.position.may_be_frozen)
+        });
+        if is_urgent || self.state() != JobState::Running {
+            None
+        } else {
+            self.quarantine.as_ref()?.pause()
+        }
+    }
+
+    /// Refuses a request that would wait for a paused job.
+    ///
+    /// # Errors
+    /// [`Error::Unsafe`], with the reason and the remedy.
+    pub fn check_unpaused(&self) -> Result<(), Error> {
+        let Some(reason) = self.pause() else { return Ok(()) };
+        let Self { id, keyspace, .. } = self;
+        Err(Error::Unsafe(format!(
+            "job {id} is paused: {reason}. Continue it with `quorate keyspace retry {keyspace}`, or run `quorate job cancel {id}`"
+        )))
+    }
+
     /// One word for its kind: `create`, `copy`, `restore`, `refill`, `recovery`, `replacement`, `repair`, `follow` or `separation`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
@@ -194,6 +224,8 @@ pub enum JobAction {
     Follow = 9,
     /// Cancels a [`FollowJob`], even if its source may remain frozen.
     Abandon = 10,
+    /// No attempt of a load can succeed before an administrator has changed something.
+    Pause = 11,
 }
 
 impl JobChange {
@@ -239,7 +271,7 @@ fn put(txn: &mut Transaction<'_>, job: &Job) -> Result<(), Error> {
     store(txn, &keys::numbered(keys::RUNNING_JOBS, job.id), job)
 }
 
-fn record(editor: &mut Editor<'_, '_>, job: &Job, what: &str) -> Result<(), Error> {
+pub(crate) fn record(editor: &mut Editor<'_, '_>, job: &Job, what: &str) -> Result<(), Error> {
     let of = if job.keyspace.is_empty() { "" } else { " of keyspace " };
     let text = format!("job {} ({}{of}{}) {what}", job.id, job.kind(), job.keyspace);
     events::record(editor, "job", text)
@@ -252,6 +284,7 @@ fn save(editor: &mut Editor<'_, '_>, job: Job, step: Step) -> Result<(), Error> 
             if editor.txn.job(job.id)?.is_none() {
                 record(editor, &job, "has begun")?;
             }
+            let status = job.pause().map_or(status, |reason| format!("paused: {reason}"));
             put(editor.txn, &Job { status, ..job })
         }
         Step::Done => end(editor, Job { status: String::new(), ..job }, JobState::Done),
@@ -305,6 +338,26 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
     editor.txn.delete(&keys::numbered(keys::RUNNING_JOBS, job.id))?;
     let job = Job { state: state.into(), ended_s: editor.facts.unix_time_s, ..job };
     store(editor.txn, &keys::numbered(keys::ENDED_JOBS, job.id), &job)
+}
+
+/// Counts an incident of a running job, or releases the job.
+pub(crate) fn set_quarantine(
+    editor: &mut Editor<'_, '_>,
+    job: Job,
+    quarantine: Option<Box<Quarantine>>,
+) -> Result<(), Error> {
+    let job = Job { quarantine, ..job };
+    let follow = job.follow().filter(|follow| follow.record.stage() != Stage::Promoted);
+    let Some((reason, follow)) = job.quarantine.as_deref().and_then(Quarantine::pause).zip(follow)
+    else {
+        return advance(editor, job, &editor.nodes()?);
+    };
+    // A first copy or a promotion gives up, and a standby shows since when it is behind.
+    let text = format!("the job is paused: {reason}");
+    let change =
+        migration::Change { epoch: follow.record.epoch, text, ..migration::Action::GiveUp.into() };
+    put(editor.txn, &job)?;
+    follow::change(editor, job.id, &change).map(drop)
 }
 
 pub(crate) fn cancel(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {

@@ -99,7 +99,7 @@ pub(crate) enum KeyspaceCommand {
     },
     #[command(flatten)]
     Follow(super::follow::FollowCommand),
-    /// Start the replicas again that nodes have isolated, because the keyspace had crashed them twice
+    /// Start again what has crashed or stalled nodes twice: isolated replicas, and a paused job or service discovery
     ///
     /// Remove the cause first, for example with more memory or a newer version. Otherwise these nodes crash twice more.
     Retry {
@@ -404,7 +404,11 @@ async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
 }
 
 async fn retry(client: &Client, name: &str) -> Result<pb::Keyspace> {
-    client.keyspace_retry(name).await?;
+    let keyspace = client.keyspace_retry(name).await?;
+    if !keyspace.is_ready {
+        eprintln!("The job that loads keyspace {name} continues: see `quorate job list`");
+        return Ok(keyspace);
+    }
     waiting("starting", wait_for_replicas(client, name)).await
 }
 

@@ -183,7 +183,7 @@ fn fill_guards(file: &Path, restore: &mut Restore, revisions: RestoredRevisions)
 pub(super) fn temporarily(file: &Path, skip_hash_check: bool, dir: &Path) -> Result<mvcc::View> {
     let backup = Backup::open(file, skip_hash_check)?;
     let revisions = backup.revisions(0)?;
-    node::restore_temporarily(dir, revisions, |restore| {
+    node::restore_temporarily(dir, revisions, node::Restore::MEMORY_BYTES, |restore| {
         fill_guards(file, restore, revisions)?;
         backup.fill_accounts(restore)?;
         backup.fill(restore, revisions, &mut Report::default())
@@ -197,7 +197,7 @@ pub(super) fn temporarily(file: &Path, skip_hash_check: bool, dir: &Path) -> Res
 pub(super) fn without_history(file: &Path, dir: &Path) -> Result<mvcc::View> {
     let backup = Backup::open(file, false)?;
     let revisions = backup.revisions(1)?;
-    node::restore_temporarily(dir, revisions, |restore| {
+    node::restore_temporarily(dir, revisions, node::Restore::MEMORY_BYTES, |restore| {
         backup.fill(restore, revisions, &mut Report::default())
     })
 }

@@ -20,6 +20,9 @@ pub enum LoadError {
     /// The store of a backup has failed, or this node cannot use it.
     #[error("{0}")]
     Store(String),
+    /// The data is too large for its keyspace.
+    #[error("{0}")]
+    OverQuota(catalog::OverQuota),
 }
 
 impl From<BackupError> for LoadError {

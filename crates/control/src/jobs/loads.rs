@@ -17,7 +17,7 @@ use multiraft::{NodeId, RangeId};
 
 use crate::LoadError;
 
-/// The maximum number of copies and restores that a node writes at a time, and the same for keyspaces without data.
+/// The maximum number of keyspaces without data that a node writes at a time.
 const LOADS_AT_ONCE: usize = 4;
 
 /// What control shares with the thread that writes.
@@ -37,6 +37,8 @@ pub struct Progress {
 
 /// Allows one thread to write the data of a range.
 pub struct Permit {
+    /// The id of the job.
+    pub job: u64,
     /// The new range.
     pub range: RangeId,
     /// The record of its job.
@@ -142,7 +144,7 @@ impl Loads {
     }
 
     /// The waiting attempts of one kind that may begin now.
-    fn next(&self, is_copy: bool) -> Vec<u64> {
+    fn next(&self, is_copy: bool, at_once: usize) -> Vec<u64> {
         let of_kind = self.attempts.iter().filter(|(_, one)| {
             !one.load.is_streamed && (one.load.source != 0 || one.load.backup.is_some()) == is_copy
         });
@@ -151,13 +153,13 @@ impl Loads {
             .filter(|(_, one)| matches!(one.stage, Stage::Reading | Stage::Writing))
             .count();
         let waiting = of_kind.filter(|(_, one)| matches!(one.stage, Stage::Waiting(_)));
-        waiting.map(|(&id, _)| id).take(LOADS_AT_ONCE.saturating_sub(running)).collect()
+        waiting.map(|(&id, _)| id).take(at_once.saturating_sub(running)).collect()
     }
 
     /// The jobs that should obtain a read index for their sources. A data range needs none, because its root has had one.
     /// Neither does a copy from a backup.
-    pub(crate) fn next_copies(&mut self) -> Vec<(u64, Option<KeyspaceId>)> {
-        let next = self.next(true);
+    pub(crate) fn next_copies(&mut self, at_once: usize) -> Vec<(u64, Option<KeyspaceId>)> {
+        let next = self.next(true, at_once);
         let read = |id| {
             let attempt = self.attempts.get_mut(&id)?;
             attempt.stage = Stage::Reading;
@@ -168,7 +170,7 @@ impl Loads {
 
     /// The jobs without data that should [begin](Loads::begin).
     pub(crate) fn next_empty(&self) -> Vec<u64> {
-        self.next(false)
+        self.next(false, LOADS_AT_ONCE)
     }
 
     /// The keyspace whose first range a job must read on this node.
@@ -201,8 +203,12 @@ impl Loads {
         let range = RangeId(attempt.load.range);
         let is_new = self.written.insert(range);
         assert!(is_new, "one thread writes a range");
-        let permit =
-            Permit { range, load: attempt.load.clone(), progress: Arc::clone(&attempt.progress) };
+        let permit = Permit {
+            job,
+            range,
+            load: attempt.load.clone(),
+            progress: Arc::clone(&attempt.progress),
+        };
         self.share_room();
         Some(permit)
     }
@@ -220,6 +226,7 @@ impl Loads {
                 | LoadError::Source(_)
                 | LoadError::Store(_)),
             ) => attempt.end(JobAction::Retry, error),
+            Err(error @ LoadError::OverQuota(_)) => attempt.end(JobAction::Pause, error),
             Err(error) => attempt.end(JobAction::Fail, error),
         }
     }
@@ -293,11 +300,17 @@ mod tests {
     fn only_the_process_with_the_claim_writes() {
         let mut loads = Loads::default();
         loads.observe(NOW, 5, job(9, None), OWN);
-        assert_eq!((actions(&mut loads), loads.next_copies()), (vec![JobAction::Claim], vec![]));
+        assert_eq!(
+            (actions(&mut loads), loads.next_copies(LOADS_AT_ONCE)),
+            (vec![JobAction::Claim], vec![])
+        );
         loads.observe(NOW, 5, job(9, Some(76)), OWN);
-        assert_eq!((actions(&mut loads), loads.next_copies()), (vec![JobAction::Retry], vec![]));
+        assert_eq!(
+            (actions(&mut loads), loads.next_copies(LOADS_AT_ONCE)),
+            (vec![JobAction::Retry], vec![])
+        );
         loads.observe(NOW, 5, job(10, Some(77)), OWN);
-        assert_eq!(loads.next_copies(), [(5, Some(KeyspaceId(2)))]);
+        assert_eq!(loads.next_copies(LOADS_AT_ONCE), [(5, Some(KeyspaceId(2)))]);
         assert_eq!(loads.begin(5, 0).unwrap().range, RangeId(10));
         loads.ended(RangeId(10), Ok(()));
         assert_eq!(actions(&mut loads), [JobAction::Loaded]);
@@ -308,7 +321,7 @@ mod tests {
         let mut loads = Loads::default();
         loads.set_room(1000);
         (0..2).for_each(|id| loads.observe(NOW, id, job(10 + id, Some(77)), OWN));
-        loads.next_copies();
+        loads.next_copies(LOADS_AT_ONCE);
         let first = loads.begin(0, 0).unwrap().progress;
         assert_eq!(first.bytes_max.load(Relaxed), 500);
         first.bytes.store(400, Relaxed);
@@ -321,7 +334,7 @@ mod tests {
     fn a_cancelled_load_keeps_its_range_until_its_thread_ends() {
         let mut loads = Loads::default();
         (0..6).for_each(|id| loads.observe(NOW, id, job(10 + id, Some(77)), OWN));
-        assert_eq!(loads.next_copies().len(), LOADS_AT_ONCE);
+        assert_eq!(loads.next_copies(LOADS_AT_ONCE).len(), LOADS_AT_ONCE);
         let permit = loads.begin(0, 0).unwrap();
         loads.observe(NOW, 0, None, OWN);
         assert!(

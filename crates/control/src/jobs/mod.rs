@@ -50,7 +50,7 @@ impl Jobs {
         if self.loads.is_idle() {
             return Ok(());
         }
-        for (job, source) in self.loads.next_copies() {
+        for (job, source) in self.loads.next_copies(config.settings.imports_at_once) {
             let Some(keyspace) = source else {
                 commands.extend(self.load(job, None, 0));
                 continue;

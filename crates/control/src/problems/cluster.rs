@@ -14,7 +14,8 @@ use super::{Problem, ProblemKind};
 use crate::reports::StuckShards;
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 11] = [
+pub(super) const KINDS: [ProblemKind; 12] = [
+    ProblemKind::Quarantined,
     ProblemKind::LostRange,
     ProblemKind::NoQuorum,
     ProblemKind::Corruption,
@@ -214,13 +215,16 @@ pub(super) fn find(
         node.health = Health::Returned;
     }
     let mut findings = Findings::default();
+    let mut paused = Vec::from_iter(catalog.running_jobs()?.iter().filter_map(paused_job));
     for placed in catalog.all_placed()? {
+        paused.extend(paused_mirror(&placed));
         findings.add(&placed, &nodes);
         if is_stopped_by(stuck, &placed, &nodes) {
             findings.stuck.add(&placed);
         }
     }
     let mut problems = findings.into_problems(&nodes);
+    problems.extend(paused);
     problems.extend(super::sources::find(catalog)?);
     // No descriptor shows this.
     if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?
@@ -277,6 +281,23 @@ fn no_commit_time(Placed { keyspace, range }: &Placed) -> Problem {
          update {name} --commit-wait=false`. See \"A clock is wrong\" in docs/guides/runbooks.md"
     );
     Problem::new(ProblemKind::NoCommitTime, name, text, remedy).of([name])
+}
+
+fn paused_job(job: &catalog::Job) -> Option<Problem> {
+    Some(quarantined(&job.keyspace, &format!("job {} ({})", job.id, job.kind()), job.pause()?))
+}
+
+fn paused_mirror(Placed { keyspace, range }: &Placed) -> Option<Problem> {
+    let reason = keyspace.mirror_pause()?;
+    range.root().is_none().then(|| quarantined(&keyspace.name, "service discovery", reason))
+}
+
+fn quarantined(name: &str, owner: &str, reason: &str) -> Problem {
+    let text = format!("{owner} of keyspace {name} is paused: {reason}");
+    let remedy = format!(
+        "remove the cause, and run `quorate keyspace retry {name}`. See \"A job or a mirror is paused\" in docs/guides/runbooks.md"
+    );
+    Problem::new(ProblemKind::Quarantined, &format!("{name}/{owner}"), text, remedy).of([name])
 }
 
 fn over_quota(name: &str) -> Problem {

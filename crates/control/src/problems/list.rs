@@ -51,6 +51,10 @@ kinds! {
     Isolated = "isolated",
     /// A core thread of this node does not answer, so the node gives up its leaderships.
     StuckShard = "stuck_shard",
+    /// A thread of this node that serves clients does not answer.
+    StuckThread = "stuck_thread",
+    /// A job or the service discovery of a keyspace is paused, until an administrator lets it continue.
+    Quarantined = "quarantined",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
     /// The disk of this node is full or almost, or refuses some keyspaces.
@@ -93,11 +97,19 @@ impl ProblemKind {
     /// Whether every node sees the problems of this kind. Otherwise only the node that has one does.
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
-        use ProblemKind::{Isolated, NodeDown, Paused, Source, TooFewReplicas, ViolatedRules};
+        use ProblemKind::{
+            Isolated, NodeDown, Paused, Quarantined, Source, TooFewReplicas, ViolatedRules,
+        };
         self.is_critical()
             || matches!(
                 self,
-                Isolated | NodeDown | TooFewReplicas | Source | ViolatedRules | Paused
+                Isolated
+                    | Quarantined
+                    | NodeDown
+                    | TooFewReplicas
+                    | Source
+                    | ViolatedRules
+                    | Paused
             )
     }
 

@@ -36,7 +36,8 @@ pub(super) fn find(catalog: &View) -> Result<Vec<Problem>, Error> {
 
 fn problem(job: &Job) -> Option<Problem> {
     let record = &job.follow()?.record;
-    if record.trouble.is_empty() {
+    // A pause has its own problem. But only this one tells that the source may be frozen.
+    if record.trouble.is_empty() || job.pause().is_some() {
         return None;
     }
     let name = &job.keyspace;

@@ -26,6 +26,10 @@ pub(super) fn read_for_node(
         ));
     }
     node.memory = memory(flags)?;
+    let imports = node.memory.imports();
+    node.core.control.imports_at_once = imports.at_once;
+    node.core.backup.sort_bytes = imports.sort_bytes;
+    node.core.backup.rows_bytes = imports.rows_bytes;
     // The same as for a read.
     node.limits.response_bytes_max = node.memory.client_bytes / 8 * 3;
     node.core.reads = reads(flags)?;

@@ -53,6 +53,8 @@ pub(super) fn follow_node(server: &mut ServerConfig, node: &node::Config) {
     let api = &mut server.api;
     api.limits = node.limits.clone();
     api.client_memory_bytes = node.memory.client_bytes;
+    api.imports =
+        node::ImportMemory { sort_bytes: node.core.backup.sort_bytes, ..node.memory.imports() };
     api.election_timeout = node.election_timeout;
     api.watch_limits.message_bytes_max = node.limits.response_bytes_max.min(i32::MAX as usize / 2);
     api.snapshot_reserve_bytes = 2 * node.core.control.disk_reserve_bytes;

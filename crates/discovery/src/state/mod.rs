@@ -27,13 +27,16 @@ use self::pairs::Pairs;
 use crate::checker::Seat;
 use crate::layout::{self, Stored};
 use crate::records::{Check, Lock, Record, Session, Status, from_json};
-use crate::{Error, Limits, duration, json, ops, sessions};
+use crate::{Error, Limits, duration, ops, sessions};
 
 /// The memory of a key in all maps, apart from the copies of its bytes.
 const KEY_BYTES: usize = 512;
 
 /// What each tag counts in addition. DNS sorts all tags of a service at once, so this also bounds its time and its cache.
 const TAG_BYTES: usize = 256;
+
+/// The memory of an entry of an index, apart from the copy of its name.
+const PAIR_BYTES: usize = 160;
 
 /// A full keyspace still accepts results, but keeps only this much of their outputs.
 const SHORT_OUTPUT_BYTES: usize = 128;
@@ -88,14 +91,19 @@ fn dependency(node: &str, check: &str) -> String {
     format!("{}/{check}", node.to_ascii_lowercase())
 }
 
-/// An estimate of the memory for a valid value. Each text and each object is an allocation.
+fn dependencies_of(session: &Session) -> impl Iterator<Item = String> {
+    let checks = session.vital_checks().map(String::as_str).chain([""]);
+    checks.map(|check| dependency(&session.node, check))
+}
+
+/// An estimate of the memory for a valid value. Each text and each object is an allocation. The fuzzer compares it with the real memory.
 fn memory_of(json: &[u8]) -> usize {
     let cost = |byte| match byte {
         b'"' => 48,
         b'{' => 128,
         _ => 0,
     };
-    2 * json.len() + json::structure(json).map(cost).sum::<usize>()
+    2 * json.len() + bounded::json::structure(json).map(cost).sum::<usize>()
 }
 
 impl State {
@@ -293,7 +301,11 @@ impl State {
             }
             Stored::Session(id) => {
                 let decode = |stored: &KeyValue| Session::decode(id, stored, &limits);
-                let session = self.admit(&owned_key(), new, decode);
+                let key = owned_key();
+                let session = self.admit(&key, new, decode);
+                for name in session.iter().flat_map(dependencies_of) {
+                    self.count(&key, PAIR_BYTES + name.len());
+                }
                 self.change_session(id, session.map(Arc::new), affected);
             }
             Stored::Lock(name) => {
@@ -341,7 +353,10 @@ impl State {
         is_deleted: bool,
         affected: &mut Affected,
     ) {
-        let topic = Topic::Key(name.to_owned());
+        // etcd's API can write longer keys than any query can name. Only their prefixes matter.
+        let end =
+            (self.limits.key_bytes_max + 1..name.len()).find(|&end| name.is_char_boundary(end));
+        let topic = Topic::Key(name[..end.unwrap_or(name.len())].to_owned());
         if is_deleted {
             self.changes.record(&topic, self.revision);
             // A client may delete a locked entry without the permission for its lock. The upkeep removes the lock.
@@ -381,8 +396,10 @@ impl State {
             }
             let has_failed = changed.is_none_or(|check| check.status == Status::Critical);
             // broken SessionOutlivesRemovedCheck: let has_failed = has_failed && changed.is_some();
-            if has_failed {
-                affected.dependencies.insert(dependency(&old.node.name, &check.id));
+            // One revision can remove a million checks, so only those with a session may need memory.
+            let name = dependency(&old.node.name, &check.id);
+            if has_failed && self.dependents.get(&name).next().is_some() {
+                affected.dependencies.insert(name);
             }
         }
         if old.service.is_none() && new.is_none() {
@@ -395,8 +412,8 @@ impl State {
         let old = self.sessions.remove(&id);
         for (session, is_present) in [(&old, false), (&new, true)] {
             let Some(session) = session else { continue };
-            for check in session.vital_checks().map(String::as_str).chain([""]) {
-                self.dependents.set(&dependency(&session.node, check), &id, is_present);
+            for name in dependencies_of(session) {
+                self.dependents.set(&name, &id, is_present);
             }
         }
         self.agenda.set(&layout::session(&id), None);

@@ -13,7 +13,7 @@ use crate::ErrorKind::{Invalid, Rejected, TooLarge};
 use crate::kv::{Operation, Refusal, Verb};
 use crate::records::{
     AGENT_CHECK, Behavior, Check, CheckKind, Endpoint, Meta, Node, Probe, Protocol, Service,
-    Session, Status, Weights,
+    Session, Status, Weights, check_name,
 };
 use crate::registry::{Action, Change, Registration};
 use crate::{Error, Limits, sessions};
@@ -242,6 +242,9 @@ pub(super) fn agent_service(mut fields: Fields, limits: &Limits) -> Result<Regis
             service.tagged_addresses.entry(format!("{network}_ipv{version}")).or_insert(own);
         }
     }
+    // Each check repeats both names.
+    check_name(&service.name, limits)?;
+    check_name(&service.id, limits)?;
     let listed = listed_checks(&mut fields, limits)?;
     let is_numbered = listed.len() > 1;
     let mut checks = Vec::new();

@@ -41,12 +41,19 @@ pub struct RawRequest<'a> {
 pub struct Request {
     /// What it asks for.
     pub call: Call,
+    /// Who asks.
+    pub sender: Sender,
+    /// The options of a read.
+    pub read: ReadOptions,
+}
+
+/// What a request says about its user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sender {
     /// The keyspace that it names.
     pub datacenter: Option<String>,
     /// Its credentials, unless they are in a header.
     pub token: Option<String>,
-    /// The options of a read.
-    pub read: ReadOptions,
 }
 
 /// When a read answers, and with which data.
@@ -102,6 +109,17 @@ pub fn body_bytes_max(limits: &Limits) -> usize {
     limits.value_bytes_max / 3 * 4 + limits.record_bytes_max
 }
 
+/// The memory that parsing a request with this body of JSON may need. The fuzzer compares it with the real memory.
+#[must_use]
+pub fn parsed_bytes(json: &[u8], limits: &Limits) -> usize {
+    if json::check_structure(json, limits).is_err() {
+        return 0;
+    }
+    // Each check of a registration gets three copies of a name.
+    let names_bytes = 3 * limits.checks_max * limits.name_bytes_max.min(json.len());
+    bounded::json::decoded_bytes(json) + names_bytes
+}
+
 /// Parses a request.
 ///
 /// # Errors
@@ -113,13 +131,23 @@ pub fn parse(raw: RawRequest<'_>, limits: &Limits) -> Result<Request, Error> {
         NotFound.because("This port of Quorate serves the API for Consul's clients below /v1/. The console is at /console/ on the port for clients of etcd")
     };
     let path = path.strip_prefix("/v1/").ok_or_else(outside)?;
-    let options = Options::parse(raw.query, limits)?;
-    let datacenter = options.text("dc");
-    let token = options.text("token");
-    let mut parser = Parser { raw, limits, options, datacenter, token };
+    let mut parser = Parser::new(raw, limits)?;
     let call = parser.call(path)?;
     let read = parser.read_options()?;
-    Ok(Request { call, datacenter: parser.datacenter, token: parser.token, read })
+    Ok(Request { call, sender: parser.sender, read })
+}
+
+/// Parses only who has sent a request, so that it can log in first. Only the calls of `catalog/` need their body for that.
+///
+/// # Errors
+/// Some of those of [`parse`].
+pub fn parse_sender(raw: RawRequest<'_>, limits: &Limits) -> Result<Sender, Error> {
+    let mut parser = Parser::new(raw, limits)?;
+    if raw.path.starts_with("/v1/catalog/") {
+        json::check_structure(raw.body, limits)?;
+        parser.catalog_fields()?;
+    }
+    Ok(parser.sender)
 }
 
 fn check_key(key: &str, limits: &Limits) -> Result<(), Error> {
@@ -153,11 +181,16 @@ struct Parser<'a> {
     raw: RawRequest<'a>,
     limits: &'a Limits,
     options: Options<'a>,
-    datacenter: Option<String>,
-    token: Option<String>,
+    sender: Sender,
 }
 
-impl Parser<'_> {
+impl<'a> Parser<'a> {
+    fn new(raw: RawRequest<'a>, limits: &'a Limits) -> Result<Self, Error> {
+        let options = Options::parse(raw.query, limits)?;
+        let sender = Sender { datacenter: options.text("dc"), token: options.text("token") };
+        Ok(Self { raw, limits, options, sender })
+    }
+
     fn call(&mut self, path: &str) -> Result<Call, Error> {
         let (group, rest) = split(path);
         if group == "kv" {
@@ -238,9 +271,9 @@ impl Parser<'_> {
     /// The body of a call of `catalog/`, which may also name the datacenter and the token.
     fn catalog_fields(&mut self) -> Result<Fields, Error> {
         let mut fields = self.fields()?;
-        self.datacenter = fields.text("datacenter")?.or(self.datacenter.take());
+        self.sender.datacenter = fields.text("datacenter")?.or(self.sender.datacenter.take());
         let inner = fields.object("writerequest")?.unwrap_or_default().text("token")?;
-        self.token = self.token.take().or(fields.text("token")?).or(inner);
+        self.sender.token = self.sender.token.take().or(fields.text("token")?).or(inner);
         Ok(fields)
     }
 

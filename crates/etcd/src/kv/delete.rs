@@ -16,7 +16,7 @@ use crate::kv::range::Target;
 use crate::meta;
 
 /// The memory that a replica needs for a named deletion, in addition to its key.
-const CHANGE_BYTES: usize = 128;
+pub(super) const CHANGE_BYTES: usize = 128;
 
 /// The deletions of one request.
 #[derive(Default)]

@@ -18,6 +18,7 @@ pub(crate) mod draft;
 pub(crate) mod overlay;
 pub(crate) mod range;
 pub(crate) mod stream;
+pub(crate) mod tombstones;
 pub(crate) mod txn;
 pub(crate) mod write_batch;
 

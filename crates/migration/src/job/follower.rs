@@ -160,7 +160,7 @@ impl<H: Host> Follower<'_, H> {
     }
 
     async fn copy_leases(&mut self) -> Result<bool, Stop> {
-        self.leases.copy(self.member, self.replayer).await
+        self.leases.copy(self.member, self.replayer, self.host.leases_max()).await
     }
 
     async fn copy_guards(&self) -> Result<(), Stop> {

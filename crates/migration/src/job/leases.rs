@@ -34,9 +34,15 @@ impl Leases {
         &mut self,
         member: &Member<'_, impl Clock>,
         replayer: &Replayer<'_, impl Replica>,
+        leases_max: usize,
     ) -> Result<bool, Stop> {
         let listed: pb::LeaseLeasesResponse =
             member.call(lease::LEASES, &pb::LeaseLeasesRequest {}).await?;
+        if listed.leases.len() > leases_max {
+            return Err(Stop::Refused(format!(
+                "the source has more than {leases_max} leases: raise --max-leases"
+            )));
+        }
         let ids: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
         self.0.retain(|id, _| ids.contains(id));
         let new: Vec<i64> = ids.iter().copied().filter(|id| !self.0.contains_key(id)).collect();

@@ -17,7 +17,8 @@ use proto::quoratepb::{GuardsResponse, Source};
 
 use crate::History;
 use crate::source::{
-    self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses, smallest_read,
+    self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses, UnaryCalls,
+    smallest_read,
 };
 use crate::time::{Clock, until};
 
@@ -34,6 +35,7 @@ const WINDOW_BYTES: u32 = 4 << 20;
 pub(super) struct Member<'a, C> {
     clock: &'a C,
     connection: Rc<dyn Connection>,
+    calls: UnaryCalls,
     login: Option<pb::AuthenticateRequest>,
     credentials: RefCell<Credentials>,
     /// What the member has said when the job connected.
@@ -62,6 +64,7 @@ impl<'a, C: Clock> Member<'a, C> {
         let mut member = Self {
             clock,
             connection,
+            calls: UnaryCalls::within(source::RESPONSE_BYTES_MAX),
             login,
             credentials,
             history: History::default(),
@@ -127,7 +130,7 @@ impl<'a, C: Clock> Member<'a, C> {
         request: &impl Message,
     ) -> Result<A, CallError> {
         let head = Head { credentials, timeout: Some(CALL_TIMEOUT), ..self.head(path) };
-        let exchange = source::unary(&*self.connection, head, request);
+        let exchange = self.calls.call(&*self.connection, head, request);
         let late = || CallError::Lost(format!("{path} has taken more than {CALL_TIMEOUT:?}"));
         until(self.clock.sleep(CALL_TIMEOUT), exchange).await.ok_or_else(late)?
     }

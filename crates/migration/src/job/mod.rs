@@ -34,6 +34,8 @@ use etcd::timelines::Fork;
 use mvcc::View;
 
 pub use self::probe::{Probed, probe};
+#[cfg(feature = "fuzzing")]
+pub(crate) use self::revisions::Revisions;
 use self::session::Session;
 use crate::record::{Action, Change, Follow, Stage};
 use crate::source::{CallError, Dialer};
@@ -118,6 +120,9 @@ pub trait Host: Clock {
     /// The id of its cluster.
     fn cluster_id(&self) -> u64;
 
+    /// The number of leases that a keyspace may have.
+    fn leases_max(&self) -> usize;
+
     /// A fork for a forced promotion, with the time of this node.
     fn fork(&self) -> Fork;
 
@@ -148,6 +153,12 @@ pub trait Host: Clock {
 
 /// A replica of the copy.
 pub trait Replica {
+    /// The permission to hold a large batch of events, until it is dropped.
+    type Turn;
+
+    /// Waits until few other jobs of this node hold one.
+    async fn turn(&self) -> Self::Turn;
+
     /// Its state, with all requests that have returned.
     fn view(&self) -> View;
 

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use bytes::Bytes;
 use etcd::replay::{Replay, Replayed};
 use etcd::{Code, Error};
 use futures_util::FutureExt as _;
@@ -13,11 +14,14 @@ use proto::etcdserverpb::watch_request::RequestUnion;
 use super::revisions::{Revisions, TOO_LARGE};
 use super::{Replica, Stop};
 use crate::handover::{encoded, progress_request};
-use crate::source::{self, FIRST_KEY, Requests, Responses, receive};
+use crate::source::{self, CallError, FIRST_KEY, RESPONSE_BYTES_MAX, Requests, Responses};
 use crate::time::Clock;
 
 /// The number of revisions in flight. They share the syncs of the log.
 const REVISIONS_AT_ONCE: usize = 1024;
+
+/// A larger batch of events needs a turn. After an outage, all jobs of a node get their largest ones at once.
+const SMALL_BATCH_BYTES: usize = 1 << 20;
 
 /// How often a wait looks at the copy. It is short at first, because clients wait for the last one.
 const POLL_MIN: Duration = Duration::from_millis(2);
@@ -48,29 +52,43 @@ impl<R: Replica> Replayer<'_, R> {
         needs_fragments: &Cell<bool>,
     ) -> Result<(), Stop> {
         let last = self.revision();
+        // etcd needs minutes to divide 100,000 small events. So it does that only after a response that was too large.
+        let fragment = needs_fragments.take() || self.is_quorate;
         let watch = WatchCreateRequest {
             key: FIRST_KEY,
             range_end: FIRST_KEY,
             start_revision: last + 1,
-            // etcd needs minutes to divide 100,000 small events. So it does that only after a response that was too large.
-            fragment: needs_fragments.take() || self.is_quorate,
+            fragment,
             ..Default::default()
         };
         self.requests.send(encoded(RequestUnion::CreateRequest(watch))).await;
         let mut revisions = Revisions::new(last, self.is_quorate);
         loop {
-            let mut read = receive(responses).await;
+            let mut turn = None;
+            let mut read = self.receive(responses, None, &mut turn).await;
             // What has arrived before a failure may be the last that a lost source has sent.
             let outcome = loop {
-                needs_fragments
-                    .set(read.as_ref().is_err_and(|error| error.has_code(Code::ResourceExhausted)));
-                let response = read.and_then(|response| response.ok_or_else(source::ended));
-                let pushed =
-                    response.map_err(Stop::from).and_then(|response| revisions.push(response));
+                if let Err(error) = &read
+                    && error.has_code(Code::ResourceExhausted)
+                {
+                    if fragment && *error == source::too_large(RESPONSE_BYTES_MAX) {
+                        break Err(Stop::Outdated(TOO_LARGE.to_owned()));
+                    }
+                    needs_fragments.set(true);
+                }
+                let pushed = read.map_err(Stop::from).and_then(|response| {
+                    match source::decode(&response, RESPONSE_BYTES_MAX) {
+                        // For so many events, a snapshot is faster than fragments.
+                        Err(error) if error.has_code(Code::ResourceExhausted) => {
+                            Err(Stop::Outdated(TOO_LARGE.to_owned()))
+                        }
+                        decoded => revisions.push(decoded?),
+                    }
+                });
                 if pushed.is_err() || revisions.is_full(REVISIONS_AT_ONCE) {
                     break pushed;
                 }
-                match receive(responses).now_or_never() {
+                match self.receive(responses, Some(revisions.bytes()), &mut turn).now_or_never() {
                     Some(next) => read = next,
                     None => break Ok(()),
                 }
@@ -78,6 +96,27 @@ impl<R: Replica> Replayer<'_, R> {
             self.write_all(&mut revisions).await?;
             outcome?;
         }
+    }
+
+    /// Receives the first response of a batch, or a further one for a batch of this size.
+    async fn receive(
+        &self,
+        responses: &mut dyn Responses,
+        batch_bytes: Option<usize>,
+        turn: &mut Option<R::Turn>,
+    ) -> Result<Bytes, CallError> {
+        let len = responses.next_len().await?.ok_or_else(source::ended)?;
+        if len > RESPONSE_BYTES_MAX {
+            return Err(source::too_large(RESPONSE_BYTES_MAX));
+        }
+        // A large response begins the next batch. Otherwise its buffer could outlast the turn of this one.
+        if batch_bytes.is_some() && len > SMALL_BATCH_BYTES {
+            return std::future::pending().await;
+        }
+        if turn.is_none() && batch_bytes.unwrap_or(0) + len > SMALL_BATCH_BYTES {
+            *turn = Some(self.replica.turn().await);
+        }
+        responses.next().await?.ok_or_else(source::ended)
     }
 
     async fn write_all(&self, revisions: &mut Revisions) -> Result<(), Stop> {

@@ -1,14 +1,19 @@
 //! Turns the responses of a watch of all keys into whole, consecutive revisions.
 
+use bytes::Bytes;
 use etcd::replay::ReplayedRevision;
 use prost::Message as _;
 use proto::etcdserverpb::WatchResponse;
+use proto::mvccpb::Event;
 
 use super::Stop;
 use crate::handover::progress_of;
 
 /// The maximum size of the events of one revision, which must fit into one log entry. Only a snapshot can bring a larger one.
 const REVISION_BYTES_MAX: usize = 8 << 20;
+
+/// The same for their number, because a short event needs twenty times its size in memory.
+const REVISION_EVENTS_MAX: usize = 1 << 17;
 
 /// A gap is filled with empty revisions until so many wait for their write.
 const FILLED_MAX: usize = 100_000;
@@ -17,11 +22,13 @@ pub(super) const COMPACTED: &str = "the source has compacted events that the cop
 pub(super) const TOO_LARGE: &str = "a revision of the source is too large for one write";
 
 /// See the [module](self).
-pub(super) struct Revisions {
+pub(crate) struct Revisions {
     /// The first revision that is not complete.
     open: ReplayedRevision,
+    /// The size of its encoded events.
     open_bytes: usize,
     complete: Vec<ReplayedRevision>,
+    /// Their memory.
     complete_bytes: usize,
     /// In Quorate, a transaction that creates a key and deletes it again has no event. In etcd, a gap means that events are lost.
     may_have_gaps: bool,
@@ -29,7 +36,7 @@ pub(super) struct Revisions {
 
 impl Revisions {
     /// Ignores the events up to the revision `after`.
-    pub(super) fn new(after: i64, may_have_gaps: bool) -> Self {
+    pub(crate) fn new(after: i64, may_have_gaps: bool) -> Self {
         let open = ReplayedRevision { revision: after + 1, events: Vec::new() };
         Self { open, open_bytes: 0, complete: Vec::new(), complete_bytes: 0, may_have_gaps }
     }
@@ -39,6 +46,11 @@ impl Revisions {
         self.complete.len() >= count_max || self.complete_bytes >= REVISION_BYTES_MAX
     }
 
+    /// The memory of all events.
+    pub(crate) fn bytes(&self) -> usize {
+        self.complete_bytes + self.open_bytes + self.open.events.capacity() * size_of::<Event>()
+    }
+
     /// Removes the complete revisions.
     pub(super) fn take(&mut self) -> Vec<ReplayedRevision> {
         self.complete_bytes = 0;
@@ -46,7 +58,7 @@ impl Revisions {
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn push(&mut self, response: WatchResponse) -> Result<(), Stop> {
+    pub(crate) fn push(&mut self, response: WatchResponse) -> Result<(), Stop> {
         if response.compact_revision > 0 {
             return Err(Stop::Outdated(COMPACTED.to_owned()));
         }
@@ -64,13 +76,17 @@ impl Revisions {
         let ends_revision = !response.fragment && !response.events.is_empty();
         // broken ReplaysFragmentAsRevision: let ends_revision = true;
         for event in response.events {
-            let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            if revision < self.open.revision {
+            let Some(mut kv) = event.kv.filter(|kv| kv.mod_revision >= self.open.revision) else {
                 continue;
-            }
-            self.complete_up_to(revision - 1)?;
+            };
+            self.complete_up_to(kv.mod_revision - 1)?;
+            // One short event must not keep its whole response in memory.
+            kv.key = Bytes::copy_from_slice(&kv.key);
+            kv.value = Bytes::copy_from_slice(&kv.value);
+            let event = Event { r#type: event.r#type, kv: Some(kv), prev_kv: None };
             self.open_bytes += event.encoded_len();
-            if self.open_bytes > REVISION_BYTES_MAX {
+            if self.open_bytes > REVISION_BYTES_MAX || self.open.events.len() == REVISION_EVENTS_MAX
+            {
                 return Err(Stop::Outdated(TOO_LARGE.to_owned()));
             }
             self.open.events.push(event);
@@ -91,8 +107,10 @@ impl Revisions {
                 )));
             }
             let next = ReplayedRevision { revision: revision + 1, events: Vec::new() };
+            self.open.events.shrink_to_fit();
+            self.complete_bytes = self.bytes();
+            self.open_bytes = 0;
             self.complete.push(std::mem::replace(&mut self.open, next));
-            self.complete_bytes += std::mem::take(&mut self.open_bytes);
         }
         Ok(())
     }
@@ -100,7 +118,7 @@ impl Revisions {
 
 #[cfg(test)]
 mod tests {
-    use proto::mvccpb::{Event, KeyValue};
+    use proto::mvccpb::KeyValue;
 
     use super::*;
 

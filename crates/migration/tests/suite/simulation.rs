@@ -45,8 +45,7 @@ impl Client {
         let Ok(response) = self.exchange(kind, path, request.encode_to_vec().into()).await else {
             return false;
         };
-        let revision =
-            source::decode::<pb::CompactionResponse>(&response).unwrap().header.unwrap().revision;
+        let revision = source::decode_header(&response).unwrap().unwrap().revision;
         assert!(revision >= before, "M5: a response is as new as all earlier ones");
         newest.set(newest.get().max(revision));
         true

@@ -174,6 +174,10 @@ impl Host for Node {
         1
     }
 
+    fn leases_max(&self) -> usize {
+        etcd::Limits::default().leases_max
+    }
+
     fn fork(&self) -> etcd::timelines::Fork {
         etcd::timelines::Fork::default()
     }
@@ -226,6 +230,10 @@ pub(crate) struct CopyReplica {
 }
 
 impl Replica for CopyReplica {
+    type Turn = ();
+
+    async fn turn(&self) {}
+
     fn view(&self) -> View {
         world().copy().view()
     }

@@ -700,6 +700,7 @@ impl<E: Engine> ShardState<E> {
             turn: 1,
             wakes: 0,
             throttle: Throttle::default(),
+            is_disk_shared: false,
             delays: backpressure::Delays::new(config.settings.request_timeout / 8),
             contacts: Contacts::default(),
             forwarder: Forwarder::new(&config.settings),

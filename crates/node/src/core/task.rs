@@ -41,7 +41,10 @@ pub enum TaskKind {
     /// Hashes a whole state, for a corruption check. One such task runs at a time.
     Hash,
     /// Writes the data of a new keyspace. Only a few such tasks run at a time.
-    Load,
+    Load {
+        /// The id of its job.
+        job: u64,
+    },
     /// Must keep up with the writes: prepares a request of a backup, reads new events, or finds the key for a split.
     Urgent,
 }

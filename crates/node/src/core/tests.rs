@@ -180,6 +180,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
                 dead_after: Duration::from_secs(300),
                 disk_reserve_bytes: DISK_RESERVE_BYTES,
                 background_percent: 50,
+                imports_at_once: 4,
             },
         },
         crashes: BTreeMap::new(),

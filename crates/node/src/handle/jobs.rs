@@ -1,7 +1,7 @@
 //! Begins jobs, and waits for their ends. A job continues if its caller goes away.
 
 use bytes::Bytes;
-use catalog::{Catalog as _, Job, JobState, KeyspaceChange, KeyspaceId, Load, Placed, Work};
+use catalog::{Catalog as _, Job, JobState, KeyspaceChange, KeyspaceId, Load, Owner, Placed, Work};
 use etcd::{Caller, Command, Error, Origin, Request, Response};
 
 use super::Handle;
@@ -50,11 +50,12 @@ impl Handle {
     /// Waits until a job has ended, and returns its record.
     ///
     /// # Errors
-    /// [`Error::JobNotFound`] if the catalog has forgotten it, or [`Error::Stopped`].
+    /// [`Error::JobNotFound`] if the catalog has forgotten it, [`Error::Unsafe`] if it is paused, or [`Error::Stopped`].
     pub async fn job_end(&self, id: u64) -> Result<Job, Error> {
         let ended = self.wait_for_catalog(|catalog| match catalog.job(id)? {
             None if id <= catalog.counts()?.last_job => Err(Error::JobNotFound),
-            found => Ok(found.filter(|job| job.state() != JobState::Running)),
+            Some(job) if job.state() == JobState::Running => job.check_unpaused().map(|()| None),
+            found => Ok(found),
         });
         ended.await
     }
@@ -107,8 +108,10 @@ impl Handle {
             process: Some(self.shared.process),
             ..access.into()
         };
+        // A job that follows a source would begin a new load after each crash, so the incident is its own.
+        let follow_job = Some(change.follow_job).filter(|&id| id != 0);
         let job = self.begin_load(caller, change, load).await?;
-        self.restore_range(job, chunks).map(|()| job)
+        self.write_range(job, Owner::Job(follow_job.unwrap_or(job)), chunks).map(|()| job)
     }
 
     /// Waits until a restore has written `place` ranges, and returns the node that is ready for the [next one](Handle::restore_range).
@@ -133,7 +136,12 @@ impl Handle {
     ///
     /// # Errors
     /// If no thread can be started.
-    pub fn restore_range(&self, job: u64, mut chunks: Chunks) -> Result<(), Error> {
+    pub fn restore_range(&self, job: u64, chunks: Chunks) -> Result<(), Error> {
+        self.write_range(job, Owner::Job(job), chunks)
+    }
+
+    fn write_range(&self, job: u64, owner: Owner, mut chunks: Chunks) -> Result<(), Error> {
+        let watchdog = self.shared.watchdog.clone();
         let inbox = self.inbox.of(ShardId::FIRST);
         let pacer = self.pacer();
         let write = move || {
@@ -143,8 +151,8 @@ impl Handle {
             let Ok(Some(loader)) = loader else { return };
             pacer.resume();
             let range = loader.range();
-            let result =
-                guard::caught(|| loader.load(&mut chunks, Origin::Outside, &|| pacer.pause()));
+            let load = || loader.load(&mut chunks, Origin::Outside, &|| pacer.pause());
+            let result = guard::caught(|| watchdog.work_for(owner, load));
             inbox.node_input(NodeInput::LoadEnded(
                 range,
                 result.unwrap_or_else(|panic| Err(LoadError::Invalid(panic))),
@@ -180,6 +188,9 @@ impl Handle {
         let known = Error::TABLE.iter().find(|known| known.to_string() == job.status).cloned();
         Err(match job.status.strip_prefix(&LoadError::Invalid(String::new()).to_string()) {
             Some(reason) => LoadError::Invalid(reason.to_owned()),
+            None if job.status.starts_with(catalog::OverQuota::TEXT) => {
+                Error::Unsafe(job.status).into()
+            }
             None => known.unwrap_or(Error::Storage(job.status)).into(),
         })
     }

@@ -7,8 +7,9 @@
 //! The [`Cost`] of a call is known only afterwards, so a bucket can be in debt. Each [`Lane`] has a bucket with the whole limit,
 //! so that the debt of ordinary calls does not delay those that keep leases and release locks.
 
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Handle;
 
@@ -43,6 +44,12 @@ impl Cost {
         Self(rows as f64 / 64.0)
     }
 
+    /// One of so many equal parts.
+    #[must_use]
+    pub fn shared_by(self, parts: usize) -> Self {
+        Self(self.0 / parts.max(1) as f64)
+    }
+
     /// The cost of visiting data ranges: one call for four. The first one is part of the call.
     #[must_use]
     pub fn of_ranges(ranges: usize) -> Self {
@@ -72,11 +79,23 @@ pub enum Lane {
 /// The right to run a large read, until it is dropped.
 pub type ReadTurn = tokio::sync::OwnedMutexGuard<()>;
 
-/// How much of its rate limit a keyspace has used on this node.
-#[derive(Default)]
-pub(super) struct Rate {
+/// The rate limit of a keyspace, and how much of it the keyspace has used on this node.
+pub struct Rate {
+    limit: AtomicU32,
+    began: Instant,
     lanes: [Queue; 3],
     reading: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Default for Rate {
+    fn default() -> Self {
+        Self {
+            limit: AtomicU32::new(0),
+            began: Instant::now(),
+            lanes: Default::default(),
+            reading: Arc::default(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -119,13 +138,26 @@ impl Bucket {
 }
 
 impl Handle {
-    /// The calls per second that this member serves for the keyspace, if there is a limit.
+    /// The rate limit of the keyspace.
     #[must_use]
-    pub fn rate_limit(&self) -> Option<u32> {
-        Some(self.served.rate_limit()).filter(|&limit| limit > 0)
+    pub fn rate(&self) -> &Rate {
+        &self.served.rate
+    }
+}
+
+impl Rate {
+    /// The calls per second that this node serves for the keyspace, if there is a limit.
+    #[must_use]
+    pub fn limit(&self) -> Option<u32> {
+        Some(self.limit.load(Relaxed)).filter(|&limit| limit > 0)
     }
 
-    /// Counts a call against the [rate limit](Handle::rate_limit), if it need not wait.
+    /// Sets the limit. 0 removes it.
+    pub fn set_limit(&self, calls_per_s: u32) {
+        self.limit.store(calls_per_s, Relaxed);
+    }
+
+    /// Counts a call against the rate limit, if it need not wait.
     #[must_use]
     pub fn try_admit(&self, lane: Lane, cost: Cost) -> bool {
         self.lane(lane).first.try_lock().is_ok_and(|_first| self.admit_first(lane, cost))
@@ -141,19 +173,19 @@ impl Handle {
 
     /// Counts work that is done against the rate limit. It delays later calls.
     pub fn charge(&self, lane: Lane, cost: Cost) {
-        if let Some(limit) = self.rate_limit().filter(|_| cost != Cost::NONE) {
-            self.bucket(lane).count(self.now(), limit, cost);
+        if let Some(limit) = self.limit().filter(|_| cost != Cost::NONE) {
+            self.bucket(lane).count(self.began.elapsed(), limit, cost);
         }
     }
 
-    /// A call of [`Lane::Upkeep`] was needed, so it does not count.
-    pub fn refund_upkeep(&self) {
-        self.charge(Lane::Upkeep, Cost(-1.0));
+    /// Returns the token of a call that should not have counted.
+    pub fn refund(&self, lane: Lane) {
+        self.charge(lane, Cost(-1.0));
     }
 
     /// Waits until no other large read of the keyspace has the turn.
     pub async fn turn_to_read(&self) -> ReadTurn {
-        Arc::clone(&self.served.rate.reading).lock_owned().await
+        Arc::clone(&self.reading).lock_owned().await
     }
 
     /// Waits until the limit has made up for the work so far. It does not queue behind calls that have not begun.
@@ -164,11 +196,11 @@ impl Handle {
     }
 
     fn admit_first(&self, lane: Lane, cost: Cost) -> bool {
-        self.rate_limit().is_none_or(|limit| self.bucket(lane).admit(self.now(), limit, cost))
+        self.limit().is_none_or(|limit| self.bucket(lane).admit(self.began.elapsed(), limit, cost))
     }
 
     fn lane(&self, lane: Lane) -> &Queue {
-        &self.served.rate.lanes[lane as usize]
+        &self.lanes[lane as usize]
     }
 
     fn bucket(&self, lane: Lane) -> MutexGuard<'_, Bucket> {

@@ -1,6 +1,6 @@
 //! What the core thread publishes about a range whose keyspace frontends use.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -30,7 +30,6 @@ pub(crate) struct Served {
     leader: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
-    rate_limit: AtomicU32,
     generation: AtomicU64,
     timeline: AtomicU64,
     /// Until when the first range [delays](crate::core::Lag) the writes of this node, in milliseconds on its clock; 0 if it never has.
@@ -59,7 +58,6 @@ impl Served {
             leader: AtomicU64::default(),
             committed: AtomicU64::default(),
             applied: AtomicU64::default(),
-            rate_limit: AtomicU32::default(),
             generation: AtomicU64::default(),
             timeline: AtomicU64::default(),
             lags_until_ms: AtomicU64::default(),
@@ -85,7 +83,7 @@ impl Served {
             leader: Some(NodeId(read(&self.leader))).filter(|node| node.0 != 0),
             applied: read(&self.applied),
             committed: read(&self.committed),
-            rate_limit: self.rate_limit(),
+            rate_limit: self.rate.limit().unwrap_or(0),
             generation: read(&self.generation),
             timeline: read(&self.timeline),
         }
@@ -99,16 +97,12 @@ impl Served {
         self.generation.load(Ordering::Relaxed)
     }
 
-    pub(super) fn rate_limit(&self) -> u32 {
-        self.rate_limit.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn set_status(&self, status: RangeStatus) {
         self.term.store(status.term, Ordering::Relaxed);
         self.leader.store(status.leader.map_or(0, |node| node.0), Ordering::Relaxed);
         self.committed.store(status.committed, Ordering::Relaxed);
         self.applied.store(status.applied, Ordering::Relaxed);
-        self.rate_limit.store(status.rate_limit, Ordering::Relaxed);
+        self.rate.set_limit(status.rate_limit);
         self.generation.store(status.generation, Ordering::Relaxed);
         self.timeline.store(status.timeline, Ordering::Relaxed);
     }

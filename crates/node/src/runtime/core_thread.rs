@@ -172,7 +172,9 @@ impl CoreThread {
         {
             return Ended::Fatal(fatal.to_string());
         }
+        let probe = self.shared.watchdog.watch(super::watchdog::ThreadRole::Core);
         loop {
+            probe.begin_step();
             match self.turn() {
                 Ok(None) => {}
                 Ok(Some(ended)) => return ended,

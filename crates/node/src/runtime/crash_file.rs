@@ -1,10 +1,11 @@
-//! Remembers which ranges have crashed this node.
+//! Remembers which ranges, jobs and mirrors have crashed this node.
 //!
 //! The file `crashes` in the data directory is text:
 //!
 //! ```text
 //! crashed 7
 //! range 7 deaths 1 retries 0 replayed 0
+//! incident job 4 crash 8127
 //! ```
 //!
 //! The first line says why the process has died, if it dies now. It has a fixed length, so that a thread can overwrite it without
@@ -14,9 +15,13 @@
 //! |---|---|---|
 //! | `crashed RANGE` | after a panic or a failed allocation, by the thread that has worked for the range | always |
 //! | `replays RANGE` | while this range alone applies the entries that its log had at the start | until a process gets past this replay |
+//! | `crashed job ID`, `crashed mirror ID` | after a failed allocation, by the thread that has worked for this owner | as an incident |
+//! | `suspect job ID`, `suspect mirror ID` | by the `watchdog`, while a step of this owner takes much memory | as an incident |
 //! | blank | otherwise | never |
 //!
 //! An entry that needs too much memory gets each process killed during its replay. An operator rarely kills two in a row there.
+//!
+//! An [`Incident`] stays in the file until the catalog has it.
 //!
 //! The file is never synced, because the operating system keeps the writes of a dead process. Errors do not stop the node, and
 //! lines that cannot be read are ignored: at worst, the node crashes twice more.
@@ -24,42 +29,50 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use catalog::SYSTEM_RANGE;
+use catalog::{Incident, Owner, SYSTEM_RANGE};
 use multiraft::RangeId;
 
-use super::guard;
+use super::{guard, watchdog};
 use crate::core::{Blame, Crashes, DEATHS_MAX};
 
 pub(super) const FILE: &str = "crashes";
 
 /// The length of the first line, with its end.
-const FIRST_LINE_BYTES: usize = 32;
+const FIRST_LINE_BYTES: usize = 40;
 
 thread_local! {
     /// The file of the node to which this thread belongs.
     static OF_THREAD: OnceCell<Arc<CrashFile>> = const { OnceCell::new() };
 }
 
-/// Records that the calling thread has crashed, if it has worked for a range of a node. The handler for failed allocations calls
+/// Records that the calling thread has crashed, if it has worked for a range, a job or a mirror. The handler for failed allocations calls
 /// this, so it allocates no memory.
 pub fn record_crash() {
-    let Some(range) = Blame::take().filter(|&range| range != SYSTEM_RANGE) else { return };
+    let of_range = Blame::take().filter(|&range| range != SYSTEM_RANGE).map(Cause::Crashed);
+    let Some(cause) = of_range.or_else(|| watchdog::owner_of_thread().map(Cause::OwnerCrashed))
+    else {
+        return;
+    };
     let _thread_may_be_ending = OF_THREAD.try_with(|file| {
-        file.get().inspect(|file| file.set_cause(Cause::Crashed(range)));
+        file.get().inspect(|file| file.set_cause(cause));
     });
 }
 
 /// The first line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Cause {
+    #[default]
     Unknown,
     Crashed(RangeId),
     Replays(RangeId),
+    OwnerCrashed(Owner),
+    Suspect(Owner),
 }
 
 /// One of the other lines.
@@ -70,10 +83,33 @@ struct Counts {
     replayed: u32,
 }
 
+#[derive(Default)]
+struct Contents {
+    cause: Cause,
+    counts: BTreeMap<RangeId, Counts>,
+    incidents: Vec<Incident>,
+}
+
+impl Contents {
+    fn add_incident(&mut self, owner: Owner, is_stall: bool) {
+        tracing::warn!(%owner, is_stall, "a job or a mirror has crashed or stalled this node: see `quorate events`");
+        // Two incidents pause their owner, so more would add nothing.
+        if self.incidents.iter().filter(|one| one.owner == Some(owner)).count() < 2 {
+            let id = RandomState::new().hash_one(());
+            self.incidents.push(Incident {
+                owner: Some(owner),
+                id,
+                is_stall,
+                ..Incident::default()
+            });
+        }
+    }
+}
+
 /// The open file of a node.
 pub(crate) struct CrashFile {
     file: File,
-    contents: Mutex<(Cause, BTreeMap<RangeId, Counts>)>,
+    contents: Mutex<Contents>,
 }
 
 impl CrashFile {
@@ -81,7 +117,8 @@ impl CrashFile {
     pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(FILE);
         let file = File::options().write(true).create(true).truncate(false).open(&path)?;
-        let (cause, mut counts) = parse(&String::from_utf8_lossy(&std::fs::read(&path)?));
+        let Contents { cause, mut counts, incidents } =
+            parse(&String::from_utf8_lossy(&std::fs::read(&path)?));
         for (&range, Counts { crashes, replayed }) in &mut counts {
             let is_blamed = [Cause::Crashed(range), Cause::Replays(range)].contains(&cause);
             // The last process has run this replica, and has survived it.
@@ -99,8 +136,12 @@ impl CrashFile {
                 "the last process has died while it worked for a range"
             );
         }
-        write_all(&file, Cause::Unknown, &counts);
-        Ok(Self { file, contents: Mutex::new((Cause::Unknown, counts)) })
+        let mut contents = Contents { cause: Cause::Unknown, counts, incidents };
+        if let Cause::OwnerCrashed(owner) | Cause::Suspect(owner) = cause {
+            contents.add_incident(owner, false);
+        }
+        write_all(&file, &contents);
+        Ok(Self { file, contents: Mutex::new(contents) })
     }
 
     /// From now on, [`record_crash`] on the calling thread writes to this file.
@@ -126,19 +167,45 @@ impl CrashFile {
     }
 
     pub(super) fn crashes(&self) -> BTreeMap<RangeId, Crashes> {
-        self.lock().1.iter().map(|(&range, counts)| (range, counts.crashes)).collect()
+        self.lock().counts.iter().map(|(&range, counts)| (range, counts.crashes)).collect()
     }
 
     /// Stores the counts after a retry, or after the end of a replica.
     pub(super) fn store(&self, changes: &[(RangeId, Option<Crashes>)]) {
-        let (cause, counts) = &mut *self.lock();
+        let mut contents = self.lock();
+        let counts = &mut contents.counts;
         for &(range, crashes) in changes {
             match crashes {
                 Some(crashes) => counts.insert(range, Counts { crashes, replayed: 0 }),
                 None => counts.remove(&range),
             };
         }
-        write_all(&self.file, *cause, counts);
+        write_all(&self.file, &contents);
+    }
+
+    /// The incidents that the catalog may not have yet.
+    pub(super) fn incidents(&self) -> Vec<Incident> {
+        self.lock().incidents.clone()
+    }
+
+    pub(super) fn add_incident(&self, owner: Owner, is_stall: bool) {
+        let mut contents = self.lock();
+        contents.add_incident(owner, is_stall);
+        write_all(&self.file, &contents);
+    }
+
+    pub(super) fn forget_incident(&self, id: u64) {
+        let mut contents = self.lock();
+        contents.incidents.retain(|one| one.id != id);
+        write_all(&self.file, &contents);
+    }
+
+    /// Notes the owner that takes much memory, if there is one. A replay remains the first suspect.
+    pub(super) fn set_suspect(&self, suspect: Option<Owner>) {
+        let mut contents = self.lock();
+        if !matches!(contents.cause, Cause::Replays(_)) {
+            self.replace_cause(&mut contents.cause, suspect.map_or(Cause::Unknown, Cause::Suspect));
+        }
     }
 
     /// Notes the range that alone replays its log, if there is one.
@@ -146,16 +213,19 @@ impl CrashFile {
         self.set_cause(replayed.map_or(Cause::Unknown, Cause::Replays));
     }
 
-    /// The first crash remains, because others may follow from it.
     fn set_cause(&self, cause: Cause) {
-        let current = &mut self.lock().0;
-        if *current != cause && !matches!(current, Cause::Crashed(_)) {
+        self.replace_cause(&mut self.lock().cause, cause);
+    }
+
+    /// The first crash remains, because others may follow from it.
+    fn replace_cause(&self, current: &mut Cause, cause: Cause) {
+        if *current != cause && !matches!(current, Cause::Crashed(_) | Cause::OwnerCrashed(_)) {
             *current = cause;
             let _best_effort = self.file.write_all_at(&first_line(cause), 0);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, (Cause, BTreeMap<RangeId, Counts>)> {
+    fn lock(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -166,13 +236,20 @@ fn first_line(cause: Cause) -> [u8; FIRST_LINE_BYTES] {
         Cause::Unknown => Ok(()),
         Cause::Crashed(range) => write!(&mut line[..], "crashed {}", range.0),
         Cause::Replays(range) => write!(&mut line[..], "replays {}", range.0),
+        Cause::OwnerCrashed(owner) => write!(&mut line[..], "crashed {owner}"),
+        Cause::Suspect(owner) => write!(&mut line[..], "suspect {owner}"),
     };
     line[FIRST_LINE_BYTES - 1] = b'\n';
     line
 }
 
-fn write_all(file: &File, cause: Cause, counts: &BTreeMap<RangeId, Counts>) {
-    let mut text = first_line(cause).to_vec();
+fn write_all(file: &File, Contents { cause, counts, incidents }: &Contents) {
+    let mut text = first_line(*cause).to_vec();
+    for &Incident { owner, id, is_stall, .. } in incidents {
+        let Some(owner) = owner else { continue };
+        let kind = if is_stall { "stall" } else { "crash" };
+        text.extend(format!("incident {owner} {kind} {id}\n").bytes());
+    }
     for (range, Counts { crashes: Crashes { deaths, retries }, replayed }) in counts {
         let line =
             format!("range {} deaths {deaths} retries {retries} replayed {replayed}\n", range.0);
@@ -183,13 +260,27 @@ fn write_all(file: &File, cause: Cause, counts: &BTreeMap<RangeId, Counts>) {
     }
 }
 
-fn parse(text: &str) -> (Cause, BTreeMap<RangeId, Counts>) {
+fn parse(text: &str) -> Contents {
     let mut cause = Cause::Unknown;
     let mut counts = BTreeMap::new();
+    let mut incidents = Vec::new();
+    let owner = |kind: &str, id: &str| match kind {
+        "job" => id.parse().ok().map(Owner::Job),
+        "mirror" => id.parse().ok().map(Owner::Mirror),
+        _ => None,
+    };
     let mut parse_line = |line: &str| {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["crashed", range] => cause = Cause::Crashed(RangeId(range.parse().ok()?)),
             ["replays", range] => cause = Cause::Replays(RangeId(range.parse().ok()?)),
+            ["crashed", kind, id] => cause = Cause::OwnerCrashed(owner(kind, id)?),
+            ["suspect", kind, id] => cause = Cause::Suspect(owner(kind, id)?),
+            ["incident", kind, number, what, id] => incidents.push(Incident {
+                owner: Some(owner(kind, number)?),
+                id: id.parse().ok()?,
+                is_stall: what == "stall",
+                ..Incident::default()
+            }),
             ["range", range, "deaths", deaths, "retries", retries, "replayed", replayed] => {
                 let crashes =
                     Crashes { deaths: deaths.parse().ok()?, retries: retries.parse().ok()? };
@@ -203,7 +294,7 @@ fn parse(text: &str) -> (Cause, BTreeMap<RangeId, Counts>) {
     for line in text.lines() {
         let _is_ignored_if_invalid = parse_line(line);
     }
-    (cause, counts)
+    Contents { cause, counts, incidents }
 }
 
 #[cfg(test)]

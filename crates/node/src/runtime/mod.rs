@@ -34,6 +34,7 @@ mod snapshots;
 mod start;
 mod stopped;
 mod wall_clock;
+mod watchdog;
 mod workers;
 
 use std::sync::Arc;
@@ -58,6 +59,7 @@ pub use start::relocation::{Relocated, relocate};
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;
 pub use wall_clock::ClockErrorSource;
+pub use watchdog::Watchdog;
 
 use crate::Engine;
 use crate::core::{ImportTarget, Input, Loader, RangeReport, Token};

@@ -49,12 +49,6 @@ const POSITION: LogPosition = LogPosition {
     term: Restored::FOUNDED_AT.term,
 };
 
-/// The size of one write. Every write is synced, so fewer and larger writes are faster.
-const WRITE_BYTES: usize = 32 << 20;
-
-/// The size of the engine's cache while it is filled in key order. Half of it is used for written pages.
-const CACHE_BYTES: usize = 128 << 20;
-
 /// A reason why a restore has failed. Its files have been deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -122,27 +116,40 @@ pub struct Restore {
     load: Load<Partition<Engine>>,
     engine: Arc<Engine>,
     scratch: PathBuf,
+    memory_bytes: usize,
 }
 
 impl Restore {
+    /// The memory of a restore that has the machine to itself.
+    pub const MEMORY_BYTES: usize = 256 << 20;
+
+    /// The part of its memory that the caller may use to sort.
+    #[must_use]
+    pub fn sort_bytes(&self) -> usize {
+        self.memory_bytes / 16 * 5
+    }
+
     /// Creates a state engine in `dir`.
     fn begin(
         dir: &Path,
         scratch: &Path,
         revisions: RestoredRevisions,
+        memory_bytes: usize,
     ) -> Result<Self, RestoreError> {
-        let options = EngineOptions { cache_bytes: CACHE_BYTES, ..EngineOptions::default() };
+        let options = EngineOptions { cache_bytes: memory_bytes / 2, ..EngineOptions::default() };
         let engine = state_engine::open_or_create(dir, options)?;
         let [partition, _] = boot::partitions_of(catalog::FIRST_DEFAULT_RANGE);
         let RestoredRevisions { revision, compacted } = revisions;
-        let limits = mvcc::Limits { import_write_bytes: WRITE_BYTES, ..mvcc::Limits::default() };
+        // Every write is synced, so fewer and larger writes are faster.
+        let limits =
+            mvcc::Limits { import_write_bytes: memory_bytes / 8, ..mvcc::Limits::default() };
         let load = Load::begin(
             Arc::new(Partition::new(Arc::clone(&engine), partition)),
             limits,
             revision,
             compacted,
         )?;
-        let mut restore = Restore { load, engine, scratch: scratch.to_owned() };
+        let mut restore = Restore { load, engine, scratch: scratch.to_owned(), memory_bytes };
         if compacted > Revision(0) {
             restore.row(etcd::restore::compacted_row(compacted))?;
         }
@@ -240,9 +247,10 @@ pub fn restore<X: From<RestoreError>>(
 pub fn restore_temporarily<X: From<RestoreError>>(
     dir: &Path,
     revisions: RestoredRevisions,
+    memory_bytes: usize,
     fill: impl FnOnce(&mut Restore) -> Result<(), X>,
 ) -> Result<mvcc::View, X> {
-    let mut restore = Restore::begin(&dir.join("state"), dir, revisions)?;
+    let mut restore = Restore::begin(&dir.join("state"), dir, revisions, memory_bytes)?;
     fill(&mut restore)?;
     Ok(restore.finish()?)
 }
@@ -320,7 +328,8 @@ impl Building {
         let (members, mut identity) = start::founding_identity(config)?;
         let parts = [identity.cluster_id, revisions.revision.0.cast_unsigned()];
         identity.cluster_id = catalog::cluster_id(&parts.into());
-        let mut restore = Restore::begin(&data.engine_dir(), data.path(), revisions)?;
+        let mut restore =
+            Restore::begin(&data.engine_dir(), data.path(), revisions, Restore::MEMORY_BYTES)?;
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         if let (key, Some(value)) = membership_row(&founders(&placement::Placement::founded(&ids)))
         {

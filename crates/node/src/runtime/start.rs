@@ -526,6 +526,7 @@ fn shared(
         process: core.process(),
         stores: Arc::clone(&config.stores),
         pacer: Arc::clone(pacer),
+        watchdog: super::Watchdog::new(Arc::clone(&crash_file), config.memory.total_bytes).into(),
         crash_file,
         cluster_id: member.cluster_id,
         node: member.node,

@@ -15,7 +15,7 @@ use storage::Pacer as _;
 
 use super::guard::Priority;
 use super::pacer::SleepingPacer;
-use super::{CrashFile, Event, Inbox, guard};
+use super::{Event, Inbox, Watchdog, guard};
 use crate::Engine;
 use crate::core::ShardId;
 use crate::core::{Input, Task, TaskKind};
@@ -34,7 +34,7 @@ pub(super) struct Workers {
     engine: Queue,
     inbox: Inbox,
     pacer: Arc<SleepingPacer>,
-    crash_file: Arc<CrashFile>,
+    watchdog: Arc<Watchdog>,
 }
 
 impl Workers {
@@ -57,7 +57,7 @@ impl Workers {
             engine: queue("checkpoint", 1, None)?,
             inbox: inbox.clone(),
             pacer: Arc::clone(&shared.pacer),
-            crash_file: Arc::clone(&shared.crash_file),
+            watchdog: Arc::clone(&shared.watchdog),
         })
     }
 
@@ -65,7 +65,7 @@ impl Workers {
         let queue = match task.kind {
             TaskKind::Scan | TaskKind::Plan => &self.scan,
             TaskKind::Hash => return self.run_detached("hash", Priority::Lowest, shard, task),
-            TaskKind::Load => return self.run_detached("load", Priority::Low, shard, task),
+            TaskKind::Load { .. } => return self.run_detached("load", Priority::Low, shard, task),
             TaskKind::Evaluate => &self.evaluate,
             TaskKind::Urgent => &self.urgent,
             TaskKind::Apply => &self.apply,
@@ -92,13 +92,18 @@ impl Workers {
     ) {
         let inbox = self.inbox.of(shard);
         let pacer = Arc::clone(&self.pacer);
-        let crash_file = Arc::clone(&self.crash_file);
+        let watchdog = Arc::clone(&self.watchdog);
         let spawned = guard::spawn(name, inbox.clone(), move || {
-            crash_file.watch_this_thread();
             priority.apply();
             pacer.resume();
-            task.run_pausing(&|| pacer.pause())
-                .expect("these tasks return their errors to the core");
+            watchdog.watch(super::watchdog::ThreadRole::Job);
+            let kind = task.kind;
+            let mut run = || task.run_pausing(&|| pacer.pause());
+            let result = match kind {
+                TaskKind::Load { job } => watchdog.work_for(catalog::Owner::Job(job), run),
+                _ => run(),
+            };
+            result.expect("these tasks return their errors to the core");
             inbox.input(Input::TaskDone(task));
         });
         if let Err(error) = spawned {

@@ -96,10 +96,6 @@ pub(super) struct Values<S> {
 /// The maximum number of values in an object.
 const VALUES_MAX: usize = 1 << 15;
 
-/// The memory that parsing needs for each value, and for each byte of the text.
-const VALUE_BYTES: usize = 700;
-const TEXT_FACTOR: usize = 3;
-
 /// Finds the end of a JSON object that arrives in parts. It examines each byte only once, so a client cannot cause much
 /// work by sending many small parts.
 #[derive(Default)]
@@ -157,11 +153,6 @@ impl<S: Source> Values<S> {
                 return Err(invalid(format!("an object has more than {VALUES_MAX} values")));
             }
             if let Some(end) = end {
-                // The caller converts the object at once, so the budget must only have space for it now.
-                drop(self.account.charge(self.object.values * VALUE_BYTES + end * TEXT_FACTOR));
-                if self.account.is_closed() {
-                    return Err(etcd::Error::TooManyRequests.into());
-                }
                 self.object = ObjectEnd::default();
                 let text = self.buffer.split_to(end);
                 self.body.consumed(end);
@@ -169,7 +160,11 @@ impl<S: Source> Values<S> {
                 if self.buffer.len() <= end {
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
-                return serde_json::from_slice(&text).map(Some).map_err(invalid);
+                // The caller converts the object at once, so the budget must only have space for it now.
+                let bytes = bounded::json::decoded_bytes(&text);
+                let (value, _charge) =
+                    self.account.expand(bytes, || serde_json::from_slice(&text))?;
+                return value.map(Some).map_err(invalid);
             }
             match self.body.chunk().await {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk?),

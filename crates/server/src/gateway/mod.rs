@@ -421,6 +421,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_table_of_access_has_each_path() {
+        let table = include_str!("../../../../docs/reference/access.md");
+        for (path, _) in PATHS {
+            assert!(table.contains(&format!("`{path}`")), "{path}");
+        }
+    }
+
+    #[test]
     fn every_path_has_a_method() {
         for (path, method) in PATHS {
             let call = Call::of(method).unwrap_or_else(|| panic!("{path}"));

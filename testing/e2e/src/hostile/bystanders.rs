@@ -36,6 +36,8 @@ enum Call {
     Keyspaces,
     /// Registers an instance through Consul's API, and waits for its check.
     Discover,
+    /// Finds an instance in DNS.
+    Resolve,
 }
 
 /// Writes the keys of the second tenant.
@@ -47,7 +49,31 @@ pub(super) async fn prepare(nodes: &Nodes) -> Result<()> {
         let txn = requests::txn((first..first + 128).map(put));
         repeat(TIMEOUT, async |_| Ok(client.call::<_, ()>(method::kv::TXN, &txn).await?)).await?;
     }
-    Ok(())
+    let register = async |node| {
+        nodes.agent(node, KEYSPACE).call("PUT agent/service/register", r#"{"Name":"stable"}"#).await
+    };
+    repeat(TIMEOUT, register).await.map(drop)
+}
+
+/// Acquires a lock, and renews its session until the end. Fails if it loses the lock.
+async fn hold_lock(agent: Agent, must_stop: Arc<AtomicBool>) -> Result<(usize, Duration, String)> {
+    let agent = &agent;
+    let call = |line: String, body: &'static str| async move {
+        repeat(CALL_TIMEOUT, |_| agent.call(&line, body)).await.context(line.clone())
+    };
+    // A session ends after twice its TTL.
+    let session = call("PUT session/create".into(), r#"{"TTL":"15s"}"#).await?;
+    let id = session["ID"].as_str().context("no session")?;
+    call(format!("PUT kv/{id}?acquire={id}"), "").await?;
+    while !must_stop.load(SeqCst) {
+        call(format!("PUT session/renew/{id}"), "").await?;
+        tokio::time::sleep(5 * PAUSE).await;
+    }
+    ensure!(
+        call(format!("GET kv/{id}"), "").await?[0]["Session"] == id,
+        "the second tenant has lost its lock"
+    );
+    Ok(Default::default())
 }
 
 /// The running clients.
@@ -60,10 +86,11 @@ pub(super) struct Bystanders {
 
 impl Bystanders {
     pub(super) async fn start(nodes: &Nodes) -> Result<Self> {
-        use Call::{Count, Discover, Keyspaces, Lease, List, Login, Put, Snapshot, Watch};
+        use Call::{Count, Discover, Keyspaces, Lease, List, Login, Put, Resolve, Snapshot, Watch};
         let mut all =
             Self { clients: JoinSet::new(), must_stop: Arc::default(), attempts: Arc::default() };
-        let of_tenant = &[Put, List, Count, Watch, Lease, Login, Snapshot, Discover][..];
+        all.clients.spawn(hold_lock(nodes.agent(1, KEYSPACE), Arc::clone(&all.must_stop)));
+        let of_tenant = &[Put, List, Count, Watch, Lease, Login, Snapshot, Discover, Resolve][..];
         for (keyspace, calls) in
             [(KEYSPACE, of_tenant), ("default", &[Put, Login, Keyspaces, Snapshot])]
         {
@@ -168,6 +195,7 @@ async fn execute(client: &Client, agent: &Agent, call: Call) -> Result<()> {
             while parts.message().await?.is_some() {}
         }
         Call::Discover => agent.discover().await?,
+        Call::Resolve => agent.resolve("stable").await?,
         Call::Keyspaces => client.call(method::keyspaces::LIST, &()).await?,
     }
     Ok(())

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, method};
 use serde_json::{Value, json};
+use simple_dns::{CLASS, Name, Packet, Question, TYPE};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
@@ -52,12 +53,19 @@ pub enum Abuse {
     Wipe,
     /// Overwrites or deletes the key of the checking node.
     CheckerKey,
+    /// With a wrong password, registers an instance whose many checks repeat its very long name.
+    LongNames,
+    /// Writes sessions with a long node name and many checks through etcd's API.
+    RawSessions,
+    /// Reads all prefixes of a long key, writes thousands of keys below it, and deletes them in one revision.
+    Prefixes,
 }
 
 /// A client of Consul's API at one node. Each request has its own connection.
 #[derive(Clone)]
 pub(super) struct Agent {
     pub(super) address: SocketAddr,
+    pub(super) dns: SocketAddr,
     pub(super) keyspace: String,
     /// That of a [`Service`](crate::consul::Service).
     pub(super) service: SocketAddr,
@@ -84,7 +92,7 @@ impl Agent {
         Ok(socket)
     }
 
-    async fn call(&self, line: &str, body: &str) -> Result<Value> {
+    pub(super) async fn call(&self, line: &str, body: &str) -> Result<Value> {
         let mut text = String::new();
         self.send(line, PASSWORD, body).await?.read_to_string(&mut text).await?;
         Ok(serde_json::from_str(&text).unwrap_or_default())
@@ -156,6 +164,14 @@ impl Agent {
                 let prefix = "0".repeat(serial % 1_900);
                 (format!("GET kv/{prefix}?recurse&index={}&wait=9999h", i64::MAX), String::new())
             }
+            Abuse::Prefixes => return self.delete_below_prefixes(root).await,
+            Abuse::LongNames => {
+                let body = json!({"Name": "n".repeat(bytes.min(750_000)), "Checks": vec![json!({"TTL": "1s"}); 32]});
+                return self
+                    .send("PUT agent/service/register", &serial.to_string(), &body.to_string())
+                    .await
+                    .map(drop);
+            }
             Abuse::Sessions => return self.lock(serial).await,
             Abuse::Tokens => {
                 return self
@@ -169,6 +185,7 @@ impl Agent {
             Abuse::Entries
             | Abuse::RawChecks
             | Abuse::RawRecords
+            | Abuse::RawSessions
             | Abuse::CheckerKey
             | Abuse::Duplicates
             | Abuse::Wipe => {
@@ -178,6 +195,42 @@ impl Agent {
         };
         tokio::io::copy(&mut self.send(&line, PASSWORD, &body).await?, &mut tokio::io::sink())
             .await?;
+        Ok(())
+    }
+
+    async fn delete_below_prefixes(&self, root: &Client) -> Result<()> {
+        let longest = "a".repeat(2_000);
+        for first in (0..4_000).step_by(100) {
+            let put = |number| {
+                Op::RequestPut(requests::put(format!("/consul/kv/{longest}/{number}"), ""))
+            };
+            root.call::<_, ()>(method::kv::TXN, &requests::txn((first..first + 100).map(put)))
+                .await?;
+            if first == 0 {
+                for len in 1..=longest.len() {
+                    self.call(&format!("GET kv/{}?keys&stale&separator=a", &longest[..len]), "")
+                        .await?;
+                }
+            }
+        }
+        self.call("DELETE kv/a?recurse", "").await.map(drop)
+    }
+
+    /// Requires an address for a service in DNS.
+    pub(super) async fn resolve(&self, service: &str) -> Result<()> {
+        let name = format!("{service}.service.{}.consul", self.keyspace);
+        let mut query = Packet::new_query(1);
+        query.questions.push(Question::new(
+            Name::new(&name)?,
+            TYPE::A.into(),
+            CLASS::IN.into(),
+            false,
+        ));
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await?;
+        socket.send_to(&query.build_bytes_vec()?, self.dns).await?;
+        let mut reply = [0; 512];
+        let len = tokio::time::timeout(LINGER_TIME, socket.recv(&mut reply)).await??;
+        ensure!(!Packet::parse(&reply[..len])?.answers.is_empty(), "{name} has no address");
         Ok(())
     }
 
@@ -241,6 +294,14 @@ impl Agent {
             Abuse::CheckerKey if serial.is_multiple_of(2) => delete("/consul/checker", ""),
             Abuse::CheckerKey => vec![put("checker".into(), "[".repeat(bytes / 100))],
             Abuse::Wipe => delete("/consul/services/", "/consul/services0"),
+            Abuse::RawSessions => {
+                let checks: Vec<_> = (0..32).map(|check| check.to_string()).collect();
+                let session = json!({"Node": "n".repeat(512), "NodeChecks": checks}).to_string();
+                (100 * serial..)
+                    .take(100)
+                    .map(|serial| put(session_key(serial), session.clone()))
+                    .collect()
+            }
             Abuse::Duplicates => {
                 let pair = |serial| {
                     let (key, value) = instance(serial, "[]", r#"[{"ID":"a","Status":"passing"}]"#);

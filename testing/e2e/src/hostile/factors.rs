@@ -5,6 +5,7 @@
 
 use super::discovery::Abuse;
 use super::plan::{Action, Call, LARGE_BYTES, Leases, Plan, Watches};
+use super::{Flood, Forgery};
 use crate::random::Rng;
 
 /// Something that a tenant, or an administrator on its behalf, can make large.
@@ -274,15 +275,38 @@ pub const FACTORS: &[Factor] = &[
         ],
         raise: |plan, rng| {
             abuse(plan, rng, &[Abuse::Values]);
-            abuse(plan, rng, &[Abuse::Waits, Abuse::Lists]);
+            abuse(plan, rng, &[Abuse::Waits, Abuse::Lists, Abuse::Prefixes]);
         },
     },
     Factor {
         name: "sessions",
         limits: &["session_ttl_s_min", "token_cache_bytes"],
         raise: |plan, rng| {
-            abuse(plan, rng, &[Abuse::Sessions, Abuse::Duplicates]);
+            abuse(plan, rng, &[Abuse::Sessions, Abuse::Duplicates, Abuse::RawSessions]);
             abuse(plan, rng, &[Abuse::Tokens, Abuse::Wipe]);
+        },
+    },
+    Factor {
+        name: "strangers",
+        limits: &["memory for the lists of a"],
+        raise: |plan, rng| call(plan, rng, &[Call::Stranger, Call::Discovery(Abuse::LongNames)]),
+    },
+    Factor {
+        name: "source",
+        limits: &["a response of a source"],
+        raise: |plan, rng| {
+            plan.flood =
+                Some(rng.choose(&[Flood::Events, Flood::Leases, Flood::Alarms, Flood::Keys]))
+        },
+    },
+    Factor {
+        name: "forgery",
+        limits: &[
+            "memory for the leases, users and roles of a backup",
+            "an object that a node reads",
+        ],
+        raise: |plan, rng| {
+            plan.forgery = Some(rng.choose(&[Forgery::Rows, Forgery::Description, Forgery::Role]))
         },
     },
 ];
@@ -298,18 +322,22 @@ mod tests {
         "running [jobs]",
         "calls that list, verify, erase or restore backups",
         "snapshots of [sources]",
+        "copies and restores that a node",
         "problems of one kind",
         "record of the names of deleted",
         // These need certificates. The tests of TLS have them.
         "possible issuers in a chain",
         "names times name constraints",
         "warnings about expiring certificates",
-        // These need the port for DNS, which knows no tenants, and which this harness does not open.
+        // These concern the port for DNS, which knows no tenants. Its own tests have them.
         "dns_cache_bytes",
         "dns_udp_bytes_max",
         "dns_private_bytes_per_s",
         "dns_public_bytes_per_s",
         "dns_connections_max",
+        // These need a small disk or quota. The tests of disks and of imports have them.
+        "deleted keys of a range",
+        "data that a file, a backup or a source",
         // This needs a source. The tests of the crate `migration` have one.
         "a token that a node passes on",
         // These need a forged snapshot. The fuzzer and the tests of restores have them.

@@ -3,20 +3,26 @@
 //! Each round creates a keyspace and executes a [`Plan`]: data, watches and calls, whose counts and sizes are extreme and
 //! multiply each other. The tenant's own calls may fail in any way. A round fails unless:
 //!
-//! 1. no node stops;
-//! 2. each call of a second tenant and of the administrator succeeds within [`CALL_TIMEOUT`] (`bystanders`);
+//! 1. no node stops, holds much more memory than it counts, or computes for seconds on a shared thread (`auditor`);
+//! 2. each call of a second tenant and of the administrator succeeds within [`CALL_TIMEOUT`], and that tenant keeps its lock (`bystanders`);
 //! 3. the keyspace stays within its quota, and no write bypasses a guard;
 //! 4. all nodes start again after they were killed, and then serve reads and writes of the hostile tenant's keyspace.
+//!
+//! The tenant may also call without a password, run a source, or forge a backup (`imports`).
 //!
 //! The tenant connects either to nodes with a replica, or only to nodes without one. The second tenant then shares their
 //! connections to the replica.
 
+mod auditor;
 mod bystanders;
 mod discovery;
 mod factors;
 mod guards;
+mod imports;
 mod plan;
 mod requests;
+mod source;
+mod store;
 mod tenant;
 
 use std::net::SocketAddr;
@@ -35,11 +41,14 @@ use crate::rpc::Client;
 use crate::server::wait_for;
 use crate::shell::{self, TIMEOUT};
 use crate::tools::quorate;
+use auditor::Auditor;
 use bystanders::Bystanders;
 pub use discovery::Abuse;
 use discovery::Agent;
 pub use factors::{FACTORS, Factor};
 pub use plan::{Action, Call, Data, Leases, Plan, Watches};
+pub use source::Flood;
+pub use store::Forgery;
 use tenant::Tenant;
 
 /// The time for each call of a second tenant and of the administrator, with all its attempts.
@@ -60,8 +69,9 @@ struct Nodes {
     tls: Arc<Connector>,
     /// That of the first node.
     peer_port: u16,
-    /// Where each node serves Consul's API, and the server for their checks.
+    /// Where each node serves Consul's API and DNS, and the server for their checks.
     consul: Vec<SocketAddr>,
+    dns: Vec<SocketAddr>,
     service: SocketAddr,
 }
 
@@ -75,6 +85,7 @@ impl Nodes {
     fn agent(&self, node: usize, keyspace: &str) -> Agent {
         Agent {
             address: self.consul[node % self.consul.len()],
+            dns: self.dns[node % self.dns.len()],
             keyspace: keyspace.into(),
             service: self.service,
         }
@@ -116,6 +127,7 @@ pub struct Testbed {
     files: Files,
     _service: Service,
     nodes: Nodes,
+    metrics: Vec<SocketAddr>,
     rounds: usize,
     is_forwarded: bool,
 }
@@ -132,12 +144,18 @@ impl Testbed {
         let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         let data = format!("--data={DATA_BYTES_MAX}");
         let program = program.under(&["prlimit", &data, "--nofile=1024", "--core=0", "--"]);
-        let consul = vec![free_address()?, free_address()?, free_address()?];
-        let mut flags =
-            consul.iter().map(|address| format!("--listen-consul-urls=http://{address}"));
+        let addresses = || (0..3).map(|_| free_address()).collect::<Result<Vec<_>>>();
+        let [consul, dns, metrics] = [addresses()?, addresses()?, addresses()?];
+        let mut flags = (0..3).map(|node| {
+            [
+                format!("--listen-consul-urls=http://{}", consul[node]),
+                format!("--listen-dns={}", dns[node]),
+                format!("--listen-metrics-urls=http://{}", metrics[node]),
+            ]
+        });
         let cluster = Cluster::spawn_with(&program, 3, |settings| {
             settings.tls = true;
-            settings.program.extra.extend(flags.next());
+            settings.program.extra.extend(flags.next().into_iter().flatten());
             settings.program.extra.push(format!("--locality=node={}", settings.name));
         })?;
 
@@ -145,16 +163,24 @@ impl Testbed {
         let peer_port = cluster.servers[0].settings.peer_port;
         let service = Service::start("127.0.0.1:0")?;
         let tls = Arc::new(Connector::new(&files.client(None))?);
-        let nodes = Nodes { urls, tls, peer_port, consul, service: service.address };
+        let nodes = Nodes { urls, tls, peer_port, consul, dns, service: service.address };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let testbed =
-            Self { runtime, cluster, files, _service: service, nodes, rounds: 0, is_forwarded };
+        let testbed = Self {
+            runtime,
+            cluster,
+            files,
+            _service: service,
+            nodes,
+            metrics,
+            rounds: 0,
+            is_forwarded,
+        };
         let add = format!("user add root:{PASSWORD}");
         for line in [&add, "user grant-role root root", "auth enable"] {
             testbed.administer(line, false)?;
         }
-        testbed.create(bystanders::KEYSPACE, "")?;
+        testbed.create(bystanders::KEYSPACE, " --publish-dns")?;
         testbed.runtime.block_on(bystanders::prepare(&testbed.nodes))?;
         Ok(testbed)
     }
@@ -188,11 +214,14 @@ impl Testbed {
         let split = boundaries.chunks(100).map(|part| format!(" --split-at={}", part.join(",")));
         self.create(&name, &split.collect::<String>())?;
         let bystanders = self.runtime.block_on(Bystanders::start(&self.nodes))?;
+        let pids = self.cluster.servers.iter().filter_map(|server| server.pid());
+        let auditor = Auditor::start(pids.zip(self.metrics.iter().map(SocketAddr::port)));
         let attacked = self.attack(&name, plan);
         if !plan.is_killed_early {
             self.wait_for_background_work();
         }
         let served = self.runtime.block_on(bystanders.finish());
+        let audited = auditor.finish()?;
         self.cluster.check_alive()?;
         let (served, outcomes) = (served?, attacked?);
         let peak_mib = self.peak_mib()?;
@@ -201,7 +230,7 @@ impl Testbed {
         let peak_mib = peak_mib.max(self.peak_mib()?);
         let seconds = began.elapsed().as_secs();
         println!(
-            "{seconds} s, up to {peak_mib} MiB in a node; others: {served}; the tenant: {outcomes}"
+            "{seconds} s, up to {peak_mib} MiB in a node, {audited}; others: {served}; the tenant: {outcomes}"
         );
         self.administer(&format!("keyspace delete {name} --yes"), true)
     }
@@ -242,6 +271,12 @@ impl Testbed {
             self.administer(&enable, true)?;
             self.administer(&format!("backup restore {name} --as=from-{name}"), true)?;
             self.administer(&format!("keyspace delete from-{name} --yes"), true)?;
+        }
+        if let Some(flood) = plan.flood {
+            self.follow_hostile_source(name, flood)?;
+        }
+        if let Some(forgery) = plan.forgery {
+            self.restore_forgery(name, forgery)?;
         }
         if plan.is_restored {
             let file = self.cluster.file(&format!("{name}.db")).display().to_string();

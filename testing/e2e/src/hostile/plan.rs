@@ -41,6 +41,10 @@ pub struct Plan {
     pub watches: Watches,
     /// What it does then, in this order.
     pub actions: Vec<Action>,
+    /// How a source of the tenant answers, if the administrator lets a keyspace follow one.
+    pub flood: Option<super::Flood>,
+    /// What the tenant has put into a backup, if the administrator restores one.
+    pub forgery: Option<super::Forgery>,
     /// Whether the nodes are killed before their background work has ended.
     pub is_killed_early: bool,
 }
@@ -178,6 +182,8 @@ pub enum Call {
     Alarms,
     /// Adds guards with long queues for their locks, and tries to write their keys without the current token.
     Guards,
+    /// Without a password, sends a list of empty items to any field of any method.
+    Stranger,
     /// Uses service discovery.
     Discovery(Abuse),
 }
@@ -189,7 +195,7 @@ impl Call {
             Self::DeleteAll { .. }
                 | Self::DeleteSome
                 | Self::Revoke
-                | Self::Discovery(Abuse::Entries | Abuse::Wipe)
+                | Self::Discovery(Abuse::Entries | Abuse::Wipe | Abuse::Prefixes)
         )
     }
 }

@@ -1,7 +1,7 @@
 //! The clients of the hostile tenant.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 
 use super::plan::{Action, Call, Data, LARGE_BYTES, Plan, Watches};
 use super::requests::{self, END, FIRST, LEASE};
+use super::source::PATHS;
 use super::{Nodes, PASSWORD, repeat};
 use crate::rpc::{Client, RpcError};
 use crate::shell::TIMEOUT;
@@ -142,6 +143,9 @@ impl Tenant {
                                 tokio::net::TcpStream::connect(("127.0.0.1", peer_port)).await;
                             std::future::pending().await
                         }
+                        None if action.call == Call::Stranger => {
+                            send_empty_items(&client, number).await
+                        }
                         Some((method, request)) => client.raw(method, request).await.map(drop),
                         None => {
                             several(&client, &roots[number % roots.len()], action, number).await
@@ -158,6 +162,19 @@ impl Tenant {
         }
         Ok(format!("{:?}", outcomes.0.lock().expect("no count panics")))
     }
+}
+
+/// See [`Call::Stranger`]. The number of the call selects the method and the field.
+async fn send_empty_items(client: &Client, number: usize) -> Result<(), RpcError> {
+    static LISTS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
+        (1..16).map(|field| [field << 3 | 2, 0].repeat(LARGE_BYTES / 2).into()).collect()
+    });
+    // If all came at once, the node would close their connections before it decodes any.
+    tokio::time::sleep(Duration::from_millis(20 * number as u64)).await;
+    let path = &PATHS[number % PATHS.len()];
+    let list = LISTS[(number / PATHS.len() + number % PATHS.len()) % LISTS.len()].clone();
+    // The methods for the cluster refuse other keyspaces without a look at the request.
+    client.with_token(None).with_keyspace("default").raw_server_stream(path, list).await.map(drop)
 }
 
 /// Repeats a call until it succeeds. An attempt with an unknown outcome may have created its object already.

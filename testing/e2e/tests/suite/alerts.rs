@@ -403,6 +403,10 @@ fn cause_problems_of_nodes() -> Result<()> {
     alerts.fire(&["isolated"])?;
     run(&first, "keyspace retry a").and_then(|_| alerts.fire(&[]))?;
 
+    (0..2).try_for_each(|_| crate::quarantine::crash(&mut cluster.servers[1], "mirror 1"))?;
+    alerts.fire(&["quarantined"])?;
+    run(&first, "keyspace retry default").and_then(|_| alerts.fire(&[]))?;
+
     cluster.servers[2].kill()?;
     alerts.fire(&["node_down", "too_few_replicas"])?;
     cluster.servers[1].kill()?;

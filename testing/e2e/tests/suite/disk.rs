@@ -527,6 +527,67 @@ fn a_slow_follower_never_fills_the_small_disks_of_the_others() {
     overwrite_on_small_disks(3, LastMember::Slow).unwrap();
 }
 
+/// A deletion repeats its key twice until it is compacted.
+#[test]
+#[ignore = "night: needs root"]
+fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
+    let disk = SmallDisk::mount(600)?;
+    let mut cluster = Cluster::spawn_with(&quorate()?, 1, |settings| {
+        disk.path().clone_into(&mut settings.data_dir)
+    })?;
+    cluster.wait_ready()?;
+    let run = |lines: &str| e2e::shell::run(&cluster.endpoints(), lines);
+    let compact = |name| {
+        let found = e2e::shell::json(run(&format!("get none --keyspace {name} -w json")))?;
+        run(&format!("compaction {} --keyspace {name}; defrag", found["header"]["revision"]))
+    };
+    for (name, options) in [("whole", ""), ("split", " --split-at k300")] {
+        run(&format!("keyspace create {name} --quota 1GB{options}"))?;
+        block_on(async {
+            let client = Client::new(&cluster.endpoints())?.with_keyspace(name);
+            for number in 0..600 {
+                let key =
+                    [format!("k{number:03}").as_bytes(), &value(number)[..100_000]].concat().into();
+                call::<()>(&client, method::kv::PUT, &pb::PutRequest { key, ..Default::default() })
+                    .await?;
+            }
+            Ok(())
+        })?;
+        compact(name)?;
+        disk.fill(170 << 20)?;
+        // The node measures its disk twice in a second.
+        e2e::server::wait_for("a measurement", TIMEOUT, || {
+            let page =
+                e2e::server::http_get(cluster.servers[0].settings.client_port, "/metrics", TIMEOUT)
+                    .ok()?;
+            let line = page.lines().find(|line| line.starts_with("quorate_disk_free_bytes"))?;
+            (line.rsplit(' ').next()?.parse::<u64>().ok()? < 240 << 20).then_some(())
+        })?;
+        e2e::follow::fails(
+            run(&format!("del k --prefix --keyspace {name}")),
+            "compact after each part",
+        )?;
+        let delete = |part| run(&format!("del k{part:02} --prefix --keyspace {name}"));
+        let mut parts = 0;
+        while parts < 60 && delete(parts).is_ok() {
+            run("put other value").with_context(|| format!("{name}, part {parts}"))?;
+            parts += 1;
+        }
+        ensure!((1..60).contains(&parts), "{name} has deleted {parts} parts");
+        // The merges after a compaction need further room for some seconds.
+        for part in parts..60 {
+            e2e::follow::eventually("a part", || {
+                delete(part).inspect_err(|_| drop(compact(name)))
+            })?;
+        }
+        compact(name)?;
+        e2e::follow::eventually("a put", || run("put other value"))?;
+        disk.free()?;
+        run(&format!("keyspace delete {name} --yes; defrag"))?;
+    }
+    Ok(())
+}
+
 /// The file system of these tests has the intended size, and a panic unmounts it.
 #[test]
 #[ignore = "night: needs root"]

@@ -1,7 +1,7 @@
 //! A hostile tenant cannot stop a node or another tenant. See [`e2e::hostile`].
 
 use anyhow::{Context, Result};
-use e2e::hostile::{Abuse, Action, Call, Data, Leases, Plan, Testbed, Watches};
+use e2e::hostile::{Abuse, Action, Call, Data, Flood, Forgery, Leases, Plan, Testbed, Watches};
 use e2e::shell::check;
 
 fn run(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
@@ -186,4 +186,51 @@ fn no_call_bypasses_the_most_guards_with_long_queues() {
     let attack = Action { calls: 170, operations: 120, ..Action::once(Call::Guards) };
     let plan = |ranges| example(Data { keys: 100, ranges, ..Data::default() }, &[attack]);
     check(run([("one range".into(), plan(0)), ("split".into(), plan(24))]));
+}
+
+fn discovery(abuse: Abuse, calls: usize, operations: usize) -> Result<()> {
+    let patience = std::time::Duration::from_secs(900);
+    let action = Action { calls, operations, patience, ..Action::once(Call::Discovery(abuse)) };
+    run([(format!("{abuse:?}"), example(Data::default(), &[action]))])
+}
+
+#[test]
+#[ignore = "night, alone: needs the server's binary"]
+fn registrations_with_long_names_wait_for_wrong_logins() {
+    check(discovery(Abuse::LongNames, 90, 10));
+}
+
+#[test]
+#[ignore = "night, alone: needs the server's binary"]
+fn sessions_repeat_a_long_node_name_for_each_check() {
+    check(discovery(Abuse::RawSessions, 4, 100));
+}
+
+#[test]
+#[ignore = "night, alone: needs the server's binary"]
+fn one_revision_deletes_thousands_of_keys_below_thousands_of_prefixes() {
+    check(discovery(Abuse::Prefixes, 1, 1));
+}
+
+#[test]
+#[ignore = "night, alone: sends gigabytes"]
+fn a_stranger_fills_each_list_of_each_method() {
+    let action = Action { calls: 1_800, ..Action::once(Call::Stranger) };
+    check(run([("strangers".into(), example(Data::default(), &[action]))]));
+}
+
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn a_source_answers_with_millions_of_empty_items() {
+    let plan = |flood| ("a source".into(), Plan { flood: Some(flood), ..Plan::default() });
+    check(run([Flood::Events, Flood::Leases, Flood::Alarms, Flood::Keys].map(plan)));
+}
+
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn a_small_forged_backup_expands() {
+    let plan = |forgery| ("a forgery".into(), Plan { forgery: Some(forgery), ..Plan::default() });
+    check(
+        run([Forgery::Rows, Forgery::Description, Forgery::Role, Forgery::LargeObject].map(plan)),
+    );
 }

@@ -5,6 +5,7 @@
 // The recipes use the published name of the crate.
 extern crate client as quorate_client;
 
+mod access;
 mod alerts;
 mod attribution;
 mod backup_commands;
@@ -47,6 +48,7 @@ mod health;
 mod helm;
 mod hostile;
 mod identities;
+mod imports;
 mod isolation;
 mod join;
 mod keyspaces;
@@ -70,6 +72,7 @@ mod paused;
 mod pods;
 mod pools;
 mod proxies;
+mod quarantine;
 mod quorate_commands;
 mod ranges;
 mod recipes;

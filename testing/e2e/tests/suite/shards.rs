@@ -238,13 +238,13 @@ fn the_ranges_of_a_keyspace_split_and_merge_across_shards() {
 const FREEZER: &str = "/sys/fs/cgroup/freezer";
 
 /// A thread that does not run until this is dropped. Its process cannot end before that.
-struct Frozen {
+pub(crate) struct Frozen {
     group: PathBuf,
     thread: u32,
 }
 
 impl Frozen {
-    fn new(thread: u32) -> Result<Self> {
+    pub(crate) fn new(thread: u32) -> Result<Self> {
         let frozen = Self { group: format!("{FREEZER}/quorate-{thread}").into(), thread };
         std::fs::create_dir(&frozen.group)
             .context("the test needs root, and control groups of version 1")?;

@@ -359,3 +359,24 @@ fn the_audit_log_has_administrative_calls_and_no_secrets() {
         Ok(())
     }));
 }
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_small_grant_is_charged_for_its_whole_role() -> anyhow::Result<()> {
+    let cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
+    let run = |line: &str| e2e::shell::run(&cluster.endpoints(), line);
+    run("keyspace create shop; role add large --keyspace shop")?;
+    let grant =
+        |key: String| run(&format!("role grant-permission large read {key} --keyspace shop"));
+    for number in 0..10 {
+        grant(number.to_string().repeat(100_000))?;
+    }
+    run("keyspace update shop --rate-limit 250")?;
+    let began = std::time::Instant::now();
+    for number in 0..6 {
+        grant(number.to_string())?;
+    }
+    // Each grant writes a megabyte, which counts as 244 calls.
+    anyhow::ensure!(began.elapsed().as_secs() >= 2);
+    Ok(())
+}

@@ -165,14 +165,14 @@ impl Cluster {
             | TaskKind::Plan
             | TaskKind::Free
             | TaskKind::Hash
-            | TaskKind::Load
+            | TaskKind::Load { .. }
             | TaskKind::Urgent => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
         task.run().map_err(cannot_write)?;
         // After all faults have ended, tasks are fast, so that the member can catch up.
         let slowest = if self.healed { 1_000 } else { u64::MAX };
-        let usual = if task.kind == TaskKind::Load {
+        let usual = if matches!(task.kind, TaskKind::Load { .. }) {
             self.load_takes_us()
         } else {
             self.plan.profile.workers.takes_us

@@ -511,6 +511,7 @@ impl Host {
                     dead_after: 15 * profile.election(),
                     disk_reserve_bytes: profile.disk_reserve_bytes,
                     background_percent: 50,
+                    imports_at_once: 4,
                 },
             },
             crashes: self.crashes.clone(),

@@ -7,7 +7,3 @@ mod scale;
 mod seeds;
 mod trace;
 mod variants;
-
-/// A simulation spends much of its time on small allocations.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -103,7 +103,14 @@ fn targets_for(handle: &Handle, keyspace: Option<&str>) -> Result<pb::BackupTarg
 /// Waits for a slot, and checks a location that the client has sent.
 async fn store_at(context: &Context, location: Location) -> Result<Store, Failure> {
     let slot = context.keyspace.pools.archives().await;
-    Store::of_call(context.keyspace.node.stores(), location, slot.into()).checked().await
+    Store::of_call(
+        context.keyspace.node.stores(),
+        location,
+        context.api.config.backup_limits(),
+        slot.into(),
+    )
+    .checked()
+    .await
 }
 
 /// Waits for a slot, and returns the archives of this cluster that may have a keyspace.
@@ -123,6 +130,7 @@ async fn own_archives(
         store: Store::of_call(
             handle.stores(),
             target.location.unwrap_or_default(),
+            context.api.config.backup_limits(),
             Arc::clone(&slot),
         ),
         id: ArchiveId(target.archive),

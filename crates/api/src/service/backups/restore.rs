@@ -148,6 +148,10 @@ impl Restore {
             catalog.settings()?.default_quota(self.handle.status().smallest_disk_bytes);
         change.settings =
             proposed.restored(self.consent(open), original, quota_bytes).map_err(refusal)?;
+        // A keyspace that names no quota would get one that fits its data, however much a forgery has.
+        if self.consent(open) != Some(true) && change.name != catalog::DEFAULT_KEYSPACE {
+            change.settings.quota_bytes.get_or_insert(quota_bytes);
+        }
         Ok(())
     }
 
@@ -460,8 +464,9 @@ impl Restore {
         let cost_max = self.context.api.config.limits.bcrypt_cost_max;
         let point = resolved.point.clone();
         let events = self.events.clone();
+        let limits = open.store.limits;
         let checked = open.store.run(async move |io| {
-            let rows = read_state(&io, DEFAULT_KEYSPACE, &point, &events).await?.rows;
+            let rows = read_state(&io, DEFAULT_KEYSPACE, &point, &limits, &events).await?.rows;
             if is_protected && !etcd::Permissions::default().is_enabled(&rows)? {
                 return Err(unprotected().into());
             }

@@ -1,6 +1,6 @@
 //! `BackupWriteBack`: executes the steps of a [`WriteBack`]. This node is the client, so the administrator needs no user in the keyspace.
 
-use backup::{Limits, StateReader, WriteBack, WriteBackStep};
+use backup::{StateReader, WriteBack, WriteBackStep};
 use etcd::Error;
 use mvcc::{KeySpan, Record};
 use proto::quoratepb::{self as pb, backup_event::Kind};
@@ -39,8 +39,9 @@ pub(super) async fn run(
     let span = KeySpan::prefix(&request.prefix);
     let mut work = WriteBack::new(span.clone(), request.delete_newer, &context.api.config.limits);
     let (sender, pages) = mpsc::channel(1);
+    let limits = open.store.limits;
     let read = open.store.run(async move |io| {
-        let mut reader = StateReader::open(&io, &resolved.point, span, &Limits::default()).await?;
+        let mut reader = StateReader::open(&io, &resolved.point, span, &limits).await?;
         loop {
             let page = reader.next_page(&io).await?;
             let is_last = page.is_empty();

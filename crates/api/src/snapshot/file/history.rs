@@ -24,10 +24,6 @@ use prost::Message as _;
 
 use super::{ConvertError, ConvertProgress, Result};
 
-/// The memory in which the operations are sorted, and that for the events.
-const OPERATIONS_SORT_BYTES: usize = 64 << 20;
-const EVENTS_SORT_BYTES: usize = 16 << 20;
-
 /// The size of all puts of one revision that is not compacted. A snapshot keeps them in memory together. With etcd's
 /// default limits, a transaction can put 192 MiB.
 const REVISION_PUT_BYTES_MAX: usize = 256 << 20;
@@ -114,10 +110,10 @@ pub(super) fn convert(
 ) -> Result<u64> {
     let scratch = restore.scratch_dir().to_owned();
     let new_file = || tempfile::tempfile_in(&scratch);
-    let mut operations = Sorter::new(OPERATIONS_SORT_BYTES, new_file);
+    let mut operations = Sorter::new(restore.sort_bytes() / 5 * 4, new_file);
     let sorted_bytes = sort(versions, file_bytes, compacted, &mut operations, progress)?;
 
-    let mut events = Sorter::new(EVENTS_SORT_BYTES, new_file);
+    let mut events = Sorter::new(restore.sort_bytes() / 5, new_file);
     let mut operations = operations.finish()?.peekable();
     let mut done_bytes = 0;
     let mut written = 0;
@@ -220,7 +216,8 @@ mod tests {
         let fill = |restore: &mut Restore| {
             convert(versions, 0, compacted, restore, &mut |_, _, _| {}).map(drop)
         };
-        let view = node::restore_temporarily(dir.path(), revisions, fill).unwrap();
+        let view =
+            node::restore_temporarily(dir.path(), revisions, Restore::MEMORY_BYTES, fill).unwrap();
         let changes = view.events(at..=at).unwrap().flat_map(|c| c.unwrap().changes.clone());
         let text = |mvcc::Change { key, record, .. }| {
             format!("{}{}", key.escape_ascii(), record.map_or(0, |record| record.version))

@@ -14,6 +14,12 @@ use node::{Restore, RestoreError, RestoredRevisions};
 use prost::Message;
 use proto::authpb;
 
+/// The memory for the lists of one user or role. It suffices for the highest `--max-user-bytes`.
+const ACCOUNT_BYTES_MAX: usize = 20 << 20;
+
+/// What a role of a user, or a permission of a role, counts in addition to its encoding. An empty one needs memory, too.
+const ACCOUNT_ITEM_BYTES: usize = 16;
+
 /// Why a snapshot cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub enum ConvertError {
@@ -136,17 +142,32 @@ impl SnapshotFile {
     /// Reads all users and roles, unless they are larger than `bytes_max`.
     pub(crate) fn accounts(&self, bytes_max: u64) -> Result<Accounts> {
         let mut bytes = 0;
+        let mut count = |more: usize| {
+            bytes += more as u64;
+            self.checked(if bytes <= bytes_max {
+                Ok(())
+            } else {
+                Err(etcd::Error::TooManyAccounts)
+            })
+        };
         for entry in
             self.checked(self.snapshot.users())?.chain(self.checked(self.snapshot.roles())?)
         {
-            bytes += self.checked(entry)?.encoded.len() as u64;
-            if bytes > bytes_max {
-                return self.checked(Err(etcd::Error::TooManyAccounts));
-            }
+            count(self.checked(entry)?.encoded.len())?;
         }
         let Auth { enabled, revision } = self.checked(self.snapshot.auth())?;
-        let users = self.users()?.collect::<Result<_>>()?;
-        let roles = self.roles()?.collect::<Result<_>>()?;
+        let mut users = Vec::new();
+        for user in self.users()? {
+            let user = user?;
+            count(ACCOUNT_ITEM_BYTES * user.roles.len())?;
+            users.push(user);
+        }
+        let mut roles = Vec::new();
+        for role in self.roles()? {
+            let role = role?;
+            count(ACCOUNT_ITEM_BYTES * role.key_permission.len())?;
+            roles.push(role);
+        }
         Ok(Accounts { is_enabled: enabled, revision, users, roles })
     }
 
@@ -173,10 +194,14 @@ impl SnapshotFile {
         name_of: fn(&M) -> &Bytes,
     ) -> Result<M> {
         let Named { name, encoded } = self.checked(entry)?;
-        let account = M::decode(encoded).ok().filter(|account| *name_of(account) == name);
-        self.checked(
-            account
-                .ok_or_else(|| format!("the user or role {} is malformed", mvcc::shown_key(&name))),
-        )
+        let account = bounded::decode(encoded, ACCOUNT_BYTES_MAX)
+            .ok()
+            .filter(|account| *name_of(account) == name);
+        self.checked(account.ok_or_else(|| {
+            format!(
+                "the user or role {} is malformed, or has too many roles and permissions",
+                mvcc::shown_key(&name)
+            )
+        }))
     }
 }

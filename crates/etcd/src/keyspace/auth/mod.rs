@@ -140,7 +140,7 @@ fn all<M: Message + Default>(state: &Draft<'_>, prefix: &[u8]) -> Result<Vec<M>,
     state.meta_rows(prefix)?.map(|row| decode(row?.1)).collect()
 }
 
-fn auth_row(state: &Draft<'_>) -> Result<AuthRow, Error> {
+pub(crate) fn auth_row(state: &Draft<'_>) -> Result<AuthRow, Error> {
     let first = AuthRow { revision: FIRST_REVISION, ..AuthRow::default() };
     state.meta_get(meta::AUTH)?.map_or(Ok(first), decode)
 }

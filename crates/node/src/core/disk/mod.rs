@@ -42,6 +42,9 @@ use crate::core::{Fatal, Shard};
 /// The maximum number of ranges that transfer their leadership at once when the disk is full.
 const HAND_OVERS_AT_ONCE: usize = 256;
 
+/// A deleted key needs up to four times its length during its checkpoint, and must leave half of the room to others.
+const ROOM_PER_DELETED_BYTE: u64 = 8;
+
 impl<E: Engine> ShardState<E> {
     /// Whether the disk of this member is full.
     pub(super) fn is_disk_full(&self) -> bool {
@@ -87,6 +90,23 @@ impl<E: Engine> ShardState<E> {
 }
 
 impl<E: Engine> Turn<'_, E> {
+    /// The limit for the deleted keys that wait for a compaction. It keeps room for other keyspaces, so it ends when they have none either.
+    pub(super) fn deleted_key_bytes_max(&self) -> Option<u64> {
+        let shared = &*self.shared;
+        if !shared.is_disk_shared
+            || shared.is_disk_full()
+            || shared.lacks_quorum(self.group.range, None)
+        {
+            return None;
+        }
+        // Of its followers, a leader knows only that they refuse the keyspace.
+        Some(if self.is_short_of_space() {
+            0
+        } else {
+            shared.node.room_bytes / ROOM_PER_DELETED_BYTE
+        })
+    }
+
     /// Whether full disks forbid requests that make the state grow.
     pub(super) fn is_short_of_space(&self) -> bool {
         self.shared.is_disk_full()
@@ -146,6 +166,7 @@ impl<E: Engine> Shard<E> {
 
     /// Decides which keyspaces this node refuses. The only keyspace of a cluster has no others to leave room for.
     fn count_growth(&mut self) -> Result<(), etcd::Error> {
+        self.shared.is_disk_shared = self.catalog().counts()?.keyspaces > 1;
         let view = &*self.shared.node;
         if !self.growth.set_room(
             view.room_bytes,
@@ -154,7 +175,7 @@ impl<E: Engine> Shard<E> {
         ) {
             return Ok(());
         }
-        if self.catalog().counts()?.keyspaces <= 1 {
+        if !self.shared.is_disk_shared {
             self.growth = Growth::default();
             return Ok(());
         }

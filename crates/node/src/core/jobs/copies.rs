@@ -91,7 +91,7 @@ impl<E: Engine> Shard<E> {
     /// `first` is the state of the source's first range, if the loader writes the first range of the copy.
     pub(super) fn begin_copy(&mut self, loader: Loader<E>, first: Option<View>) {
         let spans = key_ranges(&self.catalog(), loader.permit.load.source);
-        self.copy_task(loader.range(), move |pause| {
+        self.copy_task(loader.task_kind(), loader.range(), move |pause| {
             let (Load { state, .. }, spans) = (&loader.permit.load, spans?);
             let state = loader.permit.progress.state.get().or(state.as_ref());
             let state = state.filter(|state| state.needs.len() == spans.len()).cloned();
@@ -107,7 +107,7 @@ impl<E: Engine> Shard<E> {
         {
             let range = RangeId(token.0 - FIRST_LOAD_TOKEN);
             let mut copy = self.copies.remove(&range).expect("each query has one answer");
-            self.copy_task(range, move |pause| {
+            self.copy_task(copy.loader.task_kind(), range, move |pause| {
                 copy.reader
                     .receive(answer.and_then(HistoryPage::try_from))
                     .map_err(LoadError::Source)?;
@@ -118,10 +118,11 @@ impl<E: Engine> Shard<E> {
 
     fn copy_task(
         &mut self,
+        kind: TaskKind,
         range: RangeId,
         work: impl FnOnce(&dyn Fn()) -> Next<E> + Send + 'static,
     ) {
-        self.shared.output.tasks.push(Task::paced(TaskKind::Load, move |pause| {
+        self.shared.output.tasks.push(Task::paced(kind, move |pause| {
             let next = work(pause);
             Box::new(move |core, now| core.copy_written(now, range, next))
         }));

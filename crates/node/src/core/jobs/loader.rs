@@ -1,4 +1,7 @@
 //! Writes the data of a new keyspace, on a thread of its own.
+//!
+//! Each import passes this gate, whether it comes from a file, a backup or a source. It applies the quota and the room of the disk, and checks
+//! the state.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -29,6 +32,7 @@ pub struct Loader<E: Engine> {
     pub(super) limits: etcd::Limits,
     pub(super) permit: Permit,
     pub(super) role: NewRange,
+    pub(super) quota: catalog::ImportQuota,
 }
 
 impl<E: Engine> Loader<E> {
@@ -36,6 +40,10 @@ impl<E: Engine> Loader<E> {
     #[must_use]
     pub fn range(&self) -> RangeId {
         self.permit.range
+    }
+
+    pub(super) fn task_kind(&self) -> crate::core::TaskKind {
+        crate::core::TaskKind::Load { job: self.permit.job }
     }
 
     /// Writes an [exported](mvcc::View::export) state, and makes it the state of a range with a single replica. The state is
@@ -73,16 +81,18 @@ impl<E: Engine> Loader<E> {
         self.finish(state, Origin::Outside, &|| {})
     }
 
-    /// Adds to the progress of the job. Fails if the job has ended, or the disk has too little room.
-    pub(super) fn count(&self, bytes: usize) -> Result<(), Error> {
+    /// Adds to the progress of the job. Fails if the job has ended, or the quota or the disk has too little room.
+    pub(super) fn count(&self, bytes: usize) -> Result<(), LoadError> {
         let progress = &self.permit.progress;
         let total_bytes = progress.bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
         if progress.is_cancelled.load(Relaxed) {
-            Err(Error::JobCancelled)
+            Err(Error::JobCancelled.into())
         } else if total_bytes > progress.bytes_max.load(Relaxed) {
-            Err(Error::NoSpace)
+            Err(Error::NoSpace.into())
         } else {
-            Ok(())
+            self.quota
+                .check(self.permit.load.written_bytes + total_bytes)
+                .map_err(LoadError::OverQuota)
         }
     }
 
@@ -135,6 +145,9 @@ impl<E: Engine> Loader<E> {
     ) -> Result<(), LoadError> {
         let (applied, load, cost_max) =
             (state.applied(), &self.permit.load, self.limits.bcrypt_cost_max);
+        if origin == Origin::Outside {
+            etcd::check_leases(&state.view(), &self.limits)?;
+        }
         if applied.index.max(applied.term) > POSITION_MAX {
             return Err(LoadError::Invalid(format!("its position in the log is {applied:?}")));
         }

@@ -184,7 +184,7 @@ impl<E: Engine> Shard<E> {
             self.begin_copy(loader, source);
             return Ok(());
         }
-        self.shared.output.tasks.push(Task::paced(TaskKind::Load, move |pause| {
+        self.shared.output.tasks.push(Task::paced(loader.task_kind(), move |pause| {
             let range = loader.range();
             let result = match source {
                 Some(view) => loader.load(
@@ -208,6 +208,7 @@ impl<E: Engine> Shard<E> {
         catalog::BackupSource { location, point, .. }: catalog::BackupSource,
     ) {
         let range = loader.range();
+        let kind = loader.task_kind();
         let limits = self.shared.config.settings.backup;
         let routine = Routine::new(RESTORE_ATTEMPTS, async move |io| {
             loader.restore(&io, &point, &limits).await
@@ -218,18 +219,19 @@ impl<E: Engine> Shard<E> {
                 Ok(())
             })
         });
-        self.start_routine(TaskKind::Load, location.into(), routine);
+        self.start_routine(kind, location.into(), routine);
     }
 
-    fn role_of(&self, range: RangeId) -> Result<NewRange, Error> {
+    fn role_and_quota(&self, permit: &Permit) -> Result<(NewRange, catalog::ImportQuota), Error> {
         let catalog = self.catalog();
         let catalog::Placed { keyspace, range } =
-            catalog.placed(range)?.ok_or(Error::JobCancelled)?;
-        Ok(match range.root() {
+            catalog.placed(permit.range)?.ok_or(Error::JobCancelled)?;
+        let role = match range.root() {
             Some(_) => NewRange::Data(range.span()),
             None if keyspace.is_split() => NewRange::Root(catalog.layout(&keyspace)?),
             None => NewRange::Whole,
-        })
+        };
+        Ok((role, permit.load.quota(&keyspace, &self.shared.config.machine.limits)))
     }
 
     /// Ends the load instead if its range no longer exists.
@@ -238,8 +240,8 @@ impl<E: Engine> Shard<E> {
             let seed = self.shared.config.machine.seed ^ permit.range.0;
             *fork = fork.at(self.shared.node.unix_time_ms(now), seed);
         }
-        let role = self
-            .role_of(permit.range)
+        let (role, quota) = self
+            .role_and_quota(&permit)
             .map_err(|error| self.load_ended(permit.range, Err(error.into())))
             .ok()?;
         // The shard of the range founds the replica on this partition, or clears it.
@@ -249,7 +251,13 @@ impl<E: Engine> Shard<E> {
             owner => self.siblings.assign(permit.range, owner).partitions.insert(partition),
         };
         let target = self.import_target(permit.range, partition);
-        Some(Loader { target, limits: self.shared.config.machine.limits.clone(), permit, role })
+        Some(Loader {
+            target,
+            limits: self.shared.config.machine.limits.clone(),
+            permit,
+            role,
+            quota,
+        })
     }
 
     pub(super) fn hand_out_loader(

@@ -294,6 +294,8 @@ pub(super) struct ShardState<E: Engine> {
     /// How often a range has woken.
     pub(super) wakes: u64,
     pub(super) throttle: Throttle,
+    /// Whether the cluster had several keyspaces at the last measurement of the disk.
+    pub(super) is_disk_shared: bool,
     pub(super) delays: Delays<Delayed>,
     pub(super) contacts: Contacts,
     pub(super) forwarder: Forwarder,

@@ -76,6 +76,10 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Refuses a request that adds data if disks are full. Otherwise prepares the check of the quota.
     pub(in crate::core) fn check_space(&mut self, request: &Request) -> Result<(), Error> {
+        if request.deletes() {
+            let bytes_max = self.deleted_key_bytes_max();
+            self.group.machine.limit_deletions(bytes_max);
+        }
         match self.group.growth_bytes(request) {
             0 => Ok(()),
             _ if self.is_short_of_space() => Err(Error::NoSpace),

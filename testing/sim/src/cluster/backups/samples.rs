@@ -106,7 +106,9 @@ impl Backups {
             let small = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
             let engine = (Arc::new(MemEngine::new()), small);
             let kind = NewRange::Whole;
-            let built = backup::build_range(&io, &found.point, &kind, engine, &limits, |_| Ok(()));
+            let built = backup::build_range(&io, &found.point, &kind, engine, &limits, |_| {
+                Ok::<_, backup::BackupError>(())
+            });
             let view = built.await?.view();
             Ok((found, view))
         });

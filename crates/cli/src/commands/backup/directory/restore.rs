@@ -145,7 +145,7 @@ impl DirectoryRestore<'_> {
         adapted?;
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
         let view = convert(file, entry.revision()?, scratch.path()).await?;
-        let create = pb::KeyspaceCreateRequest {
+        let mut create = pb::KeyspaceCreateRequest {
             reuse_name: self.args.reuse_name,
             anonymous: is_of_all || self.args.anonymous,
             bump_revision: self.args.bump_revision,
@@ -173,6 +173,15 @@ impl DirectoryRestore<'_> {
                     ));
                 }
                 Err(error) if attempts_left == 0 => return Err(error),
+                Err(error) if error.to_string().contains(catalog::OverQuota::TEXT) => {
+                    if self.args.accept_privileges != Some(true) {
+                        return Err(Exit::failed(
+                            "its data exceeds its quota. To grant one that fits, add --accept-privileges",
+                        ));
+                    }
+                    eprintln!("Warning: {} exceeds its quota, and gets one that fits", entry.name);
+                    create.settings.get_or_insert_default().quota_bytes = None;
+                }
                 Err(_) => {}
             }
         }
