@@ -96,12 +96,13 @@ fn each_target_accepts_one_of_its_samples() {
 #[ignore = "ci: slow without optimization"]
 fn no_input_costs_much_more_than_its_charge() {
     let rng = &mut SplitMix64::new(variable("QUORATE_FUZZ_SEED", 1));
-    let searches = usize::try_from(variable("QUORATE_FUZZ_CASES", 2_000) / 20).unwrap();
+    let pairs = usize::try_from(variable("QUORATE_FUZZ_CASES", 2_000) / 2).unwrap();
     let mut violations = Vec::new();
     for name in ["consul_request", "consul_records", "source_events"] {
         let target = fuzz::target(name).unwrap();
-        let mut samples = (target.samples)().into_iter().cycle().take(searches);
-        violations.extend(samples.find_map(|sample| amplify::search(target, &sample, rng).err()));
+        let mut samples = (target.samples)().into_iter();
+        violations
+            .extend(samples.find_map(|sample| amplify::search(target, &sample, pairs, rng).err()));
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
