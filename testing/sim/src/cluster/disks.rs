@@ -260,6 +260,7 @@ impl Cluster {
         else {
             return Ok(());
         };
+        self.trace.detail(self.now, format_args!("n{:x}: {task:?}", id.0));
         self.begin_job(id);
         match task.run() {
             Err(error @ EngineError::Full { .. }) => {

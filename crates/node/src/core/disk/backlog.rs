@@ -80,6 +80,8 @@ pub(in crate::core) struct Backlog {
     changed: RangeSet,
     /// Ranges whose checkpoint of the current round has not begun.
     round: RangeSet,
+    /// Whether some of them may have been there since the round began.
+    is_round_open: bool,
     /// Ranges with obsolete rows, and the last one that had its turn.
     garbage: RangeSet,
     collected_last: Option<RangeId>,
@@ -144,6 +146,11 @@ impl Backlog {
     /// A range that inserts a large entry begins its checkpoint directly afterwards, so a round keeps the engine busy.
     fn is_free(&self) -> bool {
         self.busy.is_empty() && self.round.is_empty()
+    }
+
+    /// Ranges that have joined during the last task of a round do not prolong it. Otherwise it might never end.
+    fn is_round_over(&self) -> bool {
+        !self.is_round_open || self.round.is_empty()
     }
 
     /// Records what a range has to write. The core calls this after each turn of the range.
@@ -228,7 +235,7 @@ impl<E: Engine> Shard<E> {
         self.shared.output.tasks.extend(repeated.map(|(_, task)| task));
         if self.backlog.busy.is_empty() {
             // A split adds its range to the round. With one split after the other, `freeze` would never find the round complete.
-            if self.backlog.round.is_empty() && self.has_resize_to_apply() {
+            if self.backlog.is_round_over() && self.has_resize_to_apply() {
                 self.next_round(now);
             }
             self.schedule_resize();
@@ -325,7 +332,7 @@ impl<E: Engine> Shard<E> {
     /// Freezes the next memtables of the round. Begins a round if one is due.
     fn freeze(&mut self, now: Duration) {
         assert!(self.held.is_none(), "the partitions of waiting checkpoints are busy");
-        if self.backlog.round.is_empty() {
+        if self.backlog.is_round_over() {
             self.next_round(now);
         }
         let (mut jobs, mut inserting) = (Vec::new(), Vec::new());
@@ -338,6 +345,7 @@ impl<E: Engine> Shard<E> {
             }
         }
         self.backlog.round.extend(inserting);
+        self.backlog.is_round_open &= !self.backlog.round.is_empty();
         self.held = (!jobs.is_empty()).then_some(Held { jobs, durable: 0 });
     }
 
@@ -351,7 +359,8 @@ impl<E: Engine> Shard<E> {
         let backlog = &mut self.backlog;
         if backlog.rounds_begun < self.shared.node.marks.rounds {
             backlog.rounds_begun = self.shared.node.marks.rounds;
-            backlog.round = backlog.changed.clone();
+            backlog.round.extend(backlog.changed.iter());
+            backlog.is_round_open = !backlog.round.is_empty();
             let config = &self.shared.config;
             backlog.debt.round_begins(
                 config.normal_priority.state.collect_changes,
