@@ -477,6 +477,27 @@ fn checkpoints_of_several_ranges_are_one_write() {
     }
 }
 
+#[test]
+fn a_range_that_keeps_asking_for_checkpoints_starves_no_other() {
+    let mut cluster = Cluster::with_ranges();
+    cluster.cores.get_mut(&1).unwrap().shared.config.checkpoints.bytes_max = 1;
+    let mut cluster = cluster.and_ranges();
+    cluster.elect(1, &NODES);
+    let other = DEFAULT.0 + 1;
+    for token in 0..10 {
+        cluster.put_in_range(1, DEFAULT.0, token);
+        if token == 3 {
+            cluster.put_in_range(1, other, 100);
+        }
+        cluster.deliver_all(&NODES);
+        cluster.cores.get_mut(&1).unwrap().write_soon(DEFAULT);
+        let task = cluster.jobs.remove(&1).unwrap();
+        cluster.handle(1, run(task));
+    }
+    let state = cluster.cores[&1].machine_of(RangeId(other)).unwrap().state();
+    assert_eq!(state.durable(), state.applied());
+}
+
 fn is_put(reply: Option<&Result<Response, Error>>) -> bool {
     matches!(reply, Some(Ok(Response::Put(_))))
 }
