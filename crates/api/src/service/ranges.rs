@@ -273,10 +273,11 @@ fn followed_source(handle: &Handle, keyspace: &catalog::Keyspace) -> Option<Stri
 
 pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
+    let mut problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
     // The job of an incomplete keyspace says what it waits for.
-    let is_complete = placed.state(&handle.nodes()) != KeyspaceState::Incomplete;
-    let mut problems: Vec<_> =
-        problems.iter().filter(|_| is_complete).map(ToString::to_string).collect();
+    if placed.state(&handle.nodes()) == KeyspaceState::Incomplete {
+        problems.clear();
+    }
     if placed.is_root() && placed.keyspace.owes_bump() {
         problems.push(catalog::OWES_BUMP.to_owned());
     }
