@@ -313,12 +313,17 @@ impl Handle {
     /// Returns an error if the state engine fails or has no space for the memtable.
     pub async fn defragment(&self) -> Result<(), Error> {
         self.ask_all(Reply::Ready, Input::Persist).await?;
-        let engine = Arc::clone(&self.shared.engine);
-        tokio::task::spawn_blocking(move || shrink(&engine))
-            .await
-            .unwrap_or(Err(Error::Stopped))?;
-        self.inbox.node_input(NodeInput::StateMoved);
-        Ok(())
+        let node = self.clone();
+        tokio::task::spawn_blocking(move || node.shrink()).await.unwrap_or(Err(Error::Stopped))
+    }
+
+    // Not a part of the async function, which each calling crate would compile with the whole state engine.
+    fn shrink(&self) -> Result<(), Error> {
+        let reload = || self.inbox.node_input(NodeInput::StateMoved);
+        self.shared
+            .engine
+            .shrink_in_steps(&reload)
+            .map_err(|error| Error::Storage(error.to_string()))
     }
 
     /// Registers the metrics of this member.
@@ -370,9 +375,4 @@ impl Handle {
         let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, count);
         permits.ok_or(Error::TooManyRequests)
     }
-}
-
-// Not a part of the async function, which each calling crate would compile with the whole state engine.
-fn shrink(engine: &Engine) -> Result<(), Error> {
-    engine.shrink().map_err(|error| Error::Storage(error.to_string()))
 }

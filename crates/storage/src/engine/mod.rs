@@ -247,6 +247,29 @@ impl<D: Disk> LsmEngine<D> {
         Ok(self.disk.free_bytes(&self.dir)?.saturating_sub(for_merges.unwrap_or(0)))
     }
 
+    /// Does the work of [`Engine::shrink`], and calls `after_step` whenever it has rewritten a file. The caller should then replace its
+    /// snapshots. They keep all old files, so the disk would need room for a second copy of the state.
+    ///
+    /// # Errors
+    /// [`EngineError::Full`], and those of the disk.
+    pub fn shrink_in_steps(&self, after_step: &dyn Fn()) -> Result<()> {
+        // The dictionaries may contain pieces of deleted values.
+        let mut writer = self.writer()?;
+        let next_file = writer.next_file;
+        writer.packer.forget(next_file);
+        drop(writer);
+        for table in Table::ALL {
+            let mut rest =
+                Merge::of(table, &self.current().0.tables[table as usize], KeySpan::all());
+            while let Some(merge) = rest {
+                rest = self.step(&mut *self.writer()?, merge, Merging::SaveSpace)?;
+                after_step();
+            }
+        }
+        self.free_unused();
+        Ok(())
+    }
+
     fn current(&self) -> LsmSnapshot {
         lock(&self.current).clone()
     }
@@ -453,20 +476,7 @@ impl<D: Disk> Engine for LsmEngine<D> {
     }
 
     fn shrink(&self) -> Result<()> {
-        // The dictionaries may contain pieces of deleted values.
-        let mut writer = self.writer()?;
-        let next_file = writer.next_file;
-        writer.packer.forget(next_file);
-        drop(writer);
-        for table in Table::ALL {
-            let mut rest =
-                Merge::of(table, &self.current().0.tables[table as usize], KeySpan::all());
-            while let Some(merge) = rest {
-                rest = self.step(&mut *self.writer()?, merge, Merging::SaveSpace)?;
-            }
-        }
-        self.free_unused();
-        Ok(())
+        self.shrink_in_steps(&|| {})
     }
 
     fn free_unused(&self) {
