@@ -136,7 +136,7 @@ groups:
         expr: quorate_problems{job="quorate",kind="stuck_thread"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "A thread of {{ $labels.instance }} is stuck, so its clients get no answers. See `quorate status`."
+          summary: "A thread of {{ $labels.instance }} is stuck, so its clients or jobs wait. See `quorate status`."
           runbook: runbooks.md#a-thread-is-stuck
       - alert: QuorateQuarantined
         expr: >-
@@ -146,6 +146,15 @@ groups:
         annotations:
           summary: "A job or the service discovery of keyspace {{ $labels.keyspace }} is paused. See `quorate status`."
           runbook: runbooks.md#a-job-or-a-mirror-is-paused
+      - alert: QuorateRefusedDeletion
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="refused_deletion"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="refused_deletion"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disks have no room for a large deletion in keyspace {{ $labels.keyspace }}, so a lease may expire late. See `quorate status`."
+          runbook: runbooks.md#the-disk-is-full
       - alert: QuorateStalledRange
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="stalled_range"})

@@ -181,15 +181,16 @@ impl<'a> Evaluation<'a> {
         checks: &mut Checks,
         leases: &LeaseFacts,
     ) -> Result<Outcome, Refusal> {
-        let result = self.request_in_scope(command, checks, leases);
-        if let Ok(Outcome { write_batch: Some(WriteBatch { commit: Some(commit), .. }), .. }) =
-            &result
-            && let Some(bytes_max) = self.config.limits.deleted_key_bytes_max
-            && command.caller != crate::Caller::Node
+        self.check_deletions(self.request_in_scope(command, checks, leases)?)
+    }
+
+    fn check_deletions(&self, outcome: Outcome) -> Result<Outcome, Refusal> {
+        if let Some(bytes_max) = self.config.limits.deleted_key_bytes_max
+            && let Some(WriteBatch { commit: Some(commit), .. }) = &outcome.write_batch
         {
             kv::tombstones::check(commit, bytes_max)?;
         }
-        result
+        Ok(outcome)
     }
 
     fn request_in_scope(
@@ -240,14 +241,14 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Revokes an expired lease.
-    pub(crate) fn expiry(&self, id: LeaseId) -> Result<Outcome, Error> {
+    pub(crate) fn expiry(&self, id: LeaseId) -> Result<Outcome, Refusal> {
         let mut draft = self.draft();
         // The alarm may have come while a long revocation was waiting.
         if self.overlay.is_none() && alarm::active(&draft)?.corrupt {
-            return Err(Error::Corrupt);
+            return Err(Error::Corrupt.into());
         }
         let event = keyspace::expire(&mut draft, id)?;
-        self.finish(draft, Ok(Response::Stored), Some(event))
+        self.check_deletions(self.finish(draft, Ok(Response::Stored), Some(event))?)
     }
 
     fn draft(&self) -> Draft<'a> {
@@ -292,6 +293,10 @@ impl Leading {
             Ok(outcome) => outcome,
             Err(Refusal::Invalid(error)) => return Evaluated::Refused(error),
             Err(Refusal::InState(error)) => return Evaluated::Read(Box::new(Err(error))),
+            Err(Refusal::NoRoomForDeletion(error)) => {
+                self.tombstones.refused_at = Some(now);
+                return Evaluated::Read(Box::new(Err(error)));
+            }
             Err(Refusal::Elsewhere(work)) => return Evaluated::Coordinate(work),
             Err(Refusal::OverQuota) => unreachable!("the evaluation activates the alarm"),
         };

@@ -134,7 +134,7 @@ impl<E: Engine> Machine<E> {
                 stamp,
             };
             let result = match &long {
-                Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),
+                Long::End(id) => evaluation.expiry(*id),
                 Long::Request(command) => evaluation.request(command, &mut checks, &facts),
             };
             let write_batch = result.as_ref().ok().and_then(|outcome| outcome.write_batch.as_ref());

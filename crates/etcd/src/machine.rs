@@ -30,13 +30,14 @@ use bytes::Bytes;
 use mvcc::engine::Engine;
 use mvcc::{AppliedMark, Batch, Commit, Revision, State, View};
 
+use crate::admission::Refusal;
 use crate::error::Error;
 use crate::evaluate::{Evaluated, Evaluation};
 use crate::keyspace;
 use crate::kv::budget::Budget;
 use crate::kv::draft::Draft;
 use crate::kv::overlay::Overlay;
-use crate::kv::tombstones::Tombstones;
+use crate::kv::tombstones::{self, Tombstones};
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::long::{Long, Running};
@@ -309,15 +310,22 @@ impl<E: Engine> Machine<E> {
         self.config.limits.quota_bytes = bytes;
     }
 
-    /// Limits the total length of the deleted keys that wait for a compaction. Call it before each request that may delete any.
+    /// Limits the total length of the deleted keys that wait for a compaction. Call it before each request that may delete any, and
+    /// before [`Machine::expire`].
     pub fn limit_deletions(&mut self, bytes_max: Option<u64>) {
         let Some(leading) = &mut self.leading else { return };
         let waiting_bytes =
             leading.tombstones.observe(self.state.revision(), self.state.compacted());
         let limits = &mut self.config.limits;
-        let longest_key = limits.max_request_bytes as u64;
+        let longest_key = tombstones::counted_bytes(1, limits.max_request_bytes as u64);
         limits.deleted_key_bytes_max =
             bytes_max.map(|max| max.max(longest_key).saturating_sub(waiting_bytes));
+    }
+
+    /// When this leader has last refused a deletion, or has postponed the expiry of a lease, because of [that limit](Machine::limit_deletions).
+    #[must_use]
+    pub fn deletion_refused_at(&self) -> Option<Duration> {
+        self.leading.as_ref()?.tombstones.refused_at
     }
 
     /// Makes this member the leader of `term`. It must have applied an entry of that term. Each lease gets its whole
@@ -585,8 +593,14 @@ impl<E: Engine> Machine<E> {
                     expired.write_batches.push(write_batch);
                 }
                 // The lease was revoked while its grant was in flight, and the revocation was not applied yet.
-                Err(Error::LeaseNotFound) => leading.keyspace.postpone(now, id),
-                Err(error) if expired.write_batches.is_empty() => return Err(error),
+                Err(Refusal::InState(Error::LeaseNotFound)) => leading.keyspace.postpone(now, id),
+                Err(Refusal::NoRoomForDeletion(_)) => {
+                    leading.tombstones.refused_at = Some(now);
+                    leading.keyspace.postpone(now, id);
+                }
+                Err(Refusal::InState(error)) if expired.write_batches.is_empty() => {
+                    return Err(error);
+                }
                 Err(_) => break,
             }
         }

@@ -341,6 +341,10 @@ impl Request {
                 | Request::Txn(_)
                 | Request::LeaseRevoke(_)
                 | Request::Subrequest(_)
+                | Request::Replay(crate::replay::Replay {
+                    change: Some(crate::replay::Replayed::Revision(_)),
+                    ..
+                })
                 | Request::GuardRemove(_)
                 | Request::UserRevokeRole(_)
                 | Request::RoleRevokePermission(_)

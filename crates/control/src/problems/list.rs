@@ -59,6 +59,8 @@ kinds! {
     StalledRange = "stalled_range",
     /// The disk of this node is full or almost, or refuses some keyspaces.
     FullDisk = "full_disk",
+    /// A keyspace that this node leads deletes more than the disk has room for, so the deletion fails or a lease expires late.
+    RefusedDeletion = "refused_deletion",
     /// A node cannot be reached on any way.
     NodeDown = "node_down",
     /// Some keyspaces have fewer working replicas than their rules demand.

@@ -21,9 +21,10 @@ use crate::clocks::Skew;
 use crate::{Command, Context, Finished, Found, NodeView};
 
 /// The kinds that shards find.
-const RANGE_KINDS: [ProblemKind; 6] = [
+const RANGE_KINDS: [ProblemKind; 7] = [
     ProblemKind::Backup,
     ProblemKind::StalledRange,
+    ProblemKind::RefusedDeletion,
     ProblemKind::Quota,
     ProblemKind::LargeRange,
     ProblemKind::Saturated,

@@ -7,18 +7,25 @@
 //!
 //! # Caveats
 //!
-//! - The expiry of a lease is never refused, and neither is a short deletion, which may release a lock.
+//! - A short deletion is never refused, because it may release a lock.
+//! - A lease whose keys do not fit expires late: when its keyspace has been compacted, or the disk has room.
 //! - A new leader begins with a count of zero.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use mvcc::{Commit, Revision};
 
 use super::delete::CHANGE_BYTES;
+use crate::admission::Refusal;
 use crate::error::Error;
 
 /// A request may always delete keys of this total length.
 const ALWAYS_BYTES: u64 = 1 << 10;
+
+/// The bytes of a key beyond this length count several times. The engine's index repeats them, and merges need more room for them.
+const SHORT_KEY_BYTES: u64 = 1 << 10;
+const LONG_KEY_FACTOR: u64 = 4;
 
 /// The count has one entry for this number of bytes.
 const ENTRY_BYTES: u64 = 1 << 20;
@@ -30,21 +37,29 @@ pub(crate) struct Tombstones {
     bytes: u64,
     /// The revision of the state. A data range does not know that of a new write.
     applied: Revision,
+    /// When the leader has last refused a deletion.
+    pub(crate) refused_at: Option<Duration>,
 }
 
 impl Default for Tombstones {
     fn default() -> Self {
-        Self { entries: VecDeque::new(), bytes: 0, applied: Revision(0) }
+        Self { entries: VecDeque::new(), bytes: 0, applied: Revision(0), refused_at: None }
     }
+}
+
+/// The length with which this number of keys count, if they have `bytes` together.
+pub(crate) fn counted_bytes(keys: u64, bytes: u64) -> u64 {
+    let long_bytes = bytes.saturating_sub(keys.saturating_mul(SHORT_KEY_BYTES));
+    bytes.saturating_add(long_bytes.saturating_mul(LONG_KEY_FACTOR - 1))
 }
 
 fn deleted_key_bytes(commit: &Commit) -> u64 {
     let named = commit.changes.iter().filter(|change| change.record.is_none());
-    let unnamed = commit
-        .span_deletions
-        .iter()
-        .map(|all| all.bytes.saturating_sub(all.keys * CHANGE_BYTES as u64));
-    named.map(|change| change.key.len() as u64).chain(unnamed).sum()
+    let named = named.map(|change| counted_bytes(1, change.key.len() as u64));
+    let unnamed = commit.span_deletions.iter().map(|all| {
+        counted_bytes(all.keys, all.bytes.saturating_sub(all.keys * CHANGE_BYTES as u64))
+    });
+    named.chain(unnamed).sum()
 }
 
 impl Tombstones {
@@ -72,14 +87,14 @@ impl Tombstones {
 }
 
 /// Refuses a commit that deletes keys of more than `bytes_max`.
-pub(crate) fn check(commit: &Commit, bytes_max: u64) -> Result<(), Error> {
+pub(crate) fn check(commit: &Commit, bytes_max: u64) -> Result<(), Refusal> {
     let bytes = deleted_key_bytes(commit);
     if bytes <= bytes_max.max(ALWAYS_BYTES) {
         return Ok(());
     }
-    Err(Error::Unsafe(format!(
-        "the disk has room for the history of {bytes_max} bytes of deleted keys, not of {bytes}: delete fewer at a time, and compact after each part"
-    )))
+    Err(Refusal::NoRoomForDeletion(Error::Unsafe(format!(
+        "the disk has room for the history of {bytes_max} bytes of deleted keys, not of {bytes}, in which long keys count {LONG_KEY_FACTOR} times: delete fewer at a time, and compact after each part"
+    ))))
 }
 
 #[cfg(test)]
@@ -95,7 +110,8 @@ mod tests {
             count.add(&Commit::new(applied.next(), vec![change.clone()]));
         }
         assert_eq!(
-            [4, 5, 6, 7].map(|compacted| count.observe(Revision(7), Revision(compacted)) >> 20),
+            [4, 5, 6, 7]
+                .map(|compacted| count.observe(Revision(7), Revision(compacted)) / (3 << 20)),
             [2, 1, 1, 0]
         );
     }

@@ -7,6 +7,7 @@
 use std::io::{Read as _, Write as _};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -527,61 +528,110 @@ fn a_slow_follower_never_fills_the_small_disks_of_the_others() {
     overwrite_on_small_disks(3, LastMember::Slow).unwrap();
 }
 
-/// A deletion repeats its key twice until it is compacted.
+/// Puts 600 keys of 100 kB, which belong to one lease.
+async fn put_long_keys(client: &Client) -> Result<()> {
+    call::<()>(client, method::lease::GRANT, &pb::LeaseGrantRequest { id: 7, ttl: 10 }).await?;
+    for number in 0..600 {
+        let key = [format!("k{number:03}").as_bytes(), &value(number)[..100_000]].concat().into();
+        let put = pb::PutRequest { key, lease: 7, ..Default::default() };
+        call::<()>(client, method::kv::PUT, &put).await?;
+        renew(client).await?;
+    }
+    Ok(())
+}
+
+async fn renew(client: &Client) -> Result<()> {
+    ensure!(client.keep_alive(&pb::LeaseKeepAliveRequest { id: 7 }).await?.ttl > 0);
+    Ok(())
+}
+
+/// Repeats a step in another thread while `work` runs. Fails if a step does.
+fn beside(step: impl Fn() -> Result<()> + Sync, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let must_stop = AtomicBool::new(false);
+    let repeat = || {
+        while !must_stop.load(SeqCst) {
+            step()?;
+            std::thread::sleep(POLL);
+        }
+        anyhow::Ok(())
+    };
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(repeat);
+        let worked = work();
+        must_stop.store(true, SeqCst);
+        thread.join().ok().context("the thread has panicked")?.and(worked)
+    })
+}
+
+/// A deletion repeats its key twice until it is compacted, and the compaction repeats it again.
 #[test]
 #[ignore = "night: needs root"]
 fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
-    let disk = SmallDisk::mount(600)?;
+    let disk = SmallDisk::mount(800)?;
     let mut cluster = Cluster::spawn_with(&quorate()?, 1, |settings| {
         disk.path().clone_into(&mut settings.data_dir)
     })?;
     cluster.wait_ready()?;
-    let run = |lines: &str| e2e::shell::run(&cluster.endpoints(), lines);
-    let compact = |name| {
-        let found = e2e::shell::json(run(&format!("get none --keyspace {name} -w json")))?;
-        run(&format!("compaction {} --keyspace {name}; defrag", found["header"]["revision"]))
+    let endpoint = cluster.endpoints();
+    let run = |lines: &str| e2e::shell::run(&endpoint, lines);
+    let get = |name| {
+        e2e::shell::json(run(&format!("get k --prefix --count-only --keyspace {name} -w json")))
     };
+    let compact = |name| {
+        run(&format!(
+            "compaction {} --keyspace {name} --physical",
+            get(name)?["header"]["revision"]
+        ))
+    };
+    let other_put = || run("put other value").map(drop).context("the other tenant");
     for (name, options) in [("whole", ""), ("split", " --split-at k300")] {
         run(&format!("keyspace create {name} --quota 1GB{options}"))?;
-        block_on(async {
-            let client = Client::new(&cluster.endpoints())?.with_keyspace(name);
-            for number in 0..600 {
-                let key =
-                    [format!("k{number:03}").as_bytes(), &value(number)[..100_000]].concat().into();
-                call::<()>(&client, method::kv::PUT, &pb::PutRequest { key, ..Default::default() })
-                    .await?;
-            }
-            Ok(())
-        })?;
-        compact(name)?;
-        disk.fill(170 << 20)?;
-        // The node measures its disk twice in a second.
-        e2e::server::wait_for("a measurement", TIMEOUT, || {
-            let page =
-                e2e::server::http_get(cluster.servers[0].settings.client_port, "/metrics", TIMEOUT)
-                    .ok()?;
-            let line = page.lines().find(|line| line.starts_with("quorate_disk_free_bytes"))?;
-            (line.rsplit(' ').next()?.parse::<u64>().ok()? < 240 << 20).then_some(())
-        })?;
-        e2e::follow::fails(
-            run(&format!("del k --prefix --keyspace {name}")),
-            "compact after each part",
+        let client = || Ok::<_, anyhow::Error>(Client::new(&endpoint)?.with_keyspace(name));
+        block_on(async { put_long_keys(&client()?).await })?;
+        beside(
+            || block_on(async { renew(&client()?).await }),
+            || {
+                compact(name)?;
+                run("defrag")?;
+                disk.fill(220 << 20)?;
+                // The state is larger than that. So this works only if idle ranges release each file that was rewritten.
+                run("defrag")?;
+                // The node measures its disk twice in a second.
+                e2e::server::wait_for("a measurement", TIMEOUT, || {
+                    let page =
+                        http_get(cluster.servers[0].settings.client_port, "/metrics", TIMEOUT)
+                            .ok()?;
+                    let line =
+                        page.lines().find(|line| line.starts_with("quorate_disk_free_bytes"))?;
+                    (line.rsplit(' ').next()?.parse::<u64>().ok()? < 290 << 20).then_some(())
+                })
+            },
         )?;
-        let delete = |part| run(&format!("del k{part:02} --prefix --keyspace {name}"));
-        let mut parts = 0;
-        while parts < 60 && delete(parts).is_ok() {
-            run("put other value").with_context(|| format!("{name}, part {parts}"))?;
-            parts += 1;
-        }
-        ensure!((1..60).contains(&parts), "{name} has deleted {parts} parts");
-        // The merges after a compaction need further room for some seconds.
-        for part in parts..60 {
-            e2e::follow::eventually("a part", || {
-                delete(part).inspect_err(|_| drop(compact(name)))
+        beside(other_put, || {
+            // Neither the expiry of the lease deletes all keys at once, nor a client.
+            let problem = format!("no room for a large deletion in keyspace {name}");
+            crate::isolation::status(&endpoint, &problem, true)?;
+            for line in ["del k --prefix", "lease revoke 7"] {
+                e2e::follow::fails(
+                    run(&format!("{line} --keyspace {name}")),
+                    "compact after each part",
+                )?;
+            }
+            ensure!(get(name)?["count"] == 600);
+            // The lease expires as soon as its last keys fit.
+            for part in 0..60 {
+                let delete = format!("del k{part:02} --prefix --keyspace {name}");
+                e2e::follow::eventually("a part", || {
+                    run(&delete).inspect_err(|_| drop(compact(name)))
+                })?;
+            }
+            e2e::follow::eventually("the expiry", || {
+                ensure!(run(&format!("lease list --keyspace {name}"))?.contains("found 0 leases"));
+                Ok(())
             })?;
-        }
-        compact(name)?;
-        e2e::follow::eventually("a put", || run("put other value"))?;
+            compact(name).map(drop)
+        })
+        .context(name)?;
         disk.free()?;
         run(&format!("keyspace delete {name} --yes; defrag"))?;
     }

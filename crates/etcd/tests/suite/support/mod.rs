@@ -189,8 +189,10 @@ impl Leader {
         }
         let Some(long) = due.long else { return count };
         assert_eq!(count, 0, "a long-running revocation is returned alone");
-        self.outcome(Evaluated::Long(long)).unwrap();
-        1
+        match self.outcome(Evaluated::Long(long)) {
+            Err(Error::Unsafe(_no_room)) => 0,
+            outcome => outcome.map(|_| 1).unwrap(),
+        }
     }
 }
 

@@ -90,10 +90,17 @@ impl<E: Engine> ShardState<E> {
 }
 
 impl<E: Engine> Turn<'_, E> {
+    /// Prepares the evaluation of a deletion or an expiry.
+    pub(super) fn limit_deletions(&mut self) {
+        let bytes_max = self.deleted_key_bytes_max();
+        self.group.machine.limit_deletions(bytes_max);
+    }
+
     /// The limit for the deleted keys that wait for a compaction. It keeps room for other keyspaces, so it ends when they have none either.
-    pub(super) fn deleted_key_bytes_max(&self) -> Option<u64> {
+    fn deleted_key_bytes_max(&self) -> Option<u64> {
         let shared = &*self.shared;
         if !shared.is_disk_shared
+            || self.group.keyspace_id == KeyspaceId::SYSTEM
             || shared.is_disk_full()
             || shared.lacks_quorum(self.group.range, None)
         {

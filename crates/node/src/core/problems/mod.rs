@@ -2,10 +2,11 @@
 
 mod sizes;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use catalog::{RangeChange, RangeStep, Refusal, SYSTEM_RANGE};
-use control::Problem;
+use control::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 use proto::etcdserverpb::alarm_request::AlarmAction;
@@ -15,6 +16,9 @@ pub(in crate::core) use self::sizes::{Sizes, is_near_quota};
 use super::range::table::state_error;
 use super::shards::Notice;
 use super::{Fatal, Shard};
+
+/// For how long a refused deletion is a problem. A leader repeats a refused expiry much more often.
+const REFUSED_DELETION_SHOWN: Duration = Duration::from_secs(30);
 
 impl<E: Engine> Shard<E> {
     /// Checks the quota, the alarms and the clock of a keyspace, if this node leads `range`, and that is its first range. Returns a report for the
@@ -68,6 +72,24 @@ impl<E: Engine> Shard<E> {
         Ok(Some(RangeChange { range: range.0, generation: 0, step }))
     }
 
+    fn refused_deletions(&self, now: Duration) -> Vec<Problem> {
+        let mut names = BTreeSet::new();
+        for (_, group) in self.groups.iter_after(None) {
+            let refused_at = group.machine.deletion_refused_at();
+            if refused_at.is_some_and(|at| now < at + REFUSED_DELETION_SHOWN) {
+                names.insert(&group.keyspace);
+            }
+        }
+        let problem = |name: &String| {
+            let text = format!(
+                "the disks have no room for a large deletion in keyspace {name}. If a lease causes it, that lease expires late"
+            );
+            let remedy = "compact the keyspace, and delete its keys in parts; or enlarge the disks. See \"The disk is full\" in docs/guides/runbooks.md";
+            Problem::new(ProblemKind::RefusedDeletion, name, text, remedy).of([name])
+        };
+        names.into_iter().take(PROBLEMS_OF_KIND_MAX).map(problem).collect()
+    }
+
     pub(super) fn report_problems(&mut self, now: Duration) -> Result<(), Fatal> {
         self.sizes.retain(|range| self.shared.store.replica(range).is_some());
         let catalog = self.catalog();
@@ -75,6 +97,7 @@ impl<E: Engine> Shard<E> {
         let limits = &self.shared.config.machine.limits;
         let mut found = self.sizes.quota_problems(&catalog, limits, leads).map_err(state_error)?;
         found.extend(self.sizes.large_range_problems(&catalog, leads).map_err(state_error)?);
+        found.extend(self.refused_deletions(now));
         found.extend(self.saturation_problem()?);
         found.extend(self.backpressure_problem());
         found.extend(self.stalled_ranges(now)?);

@@ -77,8 +77,7 @@ impl<E: Engine> Turn<'_, E> {
     /// Refuses a request that adds data if disks are full. Otherwise prepares the check of the quota.
     pub(in crate::core) fn check_space(&mut self, request: &Request) -> Result<(), Error> {
         if request.deletes() {
-            let bytes_max = self.deleted_key_bytes_max();
-            self.group.machine.limit_deletions(bytes_max);
+            self.limit_deletions();
         }
         match self.group.growth_bytes(request) {
             0 => Ok(()),
@@ -176,6 +175,7 @@ impl<E: Engine> Turn<'_, E> {
         if !self.group.may_expire() || self.group.routes.expiry_waits {
             return Ok(());
         }
+        self.limit_deletions();
         let expired =
             self.group.machine.expire(now).map_err(|error| Fatal::State(error.to_string()))?;
         for lock in &expired.cleared_locks {
