@@ -1,7 +1,8 @@
 //! The way to a source: gRPC without its transport. Requests are encoded messages, and responses also have gRPC's prefix.
 
-use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +28,9 @@ pub enum CallError {
     /// The request may have had an effect.
     #[error("no answer from the source: {0}")]
     Lost(String),
+    /// The request may have had an effect, but the node has dropped its response.
+    #[error("other jobs of this node use its memory for large responses of sources")]
+    NoMemory,
     /// An error of etcd's API.
     #[error("{message}")]
     Status {
@@ -266,15 +270,16 @@ pub(crate) const SMALL_BYTES_MAX: usize = 16 << 10;
 /// The lowest key, which also stands for "no end".
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// The next response of a call.
+/// The next response of a call, which may have `bytes_max`, and as much again when it is decoded.
 pub(crate) async fn receive<M: Message + Default>(
     responses: &mut dyn Responses,
+    bytes_max: usize,
 ) -> Result<Option<M>, CallError> {
     let Some(len) = responses.next_len().await? else { return Ok(None) };
-    if len > RESPONSE_BYTES_MAX {
-        return Err(too_large(RESPONSE_BYTES_MAX));
+    if len > bytes_max {
+        return Err(too_large(bytes_max));
     }
-    responses.next().await?.map(|response| decode(&response, RESPONSE_BYTES_MAX)).transpose()
+    responses.next().await?.map(|response| decode(&response, bytes_max)).transpose()
 }
 
 /// The cheapest read that checks its caller.
@@ -282,24 +287,62 @@ pub(crate) fn smallest_read() -> pb::RangeRequest {
     pb::RangeRequest { key: FIRST_KEY, count_only: true, ..Default::default() }
 }
 
-/// Makes calls with one request and one response. The responses that arrive at the same time share one limit.
-pub(crate) struct UnaryCalls {
+/// A job receives a response up to this size without asking its node. Decoded, it can be fifty times as large.
+pub(crate) const MODEST_BYTES_MAX: usize = 256 << 10;
+
+/// A limit for the responses that arrive at the same time. Its clones share it, also between threads.
+#[derive(Clone, Debug)]
+pub struct ArrivalLimit {
     bytes_max: usize,
-    arriving_bytes: Cell<usize>,
+    arriving_bytes: Arc<AtomicUsize>,
 }
 
 /// A response of this size, which counts until this value is dropped.
-struct Arriving<'a>(&'a UnaryCalls, usize);
+struct Arriving<'a> {
+    limit: &'a ArrivalLimit,
+    bytes: usize,
+}
 
 impl Drop for Arriving<'_> {
     fn drop(&mut self) {
-        self.0.arriving_bytes.set(self.0.arriving_bytes.get() - self.1);
+        self.limit.arriving_bytes.fetch_sub(self.bytes, Relaxed);
     }
+}
+
+impl ArrivalLimit {
+    /// A limit that has room for this number of the largest responses.
+    #[must_use]
+    pub fn for_largest(responses: usize) -> Self {
+        Self::new(responses.saturating_mul(RESPONSE_BYTES_MAX))
+    }
+
+    fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, arriving_bytes: Arc::default() }
+    }
+
+    fn admit(&self, bytes: usize) -> Option<Arriving<'_>> {
+        let add = |sum: usize| sum.checked_add(bytes).filter(|&sum| sum <= self.bytes_max);
+        self.arriving_bytes.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Arriving { limit: self, bytes })
+    }
+}
+
+/// Makes calls with one request and one response.
+///
+/// A response that finds no room fails at once. If it waited, the source could fill the window of each waiting call meanwhile.
+pub(crate) struct UnaryCalls {
+    own: ArrivalLimit,
+    /// For the large responses of all jobs.
+    of_node: Option<ArrivalLimit>,
 }
 
 impl UnaryCalls {
     pub(crate) fn within(bytes_max: usize) -> Self {
-        Self { bytes_max, arriving_bytes: Cell::new(0) }
+        Self { own: ArrivalLimit::new(bytes_max), of_node: None }
+    }
+
+    pub(crate) fn of_job(of_node: ArrivalLimit) -> Self {
+        Self { own: ArrivalLimit::new(RESPONSE_BYTES_MAX), of_node: Some(of_node) }
     }
 
     pub(crate) async fn call<A: Message + Default>(
@@ -310,21 +353,32 @@ impl UnaryCalls {
     ) -> Result<A, CallError> {
         let mut responses = connection.call(head, request.encode_to_vec().into());
         let len = responses.next_len().await?.ok_or_else(ended)?;
-        if len > self.bytes_max - self.arriving_bytes.get() {
-            return Err(too_large(self.bytes_max));
-        }
-        self.arriving_bytes.set(self.arriving_bytes.get() + len);
-        let _arriving = Arriving(self, len);
+        let _arriving = self.own.admit(len).ok_or_else(|| too_large(self.own.bytes_max))?;
+        let is_large = self.own.arriving_bytes.load(Relaxed) > MODEST_BYTES_MAX;
+        let _at_node = match &self.of_node {
+            Some(of_node) if is_large => Some(of_node.admit(len).ok_or(CallError::NoMemory)?),
+            _ => None,
+        };
         let response = responses.next().await?.ok_or_else(ended)?;
         // The source can delay the end of the call, so the response is only expanded afterwards.
         responses.next_len().await?;
-        decode(&response, self.bytes_max)
+        decode(&response, self.own.bytes_max)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clones_of_a_limit_share_it_until_a_response_has_arrived() {
+        let limit = ArrivalLimit::new(10);
+        let other = limit.clone();
+        let first = limit.admit(7);
+        assert!(first.is_some() && other.admit(4).is_none() && other.admit(usize::MAX).is_none());
+        drop(first);
+        assert!(other.admit(10).is_some());
+    }
 
     #[test]
     fn a_gate_finds_the_header_and_the_last_revision() {

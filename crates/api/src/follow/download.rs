@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write as _;
 
 use bolt::etcd::Digest;
-use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspacePhase};
+use catalog::{Catalog as _, ImportQuota, KeyspaceAction, KeyspaceChange, KeyspacePhase};
 use etcd::replay::Accounts;
 use etcd::{Caller, Error, Permissions, Request, Response};
 use migration::job::{Download, Stop};
@@ -25,6 +25,36 @@ const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
 /// The conversion needs this many times the size of the file: for its sort, and for the temporary state.
 const CONVERSION_FACTOR: u64 = 2;
+
+/// The file of etcd also has free and half-filled pages. It may be this many times as large as the data that its quota allows, and
+/// [`FILE_SLACK_BYTES`] more.
+const FILE_FACTOR: u64 = 4;
+const FILE_SLACK_BYTES: u64 = 64 << 20;
+
+/// What is known about the size of a snapshot, in bytes.
+#[derive(Clone, Copy)]
+pub(super) enum SnapshotSize {
+    File(u64),
+    /// Its keys, leases and users after the conversion.
+    Data(u64),
+}
+
+impl SnapshotSize {
+    pub(super) fn check(self, quota: ImportQuota) -> Result<(), Stop> {
+        match self {
+            Self::File(bytes) => {
+                quota.check(bytes.saturating_sub(FILE_SLACK_BYTES) / FILE_FACTOR).map_err(|over| {
+                    Stop::Refused(format!(
+                        "the snapshot of the source has {bytes} bytes. Run `etcdctl defrag` there if most of them are free. Otherwise {over}"
+                    ))
+                })
+            }
+            Self::Data(bytes) => quota
+                .check(bytes)
+                .map_err(|over| Stop::Refused(format!("the source has {bytes} bytes: {over}"))),
+        }
+    }
+}
 
 pub(super) struct SnapshotDownload {
     runner: Runner,
@@ -59,7 +89,7 @@ impl SnapshotDownload {
         read: impl FnOnce(&Runner, SnapshotFile) -> Result<T, ConvertError> + Send + 'static,
     ) -> Result<(T, OwnedSemaphorePermit), Stop> {
         let Self { runner, file, turn, .. } = self;
-        let permit = runner.conversions.clone().acquire_owned().await.map_err(failed)?;
+        let permit = runner.shares.conversions.clone().acquire_owned().await.map_err(failed)?;
         drop(turn);
         let work = move || {
             node::Priority::Low.apply();
@@ -78,7 +108,10 @@ impl SnapshotDownload {
 impl Download for SnapshotDownload {
     fn append(&mut self, chunk: &[u8], remaining_bytes: u64) -> Result<(), Stop> {
         if self.bytes >= self.next_sync_at {
-            self.require_space(remaining_bytes.saturating_add(chunk.len() as u64))?;
+            let further_bytes = remaining_bytes.saturating_add(chunk.len() as u64);
+            self.runner
+                .admit_snapshot(SnapshotSize::File(self.bytes.saturating_add(further_bytes)))?;
+            self.require_space(further_bytes)?;
             self.file.sync_data().map_err(failed)?;
             self.next_sync_at = self.bytes + SYNC_INTERVAL_BYTES;
         }
@@ -119,7 +152,7 @@ impl Download for SnapshotDownload {
             Ok((view, dir, bytes))
         });
         let ((view, dir, bytes), permit) = converted.await?;
-        runner.admit_snapshot(bytes)?;
+        runner.admit_snapshot(SnapshotSize::Data(bytes))?;
         etcd::check_leases(&view, &runner.config.limits)
             .map_err(|error| Stop::Refused(error.to_string()))?;
         check_former_ranges(&runner).await?;

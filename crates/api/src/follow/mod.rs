@@ -3,7 +3,8 @@
 //! | module | subject |
 //! |---|---|
 //! | `service` | the calls of administrators |
-//! | `runner`, `download` | the threads of the jobs, and their temporary files |
+//! | `runner`, `threads` | the jobs of this node |
+//! | `download`, `turns` | their snapshots |
 //! | `gates` | which keyspaces follow a source, for one frontend thread |
 //! | `calls` | the calls of clients at the source. `service::watch_source` has the watches |
 //! | `credentials` | what a source must not receive |
@@ -16,6 +17,7 @@ mod download;
 pub(crate) mod gates;
 pub(crate) mod runner;
 pub(crate) mod service;
+mod threads;
 mod turns;
 
 use std::sync::Arc;
@@ -53,6 +55,7 @@ impl From<CallError> for Failure {
         let failure = match error {
             CallError::Status { code, message, .. } => Failure::new(code, message),
             CallError::Lost(_) => Error::TimeoutDueToConnectionLost.into(),
+            CallError::NoMemory => Error::Timeout.into(),
             // Only administrators learn the addresses and files of a source.
             CallError::NotSent(reason) => {
                 tracing::warn!(reason, "cannot pass a call on to the source of its keyspace");

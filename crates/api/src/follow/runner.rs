@@ -1,8 +1,9 @@
-//! Runs the jobs that the catalog has assigned to this node. Each has a thread, because it reads the copy and writes files.
+//! Runs the jobs that the catalog has assigned to this node.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,30 +14,35 @@ use etcd::replay::{Replay, Replayed};
 use etcd::timelines::{Fork, TimelineCause};
 use etcd::{Caller, Error, Request};
 use migration::job::{Host, Replica, Stop};
-use migration::source::Dialer;
+use migration::source::{ArrivalLimit, Dialer};
 use migration::{Action, Change, Follow};
 use mvcc::View;
 use node::{Cost, Handle, Lane};
 use prost::Message as _;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::download::SnapshotDownload;
-use super::turns::{Turn, Turns};
+use super::download::{SnapshotDownload, SnapshotSize};
+use super::threads::{JobThreads, RunningJob};
+use super::turns::Turns;
 use crate::budget::lock;
 use crate::config::ApiConfig;
 
 /// After a snapshot that exceeds the quota, the job asks for no other one for this time, unless the quota changes.
 const OVER_QUOTA_PAUSE: Duration = Duration::from_secs(300);
 
-/// Starts and stops the threads, until the node stops.
+/// Starts and stops the jobs, until the node stops.
 pub(crate) async fn supervise(catalog: Handle, config: Arc<ApiConfig>) {
     let Ok(dialer) = super::dialer(&config) else { return };
-    let snapshots = config.imports.at_once.div_ceil(2);
-    let downloads = Turns::new(snapshots);
-    let conversions = Arc::new(Semaphore::new(snapshots));
-    let large_batches = Turns::new(2 * config.imports.at_once);
-    // Dropping a sender stops its thread.
-    let mut threads = BTreeMap::<u64, oneshot::Sender<()>>::new();
+    let at_once = config.imports.at_once;
+    let shares = Arc::new(Shares {
+        jobs: AtomicUsize::new(0),
+        downloads: Turns::new(at_once.div_ceil(2)),
+        conversions: Arc::new(Semaphore::new(at_once.div_ceil(2))),
+        large_batches: Arc::new(Semaphore::new(2 * at_once)),
+        arrivals: ArrivalLimit::for_largest(at_once + 1),
+    });
+    let mut threads = JobThreads::new(at_once + 1, catalog.clone());
+    let mut running = BTreeMap::<u64, RunningJob>::new();
     let adapt = |view: &View| {
         let mut jobs =
             if view.counts()?.running_jobs == 0 { Vec::new() } else { view.running_jobs()? };
@@ -45,27 +51,39 @@ pub(crate) async fn supervise(catalog: Handle, config: Arc<ApiConfig>) {
                 && job.follow().is_some_and(|follow| follow.record.node == catalog.member_id())
         });
         let own: BTreeSet<u64> = jobs.iter().map(|job| job.id).collect();
-        threads.retain(|job, thread| own.contains(job) && !thread.is_closed());
+        shares.jobs.store(own.len(), Relaxed);
+        running.retain(|id, job| own.contains(id) && !job.has_ended());
         for job in jobs {
-            threads.entry(job.id).or_insert_with(|| {
+            running.entry(job.id).or_insert_with(|| {
                 let runner = Runner {
                     catalog: catalog.clone(),
                     config: Arc::clone(&config),
                     dialer: Arc::clone(&dialer),
-                    downloads: downloads.clone(),
-                    large_batches: large_batches.clone(),
-                    conversions: Arc::clone(&conversions),
+                    shares: Arc::clone(&shares),
                     job: job.id,
                     keyspace: job.keyspace,
                     logged: RefCell::default(),
                     refused_snapshot: Arc::default(),
                 };
-                runner.start()
+                threads.start(async move || {
+                    let work = Box::pin(migration::job::run(&runner));
+                    runner.catalog.watchdog().run_for(Owner::Job(runner.job), work).await
+                })
             });
         }
         Ok(None::<()>)
     };
     let _node_has_stopped = catalog.wait_for_catalog(adapt).await;
+}
+
+/// What the jobs of a node share.
+pub(super) struct Shares {
+    /// Their number.
+    jobs: AtomicUsize,
+    downloads: Turns,
+    pub(super) conversions: Arc<Semaphore>,
+    large_batches: Arc<Semaphore>,
+    arrivals: ArrivalLimit,
 }
 
 /// This node, as one job uses it.
@@ -74,49 +92,26 @@ pub(super) struct Runner {
     pub(super) catalog: Handle,
     pub(super) config: Arc<ApiConfig>,
     dialer: Arc<dyn Dialer>,
-    downloads: Turns,
-    large_batches: Turns,
-    pub(super) conversions: Arc<Semaphore>,
+    pub(super) shares: Arc<Shares>,
     pub(super) job: u64,
     pub(super) keyspace: String,
     /// The last error in the log.
     logged: RefCell<String>,
     /// When the quota has refused a snapshot, and its size.
-    refused_snapshot: Arc<Mutex<Option<(Duration, u64)>>>,
+    refused_snapshot: Arc<Mutex<Option<(Duration, SnapshotSize)>>>,
 }
 
 super::node_clock!(Runner);
 
 impl Runner {
-    fn start(self) -> oneshot::Sender<()> {
-        let (sender, stopped) = oneshot::channel();
-        let failed = |error: std::io::Error| tracing::warn!(%error, "cannot start the thread that follows a source");
-        let work = move || match tokio::runtime::Builder::new_current_thread().enable_all().build()
-        {
-            Err(error) => failed(error),
-            Ok(runtime) => runtime.block_on(async {
-                let job = Box::pin(migration::job::run(&self));
-                let job = self.catalog.watchdog().run_for(Owner::Job(self.job), job);
-                tokio::select! {
-                    _ = stopped => {}
-                    never = job => match never {},
-                }
-            }),
-        };
-        if let Err(error) = std::thread::Builder::new().name("follow".to_owned()).spawn(work) {
-            failed(error);
-        }
-        sender
-    }
-
     /// Applies the quota of the next load to a snapshot, before that load deletes the copy.
-    pub(super) fn admit_snapshot(&self, bytes: u64) -> Result<(), Stop> {
-        let admitted = self.check_quota(bytes);
-        *lock(&self.refused_snapshot) = admitted.is_err().then_some((self.catalog.now(), bytes));
+    pub(super) fn admit_snapshot(&self, size: SnapshotSize) -> Result<(), Stop> {
+        let admitted = self.check_quota(size);
+        *lock(&self.refused_snapshot) = admitted.is_err().then_some((self.catalog.now(), size));
         admitted
     }
 
-    fn check_quota(&self, bytes: u64) -> Result<(), Stop> {
+    fn check_quota(&self, size: SnapshotSize) -> Result<(), Stop> {
         let catalog = self.catalog.view();
         let job = catalog.job(self.job)?.unwrap_or_default();
         let follow = job.follow().ok_or(Error::JobNotFound)?;
@@ -127,8 +122,7 @@ impl Runner {
             fits_quota_to_data: follow.fits_quota_to_data(),
             ..Load::default()
         };
-        let checked = load.quota(&keyspace, &self.config.limits).check(bytes);
-        checked.map_err(|over| Stop::Refused(format!("the source has {bytes} bytes: {over}")))
+        size.check(load.quota(&keyspace, &self.config.limits))
     }
 
     /// Whether the keyspace has a copy. `None` while one is being loaded.
@@ -170,6 +164,14 @@ impl Host for Runner {
         &*self.dialer
     }
 
+    fn jobs(&self) -> usize {
+        self.shares.jobs.load(Relaxed)
+    }
+
+    fn arrivals(&self) -> ArrivalLimit {
+        self.shares.arrivals.clone()
+    }
+
     async fn record(&self, test: impl Fn(&Follow) -> bool) -> Follow {
         let find = |view: &View| {
             let job = view.job(self.job)?.filter(|job| job.state() == JobState::Running);
@@ -204,34 +206,35 @@ impl Host for Runner {
         let handle = self.catalog.keyspace(&self.keyspace).await?;
         Ok(Some(LocalReplica {
             handle,
-            large_batches: self.large_batches.clone(),
+            large_batches: Arc::clone(&self.shares.large_batches),
             nodes: self.catalog.view().nodes()?.len(),
         }))
     }
 
     async fn begin_download(&self) -> Result<SnapshotDownload, Stop> {
-        if let Some((at, bytes)) = *lock(&self.refused_snapshot)
+        if let Some((at, size)) = *lock(&self.refused_snapshot)
             && self.catalog.now() < at + OVER_QUOTA_PAUSE
         {
-            self.check_quota(bytes)?;
+            self.check_quota(size)?;
         }
-        SnapshotDownload::new(self.clone(), self.downloads.take().await)
+        SnapshotDownload::new(self.clone(), self.shares.downloads.take().await)
     }
 }
 
 /// This node's replica of the copy.
 pub(super) struct LocalReplica {
     handle: Handle,
-    large_batches: Turns,
+    large_batches: Arc<Semaphore>,
     /// The rate limit applies to each of these, and this one replays the writes of all.
     nodes: usize,
 }
 
 impl Replica for LocalReplica {
-    type Turn = Turn;
+    type Turn = OwnedSemaphorePermit;
 
-    async fn turn(&self) -> Turn {
-        self.large_batches.take().await
+    async fn turn(&self) -> Self::Turn {
+        let permit = Arc::clone(&self.large_batches).acquire_owned().await;
+        permit.expect("no job closes the semaphore")
     }
 
     fn view(&self) -> View {

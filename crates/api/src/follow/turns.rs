@@ -1,4 +1,4 @@
-//! Lets the jobs of a node take turns at work that depends on their sources.
+//! Lets the jobs of a node take turns at receiving snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use tokio::task::JoinSet;
 /// After this time, the next turn begins beside this one. Otherwise a slow source would delay all others for ever.
 const TURN_MAX: Duration = Duration::from_secs(60);
 
-#[derive(Clone)]
 pub(super) struct Turns(Arc<Semaphore>);
 
 /// It ends when it is dropped.
@@ -30,5 +29,23 @@ impl Turns {
             drop(permit);
         });
         Turn { _holder: holder }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_turn_delays_the_next_one_until_its_end_but_not_for_ever() {
+        let turns = Turns::new(1);
+        let began = Instant::now();
+        drop(turns.take().await);
+        let _slow = turns.take().await;
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        let _next = turns.take().await;
+        assert_eq!(began.elapsed(), TURN_MAX);
     }
 }

@@ -74,7 +74,8 @@ impl<H: Host> Follower<'_, H> {
             Box::pin(follower.follow()).await?;
             Box::pin(follower.promote()).await
         };
-        race(steps, replayer.run(&mut *responses, &session.findings.needs_fragments)).await
+        let needs_fragments = &session.findings.needs_fragments;
+        race(steps, replayer.run(session.host, &mut *responses, needs_fragments)).await
     }
 
     async fn source_revision(&self) -> Result<i64, Stop> {

@@ -4,6 +4,7 @@
 //! earlier writes, because the member remains the same.
 
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use proto::quoratepb::{GuardsResponse, Source};
 
 use crate::History;
 use crate::source::{
-    self, CallError, Connection, Credentials, Dialer, Head, Requests, Responses, UnaryCalls,
-    smallest_read,
+    ArrivalLimit, CallError, Connection, Credentials, Dialer, Head, MODEST_BYTES_MAX, Requests,
+    Responses, UnaryCalls, smallest_read,
 };
 use crate::time::{Clock, until};
 
@@ -28,8 +29,24 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The time in which a member must answer its first call, so that one which hangs does not delay the others for long.
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The size of the events that arrive while the copy writes the previous ones.
-const WINDOW_BYTES: u32 = 4 << 20;
+/// The size of the events that arrive while the copy writes the previous ones. The jobs of a node divide [`WINDOWS_BYTES`].
+const WINDOW_BYTES: RangeInclusive<usize> = MODEST_BYTES_MAX..=4 << 20;
+const WINDOWS_BYTES: usize = 64 << 20;
+
+/// What a connection may take from the memory of its node.
+pub(super) struct Share {
+    /// The number of jobs on the node.
+    pub(super) jobs: usize,
+    pub(super) arrivals: ArrivalLimit,
+}
+
+impl Share {
+    fn window_bytes(&self) -> u32 {
+        let bytes =
+            (WINDOWS_BYTES / self.jobs.max(1)).clamp(*WINDOW_BYTES.start(), *WINDOW_BYTES.end());
+        bytes.try_into().expect("a window has at most 4 MiB")
+    }
+}
 
 /// A connection with the identity of the user that copies.
 pub(super) struct Member<'a, C> {
@@ -51,6 +68,7 @@ impl<'a, C: Clock> Member<'a, C> {
         dialer: &dyn Dialer,
         source: &Source,
         endpoint: &str,
+        share: Share,
     ) -> Result<Self, CallError> {
         let login = match &source.user[..] {
             "" => None,
@@ -59,12 +77,12 @@ impl<'a, C: Clock> Member<'a, C> {
                 password: dialer.password(source)?,
             }),
         };
-        let connection = dialer.connect(source, endpoint, WINDOW_BYTES).await?;
+        let connection = dialer.connect(source, endpoint, share.window_bytes()).await?;
         let credentials = RefCell::new(Credentials::OfNode);
         let mut member = Self {
             clock,
             connection,
-            calls: UnaryCalls::within(source::RESPONSE_BYTES_MAX),
+            calls: UnaryCalls::of_job(share.arrivals),
             login,
             credentials,
             history: History::default(),

@@ -7,7 +7,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `session` | the beginning of a session: alarms and snapshots |
-//! | `replayer`, `revisions` | the events of the watch |
+//! | `replayer`, `revisions`, `turn` | the events of the watch |
 //! | `follower` | what is not in the watch; the promotion |
 //! | `leases`, `accounts`, `compare` | the comparisons of both sides |
 //! | `retirement` | the source after the takeover |
@@ -24,6 +24,7 @@ mod replayer;
 mod retirement;
 mod revisions;
 mod session;
+mod turn;
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub use self::probe::{Probed, probe};
 pub(crate) use self::revisions::Revisions;
 use self::session::Session;
 use crate::record::{Action, Change, Follow, Stage};
-use crate::source::{CallError, Dialer};
+use crate::source::{ArrivalLimit, CallError, Dialer};
 use crate::time::{Clock, until};
 
 /// The pause after a failed session. It triples with each further one.
@@ -128,6 +129,12 @@ pub trait Host: Clock {
 
     /// The way to the source.
     fn dialer(&self) -> &dyn Dialer;
+
+    /// The number of jobs that follow a source on this node.
+    fn jobs(&self) -> usize;
+
+    /// The limit that they share for large responses to single calls.
+    fn arrivals(&self) -> ArrivalLimit;
 
     /// Waits until the record in this node's catalog passes a test. It never returns after the end of the job.
     async fn record(&self, test: impl Fn(&Follow) -> bool) -> Follow;

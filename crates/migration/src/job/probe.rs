@@ -6,8 +6,8 @@ use proto::method::auth;
 use proto::quoratepb::Source;
 
 use super::Stop;
-use super::member::Member;
-use crate::source::{Credentials, Dialer};
+use super::member::{Member, Share};
+use crate::source::{ArrivalLimit, Credentials, Dialer};
 use crate::time::Clock;
 
 /// What a working source says about itself.
@@ -30,8 +30,10 @@ pub async fn probe(
     dialer: &dyn Dialer,
     source: &Source,
 ) -> Result<Probed, Stop> {
+    let arrivals = ArrivalLimit::for_largest(1);
     let ask = async |endpoint: &String| {
-        let member = Member::connect(clock, dialer, source, endpoint).await?;
+        let share = Share { jobs: 1, arrivals: arrivals.clone() };
+        let member = Member::connect(clock, dialer, source, endpoint, share).await?;
         // Like a snapshot, this needs the role `root`.
         member.call::<()>(auth::ROLE_LIST, &pb::AuthRoleListRequest {}).await?;
         let has_authentication = member.lacks_user(Credentials::Anonymous).await?;

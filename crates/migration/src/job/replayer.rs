@@ -12,15 +12,16 @@ use proto::etcdserverpb::WatchCreateRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
 
 use super::revisions::{Revisions, TOO_LARGE};
+use super::turn::Turn;
 use super::{Replica, Stop};
 use crate::handover::{encoded, progress_request};
-use crate::source::{self, CallError, FIRST_KEY, RESPONSE_BYTES_MAX, Requests, Responses};
+use crate::source::{self, FIRST_KEY, MODEST_BYTES_MAX, RESPONSE_BYTES_MAX, Requests, Responses};
 use crate::time::Clock;
 
 /// The number of revisions in flight. They share the syncs of the log.
 const REVISIONS_AT_ONCE: usize = 1024;
 
-/// A larger batch of events needs a turn. After an outage, all jobs of a node get their largest ones at once.
+/// A larger batch of events needs a [`Turn`].
 const SMALL_BATCH_BYTES: usize = 1 << 20;
 
 /// How often a wait looks at the copy. It is short at first, because clients wait for the last one.
@@ -48,6 +49,7 @@ impl<R: Replica> Replayer<'_, R> {
     /// Replays the events until something fails.
     pub(super) async fn run(
         &self,
+        clock: &impl Clock,
         responses: &mut dyn Responses,
         needs_fragments: &Cell<bool>,
     ) -> Result<(), Stop> {
@@ -63,20 +65,13 @@ impl<R: Replica> Replayer<'_, R> {
         };
         self.requests.send(encoded(RequestUnion::CreateRequest(watch))).await;
         let mut revisions = Revisions::new(last, self.is_quorate);
+        let turn = Turn::new(clock, self.replica);
+        let mut watch = Watch { responses, turn, has_fragments: fragment, needs_fragments };
         loop {
-            let mut turn = None;
-            let mut read = self.receive(responses, None, &mut turn).await;
+            let mut read = watch.receive(revisions.bytes(), RESPONSE_BYTES_MAX).await;
             // What has arrived before a failure may be the last that a lost source has sent.
             let outcome = loop {
-                if let Err(error) = &read
-                    && error.has_code(Code::ResourceExhausted)
-                {
-                    if fragment && *error == source::too_large(RESPONSE_BYTES_MAX) {
-                        break Err(Stop::Outdated(TOO_LARGE.to_owned()));
-                    }
-                    needs_fragments.set(true);
-                }
-                let pushed = read.map_err(Stop::from).and_then(|response| {
+                let pushed = read.and_then(|response| {
                     match source::decode(&response, RESPONSE_BYTES_MAX) {
                         // For so many events, a snapshot is faster than fragments.
                         Err(error) if error.has_code(Code::ResourceExhausted) => {
@@ -88,35 +83,19 @@ impl<R: Replica> Replayer<'_, R> {
                 if pushed.is_err() || revisions.is_full(REVISIONS_AT_ONCE) {
                     break pushed;
                 }
-                match self.receive(responses, Some(revisions.bytes()), &mut turn).now_or_never() {
+                // A large response begins the next batch. Otherwise its buffer could outlast the turn of this one.
+                match watch.receive(revisions.bytes(), SMALL_BATCH_BYTES).now_or_never() {
                     Some(next) => read = next,
                     None => break Ok(()),
                 }
             };
-            self.write_all(&mut revisions).await?;
+            watch.turn.limit(self.write_all(&mut revisions)).await??;
             outcome?;
+            // The first fragments of a revision remain.
+            if revisions.bytes() <= SMALL_BATCH_BYTES {
+                watch.turn.release();
+            }
         }
-    }
-
-    /// Receives the first response of a batch, or a further one for a batch of this size.
-    async fn receive(
-        &self,
-        responses: &mut dyn Responses,
-        batch_bytes: Option<usize>,
-        turn: &mut Option<R::Turn>,
-    ) -> Result<Bytes, CallError> {
-        let len = responses.next_len().await?.ok_or_else(source::ended)?;
-        if len > RESPONSE_BYTES_MAX {
-            return Err(source::too_large(RESPONSE_BYTES_MAX));
-        }
-        // A large response begins the next batch. Otherwise its buffer could outlast the turn of this one.
-        if batch_bytes.is_some() && len > SMALL_BATCH_BYTES {
-            return std::future::pending().await;
-        }
-        if turn.is_none() && batch_bytes.unwrap_or(0) + len > SMALL_BATCH_BYTES {
-            *turn = Some(self.replica.turn().await);
-        }
-        responses.next().await?.ok_or_else(source::ended)
     }
 
     async fn write_all(&self, revisions: &mut Revisions) -> Result<(), Stop> {
@@ -148,5 +127,55 @@ impl<R: Replica> Replayer<'_, R> {
             clock.sleep(pause).await;
             pause = POLL_MAX.min(pause * 3 / 2);
         }
+    }
+}
+
+/// The responses of the watch.
+struct Watch<'a, C, R: Replica> {
+    responses: &'a mut dyn Responses,
+    turn: Turn<'a, C, R>,
+    has_fragments: bool,
+    /// Whether the next session must ask for them.
+    needs_fragments: &'a Cell<bool>,
+}
+
+impl<C: Clock, R: Replica> Watch<'_, C, R> {
+    /// Receives a response for a batch that has `batch_bytes` so far. Waits for ever if that response has more than `bytes_max`, and leaves it
+    /// to a later call.
+    async fn receive(&mut self, batch_bytes: usize, bytes_max: usize) -> Result<Bytes, Stop> {
+        let len = self.turn.limit(self.responses.next_len()).await?;
+        let len = self.unless_too_large(len)?.ok_or_else(source::ended)?;
+        if len > RESPONSE_BYTES_MAX {
+            return self.unless_too_large(Err(source::too_large(RESPONSE_BYTES_MAX)));
+        }
+        if len > bytes_max {
+            return std::future::pending().await;
+        }
+        let received = async {
+            if len > MODEST_BYTES_MAX || batch_bytes + len > SMALL_BATCH_BYTES {
+                self.turn.take().await?;
+            }
+            self.turn.limit(self.responses.next()).await
+        };
+        match received.await {
+            Ok(response) => Ok(self.unless_too_large(response)?.ok_or_else(source::ended)?),
+            Err(late) => {
+                self.needs_fragments.set(true);
+                Err(late)
+            }
+        }
+    }
+
+    /// After a response that was too large, the next session needs fragments, or else a snapshot.
+    fn unless_too_large<T>(&self, result: Result<T, source::CallError>) -> Result<T, Stop> {
+        if let Err(error) = &result
+            && error.has_code(Code::ResourceExhausted)
+        {
+            if self.has_fragments && *error == source::too_large(RESPONSE_BYTES_MAX) {
+                return Err(Stop::Outdated(TOO_LARGE.to_owned()));
+            }
+            self.needs_fragments.set(true);
+        }
+        Ok(result?)
     }
 }

@@ -80,7 +80,7 @@ async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
             _ => Former::Writing,
         },
         Err(error) if error.has_code(Code::NotFound) => Former::Deleted,
-        Err(CallError::Status { .. }) => Former::Failing,
+        Err(CallError::Status { .. } | CallError::NoMemory) => Former::Failing,
         Err(CallError::NotSent(_) | CallError::Lost(_)) => Former::Silent,
     })
 }

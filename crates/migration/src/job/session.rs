@@ -9,7 +9,7 @@ use mvcc::View;
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 use super::follower::Follower;
-use super::member::Member;
+use super::member::{Member, Share};
 use super::{Download as _, Findings, Host, Replica as _, Stop, compare, retirement};
 use crate::Identity;
 use crate::record::{Action, Change, Follow, Stage};
@@ -22,6 +22,9 @@ pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The time in which the next chunk of a snapshot must arrive. A Quorate node writes the whole file first.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(3600);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// etcd and Quorate send chunks of 32 KiB.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// etcd has no timelines. If its revision has grown by more than this, it was restored with `--bump-revision`.
 const ETCD_ADVANCE_MAX: u64 = 500_000_000;
@@ -174,8 +177,9 @@ impl<'a, H: Host> Session<'a, H> {
         let first = usize::from((self.epoch / 2).to_le_bytes()[0]);
         let mut failure = None;
         for endpoint in source.endpoints.iter().cycle().skip(first).take(source.endpoints.len()) {
-            let error = match Member::connect(self.host, self.host.dialer(), source, endpoint).await
-            {
+            let host = self.host;
+            let share = Share { jobs: host.jobs(), arrivals: host.arrivals() };
+            let error = match Member::connect(host, host.dialer(), source, endpoint, share).await {
                 Ok(member) if member.history.is_related_to(*identity) => return Ok(member),
                 Ok(_) => CallError::NotSent(format!("{endpoint} now belongs to another cluster")),
                 Err(error) => error,
@@ -219,8 +223,8 @@ impl<'a, H: Host> Session<'a, H> {
         let mut timeout = FIRST_CHUNK_TIMEOUT;
         let mut reported = host.now();
         loop {
-            let next =
-                until(host.sleep(timeout), receive::<pb::SnapshotResponse>(&mut *responses)).await;
+            let next = receive::<pb::SnapshotResponse>(&mut *responses, CHUNK_BYTES_MAX);
+            let next = until(host.sleep(timeout), next).await;
             let next =
                 next.ok_or_else(|| CallError::Lost("its snapshot has stalled".to_owned()))??;
             let Some(chunk) = next else {

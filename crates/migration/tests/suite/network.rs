@@ -13,6 +13,7 @@ use migration::source::{
 use prost::Message;
 use proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use proto::method::{auth, guards, kv, lease, maintenance, times};
+use proto::mvccpb::{Event, KeyValue};
 use proto::quoratepb::{Source, Timeline, TimelinesResponse};
 
 use crate::store::Store;
@@ -93,6 +94,12 @@ async fn send_events(mut next: i64, out: Arrived) {
     let world = world();
     let send =
         |response: pb::WatchResponse| out.0.borrow_mut().push_back(Ok(Some(framed(&response))));
+    if world.stalls_in_revision.take() {
+        let kv =
+            KeyValue { mod_revision: next, value: vec![0; 2 << 20].into(), ..Default::default() };
+        let events = vec![Event { kv: Some(kv), ..Default::default() }];
+        return send(pb::WatchResponse { events, fragment: true, ..Default::default() });
+    }
     while Rc::strong_count(&out.0) > 1 {
         world.executor.sleep(10 * world.delay()).await;
         let view = world.source().view();

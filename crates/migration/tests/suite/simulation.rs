@@ -327,6 +327,23 @@ pub(crate) fn a_survivor_that_has_missed_the_takeover_keeps_the_freeze() {
 }
 
 #[test]
+fn a_source_that_stops_within_a_large_revision_loses_its_turn() {
+    let world = World::create(0);
+    world.stalls_in_revision.set(true);
+    world.executor.run(async {
+        start_node(&world, 1);
+        let has_turn = || Rc::strong_count(&world.turns) > 1;
+        expect(&world, "the job takes a turn", has_turn).await;
+        world.executor.sleep(ms(10_000)).await;
+        assert!(has_turn(), "the fragment still needs memory");
+        expect(&world, "the turn ends", || !has_turn()).await;
+        world.source().execute(Request::Put(put("key", 0))).unwrap();
+        let is_equal = || world.copy().content() == world.source().content();
+        expect(&world, "the next session catches up", is_equal).await;
+    });
+}
+
+#[test]
 fn a_huge_token_never_reaches_the_shared_connection() {
     let world = World::create(0);
     world.executor.run(async {

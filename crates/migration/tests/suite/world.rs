@@ -11,7 +11,7 @@ use std::time::Duration;
 use etcd::replay::{Accounts, Replay};
 use etcd::{Error, Request};
 use migration::job::{Download, Host, Replica, Stop};
-use migration::source::{CallError, Dialer};
+use migration::source::{ArrivalLimit, CallError, Dialer};
 use migration::{Change, Clock, Follow, Observer, Position, Stage};
 use mvcc::View;
 use rand::{RngExt as _, SeedableRng as _};
@@ -38,6 +38,10 @@ pub(crate) struct World {
     pub(crate) timeline: Cell<Option<u64>>,
     /// The number of snapshots that have become the copy.
     pub(crate) loads: Cell<u64>,
+    /// While this is set, the next watch sends the first fragment of a large revision, and then nothing.
+    pub(crate) stalls_in_revision: Cell<bool>,
+    /// Each job with a turn has a clone.
+    pub(crate) turns: Rc<()>,
     random: RefCell<Pcg64>,
     source: RefCell<Store>,
     copy: RefCell<Store>,
@@ -54,6 +58,8 @@ impl World {
             has_faults: false.into(),
             timeline: None.into(),
             loads: 0.into(),
+            stalls_in_revision: false.into(),
+            turns: Rc::default(),
             random: Pcg64::seed_from_u64(seed).into(),
             source: Store::new().into(),
             copy: Store::new().into(),
@@ -186,6 +192,14 @@ impl Host for Node {
         &Network
     }
 
+    fn jobs(&self) -> usize {
+        1
+    }
+
+    fn arrivals(&self) -> ArrivalLimit {
+        ArrivalLimit::for_largest(1)
+    }
+
     async fn record(&self, test: impl Fn(&Follow) -> bool) -> Follow {
         world()
             .executor
@@ -230,9 +244,11 @@ pub(crate) struct CopyReplica {
 }
 
 impl Replica for CopyReplica {
-    type Turn = ();
+    type Turn = Rc<()>;
 
-    async fn turn(&self) {}
+    async fn turn(&self) -> Rc<()> {
+        Rc::clone(&world().turns)
+    }
 
     fn view(&self) -> View {
         world().copy().view()

@@ -173,7 +173,9 @@ impl Rate {
 
     /// Counts work that is done against the rate limit. It delays later calls.
     pub fn charge(&self, lane: Lane, cost: Cost) {
-        if let Some(limit) = self.limit().filter(|_| cost != Cost::NONE) {
+        if let Some(limit) = self.limit()
+            && cost != Cost::NONE
+        {
             self.bucket(lane).count(self.began.elapsed(), limit, cost);
         }
     }

@@ -83,6 +83,15 @@ fn a_source_that_grows_and_compacts_stays_within_the_quota() -> Result<()> {
 }
 
 #[test]
+#[ignore = "night: writes 100 MB"]
+fn a_snapshot_far_above_the_quota_is_not_even_received() -> Result<()> {
+    Migration::start(1)?.test(|both| {
+        both.source.run(None, &fill(100))?;
+        fails(both.follow("--quota 2MB"), "Run `etcdctl defrag` there")
+    })
+}
+
+#[test]
 #[ignore = "ci: needs etcd"]
 fn calls_that_go_to_a_source_have_the_rate_limit() -> Result<()> {
     Migration::start(1)?.test(|both| {

@@ -146,7 +146,7 @@ impl Watchdog {
         OF_THREAD.with(|probe| Arc::clone(probe.get_or_init(new)))
     }
 
-    /// Watches the calling thread, which serves clients. It must run the result as a task.
+    /// Watches the calling thread, which serves the clients or the jobs of several keyspaces. It must run the result as a task.
     pub fn watch_frontend(&self) -> impl Future<Output = ()> + use<> {
         let probe = self.watch(ThreadRole::Frontend);
         async move {
@@ -238,14 +238,14 @@ impl Watchdog {
             }
         }
         // With less memory in use, a kill has another reason.
-        self.crash_file.set_suspect(suspect.filter(|_| bytes >= self.memory_bytes / 3 * 2));
+        let is_short = bytes >= self.memory_bytes / 3 * 2;
+        self.crash_file.set_suspect(if is_short { suspect } else { None });
         stuck
     }
 }
 
 fn stuck_problem(node: &str, thread: &str) -> Problem {
-    let text =
-        format!("the thread {thread} of node {node} is stuck, so its clients get no answers");
+    let text = format!("the thread {thread} of node {node} is stuck, so its clients or jobs wait");
     let remedy = "check the processors and the disk of the node, and restart it if this lasts. See \"A thread is stuck\" in docs/guides/runbooks.md";
     Problem::new(ProblemKind::StuckThread, &format!("{node}/{thread}"), text, remedy)
 }

@@ -1,0 +1,54 @@
+//! A job's turn at the memory for large batches of events.
+//!
+//! After an outage, all jobs of a node get their largest batches at once, so only few of them may hold one. A source can stop in the middle
+//! of a batch. So a turn has a time limit, after which the session ends and frees its memory.
+
+use std::time::Duration;
+
+use super::{Replica, Stop};
+use crate::time::{Clock, until};
+
+/// The time in which a large batch must arrive and be written.
+const TURN_MAX: Duration = Duration::from_secs(30);
+
+/// Together with a turn, the wait must end before the job takes its watch for stalled.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// See the [module](self).
+pub(super) struct Turn<'a, C, R: Replica> {
+    clock: &'a C,
+    replica: &'a R,
+    /// The permission, and when it ends.
+    held: Option<(R::Turn, Duration)>,
+}
+
+impl<'a, C: Clock, R: Replica> Turn<'a, C, R> {
+    /// The job does not have it yet.
+    pub(super) fn new(clock: &'a C, replica: &'a R) -> Self {
+        Self { clock, replica, held: None }
+    }
+
+    /// Waits for the turn, unless the job has it.
+    pub(super) async fn take(&mut self) -> Result<(), Stop> {
+        if self.held.is_none() {
+            let permit = until(self.clock.sleep(WAIT_MAX), self.replica.turn()).await;
+            let permit = permit.ok_or(crate::source::CallError::NoMemory)?;
+            self.held = Some((permit, self.clock.now() + TURN_MAX));
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self) {
+        self.held = None;
+    }
+
+    /// Runs `work` until the end of the turn, or for any time without one.
+    pub(super) async fn limit<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
+        let Some((_, end)) = self.held else { return Ok(work.await) };
+        until(self.clock.sleep(end.saturating_sub(self.clock.now())), work).await.ok_or_else(|| {
+            Stop::Failed(format!(
+                "a large batch of events has taken more than {TURN_MAX:?}: check the link to the source, and the --rate-limit of the keyspace"
+            ))
+        })
+    }
+}
