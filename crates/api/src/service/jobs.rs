@@ -71,6 +71,7 @@ pub(crate) fn find(handle: &node::Handle, id: u64) -> Result<pb::Job, Failure> {
 
 fn describe(catalog: &mvcc::View, job: Job) -> pb::Job {
     let state = match job.state() {
+        JobState::Running if job.pause().is_some() => "paused",
         JobState::Running => "running",
         JobState::Done => "done",
         JobState::Failed => "failed",

@@ -269,7 +269,7 @@ fn age_of_copy(job: &pb::Job) -> String {
 async fn unfollow(client: &Client, request: &pb::FollowEndRequest) -> Result<(pb::Job, String)> {
     let name = &request.name;
     let mut job = client.unfollow(request).await?;
-    while job.state == "running" {
+    while matches!(&job.state[..], "running" | "paused") {
         let is_settled = |job: &pb::Job| !status(job).may_be_frozen && !is_in(job, Stage::Promoted);
         let settled =
             job::wait(client, job.id, |job| is_in(job, Stage::Retiring) || is_settled(job)).await?;

@@ -66,7 +66,7 @@ impl JobCommand {
 /// Waits until a job is done or `suffices`, and prints its progress.
 ///
 /// # Errors
-/// If the job has failed or was cancelled, or no node responds for long.
+/// If the job has failed, is paused or was cancelled, or no node responds for long.
 pub(super) async fn wait(
     client: &Client,
     id: u64,
@@ -90,6 +90,7 @@ pub(super) async fn wait_as_any(
         errors += usize::from(found.is_err());
         match found.map(|mut jobs| jobs.pop()) {
             Ok(Some(job)) if job.state == "done" => return Ok(job),
+            Ok(Some(job)) if job.state == "paused" && suffices(&job) => return Ok(job),
             Ok(Some(job)) if job.state != "running" => return Err(Exit::failed(describe(&job))),
             Ok(Some(job)) if suffices(&job) => return Ok(job),
             Ok(Some(job)) => {

@@ -1365,7 +1365,7 @@ pub struct Job {
     /// What it does, such as "copy".
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// "running", "done", "failed" or "cancelled".
+    /// "running", "paused", "done", "failed" or "cancelled". A paused job waits for an administrator.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The name of its keyspace. Empty if it has none.

@@ -76,6 +76,7 @@ fn a_paused_job_copies_nothing_but_can_still_take_over() -> Result<()> {
             )
         };
         pause(both)?;
+        ensure!(both.job()?["state"] == "paused");
         fails(both.promote(""), "keyspace retry")?;
         both.target.run(None, "put key second")?;
         run(&third, &format!("keyspace retry {}", both.target.keyspace))?;
