@@ -284,7 +284,7 @@ fn the_table_has_each_method_of_grpc() {
 }
 
 #[test]
-#[ignore = "night: takes minutes"]
+#[ignore = "ci: needs the server's binary"]
 fn each_caller_gets_exactly_its_rows_of_the_table() -> Result<()> {
     let mut testbed = Testbed::start(&["--console"])?;
     let mut wrong = Vec::new();
