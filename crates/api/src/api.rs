@@ -61,7 +61,8 @@ impl ApiResources {
         Metrics::describe(&mut registry, node.member_id(), &config.feature_gates);
         node.register_metrics(&mut registry);
         let budget = Budget::new(config.client_memory_bytes, &mut registry);
-        let pools = Arc::new(Pools::new(config.pools, threads, &mut registry));
+        let pinned_bytes_max = config.client_memory_bytes / 2;
+        let pools = Arc::new(Pools::new(config.pools, threads, pinned_bytes_max, &mut registry));
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
         let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
         let monitor = Arc::new(Monitor::new(config.history_retention));
@@ -76,6 +77,15 @@ impl ApiResources {
             budget,
             ports: Arc::default(),
             drain,
+        }
+    }
+
+    /// Ends the work of clients that holds too much memory. Call it a few times in a second. `lacks_memory` says whether the process has
+    /// almost all that it may use, although the limits should prevent that.
+    pub fn limit_memory(&self, lacks_memory: bool) {
+        self.pools.running.enforce_limit(lacks_memory);
+        if lacks_memory && self.budget.is_in_use() {
+            self.budget.halve_largest();
         }
     }
 

@@ -69,7 +69,7 @@
 //! # Caveats
 //!
 //! - The caller limits the size of the memtables: it checks [`State::memtable_bytes`] and calls [`State::freeze`].
-//! - A view pins memory and disk space for as long as it exists.
+//! - A view pins memory and disk space for as long as it exists. [`WeakView::flushed_memtables`] shows how much memory.
 //! - [`State::live_keys`] is only correct if the commits are: version 1 creates a key, and only live keys are deleted.
 //! - Clients can read the compacted revision itself, but nothing below it.
 
@@ -138,4 +138,4 @@ pub use scan::Scan;
 pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};
 pub use types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision, SpanDeletions};
-pub use view::{Page, Reader, Values, View};
+pub use view::{FlushedMemtable, Page, Reader, Values, View, WeakView};

@@ -4,11 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::ReadError;
+use crate::view::WeakView;
 
 /// Is told about each row that the reads of a [view](crate::View::monitored) visit.
 pub trait Monitor: Send + Sync {
     /// A read has visited a row of this size, or has searched for one. Returns whether it may continue.
     fn visit(&self, bytes: usize) -> bool;
+
+    /// The monitor applies to this view from now on. A read of several ranges has one view for each.
+    fn attach(&self, _view: WeakView) {}
 }
 
 /// A monitor that ends all reads as soon as any thread cancels them.
@@ -47,5 +51,10 @@ pub(crate) fn visit(monitor: Option<&dyn Monitor>, bytes: usize) -> Result<(), R
 impl Monitor for (Arc<dyn Monitor>, Arc<dyn Monitor>) {
     fn visit(&self, bytes: usize) -> bool {
         self.0.visit(bytes) && self.1.visit(bytes)
+    }
+
+    fn attach(&self, view: WeakView) {
+        self.0.attach(view.clone());
+        self.1.attach(view);
     }
 }

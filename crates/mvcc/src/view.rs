@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, RangeInclusive};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -149,6 +149,38 @@ pub struct View {
     monitor: Option<Arc<dyn Monitor>>,
 }
 
+/// Shows what a view pins, without pinning it.
+#[derive(Clone)]
+pub struct WeakView {
+    published: Weak<Published>,
+    shared: Weak<ReaderState>,
+}
+
+impl WeakView {
+    /// The memtables of the view that a checkpoint has written since. Only views keep them in memory.
+    #[must_use]
+    pub fn flushed_memtables(&self) -> Vec<FlushedMemtable> {
+        let Some((published, shared)) = self.published.upgrade().zip(self.shared.upgrade()) else {
+            return Vec::new();
+        };
+        let newest = shared.published.load();
+        let is_in_use = |own| newest.levels.memtables().any(|used| std::ptr::eq(used, own));
+        let flushed = published.levels.memtables().filter(|&own| !is_in_use(own));
+        flushed
+            .map(|own| FlushedMemtable { id: std::ptr::from_ref(own).addr(), bytes: own.bytes() })
+            .collect()
+    }
+}
+
+/// See [`WeakView::flushed_memtables`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FlushedMemtable {
+    /// It is the same in all views that share the memtable, while one of them exists.
+    id: usize,
+    /// Its memory.
+    pub bytes: usize,
+}
+
 /// One page of a list, in key order. See [`View::page`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
@@ -169,6 +201,7 @@ impl View {
     /// [`ReadError::Interrupted`] when the monitor ends them. An earlier monitor remains.
     #[must_use]
     pub fn monitored(&self, monitor: Arc<dyn Monitor>) -> View {
+        monitor.attach(self.downgrade());
         let (published, shared) = (Arc::clone(&self.published), Arc::clone(&self.shared));
         let monitor = match self.monitor.clone() {
             Some(earlier) => Arc::new((earlier, monitor)),
@@ -180,7 +213,17 @@ impl View {
     /// The same state, with the monitors of `other` instead of its own.
     #[must_use]
     pub fn monitored_like(self, other: &View) -> View {
+        if let Some(monitor) = &other.monitor {
+            monitor.attach(self.downgrade());
+        }
         View { monitor: other.monitor.clone(), ..self }
+    }
+
+    fn downgrade(&self) -> WeakView {
+        WeakView {
+            published: Arc::downgrade(&self.published),
+            shared: Arc::downgrade(&self.shared),
+        }
     }
 
     /// Reports a row to the monitor.

@@ -283,12 +283,9 @@ impl Acceptor {
 
 /// Regularly compares the real memory of the process with its limit, in case clients hold more than the budget counts.
 async fn guard_memory(ServerResources { api, config, .. }: ServerResources) {
-    let budget = api.budget;
     loop {
         tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
-        if budget.is_in_use() && api::process::allocated_bytes() > config.process_bytes_max {
-            budget.halve_largest();
-        }
+        api.limit_memory(api::process::allocated_bytes() > config.process_bytes_max);
     }
 }
 

@@ -2,24 +2,27 @@
 //!
 //! - `slots` decides whose work begins next. Logins use it, too.
 //! - `allowance` decides that a read is too large for the frontend thread.
+//! - `running` limits the memory that the views of long reads pin.
 //!
 //! INVARIANT: Work ends when its call is dropped. Waiting work leaves the queue, and running work stops at its next row.
 //! It holds its slot until then.
 
 mod allowance;
+mod running;
 mod slots;
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mvcc::{Cancellation, View};
+use mvcc::View;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 pub(crate) use allowance::Allowance;
+use running::RunningReads;
 pub(crate) use slots::{Party, Slot, Slots};
 
 use crate::failure::Failure;
@@ -60,25 +63,9 @@ pub(crate) struct Pools {
     snapshots: Arc<Slots>,
     backups: Arc<Slots>,
     archives: Arc<Slots>,
+    pub(crate) running: RunningReads,
     pub(crate) waiting_logins: Gauge,
     pub(crate) stalled_snapshots: Counter,
-}
-
-/// Ends the reads of a view when it is dropped.
-pub(crate) struct CancelOnDrop(Arc<Cancellation>);
-
-impl CancelOnDrop {
-    /// Returns the view whose reads it ends.
-    pub(crate) fn new(view: &View) -> (Self, View) {
-        let cancellation = Arc::new(Cancellation::default());
-        (Self(Arc::clone(&cancellation)), view.monitored(cancellation))
-    }
-}
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
 }
 
 impl Pools {
@@ -86,6 +73,7 @@ impl Pools {
     pub(crate) fn new(
         limits: PoolLimits,
         frontends: NonZeroUsize,
+        pinned_bytes_max: usize,
         registry: &mut Registry,
     ) -> Self {
         let waiting = Family::<[(&str, &str); 1], Gauge>::default();
@@ -98,6 +86,7 @@ impl Pools {
             snapshots: slots("snapshots", SHARED_SNAPSHOTS, limits.snapshots_max),
             backups: Slots::new(SHARED_SNAPSHOTS, SHARED_SNAPSHOTS, gauge("backups")),
             archives: Slots::new(ARCHIVE_CALLS, ARCHIVE_CALLS, gauge("archives")),
+            running: RunningReads::new(pinned_bytes_max, registry),
             waiting_logins: gauge("logins"),
             stalled_snapshots: Counter::default(),
         };
@@ -115,12 +104,14 @@ impl Pools {
         work: impl FnOnce(View) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let slot = self.reads.acquire(party).await;
-        let (_cancel, view) = CancelOnDrop::new(&view()?);
-        run_blocking(move || {
+        let (cancel, view) = self.running.begin(party, &view()?);
+        let result = run_blocking(move || {
             let _slot = slot;
             work(view)
         })
-        .await
+        .await;
+        cancel.check()?;
+        result
     }
 
     /// Runs `work` on another thread, when `party` has its turn. It cannot be ended, so its input must be limited.
@@ -170,7 +161,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_running_read_ends_with_its_call() {
-        let pools = Pools::new(PoolLimits::default(), NonZeroUsize::MIN, &mut Registry::default());
+        let pools =
+            Pools::new(PoolLimits::default(), NonZeroUsize::MIN, 0, &mut Registry::default());
         let state = mvcc::State::open(Arc::new(MemEngine::new())).unwrap();
         let ((begins, has_begun), (ends, has_ended)) = (oneshot::channel(), oneshot::channel());
         let endless = move |view: View| {

@@ -17,7 +17,6 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
 use crate::message::encode;
-use crate::pool::CancelOnDrop;
 use crate::protocol::{MessageSender, ResponseStream, Stalled};
 use crate::scratch::Scratch;
 use crate::status::ReplicaStatus;
@@ -231,7 +230,7 @@ pub(crate) async fn snapshot(
     }
     let slot = keyspace.pools.snapshot(keyspace.party(), context.client().is_node).await;
     let status = status_of(keyspace).await?;
-    let (_cancel, view) = CancelOnDrop::new(&keyspace.node.view());
+    let (cancel, view) = keyspace.pools.running.begin(keyspace.party(), &keyspace.node.view());
     let header = keyspace.header(view.revision());
     let members = context.api.keyspaces.catalog().node.view().members()?;
     let description = snapshot::Description {
@@ -285,7 +284,8 @@ pub(crate) async fn snapshot(
     let stall_max = keyspace.config.pools.snapshot_stall_max;
     context.is_resumable.set(false);
     let sent = responses.send_from_thread(queue_len, stall_max, work).await;
-    sent.unwrap_or_else(|Stalled| Err(stalled(&context, stall_max)))
+    let sent = sent.unwrap_or_else(|Stalled| Err(stalled(&context, stall_max)));
+    sent.map_err(|failure| cancel.check().err().unwrap_or(failure))
 }
 
 /// Reports a client that has lost the slot for its snapshot.

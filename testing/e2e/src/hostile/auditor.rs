@@ -15,9 +15,13 @@ use crate::server::http_get;
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// The metrics with the memory that calls, mirrors and writes are charged for.
-const CHARGES: [&str; 3] =
-    ["quorate_client_memory_bytes ", "quorate_discovery_state_bytes ", "quorate_memtable_bytes "];
+/// The metrics with the memory that calls, mirrors, writes and long reads are charged for.
+const CHARGES: [&str; 4] = [
+    "quorate_client_memory_bytes ",
+    "quorate_discovery_state_bytes ",
+    "quorate_memtable_bytes ",
+    "quorate_pinned_memtable_bytes ",
+];
 
 /// What has a fixed limit instead of a charge: the caches, an import or a checkpoint, and the free pages of the allocator.
 const UNCHARGED_MIB_MAX: f64 = 400.0;

@@ -168,8 +168,10 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "large reads",
-        limits: &["large reads and hashes"],
-        raise: |plan, rng| call(plan, rng, &[Call::List { writes: false }, Call::Hash]),
+        limits: &["large reads and hashes", "written memtables that long reads"],
+        raise: |plan, rng| {
+            call(plan, rng, &[Call::List { writes: false }, Call::Hash, Call::Outlast])
+        },
     },
     Factor {
         name: "users",
@@ -293,10 +295,17 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "source",
-        limits: &["a response of a source"],
+        limits: &["large responses of all sources", "a response of a source"],
         raise: |plan, rng| {
-            plan.flood =
-                Some(rng.choose(&[Flood::Events, Flood::Leases, Flood::Alarms, Flood::Keys]))
+            use Flood::{Alarms, Events, Keys, Leases, UnfinishedEvents, UnfinishedLeases};
+            plan.flood = Some(rng.choose(&[
+                Events,
+                Leases,
+                Alarms,
+                Keys,
+                UnfinishedEvents,
+                UnfinishedLeases,
+            ]))
         },
     },
     Factor {
@@ -338,6 +347,7 @@ mod tests {
         // These need a small disk or quota. The tests of disks and of imports have them.
         "deleted keys of a range",
         "data that a file, a backup or a source",
+        "file of a source's snapshot",
         // This needs a source. The tests of the crate `migration` have one.
         "a token that a node passes on",
         // These need a forged snapshot. The fuzzer and the tests of restores have them.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proto::method;
 
 use super::source::Source;
-use super::{Flood, Forgery, PASSWORD, Testbed, store};
+use super::{Flood, Forgery, Testbed, store};
 use crate::cluster::Cluster;
 use crate::server::wait_for;
 use crate::shell::{self, TIMEOUT};
@@ -17,14 +17,14 @@ use crate::tools::quorate;
 /// The number of the tenant's own watches that the nodes pass on to its source.
 const WATCHES: usize = 6;
 
+/// The number of keyspaces that follow a source which does not finish its responses.
+const FOLLOWERS: usize = 120;
+const COMMANDS_AT_ONCE: usize = 40;
+
 impl Testbed {
     /// Runs a command of the administrator once.
     fn attempt(&self, line: &str) -> Result<String> {
-        let ca = self.files.path("ca.crt");
-        shell::run(
-            &self.nodes.urls.join(","),
-            &format!("{line} --cacert={} --user=root:{PASSWORD}", ca.display()),
-        )
+        shell::run(&self.nodes.urls.join(","), &self.with_options(line, true))
     }
 
     pub(super) fn follow_hostile_source(&mut self, tenant: &str, flood: Flood) -> Result<()> {
@@ -33,7 +33,14 @@ impl Testbed {
         shell::run(&real.endpoints(), "put key value")?;
         let (source, url, _task) =
             self.runtime.block_on(Source::start(&real.endpoints(), flood))?;
-        self.administer(&format!("keyspace follow {name} --from={url} --anonymous"), true)?;
+        let others =
+            (1..if flood.is_unfinished() { FOLLOWERS } else { 1 }).map(|n| format!("{name}-{n}"));
+        let names: Vec<_> = others.chain([name.clone()]).collect();
+        for some in names.chunks(COMMANDS_AT_ONCE) {
+            let lines =
+                some.iter().map(|name| format!("keyspace follow {name} --from={url} --anonymous"));
+            self.administer_at_once(lines)?;
+        }
         self.administer(&format!("endpoint status --keyspace={name}"), true)?;
 
         source.is_hostile.store(true, SeqCst);
@@ -48,15 +55,19 @@ impl Testbed {
             }
         }
         let before = source.floods.load(SeqCst);
-        wait_for("two further sessions of the job", TIMEOUT, || {
+        wait_for("two further sessions of each job", TIMEOUT, || {
             let is_alive = self.cluster.check_alive();
-            (is_alive.is_err() || source.floods.load(SeqCst) >= before + 2).then_some(is_alive)
+            (is_alive.is_err() || source.floods.load(SeqCst) >= before + 2 * names.len())
+                .then_some(is_alive)
         })??;
         ensure!(
             !source.knows_password.load(SeqCst),
             "the source has the password of the administrator"
         );
-        self.administer(&format!("keyspace unfollow {name} --force"), true)
+        let unfollow = |name| format!("keyspace unfollow {name} --force");
+        names
+            .chunks(COMMANDS_AT_ONCE)
+            .try_for_each(|some| self.administer_at_once(some.iter().map(unfollow)))
     }
 
     pub(super) fn restore_forgery(&self, tenant: &str, forgery: Forgery) -> Result<()> {

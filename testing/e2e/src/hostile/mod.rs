@@ -120,6 +120,11 @@ async fn repeat<T, F: Future<Output = Result<T>>>(
     Err(error.context(format!("no success within {} s", timeout.as_secs())))
 }
 
+fn run_until_success(endpoints: &str, line: &str) -> Result<()> {
+    let run = || shell::run(endpoints, line).map(drop);
+    wait_for(line, TIMEOUT, || run().ok()).or_else(|_| run())
+}
+
 /// Three nodes, an administrator and a second tenant.
 pub struct Testbed {
     runtime: Runtime,
@@ -191,10 +196,25 @@ impl Testbed {
     }
 
     fn administer_at(&self, endpoints: &str, line: &str, has_users: bool) -> Result<()> {
+        run_until_success(endpoints, &self.with_options(line, has_users))
+    }
+
+    fn administer_at_once(&self, lines: impl Iterator<Item = String>) -> Result<()> {
+        let endpoints = &self.nodes.urls.join(",");
+        let lines = lines.map(|line| self.with_options(&line, true));
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = lines
+                .map(|line| scope.spawn(move || run_until_success(endpoints, &line)))
+                .collect();
+            threads
+                .into_iter()
+                .try_for_each(|one| one.join().ok().context("a thread has panicked")?)
+        })
+    }
+
+    fn with_options(&self, line: &str, has_users: bool) -> String {
         let user = if has_users { format!(" --user=root:{PASSWORD}") } else { String::new() };
-        let line = format!("{line} --cacert={}{user}", self.files.path("ca.crt").display());
-        let run = || shell::run(endpoints, &line).map(drop);
-        wait_for(&line, TIMEOUT, || run().ok()).or_else(|_| run())
+        format!("{line} --cacert={}{user}", self.files.path("ca.crt").display())
     }
 
     fn create(&self, name: &str, options: &str) -> Result<()> {

@@ -166,6 +166,8 @@ pub enum Call {
     Snapshot,
     /// Hashes all keys.
     Hash,
+    /// Waits for the writes of the earlier calls, and puts 1.4 MB for each operation. Then it begins a read that takes minutes.
+    Outlast,
     /// Compacts the whole history.
     Compact,
     /// Opens a connection of its own, reads a key, and stays idle.

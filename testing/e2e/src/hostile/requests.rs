@@ -83,6 +83,12 @@ pub(super) fn txn(operations: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
+/// Reads all keys thousands of times, and returns none.
+pub(super) fn endless_read() -> pb::TxnRequest {
+    let read = Op::RequestRange(pb::RangeRequest { min_mod_revision: i64::MAX, ..list() });
+    txn(vec![Op::RequestTxn(txn(vec![read; OPERATIONS_PER_LIST])); OPERATIONS_PER_LIST])
+}
+
 /// The method and the request of call `number`, if the action consists of one unary call.
 pub(super) fn unary(action: &Action, data: &Data, number: usize) -> Option<(&'static str, Bytes)> {
     let delete = |key: String, end: String, prev_kv| {

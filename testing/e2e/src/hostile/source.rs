@@ -26,14 +26,22 @@ pub enum Flood {
     Alarms,
     /// The keys of a read.
     Keys,
+    /// The events of a watch. The response lacks its last byte, and many keyspaces follow the source.
+    UnfinishedEvents,
+    /// The same with the ids of leases.
+    UnfinishedLeases,
 }
 
 impl Flood {
+    pub(super) fn is_unfinished(self) -> bool {
+        matches!(self, Self::UnfinishedEvents | Self::UnfinishedLeases)
+    }
+
     /// The method, and the number of the field in its response.
     fn place(self) -> (&'static str, u8) {
         match self {
-            Self::Events => (method::watch::WATCH, 11),
-            Self::Leases => (method::lease::LEASES, 2),
+            Self::Events | Self::UnfinishedEvents => (method::watch::WATCH, 11),
+            Self::Leases | Self::UnfinishedLeases => (method::lease::LEASES, 2),
             Self::Alarms => (method::maintenance::ALARM, 2),
             Self::Keys => (method::kv::RANGE, 2),
         }
@@ -55,6 +63,7 @@ pub(super) struct Source {
     real: Client,
     flooded: &'static str,
     flood: Bytes,
+    is_unfinished: bool,
     pub(super) is_hostile: AtomicBool,
     /// The number of hostile responses.
     pub(super) floods: AtomicUsize,
@@ -76,6 +85,7 @@ impl Source {
             real: Client::new(real)?,
             flooded,
             flood: framed(&[field << 3 | 2, 0].repeat(ITEMS))?,
+            is_unfinished: flood.is_unfinished(),
             is_hostile: AtomicBool::new(false),
             floods: AtomicUsize::new(0),
             knows_password: AtomicBool::new(false),
@@ -121,6 +131,11 @@ impl Source {
         trailers.insert("grpc-status", 0.into());
         if floods() {
             self.floods.fetch_add(1, SeqCst);
+            if self.is_unfinished {
+                out.send_data(self.flood.slice(..self.flood.len() - 1), false)?;
+                std::future::poll_fn(|context| out.poll_reset(context)).await?;
+                return Ok(());
+            }
             out.send_data(self.flood.clone(), false)?;
         } else if let Err(error) = self.pass_on(path, request.body_mut(), &mut out).await {
             let RpcError { code, message } = error.downcast()?;

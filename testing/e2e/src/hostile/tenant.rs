@@ -164,6 +164,18 @@ impl Tenant {
     }
 }
 
+/// See [`Call::Outlast`].
+async fn outlast(client: &Client, root: &Client, puts: usize) -> Result<(), RpcError> {
+    static WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let turn = WRITER.lock().await;
+    let large = requests::put("large value", vec![0; LARGE_BYTES]);
+    for _ in 0..puts.min(40) {
+        root.call::<_, ()>(method::kv::PUT, &large).await?;
+    }
+    drop(turn);
+    client.call(method::kv::TXN, &requests::endless_read()).await
+}
+
 /// See [`Call::Stranger`]. The number of the call selects the method and the field.
 async fn send_empty_items(client: &Client, number: usize) -> Result<(), RpcError> {
     static LISTS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
@@ -328,6 +340,7 @@ async fn several(
             send(root, method::auth::USER_ADD, add.encode_to_vec()).await?;
             return client.authenticate(&name, PASSWORD).await.map(drop);
         }
+        Call::Outlast => return outlast(client, root, action.operations).await,
         Call::Guards => return super::guards::attack(client, root, action, number).await,
         Call::Connect => {
             send(client, method::kv::RANGE, requests::get("none").encode_to_vec()).await?;

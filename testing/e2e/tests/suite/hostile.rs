@@ -117,6 +117,16 @@ fn a_whole_quota_is_deleted() {
     check(rounds(1).and_then(|seeds| run(seeds.map(plan))));
 }
 
+/// Each read keeps the memtables of its beginning in memory. They are only large in a large state.
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn long_reads_outlast_many_checkpoints() {
+    let data = Data { keys: 6_000, value_bytes: 100_000, ..Data::default() };
+    let patience = std::time::Duration::from_secs(90);
+    let outlast = Action { calls: 24, operations: 30, patience, ..Action::once(Call::Outlast) };
+    check((|| run_on(Testbed::start(true)?, [("old views".into(), example(data, &[outlast]))]))());
+}
+
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn random_plans_through_nodes_without_a_replica() {
@@ -224,6 +234,13 @@ fn a_stranger_fills_each_list_of_each_method() {
 fn a_source_answers_with_millions_of_empty_items() {
     let plan = |flood| ("a source".into(), Plan { flood: Some(flood), ..Plan::default() });
     check(run([Flood::Events, Flood::Leases, Flood::Alarms, Flood::Keys].map(plan)));
+}
+
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn many_keyspaces_follow_a_source_that_never_finishes_a_response() {
+    let plan = |flood| ("a source".into(), Plan { flood: Some(flood), ..Plan::default() });
+    check(run([Flood::UnfinishedEvents, Flood::UnfinishedLeases].map(plan)));
 }
 
 #[test]
