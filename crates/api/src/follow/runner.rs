@@ -64,6 +64,7 @@ pub(crate) async fn supervise(catalog: Handle, config: Arc<ApiConfig>) {
                     keyspace: job.keyspace,
                     logged: RefCell::default(),
                     refused_snapshot: Arc::default(),
+                    unpaid: Arc::default(),
                 };
                 threads.start(async move || {
                     let work = Box::pin(migration::job::run(&runner));
@@ -75,6 +76,9 @@ pub(crate) async fn supervise(catalog: Handle, config: Arc<ApiConfig>) {
     };
     let _node_has_stopped = catalog.wait_for_catalog(adapt).await;
 }
+
+/// The costs of the revisions that a job has written, and that the rate limit has not admitted yet.
+type Unpaid = Arc<Mutex<Vec<Cost>>>;
 
 /// What the jobs of a node share.
 pub(super) struct Shares {
@@ -99,6 +103,7 @@ pub(super) struct Runner {
     logged: RefCell<String>,
     /// When the quota has refused a snapshot, and its size.
     refused_snapshot: Arc<Mutex<Option<(Duration, SnapshotSize)>>>,
+    unpaid: Unpaid,
 }
 
 super::node_clock!(Runner);
@@ -206,6 +211,7 @@ impl Host for Runner {
         let handle = self.catalog.keyspace(&self.keyspace).await?;
         Ok(Some(LocalReplica {
             handle,
+            unpaid: Arc::clone(&self.unpaid),
             large_batches: Arc::clone(&self.shares.large_batches),
             nodes: self.catalog.view().nodes()?.len(),
         }))
@@ -224,6 +230,7 @@ impl Host for Runner {
 /// This node's replica of the copy.
 pub(super) struct LocalReplica {
     handle: Handle,
+    unpaid: Unpaid,
     large_batches: Arc<Semaphore>,
     /// The rate limit applies to each of these, and this one replays the writes of all.
     nodes: usize,
@@ -235,6 +242,14 @@ impl Replica for LocalReplica {
     async fn turn(&self) -> Self::Turn {
         let permit = Arc::clone(&self.large_batches).acquire_owned().await;
         permit.expect("no job closes the semaphore")
+    }
+
+    async fn pace(&self) {
+        let last = || lock(&self.unpaid).last().copied();
+        while let Some(cost) = last() {
+            self.handle.rate().admit(Lane::Calls, cost).await;
+            lock(&self.unpaid).pop();
+        }
     }
 
     fn view(&self) -> View {
@@ -249,7 +264,7 @@ impl Replica for LocalReplica {
         {
             let cost =
                 Cost::of_rows(revision.events.len()) + Cost::of_bytes(revision.encoded_len());
-            self.handle.rate().admit(Lane::Calls, cost.shared_by(self.nodes)).await;
+            lock(&self.unpaid).push(cost.shared_by(self.nodes));
         }
         self.handle.execute(Request::Replay(request)).await?;
         // Administrators log in to the catalog, which gets its key for tokens from `default`. And after the takeover, all clients log

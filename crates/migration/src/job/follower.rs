@@ -54,8 +54,13 @@ impl<H: Host> Follower<'_, H> {
         replica: &H::Replica,
     ) -> Result<(), Stop> {
         let (requests, mut responses) = member.watch();
-        let replayer =
-            &Replayer { replica, epoch: session.epoch, requests, is_quorate: member.is_quorate };
+        let replayer = &Replayer {
+            replica,
+            epoch: session.epoch,
+            requests,
+            is_quorate: member.is_quorate,
+            waits_for_rate: false.into(),
+        };
         let mut follower =
             Follower { session, host: session.host, member, replayer, leases: Leases::default() };
         follower.source_revision().await?;
@@ -98,7 +103,7 @@ impl<H: Host> Follower<'_, H> {
         loop {
             let before = self.replayer.revision();
             let keeps_up = self.catch_up().await?;
-            if keeps_up || self.replayer.revision() > before {
+            if keeps_up || self.replayer.revision() > before || self.replayer.waits_for_rate.get() {
                 advanced = host.now();
             } else if host.now() >= advanced + STALL_MAX {
                 return Err(Stop::Outdated("the watch of the source brings no events".to_owned()));

@@ -101,7 +101,7 @@ impl From<Error> for Stop {
         match error {
             Error::ReplayDiverged => Self::Outdated("an event of the source does not fit the copy".to_owned()),
             Error::NoSpace => Self::Refused(
-                "the copy has no space: check the disks, or raise its quota with `quorate keyspace update --quota`".to_owned(),
+                "the copy has no space: check the disks, or raise its quota with `quorate keyspace update NAME --quota SIZE`".to_owned(),
             ),
             _ => Self::Failed(error.to_string()),
         }
@@ -165,6 +165,9 @@ pub trait Replica {
 
     /// Waits until few other jobs of this node hold one.
     async fn turn(&self) -> Self::Turn;
+
+    /// Waits until the rate limit of the keyspace has made up for the revisions so far, also for those of earlier sessions.
+    async fn pace(&self);
 
     /// Its state, with all requests that have returned.
     fn view(&self) -> View;

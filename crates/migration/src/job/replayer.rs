@@ -8,8 +8,8 @@ use etcd::replay::{Replay, Replayed};
 use etcd::{Code, Error};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use proto::etcdserverpb::WatchCreateRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
+use proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::revisions::{Revisions, TOO_LARGE};
 use super::turn::Turn;
@@ -35,6 +35,8 @@ pub(super) struct Replayer<'a, R> {
     /// Those of the watch.
     pub(super) requests: Box<dyn Requests>,
     pub(super) is_quorate: bool,
+    /// Whether the rate limit holds it up, and not the source.
+    pub(super) waits_for_rate: Cell<bool>,
 }
 
 impl<R: Replica> Replayer<'_, R> {
@@ -66,35 +68,31 @@ impl<R: Replica> Replayer<'_, R> {
         self.requests.send(encoded(RequestUnion::CreateRequest(watch))).await;
         let mut revisions = Revisions::new(last, self.is_quorate);
         let turn = Turn::new(clock, self.replica);
-        let mut watch = Watch { responses, turn, has_fragments: fragment, needs_fragments };
+        let mut watch =
+            Watch { responses, received: None, turn, has_fragments: fragment, needs_fragments };
         loop {
-            let mut read = watch.receive(revisions.bytes(), RESPONSE_BYTES_MAX).await;
+            // The first fragments of a revision remain after its batch. Otherwise other jobs get the turn while this one waits.
+            if revisions.bytes() <= SMALL_BATCH_BYTES {
+                watch.turn.release();
+                self.waits_for_rate.set(true);
+                self.replica.pace().await;
+                self.waits_for_rate.set(false);
+            }
+            let mut read = watch.next(revisions.bytes(), RESPONSE_BYTES_MAX).await;
             // What has arrived before a failure may be the last that a lost source has sent.
             let outcome = loop {
-                let pushed = read.and_then(|response| {
-                    match source::decode(&response, RESPONSE_BYTES_MAX) {
-                        // For so many events, a snapshot is faster than fragments.
-                        Err(error) if error.has_code(Code::ResourceExhausted) => {
-                            Err(Stop::Outdated(TOO_LARGE.to_owned()))
-                        }
-                        decoded => revisions.push(decoded?),
-                    }
-                });
+                let pushed = read.and_then(|response| revisions.push(response));
                 if pushed.is_err() || revisions.is_full(REVISIONS_AT_ONCE) {
                     break pushed;
                 }
                 // A large response begins the next batch. Otherwise its buffer could outlast the turn of this one.
-                match watch.receive(revisions.bytes(), SMALL_BATCH_BYTES).now_or_never() {
+                match watch.next(revisions.bytes(), SMALL_BATCH_BYTES).now_or_never() {
                     Some(next) => read = next,
                     None => break Ok(()),
                 }
             };
             watch.turn.limit(self.write_all(&mut revisions)).await??;
             outcome?;
-            // The first fragments of a revision remain.
-            if revisions.bytes() <= SMALL_BATCH_BYTES {
-                watch.turn.release();
-            }
         }
     }
 
@@ -133,6 +131,8 @@ impl<R: Replica> Replayer<'_, R> {
 /// The responses of the watch.
 struct Watch<'a, C, R: Replica> {
     responses: &'a mut dyn Responses,
+    /// A response that needs the turn for its decoded form.
+    received: Option<Bytes>,
     turn: Turn<'a, C, R>,
     has_fragments: bool,
     /// Whether the next session must ask for them.
@@ -140,42 +140,63 @@ struct Watch<'a, C, R: Replica> {
 }
 
 impl<C: Clock, R: Replica> Watch<'_, C, R> {
-    /// Receives a response for a batch that has `batch_bytes` so far. Waits for ever if that response has more than `bytes_max`, and leaves it
-    /// to a later call.
-    async fn receive(&mut self, batch_bytes: usize, bytes_max: usize) -> Result<Bytes, Stop> {
+    /// The next response for a batch that has `batch_bytes` so far. Waits for ever if that response has more than `bytes_max`, and leaves it
+    /// to a later call. Dropping the future loses nothing.
+    async fn next(&mut self, batch_bytes: usize, bytes_max: usize) -> Result<WatchResponse, Stop> {
+        let response = match self.received.take() {
+            Some(response) => response,
+            None => self.receive(bytes_max).await?,
+        };
+        // Short events need thirty times their length, so only decoding shows whether the batch stays small.
+        if !self.turn.is_held() {
+            let room_bytes = SMALL_BATCH_BYTES.saturating_sub(batch_bytes + response.len());
+            match source::decode(&response, room_bytes) {
+                Err(error) if error.has_code(Code::ResourceExhausted) => {}
+                decoded => return Ok(decoded?),
+            }
+            self.received = Some(response.clone());
+            self.turn.take().await?;
+            self.received = None;
+        }
+        match source::decode(&response, RESPONSE_BYTES_MAX) {
+            // For so many events, a snapshot is faster than fragments.
+            Err(error) if error.has_code(Code::ResourceExhausted) => {
+                Err(Stop::Outdated(TOO_LARGE.to_owned()))
+            }
+            decoded => Ok(decoded?),
+        }
+    }
+
+    async fn receive(&mut self, bytes_max: usize) -> Result<Bytes, Stop> {
         let len = self.turn.limit(self.responses.next_len()).await?;
-        let len = self.unless_too_large(len)?.ok_or_else(source::ended)?;
+        let len = self.of_source(len)?;
         if len > RESPONSE_BYTES_MAX {
-            return self.unless_too_large(Err(source::too_large(RESPONSE_BYTES_MAX)));
+            if self.has_fragments {
+                return Err(Stop::Outdated(TOO_LARGE.to_owned()));
+            }
+            self.needs_fragments.set(true);
+            let text = "the copy is too far behind for one response, so the job asks for fragments";
+            return Err(Stop::Failed(text.to_owned()));
         }
         if len > bytes_max {
             return std::future::pending().await;
         }
-        let received = async {
-            if len > MODEST_BYTES_MAX || batch_bytes + len > SMALL_BATCH_BYTES {
-                self.turn.take().await?;
-            }
-            self.turn.limit(self.responses.next()).await
-        };
-        match received.await {
-            Ok(response) => Ok(self.unless_too_large(response)?.ok_or_else(source::ended)?),
-            Err(late) => {
-                self.needs_fragments.set(true);
-                Err(late)
-            }
+        if len > MODEST_BYTES_MAX {
+            self.turn.take().await?;
         }
-    }
-
-    /// After a response that was too large, the next session needs fragments, or else a snapshot.
-    fn unless_too_large<T>(&self, result: Result<T, source::CallError>) -> Result<T, Stop> {
-        if let Err(error) = &result
-            && error.has_code(Code::ResourceExhausted)
-        {
-            if self.has_fragments && *error == source::too_large(RESPONSE_BYTES_MAX) {
-                return Err(Stop::Outdated(TOO_LARGE.to_owned()));
-            }
+        let response = self.turn.limit(self.responses.next()).await;
+        // Smaller responses may arrive in time.
+        if response.is_err() {
             self.needs_fragments.set(true);
         }
-        Ok(result?)
+        self.of_source(response?)
+    }
+
+    /// A source may have a limit for its responses, too.
+    fn of_source<T>(&self, result: Result<Option<T>, source::CallError>) -> Result<T, Stop> {
+        if result.as_ref().is_err_and(|error| error.has_code(Code::ResourceExhausted)) {
+            self.needs_fragments.set(true);
+        }
+        Ok(result?.ok_or_else(source::ended)?)
     }
 }

@@ -9,10 +9,10 @@ use super::{Replica, Stop};
 use crate::time::{Clock, until};
 
 /// The time in which a large batch must arrive and be written.
-const TURN_MAX: Duration = Duration::from_secs(30);
+const TURN_MAX: Duration = Duration::from_secs(20);
 
-/// Together with a turn, the wait must end before the job takes its watch for stalled.
-const WAIT_MAX: Duration = Duration::from_secs(20);
+/// The wait outlasts the turn of another job. Together with this job's turn, it ends before the job takes its watch for stalled.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// See the [module](self).
 pub(super) struct Turn<'a, C, R: Replica> {
@@ -38,6 +38,10 @@ impl<'a, C: Clock, R: Replica> Turn<'a, C, R> {
         Ok(())
     }
 
+    pub(super) fn is_held(&self) -> bool {
+        self.held.is_some()
+    }
+
     pub(super) fn release(&mut self) {
         self.held = None;
     }
@@ -47,7 +51,7 @@ impl<'a, C: Clock, R: Replica> Turn<'a, C, R> {
         let Some((_, end)) = self.held else { return Ok(work.await) };
         until(self.clock.sleep(end.saturating_sub(self.clock.now())), work).await.ok_or_else(|| {
             Stop::Failed(format!(
-                "a large batch of events has taken more than {TURN_MAX:?}: check the link to the source, and the --rate-limit of the keyspace"
+                "a large batch of events has taken more than {TURN_MAX:?}: check the link to the source, and the load of this cluster"
             ))
         })
     }

@@ -95,9 +95,9 @@ async fn send_events(mut next: i64, out: Arrived) {
     let send =
         |response: pb::WatchResponse| out.0.borrow_mut().push_back(Ok(Some(framed(&response))));
     if world.stalls_in_revision.take() {
-        let kv =
-            KeyValue { mod_revision: next, value: vec![0; 2 << 20].into(), ..Default::default() };
-        let events = vec![Event { kv: Some(kv), ..Default::default() }];
+        let kv = KeyValue { mod_revision: next, ..Default::default() };
+        // The response is short, and large only in memory.
+        let events = vec![Event { kv: Some(kv), ..Default::default() }; 40_000];
         return send(pb::WatchResponse { events, fragment: true, ..Default::default() });
     }
     while Rc::strong_count(&out.0) > 1 {

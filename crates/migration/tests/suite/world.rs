@@ -250,6 +250,8 @@ impl Replica for CopyReplica {
         Rc::clone(&world().turns)
     }
 
+    async fn pace(&self) {}
+
     fn view(&self) -> View {
         world().copy().view()
     }

@@ -296,17 +296,7 @@ pub const FACTORS: &[Factor] = &[
     Factor {
         name: "source",
         limits: &["large responses of all sources", "a response of a source"],
-        raise: |plan, rng| {
-            use Flood::{Alarms, Events, Keys, Leases, UnfinishedEvents, UnfinishedLeases};
-            plan.flood = Some(rng.choose(&[
-                Events,
-                Leases,
-                Alarms,
-                Keys,
-                UnfinishedEvents,
-                UnfinishedLeases,
-            ]))
-        },
+        raise: |plan, rng| plan.flood = Some(rng.choose(Flood::ALL)),
     },
     Factor {
         name: "forgery",

@@ -8,7 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
+use prost::Message as _;
+use proto::etcdserverpb::WatchResponse;
 use proto::method;
+use proto::mvccpb::{Event, KeyValue};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -30,17 +33,45 @@ pub enum Flood {
     UnfinishedEvents,
     /// The same with the ids of leases.
     UnfinishedLeases,
+    /// The same with a short response, which has the first fragment of a revision.
+    UnfinishedRevision,
 }
 
 impl Flood {
+    pub(super) const ALL: &[Self] = &[
+        Self::Events,
+        Self::Leases,
+        Self::Alarms,
+        Self::Keys,
+        Self::UnfinishedEvents,
+        Self::UnfinishedLeases,
+        Self::UnfinishedRevision,
+    ];
+
     pub(super) fn is_unfinished(self) -> bool {
-        matches!(self, Self::UnfinishedEvents | Self::UnfinishedLeases)
+        matches!(self, Self::UnfinishedEvents | Self::UnfinishedLeases | Self::UnfinishedRevision)
+    }
+
+    /// What the source sends.
+    fn bytes(self) -> Result<Bytes> {
+        if self == Self::UnfinishedRevision {
+            // The real store is at revision 2.
+            let kv = Some(KeyValue { mod_revision: 3, ..KeyValue::default() });
+            let events = vec![Event { kv, ..Event::default() }; 43_000];
+            return framed(
+                &WatchResponse { fragment: true, events, ..Default::default() }.encode_to_vec(),
+            );
+        }
+        let whole = framed(&[self.place().1 << 3 | 2, 0].repeat(ITEMS))?;
+        Ok(whole.slice(..whole.len() - usize::from(self.is_unfinished())))
     }
 
     /// The method, and the number of the field in its response.
     fn place(self) -> (&'static str, u8) {
         match self {
-            Self::Events | Self::UnfinishedEvents => (method::watch::WATCH, 11),
+            Self::Events | Self::UnfinishedEvents | Self::UnfinishedRevision => {
+                (method::watch::WATCH, 11)
+            }
             Self::Leases | Self::UnfinishedLeases => (method::lease::LEASES, 2),
             Self::Alarms => (method::maintenance::ALARM, 2),
             Self::Keys => (method::kv::RANGE, 2),
@@ -80,11 +111,10 @@ impl Source {
         real: &str,
         flood: Flood,
     ) -> Result<(Arc<Self>, String, JoinSet<()>)> {
-        let (flooded, field) = flood.place();
         let source = Arc::new(Self {
             real: Client::new(real)?,
-            flooded,
-            flood: framed(&[field << 3 | 2, 0].repeat(ITEMS))?,
+            flooded: flood.place().0,
+            flood: flood.bytes()?,
             is_unfinished: flood.is_unfinished(),
             is_hostile: AtomicBool::new(false),
             floods: AtomicUsize::new(0),
@@ -131,12 +161,11 @@ impl Source {
         trailers.insert("grpc-status", 0.into());
         if floods() {
             self.floods.fetch_add(1, SeqCst);
+            out.send_data(self.flood.clone(), false)?;
             if self.is_unfinished {
-                out.send_data(self.flood.slice(..self.flood.len() - 1), false)?;
                 std::future::poll_fn(|context| out.poll_reset(context)).await?;
                 return Ok(());
             }
-            out.send_data(self.flood.clone(), false)?;
         } else if let Err(error) = self.pass_on(path, request.body_mut(), &mut out).await {
             let RpcError { code, message } = error.downcast()?;
             trailers.insert("grpc-status", i32::from(code).into());

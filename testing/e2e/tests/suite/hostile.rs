@@ -240,7 +240,9 @@ fn a_source_answers_with_millions_of_empty_items() {
 #[ignore = "night, alone: takes minutes"]
 fn many_keyspaces_follow_a_source_that_never_finishes_a_response() {
     let plan = |flood| ("a source".into(), Plan { flood: Some(flood), ..Plan::default() });
-    check(run([Flood::UnfinishedEvents, Flood::UnfinishedLeases].map(plan)));
+    check(run(
+        [Flood::UnfinishedEvents, Flood::UnfinishedLeases, Flood::UnfinishedRevision].map(plan)
+    ));
 }
 
 #[test]
