@@ -163,8 +163,12 @@ impl<E: Engine> Machine<E> {
         else {
             return Evaluated::Long(done.long);
         };
-        if let (Long::End(id), Err(_)) = (&done.long, &done.result) {
-            leading.keyspace.postpone(now, *id);
+        match (&done.long, &done.result) {
+            (Long::End(id), Err(Refusal::NoRoomForDeletion(_))) => {
+                leading.keyspace.check_at(*id, now + crate::kv::tombstones::RETRY_EXPIRY_AFTER);
+            }
+            (Long::End(id), Err(_)) => leading.keyspace.postpone(now, *id),
+            _ => {}
         }
         leading.keyspace.checks.lock_holders = done.lock_holders;
         leading.conclude(now, &mut self.role, done.result, |overlay, write_batch| {

@@ -596,7 +596,7 @@ impl<E: Engine> Machine<E> {
                 Err(Refusal::InState(Error::LeaseNotFound)) => leading.keyspace.postpone(now, id),
                 Err(Refusal::NoRoomForDeletion(_)) => {
                     leading.tombstones.refused_at = Some(now);
-                    leading.keyspace.postpone(now, id);
+                    leading.keyspace.check_at(id, now + tombstones::RETRY_EXPIRY_AFTER);
                 }
                 Err(Refusal::InState(error)) if expired.write_batches.is_empty() => {
                     return Err(error);

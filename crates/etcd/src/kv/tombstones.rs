@@ -7,7 +7,7 @@
 //!
 //! # Caveats
 //!
-//! - A short deletion is never refused, because it may release a lock.
+//! - A small deletion of short keys is never refused, because it may release a lock.
 //! - A lease whose keys do not fit expires late: when its keyspace has been compacted, or the disk has room.
 //! - A new leader begins with a count of zero.
 
@@ -20,12 +20,15 @@ use super::delete::CHANGE_BYTES;
 use crate::admission::Refusal;
 use crate::error::Error;
 
-/// A request may always delete keys of this total length.
-const ALWAYS_BYTES: u64 = 1 << 10;
+/// A request may always delete short keys of this total length, such as those of an ordinary lease.
+const ALWAYS_BYTES: u64 = 64 << 10;
 
 /// The bytes of a key beyond this length count several times. The engine's index repeats them, and merges need more room for them.
 const SHORT_KEY_BYTES: u64 = 1 << 10;
 const LONG_KEY_FACTOR: u64 = 4;
+
+/// The time until the leader tries a refused expiry again. Each attempt reads all keys of the lease.
+pub(crate) const RETRY_EXPIRY_AFTER: Duration = Duration::from_secs(15);
 
 /// The count has one entry for this number of bytes.
 const ENTRY_BYTES: u64 = 1 << 20;
@@ -53,13 +56,17 @@ pub(crate) fn counted_bytes(keys: u64, bytes: u64) -> u64 {
     bytes.saturating_add(long_bytes.saturating_mul(LONG_KEY_FACTOR - 1))
 }
 
-fn deleted_key_bytes(commit: &Commit) -> u64 {
+/// The number and the total length of the deleted keys, for each named key and for the others together.
+fn deleted_keys(commit: &Commit) -> impl Iterator<Item = (u64, u64)> {
     let named = commit.changes.iter().filter(|change| change.record.is_none());
-    let named = named.map(|change| counted_bytes(1, change.key.len() as u64));
-    let unnamed = commit.span_deletions.iter().map(|all| {
-        counted_bytes(all.keys, all.bytes.saturating_sub(all.keys * CHANGE_BYTES as u64))
-    });
-    named.chain(unnamed).sum()
+    let unnamed = commit.span_deletions.iter();
+    let unnamed =
+        unnamed.map(|all| (all.keys, all.bytes.saturating_sub(all.keys * CHANGE_BYTES as u64)));
+    named.map(|change| (1, change.key.len() as u64)).chain(unnamed)
+}
+
+fn deleted_key_bytes(commit: &Commit) -> u64 {
+    deleted_keys(commit).map(|(keys, bytes)| counted_bytes(keys, bytes)).sum()
 }
 
 impl Tombstones {
@@ -89,11 +96,15 @@ impl Tombstones {
 /// Refuses a commit that deletes keys of more than `bytes_max`.
 pub(crate) fn check(commit: &Commit, bytes_max: u64) -> Result<(), Refusal> {
     let bytes = deleted_key_bytes(commit);
-    if bytes <= bytes_max.max(ALWAYS_BYTES) {
+    let are_short =
+        || deleted_keys(commit).all(|(keys, bytes)| counted_bytes(keys, bytes) == bytes);
+    if bytes <= bytes_max || (bytes <= ALWAYS_BYTES && are_short()) {
         return Ok(());
     }
+    let keys: u64 = deleted_keys(commit).map(|(keys, _)| keys).sum();
+    let fitting = u128::from(keys) * u128::from(bytes_max) / u128::from(bytes);
     Err(Refusal::NoRoomForDeletion(Error::Unsafe(format!(
-        "the disk has room for the history of {bytes_max} bytes of deleted keys, not of {bytes}, in which long keys count {LONG_KEY_FACTOR} times: delete fewer at a time, and compact after each part"
+        "the disk has room for the history of about {fitting} of these {keys} deleted keys: delete fewer at a time, and compact after each part"
     ))))
 }
 

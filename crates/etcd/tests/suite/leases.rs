@@ -533,7 +533,7 @@ fn a_lease_expires_even_if_its_key_does_not_fit_into_a_write_batch() {
 /// The keys of the lease 1 are short work for the leader in the first round, and a long-running operation in the second.
 #[test]
 fn a_lease_whose_deletions_do_not_fit_expires_late_and_delays_no_other() {
-    for count in [10, 1_000] {
+    for count in [100, 1_000] {
         let mut leader = Leader::with(Limits { max_request_bytes: 2_000, ..Limits::default() });
         for id in [1, 2] {
             leader.grant(id, 4 + id).unwrap();
@@ -541,7 +541,9 @@ fn a_lease_whose_deletions_do_not_fit_expires_late_and_delays_no_other() {
         for number in 0..count {
             leader.put(leased(&format!("{number:01000}"), 1)).unwrap();
         }
-        leader.put(leased("lock", 2)).unwrap();
+        for number in 0..50 {
+            leader.put(leased(&format!("lock {number:0200}"), 2)).unwrap();
+        }
         leader.now += 10 * SECOND;
         leader.machine.limit_deletions(Some(0));
         for _ in 0..2 {
@@ -549,8 +551,9 @@ fn a_lease_whose_deletions_do_not_fit_expires_late_and_delays_no_other() {
         }
         assert_eq!(leader.leases(), [1]);
         assert_eq!(leader.machine.deletion_refused_at(), Some(leader.now));
+        assert_eq!(leader.time_to_live(1).ttl, 0, "the lease stays expired");
 
-        leader.now += 10 * SECOND;
+        leader.now += 20 * SECOND;
         leader.machine.limit_deletions(None);
         leader.expire();
         assert!(leader.leases().is_empty());
