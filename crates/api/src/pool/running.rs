@@ -4,7 +4,7 @@
 //! other: it writes, begins a slow read, and writes again. The node therefore limits the *pinned* memory. Above that limit, the keyspace
 //! that pins the most loses its newest reads.
 //!
-//! INVARIANT: A read that runs alone never ends in this way, unless the whole process lacks memory. Otherwise a keyspace with many writes
+//! INVARIANT: The read that pins the most never ends in this way, unless the whole process lacks memory. Otherwise a keyspace with many writes
 //! could never be hashed or saved.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -129,13 +129,17 @@ impl RunningReads {
         let reads: Vec<_> = lock(&self.reads).iter().filter_map(Weak::upgrade).collect();
         let mut all: Vec<_> = reads.into_iter().map(Pinning::of).collect();
         self.pinned_bytes.set(bytes_of(&all).try_into().unwrap_or(i64::MAX));
-        all.retain(|one| !one.memtables.is_empty() && !one.read.cancellation.is_canceled());
-        loop {
-            let largest_bytes = all.iter().map(|one| bytes_of([one])).max().unwrap_or(0);
-            let exempt_bytes = if lacks_memory { 0 } else { largest_bytes };
-            if bytes_of(&all) - exempt_bytes <= self.pinned_bytes_max {
-                return;
-            }
+        all.retain(|one| !one.read.cancellation.is_canceled());
+        let largest = all.iter().max_by_key(|&one| bytes_of([one]));
+        let exempt = match largest {
+            Some(largest) if !lacks_memory => largest.memtables.clone(),
+            _ => Vec::new(),
+        };
+        for one in &mut all {
+            one.memtables.retain(|memtable| !exempt.contains(memtable));
+        }
+        all.retain(|one| !one.memtables.is_empty());
+        while bytes_of(&all) > self.pinned_bytes_max {
             let mut by_party = BTreeMap::<Party, Vec<&Pinning>>::new();
             for one in &all {
                 by_party.entry(one.read.party).or_default().push(one);
@@ -186,7 +190,7 @@ mod tests {
     fn the_keyspace_that_pins_the_most_loses_its_newest_reads() {
         let reads = RunningReads::new(6 * MIB, &mut Registry::default());
         let all =
-            [(7, 2), (7, 2), (7, 2), (7, 2), (8, 3)].map(|(id, mib)| pin(&reads, id, mib * MIB));
+            [(7, 2), (7, 2), (7, 2), (7, 2), (8, 9)].map(|(id, mib)| pin(&reads, id, mib * MIB));
         reads.enforce_limit(false);
         assert_eq!(all.each_ref().map(runs), [true, true, false, false, true]);
         drop(all);
