@@ -21,9 +21,6 @@ use crate::error::{DaemonError, Result};
 /// How often the node checks whether its feature level has risen.
 const REPUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often a node with unprotected peer URLs checks whether authentication was enabled.
-const AUTH_POLL: Duration = Duration::from_secs(5);
-
 /// Runs a node until it receives a signal, fails, or is removed from the cluster.
 pub(crate) fn run(config: &StartConfig) -> Result<()> {
     let repeats = log::start(&config.logging)?;
@@ -270,31 +267,28 @@ async fn serve(
         }
     };
     let publish = publish(config.clone(), before, handle.clone(), was_member);
-    let duties =
-        async { tokio::join!(publish, backups, warn_about_open_peer_urls(config, handle)) };
+    warn_about_open_peer_urls(config);
+    let duties = async {
+        tokio::join!(publish, backups);
+        std::future::pending().await
+    };
     tokio::select! {
         outcome = end => outcome,
-        _ = duties => unreachable!("the last one never returns"),
+        never = duties => never,
     }
 }
 
-/// Warns once if anyone who reaches a peer URL can act as a node: at once if it has no TLS, and otherwise when authentication is enabled.
-/// Never returns.
-async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
+/// Warns if anyone who reaches a peer URL can act as a node.
+fn warn_about_open_peer_urls(config: &StartConfig) {
     let is_open =
         |url: &&Url| !(is_local(url) || url.tls && config.peer_tls.requires_certificates());
-    if let Some(url) = config.listen_peer_urls.iter().filter(is_open).min_by_key(|url| url.tls) {
-        let mut permissions = etcd::Permissions::default();
-        while url.tls && !permissions.is_enabled(&handle.view()).unwrap_or(false) {
-            tokio::time::sleep(AUTH_POLL).await;
-        }
+    if let Some(url) = config.listen_peer_urls.iter().find(is_open) {
         tracing::warn!(
             %url,
             "anyone who reaches this peer URL can read and change all data, without a password. Use https \
              with --peer-trusted-ca-file, or a firewall"
         );
     }
-    std::future::pending().await
 }
 
 /// Publishes the node's name and client URLs to the cluster, as soon as there is a leader. `before` are the settings of a
