@@ -94,9 +94,10 @@ pub(super) async fn describe_boundaries(
     handle: &Handle,
     name: &str,
 ) -> Result<pb::Keyspace, Failure> {
-    let id = find(handle, name)?.keyspace.id();
+    let found = find(handle, name)?;
     let view = handle.view();
-    let found = view.placed_keyspace(id)?.ok_or(Error::KeyspaceNotFound)?;
+    // A keyspace that waits for its data has no range.
+    let found = view.placed_keyspace(found.keyspace.id())?.unwrap_or(found);
     let keyspace = &found.keyspace;
     let automatic =
         view.ranges_of(keyspace)?.into_iter().skip(2).filter(|range| range.is_automatic);

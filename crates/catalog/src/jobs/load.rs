@@ -446,7 +446,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         _ if load.process != Some(change.process) => {}
         JobAction::Pause if !load.is_streamed => {
             job.quarantine = Some(crate::Quarantine::because(format!(
-                "{error}: run `quorate keyspace update {} --quota SIZE`",
+                "{error}: run `quorate keyspace update {0} --quota SIZE`, and then `quorate keyspace retry {0}`",
                 job.keyspace
             )));
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;

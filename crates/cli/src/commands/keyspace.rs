@@ -99,9 +99,10 @@ pub(crate) enum KeyspaceCommand {
     },
     #[command(flatten)]
     Follow(super::follow::FollowCommand),
-    /// Start again what has crashed or stalled nodes twice: isolated replicas, and a paused job or service discovery
+    /// Start again what the cluster has paused: isolated replicas, a job, or service discovery
     ///
-    /// Remove the cause first, for example with more memory or a newer version. Otherwise these nodes crash twice more.
+    /// They have crashed or stalled nodes twice, or a restore has exceeded its quota. Remove the cause first, for example with more memory,
+    /// a newer version or a higher quota. Otherwise the same happens again.
     Retry {
         /// The name of the keyspace
         name: String,

@@ -47,6 +47,7 @@ fn a_file_or_a_backup_above_the_quota_needs_a_higher_one() -> Result<()> {
     run(&format!("keyspace update shop --quota 2MB; backup enable file://{store} --only shop"))?;
     fails(run("backup restore shop --as again"), "keyspace retry again")?;
     status(&endpoint, "(restore) of keyspace again is paused: the data exceeds the quota", true)?;
+    ensure!(json(run("keyspace show again -w json"))?["name"] == "again");
     run(
         "keyspace update again --quota 20MB; keyspace retry again; backup restore shop --as again",
     )?;
@@ -77,6 +78,7 @@ fn a_source_that_grows_and_compacts_stays_within_the_quota() -> Result<()> {
             (1..40).contains(&copy["keys"].as_u64().context("no keys")?),
             "the old copy remains: {copy}"
         );
+        status(&both.target.urls(), "refuses writes", false)?;
         both.target.administer(&format!("keyspace update {name} --quota 50MB"))?;
         both.wait_for_copy(revision)
     })
@@ -104,6 +106,35 @@ fn calls_that_go_to_a_source_have_the_rate_limit() -> Result<()> {
         ensure!(began.elapsed() >= Duration::from_secs(4), "{:?}", began.elapsed());
         Ok(())
     })
+}
+
+/// The node has two turns for large batches.
+#[test]
+#[ignore = "ci: needs etcd"]
+fn copies_wait_for_their_rate_limits_without_a_turn() -> Result<()> {
+    let source = Cluster::start(&etcd(Version::V37)?, 1)?;
+    let standby = Cluster::start(&quorate()?.with(&["--memory-bytes=1073741824"]), 1)?;
+    let endpoint = standby.endpoints();
+    for (name, limit) in [("slow", 1), ("other", 1), ("free", 0)] {
+        let from = source.endpoints();
+        run(&endpoint, &format!("keyspace follow {name} --from {from} --rate-limit {limit}"))?;
+    }
+    run(
+        &source.endpoints(),
+        "bench put --key-space 60 --total 60 --dist sequential --value-size 600000 --warm-up 0s --clients 1 --quiet",
+    )?;
+    let keys = |name| {
+        json(run(&endpoint, &format!("keyspace show {name} -w json")))
+            .map(|found| found["keys"].clone())
+    };
+    eventually("the copy without a limit", || {
+        ensure!(keys("free")? == 60);
+        Ok(())
+    })?;
+    ensure!(keys("slow")? != 60, "the limit applies");
+    let jobs = run(&endpoint, "job list")?;
+    ensure!(!jobs.contains("large batch") && !jobs.contains("other jobs"), "{jobs}");
+    Ok(())
 }
 
 #[test]

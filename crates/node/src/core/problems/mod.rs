@@ -17,7 +17,7 @@ use super::range::table::state_error;
 use super::shards::Notice;
 use super::{Fatal, Shard};
 
-/// For how long a refused deletion is a problem. A leader repeats a refused expiry much more often.
+/// For how long a refused deletion is a problem. A leader repeats a refused expiry more often.
 const REFUSED_DELETION_SHOWN: Duration = Duration::from_secs(30);
 
 impl<E: Engine> Shard<E> {
@@ -46,7 +46,10 @@ impl<E: Engine> Shard<E> {
             Refusal::Corrupt
         } else if let Some(refusal) = clock_refusal {
             refusal
-        } else if group.has_alarm(AlarmType::Nospace)? || !has_room {
+        } else if group.has_alarm(AlarmType::Nospace)?
+            // The clients of a copy write to its source, and the job reports that the copy stays behind.
+            || (!has_room && !etcd::replay::is_copy(&group.machine.view())?)
+        {
             Refusal::OverQuota
         } else {
             Refusal::None

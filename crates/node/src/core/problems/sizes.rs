@@ -89,8 +89,11 @@ impl Sizes {
             if is_near_quota(bytes, quota_bytes) && range.refusal() != Refusal::OverQuota {
                 let name = &keyspace.name;
                 let text = format!("keyspace {name} uses more than {QUOTA_PERCENT} % of its quota");
+                // The deletions of a keyspace that follows a source would go there.
+                let free =
+                    if keyspace.follow_job == 0 { "delete keys and compact, or " } else { "" };
                 let remedy = format!(
-                    "delete keys and compact, or raise the quota with `quorate keyspace update {name} --quota SIZE`"
+                    "{free}raise the quota with `quorate keyspace update {name} --quota SIZE`"
                 );
                 found.push(Problem::new(ProblemKind::Quota, name, text, remedy).of([name]));
             }
