@@ -219,7 +219,9 @@ impl View {
         View { monitor: other.monitor.clone(), ..self }
     }
 
-    fn downgrade(&self) -> WeakView {
+    /// Shows later what this view pins.
+    #[must_use]
+    pub fn downgrade(&self) -> WeakView {
         WeakView {
             published: Arc::downgrade(&self.published),
             shared: Arc::downgrade(&self.shared),

@@ -18,6 +18,7 @@ pub(crate) struct Queues {
     delay_seconds: ByQueue,
     uncollected_revisions: Gauge,
     pub(crate) memtable_bytes: Gauge,
+    pub(crate) checks_pinned_bytes: Gauge,
     pub(crate) runs: Gauge,
     pub(crate) log_file_bytes: Gauge,
     pub(crate) log_live_bytes: Gauge,
@@ -42,6 +43,11 @@ impl Queues {
         registry.register("quorate_write_delay_seconds", help, self.delay_seconds.clone());
         for (name, help, gauge) in [
             ("quorate_memtable_bytes", "Changes that wait for a checkpoint", &self.memtable_bytes),
+            (
+                "quorate_check_pinned_memtable_bytes",
+                "Memtables that a checkpoint has written, and that corruption checks keep in memory",
+                &self.checks_pinned_bytes,
+            ),
             (
                 "quorate_uncollected_revisions",
                 "Compacted revisions that wait for garbage collection, in the range that has most",

@@ -124,7 +124,9 @@ impl Gauges {
             engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
         shard.step(now, NodeInput::StateBytes(all_ranges).into())?;
         let queues = &self.shared.metrics.queues;
-        queues.observe(&shard.status().counts.queues);
+        let counts = shard.status().counts;
+        queues.observe(&counts.queues);
+        queues.checks_pinned_bytes.set(signed(counts.checks_pinned_bytes as u64));
         queues.memtable_bytes.set(signed(shard.memtable_bytes() as u64));
         queues.runs.set(signed(engine.runs() as u64));
         let size = &self.shared.metrics.size;

@@ -15,12 +15,13 @@ use crate::server::http_get;
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// The metrics with the memory that calls, mirrors, writes and long reads are charged for.
-const CHARGES: [&str; 4] = [
+/// The metrics with the memory that calls, mirrors, writes, long reads and corruption checks are charged for.
+const CHARGES: [&str; 5] = [
     "quorate_client_memory_bytes ",
     "quorate_discovery_state_bytes ",
     "quorate_memtable_bytes ",
     "quorate_pinned_memtable_bytes ",
+    "quorate_check_pinned_memtable_bytes ",
 ];
 
 /// What has a fixed limit instead of a charge: the caches, an import or a checkpoint, and the free pages of the allocator.

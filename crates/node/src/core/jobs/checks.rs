@@ -2,6 +2,9 @@
 //!
 //! The leader of a range that is awake begins a check when one is due. Every replica then hashes its state, and reports the
 //! hash until the range has counted it. A node hashes one state at a time.
+//!
+//! The state of a check keeps its memtables in memory, also after their checkpoint. One hash can take hours. So if the waiting states
+//! pin too much, the node leaves those checks to the other replicas.
 
 use crate::core::ShardCount;
 
@@ -10,7 +13,7 @@ use std::time::Duration;
 
 use etcd::{Check, HashReport};
 use multiraft::RangeId;
-use mvcc::View;
+use mvcc::{View, WeakView};
 
 /// The maximum number of states that wait for their hash. Each keeps old files of the engine. A node takes no part in further
 /// checks.
@@ -47,7 +50,9 @@ impl CheckSchedule {
 #[derive(Default)]
 pub(in crate::core) struct Checks {
     waiting: VecDeque<(RangeId, HashReport, View)>,
-    hashing: Option<RangeId>,
+    hashing: Option<(RangeId, WeakView)>,
+    /// What all these states have pinned at the last look.
+    pinned_bytes: usize,
     /// When the last hash began.
     began_at: Duration,
     rests_until: Duration,
@@ -93,7 +98,7 @@ impl Checks {
 
     /// Whether the range must stay awake for a report.
     pub(in crate::core) fn concerns(&self, range: RangeId) -> bool {
-        self.hashing == Some(range)
+        self.hashing.as_ref().is_some_and(|(hashed, _)| *hashed == range)
             || self.reports.contains_key(&range)
             || self.waiting.iter().any(|one| one.0 == range)
     }
@@ -114,6 +119,28 @@ impl Checks {
         self.hashes_computed
     }
 
+    /// The memory of the written memtables that the states of checks keep.
+    pub(in crate::core) fn pinned_bytes(&self) -> usize {
+        self.pinned_bytes
+    }
+
+    /// Gives up the waiting checks that pin the most, until the others pin at most `bytes_max`. Returns their states, which may be large.
+    pub(super) fn limit_pinned(&mut self, bytes_max: usize) -> Vec<View> {
+        let pinned = |view: &WeakView| view.flushed_memtables().iter().map(|one| one.bytes).sum();
+        let mut sizes: Vec<usize> =
+            self.waiting.iter().map(|(.., view)| pinned(&view.downgrade())).collect();
+        let mut given_up = Vec::new();
+        while sizes.iter().sum::<usize>() > bytes_max
+            && let Some(largest) = (0..sizes.len()).max_by_key(|&at| sizes[at])
+        {
+            sizes.remove(largest);
+            given_up.extend(self.waiting.remove(largest).map(|(.., view)| view));
+        }
+        let of_hash: usize = self.hashing.as_ref().map_or(0, |(_, view)| pinned(view));
+        self.pinned_bytes = of_hash + sizes.iter().sum::<usize>();
+        given_up
+    }
+
     /// How many checks this node may begin now.
     pub(super) fn free_places(&self, now: Duration) -> usize {
         if self.hashing.is_none() && now >= self.rests_until { CHECKS_AT_ONCE } else { 0 }
@@ -129,7 +156,8 @@ impl Checks {
             return None;
         }
         let next = self.waiting.pop_front()?;
-        (self.hashing, self.began_at) = (Some(next.0), now);
+        self.hashing = Some((next.0, next.2.downgrade()));
+        self.began_at = now;
         Some(next)
     }
 
@@ -141,7 +169,8 @@ impl Checks {
         report: HashReport,
         shards: ShardCount,
     ) {
-        assert_eq!(self.hashing.take(), Some(range), "one hash runs at a time");
+        let hashed = self.hashing.take().map(|(range, _)| range);
+        assert_eq!(hashed, Some(range), "one hash runs at a time");
         self.hashes_computed += 1;
         let factor = PAUSE_FACTOR * u32::try_from(shards.get()).expect("there are few shards");
         self.rests_until = now + factor * now.saturating_sub(self.began_at);
@@ -194,6 +223,29 @@ mod tests {
         checks.observe(range, 101, &check, Some(state.view()));
         assert!(!checks.concerns(range));
         assert_eq!(checks.hashes_computed(), 1);
+    }
+
+    #[test]
+    fn a_node_gives_up_the_waiting_checks_that_pin_the_most() {
+        let mut checks = Checks::default();
+        for (range, bytes) in [(7, 900_000), (8, 500_000), (9, 100_000)] {
+            let engine = std::sync::Arc::new(mvcc::engine::mem::MemEngine::new());
+            let mut state = mvcc::State::open(engine).unwrap();
+            let revision = state.view().revision().next();
+            let record = mvcc::Record::new(b"key", revision, revision, 1, &vec![0; bytes], None);
+            let changes =
+                vec![mvcc::Change { key: record.key(), record: Some(record), position: 0 }];
+            let commit = Some(mvcc::Commit::new(revision, changes).into());
+            state.apply(mvcc::Batch { index: 1, term: 1, commit, ..Default::default() });
+            let check = Check { number: 1, ..Check::default() };
+            checks.observe(RangeId(range), 101, &check, Some(state.view()));
+            let done = state.freeze().unwrap().run().unwrap();
+            drop(state.finish(done));
+        }
+        let _running = checks.next_hash(Duration::ZERO, || true).unwrap();
+        assert_eq!(checks.limit_pinned(200_000).len(), 1);
+        assert_eq!([7, 8, 9].map(|range| checks.concerns(RangeId(range))), [true, false, true]);
+        assert_eq!(checks.pinned_bytes() / 100_000, 10);
     }
 
     #[test]

@@ -361,6 +361,17 @@ impl<E: Engine> Shard<E> {
         }
         self.change_placements(now, reports);
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
+        let config = &self.shared.config;
+        let pinned_bytes_max =
+            config.checkpoints.memtable_bytes_max / 4 / config.settings.shards.get();
+        let given_up = self.shared.checks.limit_pinned(pinned_bytes_max);
+        if !given_up.is_empty() {
+            tracing::info!(
+                checks = given_up.len(),
+                "leaving out corruption checks that keep too much memory while they wait"
+            );
+            self.free_with_files(given_up);
+        }
         for range in due.into_iter().take(self.shared.checks.free_places(now)) {
             self.ask(now, range, Request::BeginCheck(unix_time_s));
         }

@@ -173,6 +173,8 @@ pub struct Counts {
     pub ranges_unclear: usize,
     /// The number of corruption checks for which this process has computed a hash.
     pub hashes_computed: u64,
+    /// The size of the written memtables that corruption checks keep in memory.
+    pub checks_pinned_bytes: usize,
     /// The number of local clients' requests that were not committed in time, or whose leader was lost.
     pub proposals_failed: u64,
     /// The number of splits and merges that this process has applied.
@@ -199,6 +201,7 @@ impl Counts {
         self.ranges_unsettled += other.ranges_unsettled;
         self.ranges_unclear += other.ranges_unclear;
         self.hashes_computed += other.hashes_computed;
+        self.checks_pinned_bytes += other.checks_pinned_bytes;
         self.proposals_failed += other.proposals_failed;
         self.raft_messages += other.raft_messages;
         self.resizes += other.resizes;
@@ -303,6 +306,7 @@ impl<E: Engine> Shard<E> {
             ranges_unsettled: self.moves.unsettled.len(),
             ranges_unclear: self.shared.checks.unclear().len(),
             hashes_computed: self.shared.checks.hashes_computed(),
+            checks_pinned_bytes: self.shared.checks.pinned_bytes(),
             proposals_failed: self.shared.proposals_failed,
             raft_messages: self.shared.raft_messages + self.shared.outbox.messages_sent,
             resizes: self.shared.resizing.applied,
