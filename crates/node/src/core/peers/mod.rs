@@ -193,9 +193,12 @@ impl<E: Engine> Shard<E> {
         control.loads_reported(now, take(&mut frame.loads));
         self.backups.receive(take(&mut frame.backups));
         for &message in &frame.liveness {
-            self.shared.node.control_mut().peer_is_alive(now, from);
             match wire::liveness::decode(message) {
-                Ok(message) => self.shared.store.receive_liveness(now, from, message),
+                Ok(message) => {
+                    // An unknown message of a later version does not show that the peer's disk and first shard work.
+                    self.shared.node.control_mut().peer_is_alive(now, from);
+                    self.shared.store.receive_liveness(now, from, message);
+                }
                 Err(error) => self.not_understood(from, &error),
             }
         }
