@@ -91,6 +91,12 @@ impl Limits {
         self.write_batch_bytes_max / 4
     }
 
+    /// The length with which the longest possible key counts for [`Limits::deleted_key_bytes_max`].
+    #[must_use]
+    pub fn longest_deleted_key_bytes(&self) -> u64 {
+        crate::kv::tombstones::counted_bytes(1, self.max_request_bytes as u64)
+    }
+
     /// The greatest valid value for [`Limits::max_request_bytes`]. The write batch of a request is a little longer than
     /// the request.
     #[must_use]

@@ -310,16 +310,14 @@ impl<E: Engine> Machine<E> {
         self.config.limits.quota_bytes = bytes;
     }
 
-    /// Limits the total length of the deleted keys that wait for a compaction. Call it before each request that may delete any, and
+    /// Limits the total length of the deleted keys that wait for garbage collection. Call it before each request that may delete any, and
     /// before [`Machine::expire`].
     pub fn limit_deletions(&mut self, bytes_max: Option<u64>) {
         let Some(leading) = &mut self.leading else { return };
         let waiting_bytes =
-            leading.tombstones.observe(self.state.revision(), self.state.compacted());
-        let limits = &mut self.config.limits;
-        let longest_key = tombstones::counted_bytes(1, limits.max_request_bytes as u64);
-        limits.deleted_key_bytes_max =
-            bytes_max.map(|max| max.max(longest_key).saturating_sub(waiting_bytes));
+            leading.tombstones.observe(self.state.revision(), self.state.collected());
+        self.config.limits.deleted_key_bytes_max =
+            bytes_max.map(|max| max.saturating_sub(waiting_bytes));
     }
 
     /// When this leader has last refused a deletion, or has postponed the expiry of a lease, because of [that limit](Machine::limit_deletions).

@@ -237,6 +237,16 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Tells the engine that its disk will be full after `room_bytes` more; `None` if that should not affect merges. Garbage, and files
+    /// that only old snapshots use, may then take only a part of that room.
+    fn set_short_room(&self, _room_bytes: Option<u64>) {}
+
+    /// The disk space that will return when the due merges and the readers of old snapshots have ended. Does not wait for the disk or
+    /// for the writer.
+    fn reclaimable_bytes(&self, _merging: Merging) -> u64 {
+        0
+    }
+
     /// Frees the disk space that only dropped snapshots have used. Writes and merges do this, too.
     fn free_unused(&self) {}
 

@@ -30,6 +30,15 @@ const ROOM_TO_POSTPONE_BYTES: u64 = 2 << 30;
 /// With less room than this part of the disk, background work frees space as fast as it can.
 const SHORT_ROOM_PER_DISK: u64 = 3;
 
+impl NodeView {
+    /// The room of the disks if it is short, but they are not full yet.
+    #[must_use]
+    pub fn short_room_bytes(&self) -> Option<u64> {
+        let short_bytes = (self.disk_bytes / SHORT_ROOM_PER_DISK).min(ROOM_TO_POSTPONE_BYTES);
+        (self.room_bytes < short_bytes && !self.marks.is_disk_full).then_some(self.room_bytes)
+    }
+}
+
 /// What a node reports about the disk of its state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskUse {
@@ -107,12 +116,10 @@ impl Disks {
             self.budget.clients_active(at);
         }
         let checkpoints = facts.memtable_bytes / self.checkpoints.due_bytes(facts).max(1);
-        let is_room_short =
-            view.room_bytes < (view.disk_bytes / SHORT_ROOM_PER_DISK).min(ROOM_TO_POSTPONE_BYTES);
         self.budget.decide(
             now,
             checkpoints,
-            facts.is_disk_full || is_room_short || usage.is_resizing,
+            facts.is_disk_full || view.short_room_bytes().is_some() || usage.is_resizing,
             self.settings.background_percent,
         );
         assert!(

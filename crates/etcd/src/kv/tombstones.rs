@@ -1,9 +1,7 @@
 //! Keeps the deletions of one keyspace from filling a disk that it shares with others.
 //!
 //! A deletion frees space only after a compaction. Until then it needs more, because its tombstone and its event both repeat the key. So a
-//! leader counts the keys that it has deleted since the compacted revision, and refuses a deletion that does not fit.
-//!
-//! INVARIANT: After a compaction, a client can always delete a further key. Otherwise it could never free its space.
+//! leader counts the keys that it has deleted until garbage collection has removed their history, and refuses a deletion that does not fit.
 //!
 //! # Caveats
 //!
@@ -33,7 +31,7 @@ pub(crate) const RETRY_EXPIRY_AFTER: Duration = Duration::from_secs(15);
 /// The count has one entry for this number of bytes.
 const ENTRY_BYTES: u64 = 1 << 20;
 
-/// The length of the keys that a leader has deleted, and whose history is not compacted.
+/// The length of the keys that a leader has deleted, and whose history is not collected.
 pub(crate) struct Tombstones {
     /// Each entry has the revision before its last deletion.
     entries: VecDeque<(Revision, u64)>,
@@ -82,9 +80,9 @@ impl Tombstones {
     }
 
     /// Takes the revisions of the state, and returns the count.
-    pub(crate) fn observe(&mut self, applied: Revision, compacted: Revision) -> u64 {
+    pub(crate) fn observe(&mut self, applied: Revision, collected: Revision) -> u64 {
         self.applied = applied;
-        while let Some(&(_, bytes)) = self.entries.front().filter(|(before, _)| *before < compacted)
+        while let Some(&(_, bytes)) = self.entries.front().filter(|(before, _)| *before < collected)
         {
             self.bytes -= bytes;
             self.entries.pop_front();
@@ -104,7 +102,7 @@ pub(crate) fn check(commit: &Commit, bytes_max: u64) -> Result<(), Refusal> {
     let keys: u64 = deleted_keys(commit).map(|(keys, _)| keys).sum();
     let fitting = u128::from(keys) * u128::from(bytes_max) / u128::from(bytes);
     Err(Refusal::NoRoomForDeletion(Error::Unsafe(format!(
-        "the disk has room for the history of about {fitting} of these {keys} deleted keys: delete fewer at a time, and compact after each part"
+        "the disk has room for the history of about {fitting} of these {keys} deleted keys: delete fewer at a time, and compact after each part. The room returns some seconds after the compaction"
     ))))
 }
 

@@ -701,6 +701,7 @@ impl<E: Engine> ShardState<E> {
             wakes: 0,
             throttle: Throttle::default(),
             is_disk_shared: false,
+            reclaimable_bytes: 0,
             delays: backpressure::Delays::new(config.settings.request_timeout / 8),
             contacts: Contacts::default(),
             forwarder: Forwarder::new(&config.settings),

@@ -35,7 +35,7 @@
 //!
 //! # Caveats
 //!
-//! - A snapshot keeps the disk space of files that merges have replaced since.
+//! - A snapshot keeps the disk space of files that merges have replaced since. If [room is short](Engine::set_short_room), merges wait for it.
 //! - All files are open: a few hundred, and about one more for each 100 MiB of rows.
 //! - Each change rewrites the whole manifest, and takes at least three syncs. So batches should be large.
 //!
@@ -53,6 +53,7 @@ mod file;
 pub(crate) mod inspect;
 mod manifest;
 mod packer;
+mod pins;
 mod plan;
 mod run;
 mod snapshot;
@@ -72,7 +73,8 @@ use crate::pacer::{Pacer, Unpaced};
 use edit::Edit;
 use file::FileResources;
 use packer::Packer;
-use plan::{Merge, Usage};
+use pins::Pins;
+use plan::{Merge, Policy, Usage};
 use run::Tables;
 pub use snapshot::LsmSnapshot;
 
@@ -135,6 +137,9 @@ pub struct LsmEngine<D: Disk> {
     current: Mutex<LsmSnapshot>,
     /// The merges that have begun. Only the writer changes them.
     merges: Mutex<Vec<Merge>>,
+    pins: Mutex<Pins>,
+    /// See [`Engine::set_short_room`].
+    short_room_bytes: Mutex<Option<u64>>,
     /// Held while waiting for `writer`, so that a thread that writes in a loop cannot starve the others.
     queue: Mutex<()>,
     writer: Mutex<Writer>,
@@ -207,6 +212,8 @@ impl<D: Disk> LsmEngine<D> {
             shared,
             current: Mutex::new(LsmSnapshot::new(tables, Arc::default())),
             merges: Mutex::default(),
+            pins: Mutex::default(),
+            short_room_bytes: Mutex::default(),
             queue: Mutex::default(),
             writer: Mutex::new(Writer {
                 next_file,
@@ -274,6 +281,11 @@ impl<D: Disk> LsmEngine<D> {
         lock(&self.current).clone()
     }
 
+    fn policy(&self, merging: Merging) -> Policy<'_> {
+        let short_room_bytes = *lock(&self.short_room_bytes);
+        Policy::new(merging, &self.options, short_room_bytes, &lock(&self.pins))
+    }
+
     fn writer(&self) -> Result<MutexGuard<'_, Writer>> {
         let _first_in_line = lock(&self.queue);
         let writer = lock(&self.writer);
@@ -315,7 +327,9 @@ impl<D: Disk> LsmEngine<D> {
             Ok(value) => {
                 self.disk.sync_dir(&self.dir)?;
                 assert!(Arc::ptr_eq(&self.current().0, &old), "only one writer changes the tables");
-                *lock(&self.current) = LsmSnapshot::new(edit.tables, Arc::clone(&old.deleted));
+                let new = LsmSnapshot::new(edit.tables, Arc::clone(&old.deleted));
+                lock(&self.pins).replaced(&old, &new.0, created.start);
+                *lock(&self.current) = new;
                 self.delete_unused(run::files(old.tables.iter().flatten()).into_keys().collect())?;
                 Ok(value)
             }
@@ -362,9 +376,10 @@ impl<D: Disk> LsmEngine<D> {
     fn merge_some(&self, tables: &[Table], merging: Merging) -> Result<()> {
         let mut writer = self.writer()?;
         let version = self.current().0;
+        let policy = self.policy(merging);
         let mut merges = lock(&self.merges).clone();
         for &table in tables {
-            merges.extend(plan::next(&version, table, &merges, merging, &self.options));
+            merges.extend(plan::next(&version, table, &merges, policy));
         }
         if let Some((table, span)) = lock(&version.deleted).take() {
             // A newer request replaces an older one, so that their number is limited.
@@ -372,9 +387,8 @@ impl<D: Disk> LsmEngine<D> {
             merges.extend(Merge::of(table, &version.tables[table as usize], span));
         }
         merges.sort_by_cached_key(|merge| merge.remaining_bytes(&version));
-        let is_due = |merge: &Merge| {
-            tables.contains(&merge.table) && !merge.waits(&version, merging, &self.options)
-        };
+        let is_due =
+            |merge: &Merge| tables.contains(&merge.table) && !merge.waits(&version, policy);
         if let Some(at) = merges.iter().position(is_due) {
             let merge = merges.remove(at);
             merges.extend(self.step(&mut writer, merge, merging)?);
@@ -463,8 +477,10 @@ impl<D: Disk> Engine for LsmEngine<D> {
 
     fn needs_merge(&self, merging: Merging) -> bool {
         let version = self.current().0;
-        let is_due = |table| plan::next(&version, table, &[], merging, &self.options).is_some();
-        lock(&self.merges).iter().any(|merge| !merge.waits(&version, merging, &self.options))
+        let policy = self.policy(merging);
+        let merges = lock(&self.merges).clone();
+        let is_due = |table| plan::next(&version, table, &merges, policy).is_some();
+        merges.iter().any(|merge| !merge.waits(&version, policy))
             || !lock(&self.shared.unused).is_empty()
             || lock(&version.deleted).is_some()
             || Table::ALL.into_iter().any(is_due)
@@ -473,6 +489,17 @@ impl<D: Disk> Engine for LsmEngine<D> {
     fn merge(&self, merging: Merging) -> Result<()> {
         self.free_unused();
         self.merge_some(&Table::ALL, merging)
+    }
+
+    fn set_short_room(&self, room_bytes: Option<u64>) {
+        *lock(&self.short_room_bytes) = room_bytes;
+    }
+
+    fn reclaimable_bytes(&self, merging: Merging) -> u64 {
+        let version = self.current().0;
+        let policy = self.policy(merging);
+        let due = version.usage.iter().filter(|usage| usage.needs_full_merge(policy));
+        due.map(Usage::garbage_disk_bytes).sum::<u64>() + lock(&self.pins).bytes()
     }
 
     fn shrink(&self) -> Result<()> {

@@ -11,6 +11,9 @@
 //!
 //! Size-tiered merges of history are not urgent, because requests rarely read it. While clients are active, they wait
 //! until the table has many runs. So a burst of writes does not pay for them, and a lasting load merges more runs at once.
+//!
+//! If the disk is short of room, a table tolerates less garbage. And once old snapshots [pin](super::pins) a part of that room, merges of
+//! the files that they use wait for them.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -19,7 +22,8 @@ use mvcc::engine::{Merging, Table};
 
 use super::EngineOptions;
 use super::block::Sizes;
-use super::run::{self, Run};
+use super::pins::Pins;
+use super::run::{self, Run, Slice};
 use super::snapshot::Version;
 
 /// A merge of similar runs combines at least this many, and its result is this many times as large as the oldest one.
@@ -65,6 +69,37 @@ const OWED_STEPS_MAX: usize = FILES_PER_TABLE / 2;
 /// rewrites one. A table may use this much space for that.
 fn postponed_garbage_bytes(options: &EngineOptions) -> usize {
     options.file_bytes_max.saturating_mul(4)
+}
+
+/// If room is short, the garbage of each table may take this fraction of it.
+const ROOM_PER_GARBAGE_BYTE: u64 = 8;
+
+/// If room is short, replaced files that old snapshots pin may take this fraction of it.
+const ROOM_PER_PINNED_BYTE: u64 = 4;
+
+/// What the choice of merges depends on, apart from the tables.
+#[derive(Clone, Copy)]
+pub(super) struct Policy<'a> {
+    merging: Merging,
+    options: &'a EngineOptions,
+    short_room_bytes: Option<u64>,
+    /// Merges of files with lower numbers wait.
+    first_mergeable_file: u64,
+}
+
+impl<'a> Policy<'a> {
+    pub(super) fn new(
+        merging: Merging,
+        options: &'a EngineOptions,
+        short_room_bytes: Option<u64>,
+        pins: &Pins,
+    ) -> Self {
+        let first_mergeable_file = match short_room_bytes {
+            Some(room) if pins.bytes() > room / ROOM_PER_PINNED_BYTE => pins.first_unpinned_file(),
+            _ => 0,
+        };
+        Self { merging, options, short_room_bytes, first_mergeable_file }
+    }
 }
 
 /// The sizes of one table.
@@ -127,7 +162,21 @@ impl Usage {
         self.key_bytes >= LONG_KEYS_BYTES
     }
 
-    fn needs_full_merge(&self, merging: Merging, options: &EngineOptions) -> bool {
+    /// The part of the files that is garbage, if all rows are compressed equally well.
+    pub(super) fn garbage_disk_bytes(&self) -> u64 {
+        let stored_bytes = (self.live_bytes + self.garbage_bytes).max(1);
+        let bytes = self.disk_bytes as u128 * self.garbage_bytes as u128 / stored_bytes as u128;
+        bytes.try_into().unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn needs_full_merge(&self, policy: Policy<'_>) -> bool {
+        let options = policy.options;
+        let merging = match policy.short_room_bytes {
+            Some(room) if self.garbage_disk_bytes() > room / ROOM_PER_GARBAGE_BYTE => {
+                Merging::SaveSpace
+            }
+            _ => policy.merging,
+        };
         let usual = (self.live_bytes / 3).max(2 * options.file_bytes_min);
         let garbage_max = match merging {
             Merging::Postpone => usual.max(self.live_bytes.min(postponed_garbage_bytes(options))),
@@ -160,26 +209,36 @@ impl Merge {
     }
 
     /// Whether this merge should neither begin nor continue for now.
-    pub(super) fn waits(
-        &self,
-        version: &Version,
-        merging: Merging,
-        options: &EngineOptions,
-    ) -> bool {
+    pub(super) fn waits(&self, version: &Version, policy: Policy<'_>) -> bool {
+        self.is_postponed(version, policy) || self.waits_for_readers(version, policy)
+    }
+
+    /// The limit for runs holds nevertheless, because each run costs all reads time and memory.
+    fn waits_for_readers(&self, version: &Version, policy: Policy<'_>) -> bool {
+        policy.first_mergeable_file > 0
+            && version.usage[self.table as usize].steps_for_runs() == 0
+            && self.remaining(version).any(|slice| slice.file.number < policy.first_mergeable_file)
+    }
+
+    fn is_postponed(&self, version: &Version, policy: Policy<'_>) -> bool {
         let usage = &version.usage[self.table as usize];
         let removes_tombstones = self.span.end.is_some();
-        merging == Merging::Postpone
+        policy.merging == Merging::Postpone
             && matches!(self.table, Table::Versions | Table::Events)
             && usage.runs < POSTPONED_RUNS_MAX
             && !usage.has_long_keys()
             && !removes_tombstones
-            && !usage.needs_full_merge(merging, options)
+            && !usage.needs_full_merge(policy)
+    }
+
+    fn remaining<'a>(&'a self, version: &'a Version) -> impl Iterator<Item = &'a Slice> {
+        let runs = &version.tables[self.table as usize];
+        let KeySpan { start, end } = &self.span;
+        runs[self.inputs(runs)].iter().flat_map(move |run| run.near(start, end.as_deref()))
     }
 
     pub(super) fn remaining_bytes(&self, version: &Version) -> usize {
-        let (runs, KeySpan { start, end }) = (&version.tables[self.table as usize], &self.span);
-        let slices = runs[self.inputs(runs)].iter().flat_map(|run| run.near(start, end.as_deref()));
-        slices.map(|slice| slice.sizes.stored).sum()
+        self.remaining(version).map(|slice| slice.sizes.stored).sum()
     }
 }
 
@@ -188,13 +247,13 @@ pub(super) fn next(
     version: &Version,
     table: Table,
     running: &[Merge],
-    merging: Merging,
-    options: &EngineOptions,
+    policy: Policy<'_>,
 ) -> Option<Merge> {
+    let Policy { merging, options, .. } = policy;
     let runs = &version.tables[table as usize];
     let of_table = running.iter().filter(|merge| merge.table == table);
     let taken = of_table.map(|merge| merge.inputs(runs).end).max();
-    if taken.is_none() && version.usage[table as usize].needs_full_merge(merging, options) {
+    if taken.is_none() && version.usage[table as usize].needs_full_merge(policy) {
         return Merge::of(table, runs, KeySpan::all());
     }
     let free = &runs[taken.unwrap_or(0)..];
@@ -205,5 +264,5 @@ pub(super) fn next(
     let is_outgrown = |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in * sizes[at];
     let oldest = (0..free.len().saturating_sub(fan_in - 1)).find(is_outgrown)?;
     Merge::of(table, &free[oldest..], KeySpan::all())
-        .filter(|merge| !merge.waits(version, merging, options))
+        .filter(|merge| !merge.is_postponed(version, policy))
 }

@@ -563,6 +563,61 @@ fn beside(step: impl Fn() -> Result<()> + Sync, work: impl FnOnce() -> Result<()
     })
 }
 
+/// A node measures its disk twice in a second.
+pub(crate) fn wait_for_free_space_below(server: &Server, bytes: u64) -> Result<()> {
+    e2e::server::wait_for("a measurement", TIMEOUT, || {
+        let page = http_get(server.settings.client_port, "/metrics", TIMEOUT).ok()?;
+        let line = page.lines().find(|line| line.starts_with("quorate_disk_free_bytes"))?;
+        (line.rsplit(' ').next()?.parse::<u64>().ok()? < bytes).then_some(())
+    })
+}
+
+/// Puts 100 keys of 100 kB with the prefix `k`. Their deletion needs more than 300 MB of room.
+pub(crate) fn put_few_long_keys(endpoint: &str, options: &str) -> Result<()> {
+    for number in 0..100 {
+        e2e::shell::run(endpoint, &format!("put k{number}{} v{options}", "k".repeat(100_000)))?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "night: needs root"]
+fn the_deletion_of_a_source_waits_for_room() -> Result<()> {
+    use e2e::shell::{json, run};
+    let source = Cluster::start(&e2e::tools::etcd(e2e::tools::Version::V37)?, 1)?;
+    let disk = SmallDisk::mount(2048)?;
+    let mut standby = Cluster::spawn_with(&quorate()?, 1, |settings| {
+        disk.path().clone_into(&mut settings.data_dir)
+    })?;
+    standby.wait_ready()?;
+    let endpoint = standby.endpoints();
+    let has_keys = |count: u64| {
+        let copy = json(run(&endpoint, "keyspace show copy -w json"))?;
+        ensure!(copy["keys"].as_u64().unwrap_or(0) == count, "{copy}");
+        Ok(())
+    };
+    put_few_long_keys(&source.endpoints(), "")?;
+    run(&endpoint, &format!("keyspace follow copy --from {}", source.endpoints()))?;
+    e2e::follow::eventually("the copy", || has_keys(100))?;
+    disk.fill(220 << 20)?;
+    wait_for_free_space_below(&standby.servers[0], 290 << 20)?;
+    beside(
+        || run(&endpoint, "put other value").map(drop),
+        || {
+            // For one revision of that size, the job would ask for a snapshot instead.
+            for part in 0..10 {
+                run(&source.endpoints(), &format!("del k{part} --prefix"))?;
+            }
+            let problem = "no room for a large deletion in keyspace copy";
+            crate::isolation::status(&endpoint, problem, true)?;
+            ensure!(has_keys(0).is_err(), "some deletions wait");
+            Ok(())
+        },
+    )?;
+    disk.free()?;
+    e2e::follow::eventually("the deletion", || has_keys(0))
+}
+
 /// A deletion repeats its key twice until it is compacted, and the compaction repeats it again.
 #[test]
 #[ignore = "night: needs root"]
@@ -577,11 +632,8 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
     let get = |name| {
         e2e::shell::json(run(&format!("get k --prefix --count-only --keyspace {name} -w json")))
     };
-    let compact = |name| {
-        run(&format!(
-            "compaction {} --keyspace {name} --physical",
-            get(name)?["header"]["revision"]
-        ))
+    let compact = |name, options: &str| {
+        run(&format!("compaction {} --keyspace {name}{options}", get(name)?["header"]["revision"]))
     };
     let other_put = || run("put other value").map(drop).context("the other tenant");
     for (name, options) in [("whole", ""), ("split", " --split-at k300")] {
@@ -591,20 +643,12 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
         beside(
             || block_on(async { renew(&client()?).await }),
             || {
-                compact(name)?;
+                compact(name, " --physical")?;
                 run("defrag")?;
                 disk.fill(220 << 20)?;
                 // The state is larger than that. So this works only if idle ranges release each file that was rewritten.
                 run("defrag")?;
-                // The node measures its disk twice in a second.
-                e2e::server::wait_for("a measurement", TIMEOUT, || {
-                    let page =
-                        http_get(cluster.servers[0].settings.client_port, "/metrics", TIMEOUT)
-                            .ok()?;
-                    let line =
-                        page.lines().find(|line| line.starts_with("quorate_disk_free_bytes"))?;
-                    (line.rsplit(' ').next()?.parse::<u64>().ok()? < 290 << 20).then_some(())
-                })
+                wait_for_free_space_below(&cluster.servers[0], 290 << 20)
             },
         )?;
         beside(other_put, || {
@@ -621,15 +665,16 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
             // The lease expires as soon as its last keys fit.
             for part in 0..60 {
                 let delete = format!("del k{part:02} --prefix --keyspace {name}");
+                let options = if part < 30 { " --physical" } else { "" };
                 e2e::follow::eventually("a part", || {
-                    run(&delete).inspect_err(|_| drop(compact(name)))
+                    run(&delete).inspect_err(|_| drop(compact(name, options)))
                 })?;
             }
             e2e::follow::eventually("the expiry", || {
                 ensure!(run(&format!("lease list --keyspace {name}"))?.contains("found 0 leases"));
                 Ok(())
             })?;
-            compact(name).map(drop)
+            compact(name, " --physical").map(drop)
         })
         .context(name)?;
         disk.free()?;

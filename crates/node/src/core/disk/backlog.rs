@@ -311,7 +311,13 @@ impl<E: Engine> Shard<E> {
     /// Asks the engine whether it needs a merge. Tasks change the answer, but also imports and reads.
     pub(in crate::core) fn observe_engine(&mut self) {
         self.backlog.merging = self.shared.node.merging;
+        let short_room_bytes = self.shared.node.short_room_bytes();
+        self.engine.set_short_room(short_room_bytes);
         self.backlog.needs_merge = self.engine.needs_merge(self.backlog.merging);
+        self.shared.reclaimable_bytes = match short_room_bytes {
+            Some(_) => self.engine.reclaimable_bytes(self.backlog.merging),
+            None => 0,
+        };
     }
 
     /// Creates a job of a range, and marks its partition as busy.
@@ -536,7 +542,13 @@ impl<E: Engine> Shard<E> {
         self.shared.output.tasks.push(Task::once(TaskKind::Free, move || {
             drop(value);
             engine.free_unused();
-            Box::new(|_, _| Ok(()))
+            Box::new(|core, _| {
+                // Merges and deletions may have waited for these files.
+                if core.shared.reclaimable_bytes > 0 {
+                    core.observe_engine();
+                }
+                Ok(())
+            })
         }));
     }
 

@@ -106,12 +106,27 @@ impl<E: Engine> Turn<'_, E> {
         {
             return None;
         }
+        // The room is only measured from time to time. Without this deduction, rounds of deletions and compactions could outrun the merges.
+        let room_bytes = shared.node.room_bytes;
+        let Some(mut room_bytes) = room_bytes.checked_sub(2 * shared.reclaimable_bytes) else {
+            return Some(0);
+        };
         // Of its followers, a leader knows only that they refuse the keyspace.
-        Some(if self.is_short_of_space() {
-            0
-        } else {
-            shared.node.room_bytes / ROOM_PER_DELETED_BYTE
-        })
+        if self.is_short_of_space() {
+            room_bytes = 0;
+        }
+        if shared.node.short_room_bytes().is_some() {
+            room_bytes /= self.sibling_ranges();
+        }
+        // Once the space of its earlier deletions has returned, a client can delete any key. Otherwise it could never free its space.
+        let longest_key = self.group.machine.config().limits.longest_deleted_key_bytes();
+        Some((room_bytes / ROOM_PER_DELETED_BYTE).max(longest_key))
+    }
+
+    /// The number of ranges of this keyspace that may delete keys at the same time. At least one.
+    fn sibling_ranges(&self) -> u64 {
+        let layout = self.shared.writes.root_layout(self.group.first_range());
+        layout.map_or(1, |layout| layout.ranges().len().max(1) as u64)
     }
 
     /// Whether full disks forbid requests that make the state grow.
@@ -162,8 +177,28 @@ impl<E: Engine> Shard<E> {
             self.hand_over_ranges(now)?;
         }
         self.observe_engine();
+        if self.shared.node.short_room_bytes().is_some() || !self.shared.node.have_all_space() {
+            self.hasten_compactions();
+        }
         self.count_growth().map_err(state_error)?;
         self.refusals_change(now)
+    }
+
+    /// Writes the compactions for which refused deletions wait. Garbage collection begins only after their checkpoint.
+    fn hasten_compactions(&mut self) {
+        let mut waiting = Vec::new();
+        for (range, group) in self.groups.iter() {
+            let state = group.machine.state();
+            if group.machine.deletion_refused_at().is_some()
+                && state.collected() < state.compacted()
+                && !state.has_garbage()
+            {
+                waiting.push(range);
+            }
+        }
+        for range in waiting {
+            self.write_soon(range);
+        }
     }
 
     /// Control learns this at once in the first shard, and otherwise with the next report.

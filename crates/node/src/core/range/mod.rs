@@ -296,6 +296,8 @@ pub(super) struct ShardState<E: Engine> {
     pub(super) throttle: Throttle,
     /// Whether the cluster had several keyspaces at the last measurement of the disk.
     pub(super) is_disk_shared: bool,
+    /// While room is short: the disk space that the engine [will free](Engine::reclaimable_bytes).
+    pub(super) reclaimable_bytes: u64,
     pub(super) delays: Delays<Delayed>,
     pub(super) contacts: Contacts,
     pub(super) forwarder: Forwarder,

@@ -401,6 +401,56 @@ fn merges_of_history_are_postponed_until_there_are_many_runs() {
     assert_eq!(runs(), 1);
 }
 
+/// Writes every `step`th of 2,000 rows, with values that compression cannot shrink.
+fn write_noise(engine: &Tested, step: usize) {
+    let mut random = SplitMix64::new(step as u64);
+    let put = |row| {
+        let value: Vec<u8> = (0..12).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+        Write::Put(Table::Latest, key(0, row), value.into())
+    };
+    engine.write(&(1000..3000).step_by(step).map(put).collect::<Vec<_>>()).unwrap();
+}
+
+#[test]
+fn merges_wait_for_a_slow_reader_only_if_room_is_short() {
+    for room_bytes in [None, Some(80_000)] {
+        let engine = open(&SimDisk::new(10)).unwrap();
+        engine.set_short_room(room_bytes);
+        write_noise(&engine, 1);
+        write_noise(&engine, 2);
+        let reader = engine.snapshot().unwrap();
+        settle(&engine, Merging::SaveWork);
+        let pinned_bytes = super::lock(&engine.pins).bytes();
+        assert_eq!(pinned_bytes < 80_000, room_bytes.is_some(), "{pinned_bytes}");
+        assert!(engine.reclaimable_bytes(Merging::SaveWork) >= pinned_bytes);
+
+        // Newer runs are merged meanwhile.
+        for _ in 0..20 {
+            write_noise(&engine, 2000);
+            settle(&engine, Merging::SaveWork);
+        }
+        assert!(engine.runs() < 10);
+
+        drop(reader);
+        settle(&engine, Merging::SaveWork);
+        let (all_bytes, live_bytes) = engine.size_bytes().unwrap();
+        assert!(all_bytes < live_bytes + live_bytes / 20);
+        assert_eq!(engine.reclaimable_bytes(Merging::SaveWork), 0);
+    }
+}
+
+#[test]
+fn garbage_is_removed_before_it_takes_the_last_room() {
+    let engine = open(&SimDisk::new(11)).unwrap();
+    write_noise(&engine, 1);
+    write_noise(&engine, 10);
+    for (room_bytes, is_due) in [(None, false), (Some(1_000_000), false), (Some(80_000), true)] {
+        engine.set_short_room(room_bytes);
+        assert_eq!(engine.needs_merge(Merging::SaveWork), is_due);
+        assert_eq!(engine.reclaimable_bytes(Merging::SaveWork) > 10_000, is_due);
+    }
+}
+
 type Range = State<Partition<Tested>>;
 
 /// Puts the keys at one revision, and writes a checkpoint.

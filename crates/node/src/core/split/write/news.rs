@@ -200,6 +200,11 @@ impl Writes {
         self.roots.get(&root)?.state.as_ref()
     }
 
+    /// The data ranges of a root that this shard follows.
+    pub(in crate::core) fn root_layout(&self, root: RangeId) -> Option<&Layout> {
+        self.root_state(root).map(|state| &*state.layout)
+    }
+
     /// The state of a root that this shard follows.
     pub(in crate::core) fn root_view(&self, root: RangeId) -> Option<&View> {
         self.root_state(root).map(|state| state.mirror.view())
