@@ -253,6 +253,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "LeavesSilentShardBehind", mistake: None, prepare: with_resizes },
     Variant { name: "StartsWithoutNodes", mistake: None, prepare: with_resizes },
     Variant { name: "FollowedRootSleeps", mistake: None, prepare: with_splits },
+    Variant { name: "KeepsViewOfIdleRoot", mistake: None, prepare: with_splits },
     Variant { name: "LeadsBesideStuckRoot", mistake: None, prepare: with_splits },
     Variant { name: "LendsPartitionInUse", mistake: None, prepare: with_resizes },
     Variant { name: "AnswersFenceOnce", mistake: None, prepare: with_moves },

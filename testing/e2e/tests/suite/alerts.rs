@@ -396,15 +396,7 @@ fn cause_problems_of_nodes() -> Result<()> {
     slow.set(true).and_then(|()| alerts.fire(&["slow_disk"]))?;
     slow.set(false).and_then(|()| alerts.fire(&[]))?;
     drop(traffic);
-    run(&first, "keyspace create c --replicas 1 --constraint node=m3")?;
-    crate::disk::put_few_long_keys(&first, " --keyspace c")?;
-    disk.fill(300 << 20)?;
-    crate::disk::wait_for_free_space_below(&cluster.servers[2], 350 << 20)?;
-    e2e::shell::refused(run(&first, "del k --prefix --keyspace c"), "compact after each part")?;
-    disk.free().and_then(|()| alerts.fire(&["refused_deletion"]))?;
-    run(&first, "keyspace delete c --yes").and_then(|_| alerts.fire(&[]))?;
-    disk.fill(8 << 20).and_then(|()| alerts.fire(&["full_disk"]))?;
-    disk.free().and_then(|()| alerts.fire(&[]))?;
+    cause_problems_of_space(&first, &cluster.servers[2], &disk, &alerts)?;
 
     crate::isolation::crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
     alerts.fire(&["isolated"])?;
@@ -476,4 +468,21 @@ fn promtool_accepts_the_metrics() {
         let output = promtool.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
+}
+
+fn cause_problems_of_space(
+    first: &str,
+    m3: &e2e::server::Server,
+    disk: &SmallDisk,
+    alerts: &ProblemAlerts,
+) -> Result<()> {
+    run(first, "keyspace create c --replicas 1 --constraint node=m3")?;
+    crate::disk::put_few_long_keys(first, " --keyspace c")?;
+    disk.fill(300 << 20)?;
+    crate::disk::wait_for_free_space_below(m3, 350 << 20)?;
+    e2e::shell::refused(run(first, "del k --prefix --keyspace c"), "compact after each part")?;
+    disk.free().and_then(|()| alerts.fire(&["refused_deletion"]))?;
+    run(first, "keyspace delete c --yes").and_then(|_| alerts.fire(&[]))?;
+    disk.fill(8 << 20).and_then(|()| alerts.fire(&["full_disk"]))?;
+    disk.free().and_then(|()| alerts.fire(&[]))
 }

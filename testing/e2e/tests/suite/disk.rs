@@ -632,9 +632,8 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
     let get = |name| {
         e2e::shell::json(run(&format!("get k --prefix --count-only --keyspace {name} -w json")))
     };
-    let compact = |name, options: &str| {
-        run(&format!("compaction {} --keyspace {name}{options}", get(name)?["header"]["revision"]))
-    };
+    let compact =
+        |name| run(&format!("compaction {} --keyspace {name}", get(name)?["header"]["revision"]));
     let other_put = || run("put other value").map(drop).context("the other tenant");
     for (name, options) in [("whole", ""), ("split", " --split-at k300")] {
         run(&format!("keyspace create {name} --quota 1GB{options}"))?;
@@ -643,18 +642,25 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
         beside(
             || block_on(async { renew(&client()?).await }),
             || {
-                compact(name, " --physical")?;
+                compact(name)?;
                 run("defrag")?;
                 disk.fill(220 << 20)?;
                 // The state is larger than that. So this works only if idle ranges release each file that was rewritten.
-                run("defrag")?;
+                beside(other_put, || run("defrag").map(drop))?;
+                // That may have freed more space.
+                disk.fill(220 << 20)?;
                 wait_for_free_space_below(&cluster.servers[0], 290 << 20)
             },
         )?;
+        // The lease expires while the disk is full for another reason.
+        let ballast = disk.path().join("more ballast");
+        std::fs::write(&ballast, vec![1; usize::try_from(disk.free_bytes()? - (90 << 20))?])?;
+        let problem = format!("no room for a large deletion in keyspace {name}");
+        crate::isolation::status(&endpoint, &problem, true)?;
+        std::fs::remove_file(ballast)?;
+        e2e::follow::eventually("room", other_put)?;
         beside(other_put, || {
-            // Neither the expiry of the lease deletes all keys at once, nor a client.
-            let problem = format!("no room for a large deletion in keyspace {name}");
-            crate::isolation::status(&endpoint, &problem, true)?;
+            // Neither can a client delete all keys at once.
             for line in ["del k --prefix", "lease revoke 7"] {
                 e2e::follow::fails(
                     run(&format!("{line} --keyspace {name}")),
@@ -665,16 +671,15 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
             // The lease expires as soon as its last keys fit.
             for part in 0..60 {
                 let delete = format!("del k{part:02} --prefix --keyspace {name}");
-                let options = if part < 30 { " --physical" } else { "" };
                 e2e::follow::eventually("a part", || {
-                    run(&delete).inspect_err(|_| drop(compact(name, options)))
+                    run(&delete).inspect_err(|_| drop(compact(name)))
                 })?;
             }
             e2e::follow::eventually("the expiry", || {
                 ensure!(run(&format!("lease list --keyspace {name}"))?.contains("found 0 leases"));
                 Ok(())
             })?;
-            compact(name, " --physical").map(drop)
+            compact(name).map(drop)
         })
         .context(name)?;
         disk.free()?;

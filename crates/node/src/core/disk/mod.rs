@@ -96,14 +96,12 @@ impl<E: Engine> Turn<'_, E> {
         self.group.machine.limit_deletions(bytes_max);
     }
 
-    /// The limit for the deleted keys that wait for a compaction. It keeps room for other keyspaces, so it ends when they have none either.
+    /// The limit for the deleted keys that wait for a compaction.
+    ///
+    /// It also holds on a full disk. That may last only for a moment, but a checkpoint that never fits would stop all keyspaces for good.
     fn deleted_key_bytes_max(&self) -> Option<u64> {
         let shared = &*self.shared;
-        if !shared.is_disk_shared
-            || self.group.keyspace_id == KeyspaceId::SYSTEM
-            || shared.is_disk_full()
-            || shared.lacks_quorum(self.group.range, None)
-        {
+        if !shared.is_disk_shared || self.group.keyspace_id == KeyspaceId::SYSTEM {
             return None;
         }
         // The room is only measured from time to time. Without this deduction, rounds of deletions and compactions could outrun the merges.
@@ -177,9 +175,7 @@ impl<E: Engine> Shard<E> {
             self.hand_over_ranges(now)?;
         }
         self.observe_engine();
-        if self.shared.node.short_room_bytes().is_some() || !self.shared.node.have_all_space() {
-            self.hasten_compactions();
-        }
+        self.hasten_compactions();
         self.count_growth().map_err(state_error)?;
         self.refusals_change(now)
     }

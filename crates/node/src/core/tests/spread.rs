@@ -155,6 +155,12 @@ fn a_root_sleeps_only_after_its_data_ranges_in_other_shards() {
 }
 
 #[test]
+fn a_shard_whose_data_ranges_sleep_pins_no_view_of_their_root() {
+    let mut site = Site::split();
+    site.run_until(|site| !site.shards[&(1, 2)].shared.writes.has_views());
+}
+
+#[test]
 fn a_shard_that_was_silent_gets_the_latest_state_of_its_root() {
     let mut site = Site::split();
     let leader = site.leader().unwrap();
@@ -264,6 +270,7 @@ fn every_variant_is_caught() {
     let mut search = broken::Search::new("spread");
     for (name, test) in [
         ("FollowedRootSleeps", a_root_sleeps_only_after_its_data_ranges_in_other_shards as fn()),
+        ("KeepsViewOfIdleRoot", a_shard_whose_data_ranges_sleep_pins_no_view_of_their_root),
         ("LeavesSilentShardBehind", a_shard_that_was_silent_gets_the_latest_state_of_its_root),
         ("LeadsBesideStuckRoot", a_leader_leaves_a_node_whose_root_is_stuck),
         ("RouterSleepsThroughElection", a_router_notices_an_election_in_a_sleeping_range),

@@ -111,6 +111,19 @@ impl Writes {
         self.exchange.has_arrived()
             || !(self.due_data.is_empty() && self.due_roots.is_empty())
             || self.router.has_work()
+            || self.must_free_views()
+    }
+
+    /// A view pins files of all ranges, so it cannot wait for the next write.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn must_free_views(&self) -> bool {
+        // broken KeepsViewOfIdleRoot: return false;
+        !self.retired.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(in crate::core) fn has_views(&self) -> bool {
+        !(self.retired.is_empty() && self.roots.is_empty())
     }
 
     pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
