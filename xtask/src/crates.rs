@@ -2,8 +2,10 @@
 //!
 //! The tables in ARCHITECTURE.md are the rule. Their first column names a crate by its directory, the last one lists
 //! what it may depend on. The check fails if a manifest has another dependency, if a crate has no row, and if a row has
-//! no crate. Only `node` and higher layers may use tokio, only what speaks gRPC may use tonic. `api` may not depend on
-//! a library for HTTP or gRPC, not even through other crates.
+//! no crate. A row may only list crates of its own [layer](LAYERS) and of lower ones.
+//!
+//! Only listed crates may use tokio or tonic. The core may not depend on tokio, and `api` not on a library for HTTP or gRPC,
+//! not even through other crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +14,38 @@ use anyhow::{Context, Result, bail};
 use crate::metadata::{Package, workspace};
 use crate::run::{cargo, root};
 
+/// The folders of crates, each with the other folders that it may use.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("lib", &[]),
+    (CORE, &["lib"]),
+    ("crates/runtime", &[CORE, "lib"]),
+    ("crates/frontend", &["crates/runtime", CORE, "lib"]),
+    ("crates/app", &["crates/frontend", "crates/runtime", CORE, "lib"]),
+    ("lab", &["lib"]),
+];
+const CORE: &str = "crates/core";
+/// The folders whose crates may use all layers. `xtask` is in the root.
+const ABOVE_ALL: &[&str] = &["testing", ""];
+/// The only dependency that points up. `features` has no code, and only `cargo quick` enables it (decision 0078).
+const UPWARD: (&str, &str) = ("cli", "features");
+
 /// Crates that may use an async runtime.
 const TOKIO: &[&str] = &[
-    "net", "driver", "node", "objects", "api", "consul", "server", "daemon", "page", "terminal",
-    "client", "bench", "cli", "e2e", "features",
+    "net",
+    "raft-driver",
+    "node",
+    "backup-store",
+    "api",
+    "consul",
+    "server",
+    "daemon",
+    "page",
+    "terminal",
+    "client",
+    "bench",
+    "cli",
+    "e2e",
+    "features",
 ];
 /// Crates that may use gRPC.
 const TONIC: &[&str] = &["server", "client", "bench", "cli", "e2e"];
@@ -32,10 +62,17 @@ pub(crate) fn check() -> Result<()> {
     let page =
         std::fs::read_to_string(root().join("ARCHITECTURE.md")).context("ARCHITECTURE.md")?;
     let packages = workspace()?;
-    let mut faults = faults(&allowed(&page), &packages);
-    let protocols = protocols_of("quorate-api")?.into_iter();
-    faults
-        .extend(protocols.map(|name| format!("api may not depend on {name}, not even indirectly")));
+    let allowed = allowed(&page);
+    let mut faults = faults(&allowed, &packages);
+    faults.extend(faults_of_layers(&allowed, &packages));
+    for name in indirect_dependencies("api", &packages, PROTOCOLS)? {
+        faults.push(format!("api may not depend on {name}, not even indirectly"));
+    }
+    for package in packages.iter().filter(|package| package.folder() == CORE) {
+        for name in indirect_dependencies(&package.directory, &packages, &["tokio"])? {
+            faults.push(format!("{} may not depend on {name}, not even indirectly", package.path));
+        }
+    }
     if !faults.is_empty() {
         bail!("{}", faults.join("\n"));
     }
@@ -91,15 +128,48 @@ fn faults(allowed: &Allowed<'_>, packages: &[Package]) -> Vec<String> {
     faults
 }
 
-/// The packages for HTTP or gRPC among the direct and indirect dependencies of a package, without those of its tests.
-fn protocols_of(package: &str) -> Result<BTreeSet<String>> {
+/// Finds the crates outside of all layers, and the rows that allow a dependency on a higher layer.
+fn faults_of_layers(allowed: &Allowed<'_>, packages: &[Package]) -> Vec<String> {
+    let mut faults = Vec::new();
+    for package in packages.iter().filter(|package| !ABOVE_ALL.contains(&package.folder())) {
+        let Some((own, lower)) = LAYERS.iter().find(|(layer, _)| *layer == package.folder()) else {
+            faults.push(format!("{} is in no layer", package.path));
+            continue;
+        };
+        if package.published.is_some() != (*own == "lib") {
+            faults.push(format!("{}: exactly the crates in lib are published", package.path));
+        }
+        let name = package.directory.as_str();
+        let Some(listed) = allowed.get(name) else { continue };
+        for target in packages.iter().filter(|target| listed.contains(&target.directory.as_str())) {
+            let points_down = target.folder() == *own || lower.contains(&target.folder());
+            if !points_down && (name, target.directory.as_str()) != UPWARD {
+                faults.push(format!(
+                    "{} may not depend on {}: wrong layer",
+                    package.path, target.path
+                ));
+            }
+        }
+    }
+    faults
+}
+
+/// The packages of these `families` among the direct and indirect dependencies of a crate, without those of its tests.
+fn indirect_dependencies(
+    directory: &str,
+    packages: &[Package],
+    families: &[&str],
+) -> Result<BTreeSet<String>> {
+    let package = packages.iter().find(|package| package.directory == directory);
+    let package = package.with_context(|| format!("there is no crate {directory}"))?;
+    let manifest = format!("{}/Cargo.toml", package.path);
     let options = ["--edges=normal,build", "--all-features", "--prefix=none", "--locked"];
-    let tree = cargo(&[&["tree", "--package", package], &options[..]].concat());
+    let tree = cargo(&[&["tree", "--manifest-path", &manifest], &options[..]].concat());
     // Otherwise the package would have the features that the whole workspace needs.
     let tree = tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected").output()?;
     let names = tree.lines().filter_map(|line| line.split_whitespace().next());
-    let is_protocol = |name: &&str| PROTOCOLS.iter().any(|family| is_family(name, family));
-    Ok(names.filter(is_protocol).map(str::to_owned).collect())
+    let is_wanted = |name: &&str| families.iter().any(|family| is_family(name, family));
+    Ok(names.filter(is_wanted).map(str::to_owned).collect())
 }
 
 /// `tokio`, `tokio-stream` and so on are the family of `tokio`.
@@ -142,6 +212,25 @@ mod tests {
     }
 
     #[test]
+    fn rows_may_only_point_down() {
+        let faults = |raft: &str, node: &str| {
+            let package = |folder: &str, name: &str| Package {
+                path: format!("{folder}/{name}"),
+                published: (folder == "lib").then(String::new),
+                directory: name.to_owned(),
+                dependencies: Vec::new(),
+            };
+            faults_of_layers(&allowed(PAGE), &[package(raft, "raft"), package(node, "node")]).len()
+        };
+        assert_eq!(faults("lib", "crates/runtime"), 0);
+        assert_eq!(faults(CORE, CORE), 0);
+        assert_eq!(faults("crates/app", "testing"), 0);
+        assert_eq!(faults("crates/frontend", "crates/runtime"), 1);
+        assert_eq!(faults(CORE, "lab"), 1);
+        assert_eq!(faults("lib", "crates"), 1);
+    }
+
+    #[test]
     fn crates_and_rows_belong_together() {
         assert_eq!(faults_with("common", "bytes", None), ["common has no row in ARCHITECTURE.md"]);
         let only_raft = [Package {
@@ -156,7 +245,7 @@ mod tests {
     #[test]
     fn indirect_dependencies_on_protocols_are_found() {
         // `server` uses `http-body` only through other packages.
-        let found = protocols_of("quorate-server").unwrap();
+        let found = indirect_dependencies("server", &workspace().unwrap(), PROTOCOLS).unwrap();
         for name in ["http", "http-body", "hyper", "quorate-http2"] {
             assert!(found.contains(name), "{name}");
         }

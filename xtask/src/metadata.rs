@@ -11,11 +11,18 @@ use crate::run::cargo;
 pub(crate) struct Package {
     /// The name of its directory.
     pub(crate) directory: String,
-    /// The path of its directory in the workspace: `crates/raft`.
+    /// The path of its directory in the workspace: `lib/raft`.
     pub(crate) path: String,
     /// Its name, if it may be published.
     pub(crate) published: Option<String>,
     pub(crate) dependencies: Vec<Dependency>,
+}
+
+impl Package {
+    /// The folder that contains its directory: `crates/core`.
+    pub(crate) fn folder(&self) -> &str {
+        self.path.rsplit_once('/').map_or("", |(folder, _)| folder)
+    }
 }
 
 /// One `[dependencies]`, `[dev-dependencies]` or `[build-dependencies]` entry.
@@ -87,9 +94,9 @@ mod tests {
     #[test]
     fn a_crate_depends_on_the_paths_below_it() {
         let paths = paths_of(&workspace().unwrap(), &["multiraft"]).unwrap();
-        for path in ["crates/multiraft", "crates/raft", "testing/broken-macros"] {
+        for path in ["lib/multiraft", "lib/raft", "lib/broken-macros"] {
             assert!(paths.contains(&path.to_owned()), "{path}: {paths:?}");
         }
-        assert!(!paths.contains(&"crates/node".to_owned()), "{paths:?}");
+        assert!(!paths.contains(&"crates/runtime/node".to_owned()), "{paths:?}");
     }
 }

@@ -22,7 +22,7 @@ const TESTED_PAGES: [&str; 5] = [
 ];
 
 /// The directories whose pages are part of their crates.
-const CRATES: [&str; 2] = ["crates/", "lab/"];
+const CRATES: [&str; 3] = ["crates/", "lab/", "lib/"];
 
 /// How the names of the variables begin that change what the compiler produces.
 const BUILD_PREFIXES: [&str; 3] = ["RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "CARGO_PROFILE_"];
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn only_tested_pages_count_as_code() {
-        assert!(is_code(&" M crates/raft/src/lib.rs") && is_code(&" M docs/guides/runbooks.md"));
+        assert!(is_code(&" M lib/raft/src/lib.rs") && is_code(&" M docs/guides/runbooks.md"));
         assert!(is_code(&"100644 blob 12ab\tlab/protocols/src/flp/essay.md"));
         assert!(!is_code(&" M docs/internals/verification.md") && !is_code(&" M STYLE.md"));
         assert!(TESTED_PAGES.iter().all(|page| crate::run::root().join(page).exists()));
@@ -148,14 +148,14 @@ mod tests {
         assert!(!changes_tests("QUORATE_PEERS") && !changes_tests("QUORATE_ETCD_37_DIR"));
         let dirty = Checkout {
             commit: "HEAD".to_owned(),
-            changes: vec![" M crates/raft/src/lib.rs".to_owned()],
+            changes: vec![" M lib/raft/src/lib.rs".to_owned()],
             variables: Vec::new(),
             compiler: String::new(),
         };
-        assert!(dirty.memory("test", &["crates/raft"]).unwrap().file.is_none());
+        assert!(dirty.memory("test", &["lib/raft"]).unwrap().file.is_none());
         assert!(dirty.memory("test", &[]).unwrap().file.is_none());
         let variables = vec!["QUORATE_BIN".to_owned()];
         let other = Checkout { changes: Vec::new(), variables, ..dirty };
-        assert!(other.memory("test", &["crates/raft"]).unwrap().file.is_none());
+        assert!(other.memory("test", &["lib/raft"]).unwrap().file.is_none());
     }
 }

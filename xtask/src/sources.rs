@@ -16,54 +16,54 @@ const LINES_MAX: usize = 800;
 
 /// Crates whose behaviour must follow from their inputs alone.
 const DETERMINISTIC: &[&str] = &[
-    "crates/env",
-    "crates/bolt",
-    "crates/proto",
-    "crates/http2",
-    "crates/raft",
-    "crates/mvcc",
-    "crates/multiraft",
-    "crates/etcd",
-    "crates/control",
-    "crates/migration",
-    "crates/discovery",
-    "crates/storage",
-    "crates/testkit",
-    "lab/engine",
+    "lib/vfs",
+    "crates/runtime/bolt",
+    "lib/proto",
+    "crates/frontend/http2",
+    "lib/raft",
+    "lib/mvcc",
+    "lib/multiraft",
+    "crates/core/keyspace",
+    "crates/core/control",
+    "crates/core/migration",
+    "crates/core/discovery",
+    "lib/storage",
+    "lib/raft-testkit",
+    "lib/lab-engine",
     "lab/protocols",
     "testing/history",
 ];
 
 /// Paths whose code has no compressed idioms. Add each module that is new or rewritten.
 const PLAIN: &[&str] = &[
-    "crates/api/",
-    "crates/bounded/",
-    "crates/cli/src/commands/guard.rs",
-    "crates/cli/src/commands/inherited.rs",
-    "crates/cli/src/commands/lock.rs",
-    "crates/client/src/ephemeral.rs",
-    "crates/client/src/lock.rs",
-    "crates/control/",
-    "crates/daemon/src/unattended.rs",
-    "crates/node/src/node_set.rs",
-    "crates/node/src/runtime/admission.rs",
-    "crates/node/src/runtime/start/bootstrap.rs",
-    "crates/node/src/transport/bootstrap.rs",
-    "crates/server/src/waiting.rs",
-    "crates/driver/",
-    "crates/testkit/",
-    "crates/migration/",
-    "crates/discovery/",
-    "crates/consul/",
-    "crates/multiraft/src/siblings.rs",
-    "crates/node/src/core/peers/",
-    "crates/node/src/core/shards/",
-    "crates/node/src/core/timers.rs",
-    "crates/etcd/src/split/",
-    "crates/etcd/src/watch/ranges/",
-    "crates/node/src/core/split/",
-    "crates/node/src/handle/batches.rs",
-    "crates/node/src/handle/queries.rs",
+    "crates/frontend/api/",
+    "crates/core/bounded/",
+    "crates/app/cli/src/commands/guard.rs",
+    "crates/app/cli/src/commands/inherited.rs",
+    "crates/app/cli/src/commands/lock.rs",
+    "lib/client/src/ephemeral.rs",
+    "lib/client/src/lock.rs",
+    "crates/core/control/",
+    "crates/app/daemon/src/unattended.rs",
+    "crates/runtime/node/src/node_set.rs",
+    "crates/runtime/node/src/runtime/admission.rs",
+    "crates/runtime/node/src/runtime/start/bootstrap.rs",
+    "crates/runtime/node/src/transport/bootstrap.rs",
+    "crates/frontend/server/src/waiting.rs",
+    "lib/raft-driver/",
+    "lib/raft-testkit/",
+    "crates/core/migration/",
+    "crates/core/discovery/",
+    "crates/frontend/consul/",
+    "lib/multiraft/src/siblings.rs",
+    "crates/runtime/node/src/core/peers/",
+    "crates/runtime/node/src/core/shards/",
+    "crates/runtime/node/src/core/timers.rs",
+    "crates/core/keyspace/src/split/",
+    "crates/core/keyspace/src/watch/ranges/",
+    "crates/runtime/node/src/core/split/",
+    "crates/runtime/node/src/handle/batches.rs",
+    "crates/runtime/node/src/handle/queries.rs",
     "lab/page/src/lesson/play.rs",
     "lab/page/src/wasm.rs",
 ];
@@ -71,12 +71,12 @@ const PLAIN: &[&str] = &[
 /// Exceptions: the file, what it may use, and why.
 const EXCEPTIONS: &[(&str, &str, &str)] = &[
     (
-        "crates/testkit/src/replay.rs",
+        "lib/raft-testkit/src/replay.rs",
         "thread::",
         "lets the real time pass, to find a state machine that reads it",
     ),
     (
-        "crates/mvcc/src/engine/conformance.rs",
+        "lib/mvcc/src/engine/conformance.rs",
         "thread::",
         "a test suite for every engine: readers run in parallel with a writer",
     ),
@@ -140,9 +140,9 @@ mod tests {
 
     #[test]
     fn only_sources_of_the_core_are_deterministic() {
-        assert!(is_deterministic("crates/raft/src/lib.rs"));
-        assert!(!is_deterministic("crates/raft/tests/paper.rs"));
-        assert!(!is_deterministic("crates/node/src/lib.rs"));
+        assert!(is_deterministic("lib/raft/src/lib.rs"));
+        assert!(!is_deterministic("lib/raft/tests/paper.rs"));
+        assert!(!is_deterministic("crates/runtime/node/src/lib.rs"));
         assert!(!is_deterministic("xtask/src/main.rs"));
     }
 }

@@ -34,7 +34,7 @@ const OPTIMIZED: &[&str] = &[
     "--package=quorate",
     "--package=quorate-bolt",
     "--package=quorate-e2e",
-    "--package=quorate-etcd",
+    "--package=quorate-keyspace",
     "--package=quorate-fuzz",
     "--package=quorate-history",
     "--package=quorate-http2",
@@ -294,7 +294,7 @@ pub(crate) fn documentation() -> Result<()> {
     cargo_for(QUICK, &["test", "--doc", "--quiet"]).run()
 }
 
-/// The package's name without its prefix: `raft` in `path+file:///.../crates/raft#quorate-raft@0.1.0`. Cargo leaves the
+/// The package's name without its prefix: `raft` in `path+file:///.../lib/raft#quorate-raft@0.1.0`. Cargo leaves the
 /// name out if it is that of the directory: `path+file:///.../xtask#0.1.0`.
 fn package_of(id: &str) -> &str {
     let (path, package) = id.rsplit_once('#').unwrap_or(("", id));
@@ -310,8 +310,8 @@ mod tests {
 
     #[test]
     fn packages_are_found_in_their_ids() {
-        assert_eq!(package_of("path+file:///x/crates/raft#quorate-raft@0.1.0"), "raft");
-        assert_eq!(package_of("path+file:///x/crates/cli#quorate@0.1.0"), "quorate");
+        assert_eq!(package_of("path+file:///x/lib/raft#quorate-raft@0.1.0"), "raft");
+        assert_eq!(package_of("path+file:///x/crates/app/cli#quorate@0.1.0"), "quorate");
         assert_eq!(package_of("path+file:///x/xtask#0.1.0"), "xtask");
     }
 

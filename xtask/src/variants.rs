@@ -86,7 +86,8 @@ pub(crate) fn run(suite: &Suite, write: bool) -> Result<usize> {
 /// The names of all variants that comments in the sources describe.
 fn described() -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    for file in program("git", &["ls-files", "crates/*.rs", "testing/sim/*.rs"]).output()?.lines() {
+    let listing = ["ls-files", "crates/*.rs", "lib/*.rs", "testing/sim/*.rs", ":!lib/broken*"];
+    for file in program("git", &listing).output()?.lines() {
         let Ok(text) = std::fs::read_to_string(root().join(file)) else { continue };
         let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix(COMMENT));
         names.extend(comments.filter_map(|comment| Some(comment.split_once(": ")?.0.to_owned())));

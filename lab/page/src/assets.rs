@@ -8,7 +8,7 @@ macro_rules! assets {
 }
 
 /// The style and the drawings that the console provides.
-const CONSOLE: &[Asset] = assets! { "../../../crates/server/":
+const CONSOLE: &[Asset] = assets! { "../../../crates/frontend/server/":
     "console/icon.svg" "console/theme.css" "console/style.css" "console/parts/html.js" "console/parts/map.js" "console/parts/map.css"
     "console/vendor/preact.js" "console/vendor/hooks.js" "console/vendor/htm.js" "console/vendor/LICENSE-htm" "console/vendor/LICENSE-preact"
 };

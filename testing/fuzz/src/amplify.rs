@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use env::SplitMix64;
+use vfs::SplitMix64;
 
 use crate::Target;
 use crate::mutate::below;

@@ -146,8 +146,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "write_batch",
         reads: "the write batch of a log entry, which is then applied",
-        check: etcd::fuzzing::write_batch,
-        samples: etcd::fuzzing::write_batch_samples,
+        check: keyspace::fuzzing::write_batch,
+        samples: keyspace::fuzzing::write_batch_samples,
         has_checksums: false,
         memory: SERVED,
         bytes_max: 1_000,
@@ -155,8 +155,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "requests",
         reads: "requests of clients, which are then evaluated and applied",
-        check: etcd::fuzzing::requests,
-        samples: etcd::fuzzing::requests_samples,
+        check: keyspace::fuzzing::requests,
+        samples: keyspace::fuzzing::requests_samples,
         has_checksums: false,
         memory: SERVED,
         bytes_max: 1_000,
@@ -173,8 +173,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "state_stream",
         reads: "an imported state, with corrected checksums, which a leader then uses",
-        check: etcd::fuzzing::state_stream,
-        samples: etcd::fuzzing::state_stream_samples,
+        check: keyspace::fuzzing::state_stream,
+        samples: keyspace::fuzzing::state_stream_samples,
         has_checksums: false,
         memory: SERVED,
         bytes_max: 2_000,
@@ -200,8 +200,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "backup_envelope",
         reads: "the compression and encryption around an object of a backup",
-        check: objects::fuzzing::envelope,
-        samples: objects::fuzzing::envelope_samples,
+        check: backup_store::fuzzing::envelope,
+        samples: backup_store::fuzzing::envelope_samples,
         has_checksums: true,
         memory: DECODED,
         bytes_max: 500,

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use env::SplitMix64;
 use fuzz::{Target, corpus, mutate};
+use vfs::SplitMix64;
 
 const HELP: &str = "\
 Usage: quorate-fuzz TASK

@@ -5,8 +5,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 
-use env::SplitMix64;
 use fuzz::{BROKEN, TARGETS, Target, amplify, corpus, mutate};
+use vfs::SplitMix64;
 
 fn variable(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())

@@ -191,7 +191,7 @@ impl Rules {
         let latest_ms = self.times_ms.get(&before).copied().unwrap_or(0);
         let time_ms = match &entry.payload {
             Payload::Data(write_batch) => {
-                etcd::times::time_of_entry(write_batch).unwrap_or(latest_ms)
+                keyspace::times::time_of_entry(write_batch).unwrap_or(latest_ms)
             }
             _ => latest_ms,
         };

@@ -24,7 +24,7 @@
 //!
 //! These parts are real: `node::core` and everything below it (raft, multiraft, etcd, mvcc), the log with its files and
 //! its recovery, the start of a member (`node::boot`), the encoding of messages between members, the hub that serves
-//! watches, and the state engine. These are simulated: the disks, with single sectors ([`env::SimDisk`]);
+//! watches, and the state engine. These are simulated: the disks, with single sectors ([`vfs::SimDisk`]);
 //! connections, clocks and processes. gRPC is
 //! missing. Instead of the runtime's threads, the simulator passes events to the cores in any order that could occur.
 //!

@@ -7,8 +7,8 @@
 //!
 //! Requests and watches do not name their keyspace. The run draws it, because keyspaces are created and deleted meanwhile.
 
-use env::SplitMix64;
 use serde::{Deserialize, Serialize};
+use vfs::SplitMix64;
 
 use crate::profile::{
     BackupProfile, CommitWaitProfile, FaultWeights, Profile, RequestWeights, Weight,
@@ -460,7 +460,7 @@ impl Plan {
         }
         if clocks.are_bounds_true {
             profile.wall_error_s = 0;
-            profile.drift_ppm = profile.drift_ppm.min(etcd::times::DRIFT_PPM_MAX.into());
+            profile.drift_ppm = profile.drift_ppm.min(keyspace::times::DRIFT_PPM_MAX.into());
             profile.clocks_stop_in_pauses = false;
         }
     }

@@ -112,6 +112,6 @@ mod tests {
         let readme = read("README.md");
         let code = readme.split_once("```rust").unwrap().1.split_once("```").unwrap().0;
         let pattern = format!("... {} ...", code.replace("// ...", "..."));
-        assert!(matches(&words(&pattern), &words(&read("crates/driver/examples/kv.rs"))));
+        assert!(matches(&words(&pattern), &words(&read("lib/raft-driver/examples/kv.rs"))));
     }
 }

@@ -25,7 +25,7 @@
 //!
 //! - Wall clocks jump but do not drift, and monotonic clocks are always correct.
 //! - Power fails between two writes to the loop device, never during one, so sectors are not torn. The simulated disk
-//!   of the crate `env` tears them.
+//!   of the crate `vfs` tears them.
 //! - Members use TCP, so they do not notice packets that are reordered or duplicated.
 
 pub mod convert;

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 
 use anyhow::{Context, Result, bail};
 use backup::store::{Location, StoreReply, StoreRequest, Stores as _};
-use objects::RealStores;
+use backup_store::RealStores;
 use prost::encoding;
 
 /// What a forged base contains. Each kind compresses to less than 200 kB.

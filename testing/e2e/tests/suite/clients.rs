@@ -119,17 +119,17 @@ fn the_go_client_returns_the_same_errors_as_with_etcd() {
 
 /// No request can cause these errors. etcd 3.7 never sends the first three to a client either. The others concern the
 /// version of the cluster, which is always known, and is never being downgraded.
-const IMPOSSIBLE: [etcd::Error; 5] = [
-    etcd::Error::ClusterIdMismatch,
-    etcd::Error::NotCapable,
-    etcd::Error::NoInflightDowngrade,
-    etcd::Error::ClusterVersionUnavailable,
-    etcd::Error::DowngradeInProcess,
+const IMPOSSIBLE: [keyspace::Error; 5] = [
+    keyspace::Error::ClusterIdMismatch,
+    keyspace::Error::NotCapable,
+    keyspace::Error::NoInflightDowngrade,
+    keyspace::Error::ClusterVersionUnavailable,
+    keyspace::Error::DowngradeInProcess,
 ];
 
 /// The server repeats a call that has failed with this error. A client gets it only if the leader keeps changing for five
 /// election timeouts, which these faults cannot arrange.
-const REPEATED_BY_THE_SERVER: etcd::Error = etcd::Error::LeaderChanged;
+const REPEATED_BY_THE_SERVER: keyspace::Error = keyspace::Error::LeaderChanged;
 
 /// Runs the faults of `faults.go`. It contains the proxy through which peers reach the last member.
 fn errors_of_faults() -> Result<String> {
@@ -169,8 +169,8 @@ fn faults_cause_the_remaining_errors_of_the_go_client() {
 #[test]
 #[ignore = "night: needs the clients"]
 fn the_go_client_recognizes_all_its_errors_in_our_table() {
-    let status = |error: &etcd::Error| format!("{}:{error}", error.code() as u8);
-    let statuses: Vec<String> = etcd::Error::TABLE.iter().map(status).collect();
+    let status = |error: &keyspace::Error| format!("{}:{error}", error.code() as u8);
+    let statuses: Vec<String> = keyspace::Error::TABLE.iter().map(status).collect();
     let arguments: Vec<&str> =
         ["table"].into_iter().chain(statuses.iter().map(String::as_str)).collect();
     assert_eq!(run("./main-go", &arguments).expect("the client"), "recognized 57 errors\n");

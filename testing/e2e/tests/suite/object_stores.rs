@@ -8,11 +8,11 @@ use anyhow::Result;
 use backup::store::StoreReply::{Done, Names, Object};
 use backup::store::StoreRequest::{Create, Delete, Directories, Get, List};
 use backup::store::{Location, NAMES_MAX, StoreError, StoreRequest, StoreResult, Stores};
+use backup_store::RealStores;
 use bytes::Bytes;
 use e2e::random::Rng;
 use e2e::seaweed::{BUCKET, SECRET, Seaweed};
 use e2e::server::wait_for;
-use objects::RealStores;
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Error, Request, Response, Route};
 use history::record::{ClientId, Incarnation, Operation};
+use keyspace::{Error, Request, Response, Route};
 use multiraft::{NodeId, RangeId};
 use node::core::{Input, Token};
 use proto::{authpb, etcdserverpb as pb};
@@ -442,7 +442,7 @@ impl Cluster {
         );
         self.trace.story(self.now, line);
         // A list with large answers asks its ranges one after the other. The probes of a healed cluster must outlast that.
-        let is_probe = self.healed && matches!(op.request, etcd::Request::Range(_));
+        let is_probe = self.healed && matches!(op.request, keyspace::Request::Range(_));
         let ranges = if is_probe { self.ranges_of(op.range()).count() as u64 } else { 0 };
         self.clients.busy.insert(client);
         self.clients.ops.push(op);
@@ -508,7 +508,7 @@ impl Cluster {
         let Some(op) = self.clients.op(number) else { return Ok(()) };
         let machine = self.core(op.at).and_then(|core| core.machine_of(op.range()));
         let reply = machine.map_or(Err(Error::NoReplica), |machine| {
-            etcd::read(&machine.view(), &op.request, &machine.config().limits)
+            keyspace::read(&machine.view(), &op.request, &machine.config().limits)
         });
         self.answered(number, reply);
         Ok(())
@@ -533,11 +533,11 @@ impl Cluster {
             .story(now, format_args!("c{client:x} receives after {took:?} (#{number}): {reply:?}"));
         self.tally.count(match &reply {
             Ok(_) => kind(&asked),
-            Err(error) if error.effect() == etcd::Effect::Unknown => "unknown",
-            Err(etcd::Error::TooManyRequests) => "refused: too many",
+            Err(error) if error.effect() == keyspace::Effect::Unknown => "unknown",
+            Err(keyspace::Error::TooManyRequests) => "refused: too many",
             Err(_) => "refused",
         });
-        if reply == Err(etcd::Error::WriteReturnsTooMuch) {
+        if reply == Err(keyspace::Error::WriteReturnsTooMuch) {
             self.tally.count("write refused for its response");
         }
         if let Ok(Response::DeleteRange(response)) = &reply

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::{KeyspaceAction, KeyspaceChange, KeyspaceSettings, Placed};
-use etcd::times::{self, CommitWaitSetting};
-use etcd::{Error, Request};
+use keyspace::times::{self, CommitWaitSetting};
+use keyspace::{Error, Request};
 use multiraft::{NodeId, RangeId};
 use mvcc::Revision;
 use node::core::{Input, NodeInput, Output, Token};

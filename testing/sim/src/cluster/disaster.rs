@@ -10,7 +10,7 @@ use std::time::Duration;
 use catalog::{
     Catalog as _, JobAction, JobChange, KeyspaceAction, KeyspaceChange, KeyspaceState, Placed,
 };
-use etcd::timelines::{CLOCK_ORIGIN_MS, Lineage, TimelineCause};
+use keyspace::timelines::{CLOCK_ORIGIN_MS, Lineage, TimelineCause};
 use multiraft::{NodeId, RangeId};
 use node::core::NodeInput;
 
@@ -103,10 +103,10 @@ impl Cluster {
         let Some(root) = lost.range.root().and_then(|root| self.view(id, root)) else {
             return Ok(false);
         };
-        if etcd::split::Layout::of(&root).map_err(unreadable)?.is_none() {
+        if keyspace::split::Layout::of(&root).map_err(unreadable)?.is_none() {
             return Ok(false);
         }
-        let totals = etcd::split::Totals::of(&root).map_err(unreadable)?;
+        let totals = keyspace::split::Totals::of(&root).map_err(unreadable)?;
         Ok(totals.bumped_recoveries() < lost.keyspace.recoveries)
     }
 

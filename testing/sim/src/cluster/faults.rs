@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use catalog::{KeyspaceAction, KeyspaceChange};
-use env::Misread;
-use etcd::Request;
+use keyspace::Request;
 use multiraft::{NodeId, RangeId};
 use node::core::{Crashes, DEATHS_MAX, Input};
 use proto::etcdserverpb as pb;
+use vfs::Misread;
 
 use super::catalog::Catalog;
 use super::frontends::Opener;
@@ -371,7 +371,7 @@ impl Cluster {
         self.crash(id, false, None);
         let dir = Path::new("log");
         let disk = &self.hosts[&id].disk;
-        let files = env::Disk::list(disk, dir).unwrap_or_default();
+        let files = vfs::Disk::list(disk, dir).unwrap_or_default();
         let file = usize::try_from(byte % files.len().max(1) as u64).unwrap_or(0);
         if let Some(file) = files.get(file)
             && disk.rot(&dir.join(file), byte >> 8 & 0x3fff, mask)

@@ -1,4 +1,4 @@
-//! Checks that no recovery makes an old fencing token valid again (G4 in `etcd::guards`).
+//! Checks that no recovery makes an old fencing token valid again (G4 in `keyspace::guards`).
 //!
 //! Before a [disaster](super::disaster), a client holds a guarded lock in each keyspace. It loses the lock while one node is down. If that
 //! node survives, its replica still has the key. The client writes with its old token throughout the recovery, and must never succeed.
@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use etcd::{Error, Request, Response};
+use keyspace::{Error, Request, Response};
 use multiraft::{NodeId, RangeId};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;

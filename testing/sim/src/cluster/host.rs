@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use env::{Disk as _, SimDisk};
 use multiraft::liveness::Record;
 use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::partition::Partition;
@@ -19,6 +18,7 @@ use raft::multi::GroupId;
 use raft::{Raft, ReplicaId};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
 use storage::{EngineOptions, Log, Unpaced};
+use vfs::{Disk as _, SimDisk};
 
 use super::catalog::Catalog;
 use super::frontends::Opener;
@@ -125,7 +125,7 @@ pub(crate) struct Process {
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) split_reads: super::split_reads::SplitReads,
     /// By the ids of the roots.
-    pub(crate) root_caches: BTreeMap<RangeId, etcd::split::RootCache>,
+    pub(crate) root_caches: BTreeMap<RangeId, keyspace::split::RootCache>,
     /// The peers that the frontends ask directly.
     pub(crate) answerers: BTreeMap<RangeId, NodeId>,
     pub(crate) queries: BTreeMap<Token, super::queries::Continuation>,
@@ -463,14 +463,14 @@ impl Host {
         if others.is_empty() {
             ShardCount::ONE
         } else {
-            crate::profile::one_of(&mut env::SplitMix64::new(seed), &others)
+            crate::profile::one_of(&mut vfs::SplitMix64::new(seed), &others)
         }
     }
 
     fn core_config(
         &self,
         profile: &Profile,
-        machine: etcd::Config,
+        machine: keyspace::Config,
         replica: raft::Config,
     ) -> CoreConfig {
         let range = RangeLimits {
@@ -555,13 +555,13 @@ impl Host {
         keyspaces: BTreeMap<RangeId, boot::Recovered>,
     ) -> Result<Process, String> {
         let lease_extension = profile.election();
-        let limits = etcd::Limits { lease_extension, ..etcd::Limits::default() };
+        let limits = keyspace::Limits { lease_extension, ..keyspace::Limits::default() };
         let write_batch_bytes_max =
             profile.write_batch_bytes_max.unwrap_or(limits.write_batch_bytes_max);
         let rows_at_once = profile.workers.rows_at_once;
         let bytes_at_once = if rows_at_once == 3 { 6_000 } else { limits.bytes_at_once };
         let stream_chunk_bytes = if rows_at_once == 1 { 100 } else { limits.stream_chunk_bytes };
-        let limits = etcd::Limits {
+        let limits = keyspace::Limits {
             stream_chunk_bytes,
             merge_step_bytes: profile.merge_step_bytes.unwrap_or(limits.merge_step_bytes),
             response_bytes_max: profile.response_bytes_max.unwrap_or(limits.response_bytes_max),
@@ -570,7 +570,7 @@ impl Host {
             bytes_at_once,
             ..limits
         };
-        let machine = etcd::Config { member_id: self.id.0, limits, seed };
+        let machine = keyspace::Config { member_id: self.id.0, limits, seed };
         let replica = ReplicaId::new(self.id.0).ok_or("a member with id 0")?;
         let mut raft_config = raft::Config::new(replica, seed);
         raft_config.election_timeout = profile.election();

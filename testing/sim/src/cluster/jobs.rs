@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{Catalog as _, JobAction, JobChange, JobState, KeyspaceChange, Load, Work};
-use etcd::split::history::{Builder, planned_layout};
-use etcd::split::{DataSpan, Layout};
-use etcd::{Check, Error, HashReport, Origin, Request, Response};
+use keyspace::split::history::{Builder, planned_layout};
+use keyspace::split::{DataSpan, Layout};
+use keyspace::{Check, Error, HashReport, Origin, Request, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use mvcc::engine::mem::MemEngine;
@@ -131,7 +131,7 @@ impl Cluster {
         &mut self,
         id: NodeId,
         mut change: KeyspaceChange,
-        span: &etcd::split::DataSpan,
+        span: &keyspace::split::DataSpan,
     ) -> Result<(), Finding> {
         let has_data = self.net.draw(2) == 0;
         let Some(process) = self.process(id) else { return Ok(()) };
@@ -144,7 +144,7 @@ impl Cluster {
                 process: process_id,
                 ..Load::default()
             });
-            let cut = etcd::split::history::Cut { revision: 7, compacted: 7 };
+            let cut = keyspace::split::history::Cut { revision: 7, compacted: 7 };
             let built =
                 Builder::begin(MemEngine::new().into(), mvcc::Limits::default(), cut, Some(span));
             let state = built.and_then(Builder::finish).map_err(unreadable)?;

@@ -140,7 +140,7 @@ pub(crate) enum ProcessAction {
     JobEnds,
     Frontend(RangeId),
     /// The answer of another frontend arrives.
-    DirectAnswer(node::core::Token, Box<etcd::split::Answer>),
+    DirectAnswer(node::core::Token, Box<keyspace::split::Answer>),
     TargetedFault(&'static str),
     Fetched(ShardId, RangeId, FetchRequest),
     TaskDone(ShardId, Box<node::core::Task<host::Engine>>),

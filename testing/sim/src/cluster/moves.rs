@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, RangeMove};
-use etcd::{Error, Request};
+use keyspace::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
 use node::core::ShardId;
 use node::core::Token;

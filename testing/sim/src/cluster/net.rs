@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use env::SplitMix64;
 use multiraft::NodeId;
+use vfs::SplitMix64;
 
 use crate::profile::Profile;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etcd::Error;
-use etcd::split::{Answer, Query};
+use keyspace::Error;
+use keyspace::split::{Answer, Query};
 use multiraft::{NodeId, RangeId};
 use node::core::{Input, Token};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use catalog::{KeyspaceAction, KeyspaceChange};
-use etcd::Request;
+use keyspace::Request;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::View;
 use mvcc::engine::partition::Partition;
@@ -137,7 +137,7 @@ impl Cluster {
                 return self.change_catalog(id, request);
             }
             11..=18 => {
-                ClientRequest::draw_users(&mut env::SplitMix64::new(self.net.draw(u64::MAX)))
+                ClientRequest::draw_users(&mut vfs::SplitMix64::new(self.net.draw(u64::MAX)))
             }
             19..=38 => ClientRequest::Get { key, serializable: false },
             _ => ClientRequest::Put { key, lease: None, prev: false, bytes: 64 },
@@ -246,7 +246,7 @@ impl Cluster {
         for keyspace in catalog.keyspaces()? {
             let leader = self.leader_of(keyspace.range).and_then(|id| self.core(id));
             let Some(core) = leader else { return Ok(true) };
-            if !etcd::leases(&view_of(core, keyspace.range)?).map_err(unreadable)?.is_empty() {
+            if !keyspace::leases(&view_of(core, keyspace.range)?).map_err(unreadable)?.is_empty() {
                 return Ok(true);
             }
         }

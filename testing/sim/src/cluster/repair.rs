@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use etcd::Request;
+use keyspace::Request;
 use multiraft::NodeId;
 use proto::etcdserverpb as pb;
 use raft::RoleKind;

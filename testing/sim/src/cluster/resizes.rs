@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceChange, ResizeRequest, SplitMode};
-use etcd::Request;
-use etcd::split::{DataSpan, Layout, RangeRow};
+use keyspace::Request;
+use keyspace::split::{DataSpan, Layout, RangeRow};
 use multiraft::{NodeId, RangeId};
 
 use super::Cluster;
@@ -159,7 +159,7 @@ impl Cluster {
     }
 
     /// Sometimes lets a node miss a change, so that a snapshot of one of the two ranges arrives first.
-    fn maybe_miss(&mut self, id: NodeId, change: &etcd::split::LayoutChange) {
+    fn maybe_miss(&mut self, id: NodeId, change: &keyspace::split::LayoutChange) {
         if self.healed || !self.deaf_until.is_empty() || self.net.draw(4 * FAILURE_ONE_IN) > 0 {
             return;
         }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use etcd::{Error, Response, Route};
+use keyspace::{Error, Response, Route};
 use multiraft::{NodeId, RangeId};
 use node::routing::{self, Refusal, Search, Step};
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange};
-use etcd::Response;
+use keyspace::Response;
 use multiraft::NodeId;
 
 use super::Cluster;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use catalog::{Catalog as _, KeyspaceId, KeyspacePhase, Placed, Relocation};
-use etcd::timelines::{Lineage, Timeline, TimelineCause};
+use keyspace::timelines::{Lineage, Timeline, TimelineCause};
 use multiraft::NodeId;
 
 use super::{Action, CONVERGE_WITHIN, Cluster};

@@ -108,7 +108,10 @@ impl Core {
         self.shard(shard).store().replicas().filter(|&(range, _)| range != ::catalog::SYSTEM_RANGE)
     }
 
-    pub(super) fn machine_of(&self, range: RangeId) -> Option<&etcd::Machine<Partition<Engine>>> {
+    pub(super) fn machine_of(
+        &self,
+        range: RangeId,
+    ) -> Option<&keyspace::Machine<Partition<Engine>>> {
         self.shards().find_map(|shard| shard.machine_of(range))
     }
 
@@ -183,11 +186,11 @@ impl Cluster {
         id: NodeId,
         first: ::catalog::RangeRef,
         token: Token,
-        command: etcd::Command,
+        command: keyspace::Command,
     ) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
         let count = core.count();
-        let layout = core.machine_of(first.id).and_then(etcd::Machine::layout);
+        let layout = core.machine_of(first.id).and_then(keyspace::Machine::layout);
         if let Some(range) = layout.and_then(|layout| layout.only_range(&command.request))
             && let Some(root) = core.first().catalog().descriptor(first.id).map_err(unreadable)?
         {

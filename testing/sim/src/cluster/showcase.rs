@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, ResizeRequest};
-use etcd::split::{DataSpan, RangeRow};
-use etcd::{Request, Response};
+use keyspace::split::{DataSpan, RangeRow};
+use keyspace::{Request, Response};
 use multiraft::{NodeId, RangeId};
 use serde::Serialize;
 

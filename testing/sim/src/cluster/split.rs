@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{KeyspaceAction, KeyspaceChange, PrefixRules, ResizeRequest, SplitMode};
-use etcd::split::RangeRow;
 use history::record::History;
+use keyspace::split::RangeRow;
 use multiraft::{NodeId, RangeId};
 use mvcc::{Commit, Revision};
 

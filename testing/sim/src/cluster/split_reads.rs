@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd::split::{Read, ReadKind, ReadStep};
+use keyspace::split::{Read, ReadKind, ReadStep};
 use multiraft::NodeId;
 use node::core::Input;
 

@@ -693,7 +693,7 @@ impl Cluster {
         if out.range == Catalog::RANGE {
             catalog::check_records(&state.view()).map_err(|error| broken(error.to_string()))?;
         }
-        node::check_imported(&state.view(), etcd::Origin::Cluster, &|| {})
+        node::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {})
             .map_err(|error| broken(error.to_string()))?;
         self.tally.count("snapshot received");
         self.trace.story(

@@ -15,11 +15,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd::split::{Answer, EventsQuery};
-use etcd::watch::{Bookmarks, Hub, QueryId, StreamId};
 use history::record::{
     Connection, Filters, Incarnation, Revision, Span, Watch, WatchContent, WatchMessage,
 };
+use keyspace::split::{Answer, EventsQuery};
+use keyspace::watch::{Bookmarks, Hub, QueryId, StreamId};
 use multiraft::{NodeId, RangeId};
 use node::core::{Input, Lag, Queue};
 use prost::Message as _;
@@ -70,20 +70,21 @@ impl Frontend {
         revision: mvcc::Revision,
     ) -> Self {
         let frontend = &profile.frontend;
-        let mut limits = etcd::watch::Limits {
+        let mut limits = keyspace::watch::Limits {
             stream_bytes_max: frontend.stream_bytes,
             window_commits_max: frontend.window_commits,
             fragment_bytes: frontend.fragment_bytes,
             progress_interval: Duration::from_micros(frontend.progress_us.max(1)),
             silence: profile.election() / 2,
-            ..etcd::watch::Limits::default()
+            ..keyspace::watch::Limits::default()
         };
         if profile.boundaries > 0 {
             // Each window takes a round trip. Small pages end within revisions.
             limits.window_commits_max *= 16;
             limits.window_bytes_max >>= seed % 2 * 8;
         }
-        let config = etcd::watch::WatchConfig { cluster_id: 1, member_id: member.0, limits, seed };
+        let config =
+            keyspace::watch::WatchConfig { cluster_id: 1, member_id: member.0, limits, seed };
         Self {
             used_at: Duration::ZERO,
             hub: Hub::new(config, revision, 0),

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Effect, Error, Request, Response};
 use history::record::{
     Answer, Call, Change, Commit, Compact, Compare, Delete, Event, Failure, Get, KeyValue,
     LeaseGrant, LeaseId, LeaseKeepAlive, LeaseRevoke, Outcome, Put, Relation, Revision, Span, Step,
     Target, Time, Txn, WatchContent, WatchEvent,
 };
+use keyspace::{Effect, Error, Request, Response};
 use prost::Message as _;
 use proto::{etcdserverpb as pb, mvccpb, wire};
 

@@ -113,7 +113,7 @@ mod every_variant_is_caught {
             ("StampsEarliestTime", "commit times follow real time across keyspaces"),
             ("ReadsAtTimeWithReadIndex", "reads at one time are a consistent cut"),
         ] {
-            // The list has no variants of the crate `etcd`.
+            // The list has no variants of the crate `keyspace`.
             let variant = variants::find(name).or(variants::find("SkipsCommitWait")).unwrap();
             search.variant(name, None, 1..=40, |seed| {
                 let mut plan = Plan::draw(seed);
@@ -259,16 +259,24 @@ fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
 /// Activating a name that does not exist has no effect, so a mistake in the list would remain unnoticed.
 #[test]
 fn the_list_contains_all_variants_of_the_sources() {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut names = BTreeSet::new();
-    for name in ["raft", "storage", "multiraft", "placement", "catalog", "control", "node"] {
-        collect_names(&crates.join(name).join("src"), &mut names);
+    for path in [
+        "lib/raft",
+        "lib/storage",
+        "lib/multiraft",
+        "crates/core/placement",
+        "crates/core/catalog",
+        "crates/core/control",
+        "crates/runtime/node",
+    ] {
+        collect_names(&root.join(path).join("src"), &mut names);
     }
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
     // No simulated node belongs to a node set, or opens a connection. These modules search for their variants themselves.
     let mut elsewhere = BTreeSet::new();
     for module in ["control/src/bootstrap", "control/src/identities.rs"] {
-        collect_names(&crates.join(module), &mut elsewhere);
+        collect_names(&root.join("crates/core").join(module), &mut elsewhere);
     }
     names.retain(|name| !elsewhere.contains(name));
     let listed = variants::VARIANTS.iter().map(|variant| variant.name.to_owned());

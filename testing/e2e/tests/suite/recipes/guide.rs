@@ -23,7 +23,7 @@ fn blocks(language: &str) -> Vec<String> {
 #[ignore = "ci: belongs to the other tests of the recipes"]
 fn the_code_is_that_of_the_examples() {
     for (block, (name, _)) in blocks("rust").iter().zip(super::properties::ALL) {
-        let path = format!("{ROOT}/crates/client/examples/recipes/{name}.rs");
+        let path = format!("{ROOT}/lib/client/examples/recipes/{name}.rs");
         assert!(
             std::fs::read_to_string(&path).unwrap().contains(block),
             "copy {path} into the guide"

@@ -19,9 +19,9 @@ mod store;
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{BackupTarget, Catalog as _, KeyspaceBackup, KeyspacePhase};
-use env::SplitMix64;
 use multiraft::{NodeId, RangeId};
 use node::core::ShardId;
+use vfs::SplitMix64;
 
 use self::oracle::{Contents, Oracle};
 use self::samples::Sample;

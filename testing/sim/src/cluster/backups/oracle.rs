@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use backup::Moment;
 use bytes::Bytes;
-use etcd::protection::Protection;
+use keyspace::protection::Protection;
 use multiraft::RangeId;
 use mvcc::{Commit, KeySpan, View};
 use prost::Message;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use backup::{Archive, Moment};
-use etcd::protection::Protection;
+use keyspace::protection::Protection;
 use multiraft::{RangeId, RangePriority};
 use node::core::ProblemKind;
 
@@ -203,7 +203,7 @@ impl Cluster {
         }
 
         // 3. The index has reached its last change.
-        let changed_ms = etcd::times::latest(&root).map_err(unreadable)?;
+        let changed_ms = keyspace::times::latest(&root).map_err(unreadable)?;
         let Place { url, archive, .. } = place;
         let opened =
             self.backups.store(&url).run(async move |io| Archive::open(&io, archive).await);

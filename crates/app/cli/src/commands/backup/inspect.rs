@@ -1,0 +1,187 @@
+//! `backup list`, `verify`, `forget` and `export`. With a URL, this process runs the code that a node runs otherwise.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use backup::ArchiveId;
+use backup_store::RealStores;
+use client::Client;
+use server::archives::{self, Candidate, Events, Inspection, OpenArchive, Store};
+
+use super::options::{MomentArgs, Source, SourceArgs};
+use super::{directory, receive};
+use crate::commands::Cluster;
+use crate::commands::keyspace::is_confirmed;
+use crate::exit::{Exit, Result};
+use crate::print::backup::{Report, exported};
+use crate::print::print;
+
+/// The arguments of `list` and `verify`.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct InspectArgs {
+    /// The name of a keyspace, which may be deleted [default: all]
+    name: Option<String>,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl InspectArgs {
+    pub(super) async fn run(
+        self,
+        Cluster { client, style }: &Cluster,
+        inspection: Inspection,
+    ) -> Result<()> {
+        let name = self.name.as_deref();
+        let verifies = inspection == Inspection::Verify;
+        let report = match self.source.source()? {
+            Source::Directory(dir) => return directory::inspect(dir, name, verifies, *style),
+            Source::Targets if verifies => {
+                // The store must have all that the cluster has reported before the verification.
+                let running = match name {
+                    Some(name) => Vec::from_iter(client.keyspace(name).await.ok()),
+                    None => client.keyspaces().await?,
+                };
+                let mut report = receive(client.backup_verify(name).await?).await?;
+                report.compare_with(&running);
+                report
+            }
+            Source::Targets => receive(client.backup_list(name).await?).await?,
+            Source::Store(_) if verifies => {
+                inspect_here(inspection, vec![choose(&self.source, name).await?.candidate()], name)
+                    .await?
+            }
+            Source::Store(_) => {
+                inspect_here(inspection, archives_at(&self.source).await?, name).await?
+            }
+        };
+        if verifies {
+            print(&report.verified(), *style)?;
+            report.check("could not verify", "If objects are missing or damaged, `quorate backup restart --only NAME` begins an intact chain")
+        } else {
+            print(&report.chains(), *style)?;
+            report.check("could not list all of", "The lines above say why")
+        }
+    }
+}
+
+/// Erase all continuous backups of a keyspace now, instead of after the retention time
+///
+/// Delete the keyspace first, or disable its backup. This also erases the backups of earlier keyspaces with the name. With --from, the
+/// command needs no cluster.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct ForgetArgs {
+    /// The name of the keyspace
+    name: String,
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Do not ask. Without a terminal, this option is required
+    #[arg(long)]
+    yes: bool,
+    /// Erase a keyspace that the archive shows as backed up, because its cluster is gone or has left the URL
+    #[arg(long, requires = "from")]
+    force: bool,
+}
+
+impl ForgetArgs {
+    pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        let name = self.name.as_str();
+        if !self.yes
+            && !is_confirmed(&format!(
+                "Erase all backups of keyspace {name}? This cannot be undone"
+            ))?
+        {
+            return Err(Exit::failed("nothing was erased"));
+        }
+        let report = if matches!(self.source.source()?, Source::Targets) {
+            receive(client.backup_forget(name).await?).await?
+        } else {
+            let open = choose(&self.source, Some(name)).await?;
+            if open.is_written(name) && !self.force {
+                return Err(Exit::failed(format!(
+                    "keyspace {name} is still backed up, as far as the archive knows. If no cluster writes it any more, add --force"
+                )));
+            }
+            inspect_here(Inspection::Forget, vec![open.candidate()], Some(name)).await?
+        };
+        print(&report.forgotten(), *style)?;
+        report.check("could not erase", "Remove the cause, and repeat this command")
+    }
+}
+
+/// Write a moment of a continuous backup as a snapshot of etcd
+///
+/// The snapshot has the keys, leases, users and roles, but no history. This command reads the store itself. With --from it needs no cluster,
+/// and otherwise it only asks the cluster for the URL and the paths of the files.
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+Example:
+  quorate backup export shop shop.db --time 14:02 --from s3://bucket/prod
+  etcdutl snapshot restore shop.db --data-dir shop.etcd")]
+pub(crate) struct ExportArgs {
+    /// The name of the keyspace
+    name: String,
+    /// The snapshot to write. Its directory needs three times its size
+    file: PathBuf,
+    #[command(flatten)]
+    moment: MomentArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl ExportArgs {
+    pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        let candidates = if self.source.from.is_some() {
+            archives_at(&self.source).await?
+        } else {
+            self.targets(client).await?
+        };
+        let open = OpenArchive::choose(candidates, Some(&self.name)).await?;
+        let selection = self.moment.selection(Some(self.name));
+        let mut report = Report::default();
+        let export =
+            async |events| archives::export(&open, &selection, self.file.clone(), events).await;
+        let state = Events::during(export, async |event| report.add(event)).await?;
+        print(&exported(&state, &self.file), *style)
+    }
+
+    async fn targets(&self, client: &Client) -> Result<Vec<Candidate>> {
+        let stores = Arc::new(RealStores::new());
+        let mut candidates = Vec::new();
+        for target in client.backup_targets(Some(&self.name)).await? {
+            let location = self.source.secrets.apply(target.location.unwrap_or_default());
+            candidates.push(Candidate {
+                store: Store::open(stores.clone(), location).await?,
+                id: ArchiveId(target.archive),
+            });
+        }
+        Ok(candidates)
+    }
+}
+
+/// The archives at the URL of `--from`.
+async fn archives_at(args: &SourceArgs) -> Result<Vec<Candidate>> {
+    let Source::Store(location) = args.source()? else {
+        return Err(Exit::bad_args(
+            "this command needs a URL. A directory of `quorate backup save` has each keyspace as the snapshot NAME.db",
+        ));
+    };
+    Ok(Candidate::all_in(&Store::open(Arc::new(RealStores::new()), location).await?, args.archive)
+        .await?)
+}
+
+async fn choose(args: &SourceArgs, keyspace: Option<&str>) -> Result<OpenArchive> {
+    Ok(OpenArchive::choose(archives_at(args).await?, keyspace).await?)
+}
+
+async fn inspect_here(
+    inspection: Inspection,
+    candidates: Vec<Candidate>,
+    keyspace: Option<&str>,
+) -> Result<Report> {
+    let mut report = Report::default();
+    let work = async |events| {
+        archives::inspect(inspection, candidates, keyspace, archives::Expected::new(), events).await
+    };
+    Events::during(work, async |event| report.add(event)).await?;
+    Ok(report)
+}

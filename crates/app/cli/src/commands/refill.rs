@@ -1,0 +1,157 @@
+//! `quorate recover --refill`: lets a split keyspace continue after some of its data ranges have lost all replicas.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use client::Client;
+use keyspace::split::DataSpan;
+use proto::quoratepb::{self as pb, KeyspaceState};
+
+use super::keyspace::{allowed_endpoints, send};
+use super::{backup, restore, waiting};
+use crate::exit::{Exit, Result};
+use crate::print::{node::span, print_text};
+
+/// How long, and how often, the command checks whether the keyspace serves its clients again.
+const SERVES_WITHIN: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Replaces all lost data ranges of a keyspace. `from` is a snapshot or the directory of a backup. Without it, the new ranges are empty.
+///
+/// # Errors
+/// If the keyspace has no such range, or a step fails. The command can be repeated then.
+pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Result<()> {
+    let mut lost = client.ranges(name, None).await?;
+    let root = lost.first().cloned().unwrap_or_default();
+    if root.state() == KeyspaceState::Lost {
+        return Err(Exit::failed(format!(
+            "keyspace {name} has no replica left, so there is nothing to keep. Restore it: see `quorate backup restore --help`"
+        )));
+    }
+    lost.retain(|range| range.state() == KeyspaceState::Lost);
+    if lost.is_empty() {
+        return Err(Exit::failed(format!(
+            "keyspace {name} has no lost range. If the nodes of a range are lost for ever, remove them first: see `quorate recover`"
+        )));
+    }
+    let scratch = tempfile::tempdir().map_err(Exit::io)?;
+    let snapshot = match from {
+        Some(path) => Some(read(path, name, scratch.path()).await?),
+        None => None,
+    };
+    // A refill cannot be undone, and such a snapshot is probably that of another keyspace.
+    if let Some(snapshot) = &snapshot
+        && !has_keys(snapshot, &lost)?
+    {
+        return Err(Exit::failed(
+            "the snapshot has no key of the lost ranges. If that is correct, use --empty",
+        ));
+    }
+    let mut highest = root.revision;
+    for range in &lost {
+        match &snapshot {
+            Some(snapshot) => highest = highest.max(fill(client, range, snapshot).await?),
+            None => {
+                client.range_refill(name, range.range).await?;
+                eprintln!("The keys {} are empty now.", span(range));
+            }
+        }
+    }
+    let serves = tokio::time::timeout(SERVES_WITHIN, until_served(client, name, highest));
+    let Ok(revision) = waiting("waiting for the keyspace", serves).await else {
+        return Err(Exit::failed(format!(
+            "the lost ranges are replaced, but keyspace {name} does not serve all keys yet: see `quorate status`"
+        )));
+    };
+    for range in client.ranges(name, None).await? {
+        let is_new = lost.iter().any(|old| old.span == range.span);
+        if is_new && !(range.problems.is_empty() && range.joining.is_empty()) {
+            eprintln!(
+                "Range {} does not have all its replicas yet. `quorate range list` shows when it has.",
+                range.range
+            );
+        }
+    }
+    print_text(&format!(
+        "Keyspace {name} continues at revision {revision}. Its watches have ended, so clients list again\n"
+    ))
+}
+
+/// Converts a snapshot to a state without a history. Another thread does that, so that the connections stay alive.
+async fn read(path: &Path, name: &str, scratch: &Path) -> Result<mvcc::View> {
+    let file: PathBuf =
+        if path.is_dir() { backup::snapshot_of(path, name)? } else { path.to_owned() };
+    if let Some(other) = backup::keyspace_of(&file)
+        && other != name
+    {
+        return Err(Exit::failed(format!(
+            "{} is the backup of keyspace {other}. If the users of {name} may read its keys, copy it out of its directory first",
+            file.display()
+        )));
+    }
+    let scratch = scratch.to_owned();
+    let convert = move || restore::without_history(&file, &scratch);
+    tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?
+}
+
+/// Whether a snapshot has a key in the span of any of these ranges.
+fn has_keys(snapshot: &mvcc::View, ranges: &[pb::Keyspace]) -> Result<bool> {
+    for range in ranges {
+        let pb::Span { start, end } = range.span.clone().unwrap_or_default();
+        let keys = DataSpan { start, end, ..DataSpan::default() }.keys();
+        if snapshot.count(&keys, snapshot.revision()).map_err(Exit::failed)? > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Replaces one range by the keys that a snapshot has in its span. Returns the revision of the new range.
+async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> Result<i64> {
+    let pb::Span { start, end } = range.span.clone().unwrap_or_default();
+    let scratch = tempfile::tempdir().map_err(Exit::io)?;
+    let dir = scratch.path().to_owned();
+    let snapshot = snapshot.clone();
+    let build = move || {
+        node::refill_temporarily(&dir, &snapshot, &DataSpan { start, end, ..DataSpan::default() })
+    };
+    let (view, leased) = tokio::task::spawn_blocking(build).await.map_err(Exit::failed)??;
+    let create = pb::KeyspaceCreateRequest {
+        name: range.name.clone(),
+        rules: range.rules.clone(),
+        ..Default::default()
+    };
+    let client = allowed_endpoints(client, &create).await?;
+    let first = pb::KeyspaceImportRequest {
+        create: Some(create),
+        refill: range.range,
+        ..Default::default()
+    };
+    send(&client, first, &view).await?;
+    eprintln!("The keys {} are those of the snapshot now: {} keys.", span(range), view.live_keys());
+    if leased > 0 {
+        eprintln!("Left out {leased} keys with a lease, which may have ended since.");
+    }
+    Ok(view.revision().0)
+}
+
+/// Waits until the root has taken over the new ranges, which bumps its revision. Returns that revision.
+async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
+    // Each node updates its problems at intervals. Until then, `quorate status` would advise another refill.
+    let is_loss = |problem: &pb::Problem| {
+        problem.kind == "lost_range" && problem.keyspaces.iter().any(|one| one == name)
+    };
+    loop {
+        let ranges = client.ranges(name, None).await.unwrap_or_default();
+        // While other ranges were lost, the root may have bumped alone. The new ranges serve only after its last bump.
+        if let Some(root) = ranges.first()
+            && root.revision > before
+            && !root.problems.iter().any(|problem| problem == catalog::OWES_BUMP)
+            && ranges.iter().all(|range| range.leader != 0)
+            && super::node::list(client).await.is_ok_and(|list| !list.problems.iter().any(is_loss))
+        {
+            return root.revision;
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,200 @@
+//! Errors and exit codes of commands. The exit codes are those of etcdctl, so scripts work without changes.
+
+use std::fmt::Display;
+
+use client::error::{Failure, Reason};
+
+/// The result of a command.
+pub(crate) type Result<T> = std::result::Result<T, Exit>;
+
+/// Why a command failed, and its exit code.
+#[derive(Debug)]
+pub(crate) struct Exit {
+    code: u8,
+    error: anyhow::Error,
+    /// Whether the output of the command already states the reason.
+    is_printed: bool,
+}
+
+macro_rules! exits {
+    ($($(#[$doc:meta])* $name:ident = $code:literal),*) => {
+        impl Exit {
+            $($(#[$doc])*
+            pub(crate) fn $name(error: impl Display) -> Self {
+                Self { code: $code, error: anyhow::anyhow!("{error}"), is_printed: false }
+            })*
+        }
+    };
+}
+exits! {
+    /// The server rejected the request, or the client could not reach it.
+    failed = 1,
+    /// The lease or connection does not exist.
+    bad_connection = 2,
+    /// The input on stdin is invalid.
+    invalid_input = 3,
+    /// The combination of options is not supported.
+    bad_feature = 4,
+    /// The server ended a running operation.
+    interrupted = 5,
+    /// Reading or writing a file or pipe failed.
+    io = 6,
+    /// The data of this member is damaged, so another start would not help (`EX_DATAERR`).
+    damaged = 65,
+    /// The arguments are invalid.
+    bad_args = 128
+}
+
+impl Exit {
+    /// A child process failed. The command ends with the same exit code.
+    pub(crate) fn child(code: u8) -> Self {
+        Self { code, error: anyhow::anyhow!("exit status {code}"), is_printed: false }
+    }
+
+    /// The command succeeded, but its result is negative: for example, a rule is broken. The output already states it,
+    /// so this only sets the exit code for scripts.
+    pub(crate) fn negative_result() -> Self {
+        Self { is_printed: true, ..Self::failed("negative result") }
+    }
+
+    /// A fencing token is not current, which the output already states. A script can tell this from a failed request.
+    pub(crate) fn stale_fencing_token() -> Self {
+        Self { code: 7, ..Self::negative_result() }
+    }
+
+    /// Whether an error message must be printed.
+    pub(crate) fn has_message(&self) -> bool {
+        !self.is_printed
+    }
+
+    /// The exit code of the process.
+    pub(crate) fn code(&self) -> u8 {
+        self.code
+    }
+}
+
+impl Display for Exit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:#}", self.error)
+    }
+}
+
+impl From<client::Error> for Exit {
+    fn from(error: client::Error) -> Self {
+        match error {
+            // Print only the message, like etcdctl: without the gRPC code.
+            client::Error::Rejected(ref status) if error.reason() == Reason::NoSpace => {
+                Self::failed(format!("{}{NO_SPACE_ADVICE}", status.message))
+            }
+            client::Error::Rejected(status)
+                if status.message == keyspace::Error::UserEmpty.to_string() =>
+            {
+                Self::failed(format!("{}{NO_USER_ADVICE}", status.message))
+            }
+            client::Error::Rejected(status) => Self::failed(status.message),
+            other => Self::failed(with_advice(&other)),
+        }
+    }
+}
+
+const NO_USER_ADVICE: &str = ". If authentication is enabled, pass --user NAME";
+const NO_SPACE_ADVICE: &str = ". The write was refused, because a disk is full or the quota is exceeded. \
+                               `quorate status` says which, and what to do. After the quota was exceeded, writes \
+                               continue only after `quorate alarm disarm`";
+
+/// Formats an error of the client, and what the user can do about it.
+fn with_advice(error: &client::Error) -> String {
+    let mentions = |text: &str, parts: &[&str]| parts.iter().any(|part| text.contains(part));
+    let advice = match error {
+        client::Error::Unavailable { last: Failure::NotSent(text), .. }
+            if text.contains("the login") =>
+        {
+            ". With --client-cert-auth, a certificate with the common name root needs no login"
+        }
+        // With TLS 1.3, the handshake of a client ends before the server checks its certificate.
+        client::Error::Unavailable {
+            last: Failure::NotSent(text) | Failure::Lost(text), ..
+        } if mentions(text, &["fatal alert", "onnection reset", "closed", "roken pipe"]) => {
+            ". The member has closed the connection. If it has refused your certificate, its log has the reason"
+        }
+        client::Error::Unavailable { last: Failure::NotSent(_), .. } => {
+            ". Check that a member runs at this address, or pass another address with --endpoints"
+        }
+        client::Error::Unknown(_) => {
+            ". The change may have been applied, or may still be applied: read the current state \
+             before you repeat the command"
+        }
+        _ => "",
+    };
+    format!("{error}{advice}")
+}
+
+impl From<server::Failure> for Exit {
+    fn from(failure: server::Failure) -> Self {
+        Self::failed(failure.message)
+    }
+}
+
+impl From<daemon::DaemonError> for Exit {
+    fn from(error: daemon::DaemonError) -> Self {
+        match error {
+            daemon::DaemonError::Failed(_) => Self::failed(error),
+            daemon::DaemonError::Io(_) => Self::io(error),
+            daemon::DaemonError::Damaged(_) => Self::damaged(error),
+        }
+    }
+}
+
+impl From<server::ConvertError> for Exit {
+    fn from(error: server::ConvertError) -> Self {
+        match error {
+            server::ConvertError::Sort(_) => Self::io(error),
+            _ => Self::failed(error),
+        }
+    }
+}
+
+impl From<discovery::Error> for Exit {
+    fn from(error: discovery::Error) -> Self {
+        Self::failed(error)
+    }
+}
+
+impl From<node::RestoreError> for Exit {
+    fn from(error: node::RestoreError) -> Self {
+        Self::failed(error)
+    }
+}
+
+impl From<client::WatchError> for Exit {
+    fn from(error: client::WatchError) -> Self {
+        Self::interrupted(error)
+    }
+}
+
+impl From<client::AcquireError> for Exit {
+    fn from(error: client::AcquireError) -> Self {
+        match error {
+            client::AcquireError::Store(error) => error.into(),
+            client::AcquireError::Watch(error) => Self::failed(error),
+            client::AcquireError::Lost(loss) => {
+                Self::interrupted(format!("the place in the queue is lost: {loss}"))
+            }
+        }
+    }
+}
+
+impl From<client::election::ObserveError> for Exit {
+    fn from(error: client::election::ObserveError) -> Self {
+        match error {
+            client::election::ObserveError::Store(error) => error.into(),
+            client::election::ObserveError::Watch(error) => Self::failed(error),
+        }
+    }
+}
+
+impl From<anyhow::Error> for Exit {
+    fn from(error: anyhow::Error) -> Self {
+        Self { code: 1, error, is_printed: false }
+    }
+}

@@ -1,0 +1,101 @@
+//! The options for authentication.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyspace::parse_duration;
+use server::{AuthConfig, Jwt};
+
+use super::config::set;
+use super::flags::Flags;
+use crate::error::{DaemonError, Result};
+
+/// The costs that bcrypt defines.
+const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
+
+/// The options for JSON Web Tokens.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct JwtFiles {
+    method: String,
+    private: Option<PathBuf>,
+    public: Option<PathBuf>,
+    ttl: Option<Duration>,
+}
+
+/// Overwrites the settings whose options are given, and returns the files with the keys for tokens.
+/// Like etcd, this only warns about an invalid cost or an unknown setting for tokens.
+pub(crate) fn read(
+    flags: &Flags,
+    auth: &mut AuthConfig,
+    limits: &mut keyspace::Limits,
+    warnings: &mut Vec<String>,
+) -> std::result::Result<Option<JwtFiles>, String> {
+    let jwt = jwt(flags.auth_token.as_deref().unwrap_or_default(), warnings);
+    let jwt = jwt.map_err(|problem| format!("--auth-token: {problem}"))?;
+    let token_ttl = match &jwt {
+        Some(jwt) => jwt.ttl,
+        None => flags.auth_token_ttl.filter(|seconds| *seconds > 0).map(Duration::from_secs),
+    };
+    set(&mut auth.token_ttl, token_ttl);
+    set(&mut auth.token_cache_bytes, flags.token_cache_bytes.map(u64::from));
+    set(&mut auth.trusts_common_names, flags.client_cert_auth);
+    match flags.bcrypt_cost {
+        Some(cost) if !BCRYPT_COSTS.contains(&cost) => {
+            warnings.push(format!("--bcrypt-cost={cost} is ignored: it must be from 4 to 31"));
+        }
+        cost => set(&mut auth.bcrypt_cost, cost),
+    }
+    let cost = auth.bcrypt_cost;
+    limits.bcrypt_cost_max = flags.bcrypt_cost_max.unwrap_or(limits.bcrypt_cost_max.max(cost));
+    if limits.bcrypt_cost_max < cost {
+        return Err(format!("--bcrypt-cost-max must be at least --bcrypt-cost, {cost}"));
+    }
+    Ok(jwt)
+}
+
+impl JwtFiles {
+    /// Reads the keys.
+    pub(crate) fn load(&self) -> Result<Arc<Jwt>> {
+        self.keys().map_err(|problem| DaemonError::failed(format!("--auth-token: {problem}")))
+    }
+
+    fn keys(&self) -> std::result::Result<Arc<Jwt>, String> {
+        let read = |path: &PathBuf| {
+            std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+        };
+        let private = self.private.as_ref().map(read).transpose()?;
+        let public = self.public.as_ref().map(read).transpose()?;
+        let jwt = Jwt::new(&self.method, private.as_deref(), public.as_deref());
+        jwt.map(Arc::new).map_err(|error| error.to_string())
+    }
+}
+
+/// Parses `simple`, or `jwt,NAME=VALUE,...`.
+fn jwt(text: &str, warnings: &mut Vec<String>) -> std::result::Result<Option<JwtFiles>, String> {
+    let mut parts = text.split(',');
+    match parts.next() {
+        None | Some("" | "simple") => return Ok(None),
+        Some("jwt") => {}
+        Some(other) => return Err(format!("the kind must be `simple` or `jwt`, not {other:?}")),
+    }
+    let mut jwt = JwtFiles::default();
+    for part in parts {
+        match part
+            .split_once('=')
+            .ok_or_else(|| format!("{part:?} is not of the form NAME=VALUE"))?
+        {
+            (_, "") => {}
+            ("sign-method", method) => method.clone_into(&mut jwt.method),
+            ("priv-key", path) => jwt.private = Some(path.into()),
+            ("pub-key", path) => jwt.public = Some(path.into()),
+            ("ttl", time) => jwt.ttl = Some(parse_duration(time).map_err(|e| format!("ttl: {e}"))?),
+            (other, _) => warnings.push(format!("--auth-token: {other} is unknown, and ignored")),
+        }
+    }
+    if jwt.ttl.is_some_and(|ttl| ttl.as_secs() == 0) {
+        return Err("ttl must be at least 1s".to_owned());
+    }
+    Ok(Some(jwt))
+}

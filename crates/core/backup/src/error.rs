@@ -1,0 +1,60 @@
+//! The errors of routines.
+
+use crate::store::StoreError;
+
+/// Why a backup cannot be written or read.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum BackupError {
+    /// A request for this object or directory has failed, or the object is not the expected one.
+    #[error("backup object {0}: {1}")]
+    Object(String, StoreError),
+    /// The archive lacks the keyspace or the moment. The text says what it has.
+    #[error("{0}")]
+    Absent(String),
+    /// The commit times around the moment come from a wrong clock. The keyspace had at least this revision.
+    #[error(
+        "a clock was wrong around this time, so the backup cannot prove the state. Restore the newest one, or a --revision: the keyspace \
+         had reached at least {0}"
+    )]
+    WrongClock(i64),
+    /// The objects are intact, but no keyspace can have their content.
+    #[error("the backup is invalid: {0}")]
+    Impossible(String),
+    /// Another cluster writes this archive, so this one must leave it (B1).
+    #[error("another cluster writes this archive, probably from a copy of these disks")]
+    SharedArchive,
+    /// The keyspace cannot be read or written.
+    #[error(transparent)]
+    State(#[from] keyspace::Error),
+}
+
+impl BackupError {
+    pub(crate) fn invalid(name: &str, why: impl ToString) -> Self {
+        Self::Object(name.to_owned(), StoreError::Invalid(why.to_string()))
+    }
+
+    pub(crate) fn missing(name: &str) -> Self {
+        Self::Object(name.to_owned(), StoreError::NotFound)
+    }
+
+    /// Whether the store has failed, so that another attempt or another node may succeed.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Object(_, StoreError::Failed(_)))
+    }
+
+    /// Whether an object is missing, damaged or foreign.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Object(..)) && !self.is_temporary()
+    }
+}
+
+impl From<mvcc::ImportError> for BackupError {
+    fn from(error: mvcc::ImportError) -> Self {
+        match error {
+            mvcc::ImportError::Engine(error) => keyspace::Error::Storage(error.to_string()).into(),
+            other => Self::Impossible(other.to_string()),
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! The content of segments, bases and summaries. All three are a list of [`Change`]s.
+//!
+//! A short list is in one object, its [`Head`]. A long one begins in *parts*, which the head names by their hashes. The head is created last,
+//! so an interrupted upload leaves only parts that nothing refers to.
+//!
+//! Lists are *packed*: each message follows its length. So a hostile object cannot need more memory than its size (B8).
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+
+use crate::names::Directory;
+use crate::{BackupError, Io};
+
+/// A head has this much of the first key of each part.
+const KEY_HINT_BYTES: usize = 128;
+
+/// The sizes and numbers that bound the work for backups. Tests use small ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// A part ends with the change at which it reaches this size.
+    pub part_bytes: usize,
+    /// Segments that are larger together get no summary, because that is built in memory.
+    pub summary_bytes: u64,
+    /// A new base is due when the later segments exceed both this size and the last base.
+    pub base_after_bytes: u64,
+    /// The memory in which a restore sorts changes. With more of them, it reads the segments several times.
+    pub sort_bytes: usize,
+    /// The memory for the leases, users and roles of a restore. A lease needs 150 bytes.
+    pub rows_bytes: usize,
+    /// The number of segments that a shard uploads to one target at a time. It writes a quarter as many bases and summaries.
+    pub uploads: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            part_bytes: 4 << 20,
+            summary_bytes: 16 << 20,
+            base_after_bytes: 64 << 20,
+            sort_bytes: 128 << 20,
+            rows_bytes: 1 << 30,
+            uploads: 16,
+        }
+    }
+}
+
+/// A new version or the deletion of a key, or of a *row*: a lease, a user, a role, or the state of authentication.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Change {
+    /// The revision of the keyspace directly after it. A base leaves out this field and the next one.
+    #[prost(int64, tag = "1")]
+    pub(crate) revision: i64,
+    /// Its commit time.
+    #[prost(uint64, tag = "2")]
+    pub(crate) time_ms: u64,
+    #[prost(bool, tag = "3")]
+    pub(crate) is_row: bool,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) key: Bytes,
+    /// For a key, this is an encoded `mvccpb.KeyValue`. `None` is a deletion.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub(crate) value: Option<Bytes>,
+}
+
+/// The state of a keyspace at the end of a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Position {
+    #[prost(int64, tag = "1")]
+    pub(crate) revision: i64,
+    /// The applied index of its first range, which orders the changes of rows.
+    #[prost(uint64, tag = "2")]
+    pub(crate) index: u64,
+    /// The time of its last change.
+    #[prost(uint64, tag = "3")]
+    pub(crate) commit_ms: u64,
+    /// When its leader has seen it. INVARIANT: This is at least `commit_ms`, and never decreases in a chain.
+    #[prost(uint64, tag = "4")]
+    pub(crate) seen_ms: u64,
+    /// All later changes have a time after this one.
+    #[prost(uint64, tag = "5")]
+    pub(crate) complete_ms: u64,
+    #[prost(enumeration = "Role", tag = "6")]
+    pub(crate) role: i32,
+    /// Covers all steps so far in its chain.
+    #[prost(message, optional, tag = "7")]
+    pub(crate) clock_step: Option<crate::clock::ClockStep>,
+}
+
+/// Who may write a keyspace (L5).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum Role {
+    /// Its clients.
+    Primary = 0,
+    /// The job that follows its source.
+    Following = 1,
+    /// Nobody, because of the alarm `CORRUPT`. Another keyspace may have taken over.
+    Frozen = 2,
+}
+
+impl Role {
+    pub(crate) fn of(view: &mvcc::View) -> Result<Self, keyspace::Error> {
+        Ok(if keyspace::replay::is_copy(view)? {
+            Self::Following
+        } else if keyspace::replay::is_frozen(view)? {
+            Self::Frozen
+        } else {
+            Self::Primary
+        })
+    }
+}
+
+/// What the catalog knows about a keyspace. A restore must check it like the request of a client (B8).
+#[derive(Clone, PartialEq, Message)]
+pub struct Description {
+    /// The settings, rules and boundaries.
+    #[prost(message, required, tag = "1")]
+    pub keyspace: proto::quoratepb::KeyspaceCreateRequest,
+    /// If it follows a source: an encoded record of that job, with only the source and its identity.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub follow: Option<Bytes>,
+}
+
+/// See the [module](self).
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Head {
+    /// The name of this object.
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    /// The last segment that it covers.
+    #[prost(uint64, tag = "2")]
+    pub(crate) number: u64,
+    /// The hash of that segment. A segment cannot contain its own, so [`Head::find`] adds it.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) hash: Bytes,
+    /// The hash of the segment before the first one that it covers. A base has none.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) previous: Bytes,
+    /// In a segment: the random number of its plan.
+    #[prost(fixed64, tag = "5")]
+    pub(crate) nonce: u64,
+    #[prost(message, required, tag = "6")]
+    pub(crate) end: Position,
+    /// An encoded [`Description`], if that has changed. A base always has it.
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    pub(crate) description: Option<Bytes>,
+    /// The size of all its changes.
+    #[prost(uint64, tag = "8")]
+    pub(crate) bytes: u64,
+    /// Packed [`Part`]s.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub(crate) parts: Bytes,
+    /// The packed changes after those of the parts.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub(crate) tail: Bytes,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Part {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) hash: Bytes,
+    /// The beginning of the key of its first change. Empty if that is a row.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) key_hint: Bytes,
+}
+
+/// Each written byte is hashed. Without instructions for it, SHA-256 would take most of the time of a backup.
+pub(crate) fn hash(content: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(blake3::hash(content).as_bytes())
+}
+
+pub(crate) fn pack(list: &mut BytesMut, item: &impl Message) {
+    item.encode_length_delimited(list).expect("the buffer grows");
+}
+
+/// Removes the first item from a packed list of the object `name`.
+pub(crate) fn unpack<M: Message + Default>(
+    list: &mut Bytes,
+    name: &str,
+) -> Result<Option<M>, BackupError> {
+    if list.is_empty() {
+        return Ok(None);
+    }
+    M::decode_length_delimited(list).map(Some).map_err(|error| BackupError::invalid(name, error))
+}
+
+impl Head {
+    /// Reads a head that need not exist.
+    pub(crate) async fn find(io: &Io, name: &str) -> Result<Option<Self>, BackupError> {
+        let Some(content) = io.find(name).await? else { return Ok(None) };
+        let mut head =
+            Self::decode(content.clone()).map_err(|error| BackupError::invalid(name, error))?;
+        if head.name != name || crate::names::number_of(name) != Some(head.number) {
+            return Err(BackupError::invalid(name, "it was written under another name"));
+        }
+        if !(1..mvcc::NUMBER_MAX).contains(&head.end.revision) {
+            return Err(BackupError::invalid(name, "its revision is impossible"));
+        }
+        if head.hash.is_empty() {
+            head.hash = hash(&content);
+        }
+        Ok(Some(head))
+    }
+
+    pub(crate) async fn get(io: &Io, name: &str) -> Result<Self, BackupError> {
+        Self::find(io, name).await?.ok_or_else(|| BackupError::missing(name))
+    }
+
+    /// Checks that this head continues the one with the name `earlier` and this hash (B1).
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn check_follows(&self, earlier: &str, hash: &[u8]) -> Result<(), BackupError> {
+        // broken IgnoresChainOfHashes: return Ok(());
+        if self.previous == hash {
+            return Ok(());
+        }
+        Err(BackupError::invalid(
+            &self.name,
+            format!("it does not continue {earlier}: one of them is from another history"),
+        ))
+    }
+}
+
+/// Writes a list of changes, and keeps one part of it in memory.
+pub(crate) struct Writer {
+    directory: Directory,
+    head: Head,
+    part_bytes: usize,
+    parts: BytesMut,
+    unwritten: BytesMut,
+    key_hint: Bytes,
+}
+
+impl Writer {
+    /// The head has no changes yet.
+    pub(crate) fn new(directory: &Directory, head: Head, limits: &Limits) -> Self {
+        Self {
+            directory: directory.clone(),
+            head,
+            part_bytes: limits.part_bytes,
+            parts: BytesMut::new(),
+            unwritten: BytesMut::new(),
+            key_hint: Bytes::new(),
+        }
+    }
+
+    pub(crate) async fn push(&mut self, io: &Io, change: &Change) -> Result<(), BackupError> {
+        if self.unwritten.is_empty() && !change.is_row {
+            self.key_hint = change.key.slice(..change.key.len().min(KEY_HINT_BYTES));
+        }
+        pack(&mut self.unwritten, change);
+        if self.unwritten.len() < self.part_bytes {
+            return Ok(());
+        }
+        let content = std::mem::take(&mut self.unwritten).freeze();
+        let part = Part { hash: hash(&content), key_hint: std::mem::take(&mut self.key_hint) };
+        pack(&mut self.parts, &part);
+        self.head.bytes += content.len() as u64;
+        // If the part exists, an earlier attempt has written this content.
+        io.create(&self.directory.part(self.head.number, &part.hash), content).await.map(drop)
+    }
+
+    /// Creates the head, and returns the one that the store has then. An earlier attempt, or another writer, may have created that.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) async fn finish(self, io: &Io) -> Result<Head, BackupError> {
+        let mut head =
+            Head { parts: self.parts.freeze(), tail: self.unwritten.freeze(), ..self.head };
+        head.bytes += head.tail.len() as u64;
+        let content = Bytes::from(head.encode_to_vec());
+        if head.hash.is_empty() {
+            head.hash = hash(&content);
+        }
+        let is_created = io.create(&head.name, content).await?;
+        // broken TakesExistingObjectForOwn: let is_created = true;
+        if is_created { Ok(head) } else { Head::get(io, &head.name).await }
+    }
+}
+
+/// Reads the changes of a head, and keeps one part of them in memory.
+pub(crate) struct Changes {
+    directory: Directory,
+    /// It has only the parts and the tail that were not read yet.
+    head: Head,
+    unread: Bytes,
+}
+
+impl Changes {
+    pub(crate) fn new(directory: &Directory, head: &Head) -> Self {
+        Self { directory: directory.clone(), head: head.clone(), unread: Bytes::new() }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.head.name
+    }
+
+    /// In a base, whose rows precede its ordered keys: skips most parts that end before `key`.
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<(), BackupError> {
+        let key = &key[..key.len().min(KEY_HINT_BYTES)];
+        let mut rest = self.head.parts.clone();
+        loop {
+            let from_here = rest.clone();
+            match unpack::<Part>(&mut rest, &self.head.name)? {
+                Some(part) if part.key_hint < key => self.head.parts = from_here,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    pub(crate) async fn next(&mut self, io: &Io) -> Result<Option<Change>, BackupError> {
+        while self.unread.is_empty() {
+            let Some(part) = unpack::<Part>(&mut self.head.parts, &self.head.name)? else {
+                self.unread = std::mem::take(&mut self.head.tail);
+                break;
+            };
+            let name = self.directory.part(self.head.number, &part.hash);
+            self.unread = io.get(&name).await?;
+            if hash(&self.unread) != part.hash {
+                return Err(BackupError::invalid(&name, "it does not have the hash in its name"));
+            }
+        }
+        let change = unpack::<Change>(&mut self.unread, &self.head.name)?;
+        if change.as_ref().is_some_and(|change| !change.is_possible(self.head.end)) {
+            return Err(BackupError::invalid(&self.head.name, "it has an impossible change"));
+        }
+        Ok(change)
+    }
+}
+
+impl Change {
+    /// Whether a head that ends at this position can have the change (B8).
+    fn is_possible(&self, end: Position) -> bool {
+        let is_version = |value: &Bytes| {
+            mvcc::Record::decode(value.clone()).is_ok_and(|record| {
+                record.key() == self.key && record.mod_revision.0 <= end.revision
+            })
+        };
+        let is_valid = if self.is_row {
+            keyspace::protection::is_journaled(&self.key)
+        } else {
+            !self.key.is_empty() && self.value.as_ref().is_none_or(is_version)
+        };
+        is_valid && self.revision <= end.revision
+    }
+}

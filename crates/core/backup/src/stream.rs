@@ -1,0 +1,778 @@
+//! The backup of one keyspace. The leader of its first range runs it, so another node continues after each election.
+//!
+//! The stream keeps its [`Progress`] in the keyspace's [`Protection`], which Raft replicates. A segment takes three steps:
+//!
+//! 1. The stream commits a [`Plan`]: where the segment ends, and a random number.
+//! 2. It creates the object. If that exists with this number, an earlier attempt or leader has uploaded the same changes. With another
+//!    number, a clone of this cluster has written it, and the cluster leaves the archive to that clone (B1).
+//! 3. Its next entry notes the upload, usually together with the next plan. Only then may the keyspace forget the changes (B2).
+//!
+//! A base is the state at the end of a plan. It is written in the background, while later segments continue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::protection::{self, ProtectRequest, Protection};
+use keyspace::split::RangeId;
+use keyspace::{Error, times};
+use mvcc::View;
+use prost::Message;
+
+use crate::assignment::{Assignment, Leader, Target};
+use crate::clock::{ClockStep, is_future};
+use crate::format::{Head, Position, Role, Writer, hash};
+use crate::index::Tip;
+use crate::names::Directory;
+use crate::pace::Pace;
+use crate::progress::{Plan, Progress};
+use crate::routine::backoff;
+use crate::slots::TargetSlots;
+use crate::upload::Keyspace;
+use crate::{
+    ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, presence, summary,
+};
+
+/// A keyspace with changes gets a new base after this time, or after its retention time if that is shorter. So old data expires.
+const BASE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// When the stream looks whether its proposal was applied, and when it repeats the proposal.
+const LOOK_AFTER: Duration = Duration::from_millis(20);
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
+
+/// How often a request is sent. A failed base must begin again, so it is more patient.
+const SEGMENT_ATTEMPTS: u32 = 3;
+const BASE_ATTEMPTS: u32 = 12;
+
+/// What the shard must do for a stream.
+pub enum Action {
+    /// Wakes the range.
+    Wake,
+    /// Proposes this request in the range. It may be lost.
+    Propose(ProtectRequest),
+    /// Runs a routine, and passes its result to [`Streams::finish`](crate::Streams::finish) unless it was cancelled.
+    Run(Purpose, Arc<Target>, Routine<Finished>),
+    /// Asks the catalog for new archives, because another cluster writes this one. The request may be lost.
+    Leave(ArchiveId),
+    /// Logs that a new chain begins, for this reason.
+    Log(&'static str),
+}
+
+/// What a routine of a stream does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It writes new changes, so it must keep up with the writers.
+    Segment,
+    /// It writes a base or a summary, or checks the archive.
+    Background,
+}
+
+/// The result of an [`Action::Run`].
+pub struct Finished(Work);
+
+enum Work {
+    Segment(Result<Head, BackupError>),
+    Base(Result<Head, BackupError>),
+    Summary(Result<(), BackupError>),
+    /// With the time at which the check has begun.
+    Check(Result<u64, BackupError>),
+}
+
+/// What operators see of a stream. Times are in milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// The [`Assignment::epoch`] that the stream follows.
+    pub epoch: Option<u64>,
+    /// For how long the backup has lacked a change. It is 0 for an idle keyspace, and about one interval for a busy one.
+    pub age_ms: u64,
+    /// The last revision that the current chain can restore. `None` before its first base.
+    pub revision: Option<i64>,
+    /// Why the last attempt has failed, if it has.
+    pub error: Option<String>,
+    /// Whether several attempts for a base or a summary have failed. Restores then get slower, and nothing expires.
+    pub is_failing: bool,
+    /// For how long the current segment has been waiting for its upload.
+    pub upload_ms: u64,
+    /// When the last gap was noticed, since 1970. Some moments before that cannot be restored.
+    pub gap_ms: Option<u64>,
+    /// When this leader has last found the objects of the newest state in the store, since 1970.
+    pub checked_ms: Option<u64>,
+    /// Whether the chain has reached a time that is far ahead of the clock. It cannot be restored by time until then.
+    pub has_future_times: bool,
+}
+
+/// Runs one routine at a time, with pauses after failures.
+#[derive(Default)]
+struct Lane {
+    running: Option<Running>,
+    failures: u32,
+    error: Option<String>,
+    paused_until: Duration,
+}
+
+impl Lane {
+    fn is_ready(&self, now: Duration) -> bool {
+        self.running.is_none() && self.paused_until <= now
+    }
+
+    fn start(&mut self, purpose: Purpose, target: &Arc<Target>, routine: Routine<Work>) -> Action {
+        assert!(self.running.is_none(), "a lane has one routine");
+        self.running = Some(routine.running());
+        Action::Run(purpose, Arc::clone(target), routine.map(Finished))
+    }
+
+    fn end(&mut self, now: Duration, error: Option<&BackupError>) {
+        let failures = self.failures.saturating_add(1);
+        *self = error.map_or_else(Self::default, |error| Self {
+            running: None,
+            failures,
+            error: Some(error.to_string()),
+            paused_until: now + backoff(failures),
+        });
+    }
+
+    fn error(&self) -> Option<String> {
+        self.running.as_ref().and_then(Running::failure).or_else(|| self.error.clone())
+    }
+}
+
+/// A base that is not complete yet. The keyspace keeps its revision.
+enum NextBase {
+    /// It waits for the hash of the planned segment, which ends in this state.
+    Planned(View),
+    /// The background lane writes the state with this revision.
+    Writing(i64),
+}
+
+/// The arguments that the steps of [`Stream::tend`] share.
+struct Visit<'a> {
+    now: Duration,
+    leader: &'a Leader,
+    state: &'a mvcc::Reader,
+    view: View,
+    wanted: &'a Assignment,
+    slots: &'a mut TargetSlots,
+    actions: Vec<Action>,
+}
+
+/// See the [module](self). A stream ends with the term of its leader.
+pub(crate) struct Stream {
+    range: RangeId,
+    limits: Limits,
+    /// The last random number.
+    nonce: u64,
+    pub(crate) assignment: Option<Arc<Assignment>>,
+    /// The hash of its description.
+    description: Bytes,
+    /// The row that the stream has last read.
+    stored: Option<Protection>,
+    /// The progress of that row, and all since then.
+    progress: Progress,
+    /// A request that was not applied yet, and when it was last sent.
+    proposal: Option<(ProtectRequest, Duration)>,
+    /// Why the chain cannot continue.
+    broken: Option<&'static str>,
+    /// Whether the last upload has found the segment of another cluster, and the shard was not told yet.
+    is_shared: bool,
+    segment: Lane,
+    background: Lane,
+    next_base: Option<NextBase>,
+    /// When the next interval begins.
+    plan_at: Duration,
+    pace: Pace,
+    complete_ms: u64,
+    /// The wall-clock time at which this leader has planned its last segment.
+    planned_ms: Option<u64>,
+    /// The applied index at which the stream has had nothing to do.
+    settled: Option<u64>,
+    checked_ms: Option<u64>,
+}
+
+impl Stream {
+    pub(crate) fn new(range: RangeId, seed: u64, limits: Limits) -> Self {
+        Self {
+            range,
+            limits,
+            nonce: seed,
+            assignment: None,
+            description: Bytes::new(),
+            stored: None,
+            progress: Progress::default(),
+            proposal: None,
+            broken: None,
+            is_shared: false,
+            segment: Lane::default(),
+            background: Lane::default(),
+            next_base: None,
+            plan_at: Duration::ZERO,
+            pace: Pace::default(),
+            complete_ms: 0,
+            planned_ms: None,
+            settled: None,
+            checked_ms: None,
+        }
+    }
+
+    pub(crate) fn assign(&mut self, assignment: Option<Assignment>) {
+        self.description =
+            assignment.as_ref().map(|new| hash(&new.description)).unwrap_or_default();
+        self.assignment = assignment.map(Arc::new);
+        self.settled = None;
+        self.plan_at = Duration::ZERO;
+        if !self.has_wanted_chain() {
+            self.cancel();
+        }
+    }
+
+    fn has_wanted_chain(&self) -> bool {
+        let Progress { archive, epoch, .. } = self.progress;
+        self.assignment
+            .as_ref()
+            .is_some_and(|wanted| wanted.target.archive.0 == archive && wanted.epoch == epoch)
+    }
+
+    fn cancel(&mut self) {
+        self.is_shared = false;
+        self.segment.running = None;
+        self.background.running = None;
+        self.next_base = None;
+        self.complete_ms = 0;
+        self.plan_at = Duration::ZERO;
+    }
+
+    /// Does what is due. A stream has `slots` if it has an assignment.
+    pub(crate) fn tend(
+        &mut self,
+        now: Duration,
+        leader: &Leader,
+        slots: Option<&mut TargetSlots>,
+    ) -> Result<Vec<Action>, Error> {
+        if is_future(self.complete_ms, leader.time_ms) {
+            self.complete_ms = 0;
+        }
+        if self.has_new_clock_step(leader) {
+            self.settled = None;
+        }
+
+        // 1. An idle keyspace only confirms that it is complete. It does not wake (B3).
+        let view = leader.state.as_ref().map(mvcc::Reader::view);
+        if self
+            .settled
+            .is_some_and(|index| view.as_ref().is_none_or(|view| view.applied().index == index))
+        {
+            self.confirm(leader);
+            self.begin_interval(now);
+            return Ok(Vec::new());
+        }
+        self.settled = None;
+        let Some((state, view)) = leader.state.as_ref().zip(view) else {
+            return Ok(vec![Action::Wake]);
+        };
+
+        // 2. Each further step depends on the last proposal.
+        self.read_row(&view)?;
+        if let Some((request, sent_at)) = &mut self.proposal {
+            if now < *sent_at + REPEAT_AFTER {
+                return Ok(Vec::new());
+            }
+            *sent_at = now;
+            return Ok(vec![Action::Propose(request.clone())]);
+        }
+
+        // 3. End the protection, begin a chain, or continue it.
+        let Some((wanted, slots)) = self.assignment.clone().zip(slots) else {
+            let has_ended =
+                |row: &Protection| row.has_gap && self.progress == self.progress.ended();
+            if !self.stored.as_ref().is_none_or(has_ended) {
+                return Ok(vec![self.end_protection(now, &view)]);
+            }
+            self.settled = Some(view.applied().index);
+            return Ok(Vec::new());
+        };
+        let mut visit =
+            Visit { now, leader, state, view, wanted: &wanted, slots, actions: Vec::new() };
+        if self.broken.is_some() || !self.has_wanted_chain() {
+            self.begin_chain(&mut visit);
+        } else if let Some(plan) = self.progress.plan {
+            self.upload_segment(&mut visit, plan);
+        } else {
+            self.upload_base(&mut visit);
+            self.plan(&mut visit)?;
+            self.summarize(&mut visit);
+        }
+        Ok(visit.actions)
+    }
+
+    /// Whether the clock has gone back, and no segment says so yet.
+    fn has_new_clock_step(&self, leader: &Leader) -> bool {
+        let Position { clock_step, seen_ms, .. } = self.progress.uploaded;
+        ClockStep::after(clock_step, seen_ms, leader.time_ms) != clock_step
+    }
+
+    /// Begins to [check](presence) the objects of the chain, if the background lane is free. The range need not wake for that.
+    pub(crate) fn check(&mut self, time_ms: u64, slots: &mut TargetSlots) -> Option<Action> {
+        let Progress { chain, base, segments, .. } = self.progress;
+        let (wanted, base) = self.assignment.clone().zip(base)?;
+        if !self.has_wanted_chain()
+            || self.uses_background()
+            || !slots.background.acquire(self.range)
+        {
+            return None;
+        }
+        let directory = Directory::new(wanted.target.archive, &wanted.keyspace, chain);
+        let work = async move |io| {
+            Work::Check(presence::check(&io, &directory, base, segments).await.map(|()| time_ms))
+        };
+        Some(self.background.start(Purpose::Background, &wanted.target, Routine::new(1, work)))
+    }
+
+    fn read_row(&mut self, view: &View) -> Result<(), Error> {
+        let row = Protection::of(view)?;
+        if row == self.stored {
+            return Ok(());
+        }
+        let proposed = self.proposal.take().and_then(|(request, _)| request.protection);
+        let progress = row.as_ref().map(|row| row.progress.clone()).unwrap_or_default();
+        if proposed.is_none_or(|own| own.progress != progress) {
+            self.cancel();
+            // An invalid row belongs to no archive, so a new chain begins.
+            let is_possible = |found: &Progress| {
+                found.segments < u64::MAX / 2
+                    && (found.base.map_or(0, |base| base.number)..=found.segments)
+                        .contains(&found.summarized)
+            };
+            self.progress = Progress::decode(progress).ok().filter(is_possible).unwrap_or_default();
+        }
+        if row.as_ref().is_some_and(|row| row.has_gap) {
+            self.broken =
+                Some("the keyspace has forked, or has not kept all changes for the store");
+        }
+        self.stored = row;
+        Ok(())
+    }
+
+    fn propose(&mut self, now: Duration, protection: Option<Protection>) -> Action {
+        let expected_version = self.stored.as_ref().map_or(0, |row| row.version);
+        let request = ProtectRequest { expected_version, protection };
+        self.proposal = Some((request.clone(), now));
+        Action::Propose(request)
+    }
+
+    /// With a gap, the keyspace keeps nothing.
+    fn end_protection(&mut self, now: Duration, view: &View) -> Action {
+        self.progress = self.progress.ended();
+        let row = Protection {
+            keep_from: view.revision().0,
+            progress: self.progress.encode_to_vec().into(),
+            has_gap: true,
+            ..Protection::default()
+        };
+        self.propose(now, Some(row))
+    }
+
+    /// Proposes the progress, unless the row has it. Returns whether it has.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn store_progress(&mut self, visit: &mut Visit<'_>) -> bool {
+        let kept = self.progress.uploaded;
+        // broken ReleasesHistoryBeforeUpload: let kept = self.progress.plan.map_or(kept, |plan| plan.end);
+        let row = Some(Protection {
+            version: self.stored.as_ref().map_or(0, |row| row.version),
+            keep_from: if let Some(NextBase::Writing(revision)) = self.next_base {
+                revision
+            } else {
+                kept.revision
+            },
+            journal_after: kept.index,
+            wait_bytes_max: visit.wanted.target.wait_bytes,
+            progress: self.progress.encode_to_vec().into(),
+            has_gap: false,
+        });
+        let is_stored = row == self.stored;
+        if !is_stored {
+            visit.actions.push(self.propose(visit.now, row));
+        }
+        is_stored
+    }
+
+    fn next_nonce(&mut self, time_ms: u64) -> u64 {
+        let digest = hash(&[self.nonce, self.range.0, time_ms].map(u64::to_be_bytes).concat());
+        self.nonce = u64::from_be_bytes(*digest.first_chunk().expect("a hash has 32 bytes"));
+        self.nonce
+    }
+
+    fn begin_chain(&mut self, visit: &mut Visit<'_>) {
+        let time_ms = visit.leader.time_ms;
+        let mut gap_ms = None;
+        if let Some(reason) = self.broken.take()
+            && self.has_wanted_chain()
+        {
+            visit.actions.push(Action::Log(reason));
+            gap_ms = Some(time_ms);
+        }
+        self.cancel();
+        let began_ms = time_ms.max(self.progress.chain.began_ms.saturating_add(1));
+        self.progress = Progress {
+            archive: visit.wanted.target.archive.0,
+            epoch: visit.wanted.epoch,
+            // The catalog of this node may be older than that of the last leader.
+            chain: ChainId {
+                era: visit.wanted.era.max(self.progress.chain.era),
+                range: self.range.0,
+                recoveries: visit.wanted.recoveries.max(self.progress.chain.recoveries),
+                began_ms,
+                nonce: self.next_nonce(time_ms),
+            },
+            // With the revision 0, the keyspace keeps all from the entry of this proposal on.
+            uploaded: Position {
+                index: visit.view.applied().index,
+                seen_ms: began_ms,
+                ..Position::default()
+            },
+            behind_since_ms: self.progress.behind_since_ms.or(Some(time_ms)),
+            gap_ms,
+            ..Progress::default()
+        };
+        self.store_progress(visit);
+    }
+
+    /// Intervals begin at multiples of their length. So the streams of a shard share their wake-ups and the syncs of their entries.
+    fn begin_interval(&mut self, now: Duration) {
+        if let Some(wanted) = &self.assignment {
+            self.plan_at = next_multiple(now, self.pace.of(wanted.target.interval));
+        }
+    }
+
+    /// The store has all changes of the leader's state.
+    fn confirm(&mut self, leader: &Leader) {
+        if let Some(closed_ms) =
+            self.assignment.as_ref().and_then(|wanted| leader.closed_ms(wanted))
+        {
+            self.complete_ms = self.complete_ms.max(closed_ms);
+        }
+    }
+
+    fn needs_base(&self, visit: &Visit<'_>) -> bool {
+        let Progress { base, base_bytes, later_bytes, .. } = self.progress;
+        let is_old = |base: BaseName| {
+            let age = Duration::from_millis(visit.leader.time_ms.saturating_sub(base.time_ms));
+            later_bytes > 0 && age >= visit.wanted.target.retention.min(BASE_AGE_MAX)
+        };
+        self.next_base.is_none()
+            && (base.is_none_or(is_old)
+                || later_bytes > base_bytes.max(self.limits.base_after_bytes))
+    }
+
+    /// Plans a segment at the beginning of an interval with changes, and as soon as a base may begin.
+    fn plan(&mut self, visit: &mut Visit<'_>) -> Result<(), Error> {
+        let begins_base = self.needs_base(visit)
+            && self.background.is_ready(visit.now)
+            && visit.slots.background.acquire(self.range);
+        if !begins_base && visit.now < self.plan_at {
+            return Ok(());
+        }
+        self.begin_interval(visit.now);
+        // Segments are of no use before the first base.
+        if !begins_base && self.progress.segments == 0 {
+            return Ok(());
+        }
+        let uploaded = self.progress.uploaded;
+        let has_changes = visit.view.revision().0 > uploaded.revision
+            || self.description != self.progress.description
+            || self.has_new_clock_step(visit.leader)
+            || Role::of(&visit.view)? != uploaded.role()
+            || protection::journal(&visit.view, uploaded.index)?.next().is_some();
+        if begins_base {
+            self.next_base = Some(NextBase::Planned(visit.view.clone()));
+        }
+        if has_changes || begins_base {
+            let end = position_after(uploaded, visit)?;
+            self.planned_ms = Some(visit.leader.time_ms);
+            self.progress.plan = Some(Plan { nonce: self.next_nonce(end.seen_ms), end });
+            self.progress.behind_since_ms.get_or_insert(if self.complete_ms > 0 {
+                self.complete_ms
+            } else {
+                end.seen_ms
+            });
+            if self.progress.segments == 0 {
+                self.progress.uploaded = end;
+            }
+        } else if self.progress.base.is_some() {
+            self.progress.behind_since_ms = None;
+            self.pace = Pace::default();
+            self.confirm(visit.leader);
+        }
+        let has_work =
+            self.uses_background() || self.needs_base(visit) || self.next_summary().is_some();
+        if self.store_progress(visit) && !has_work {
+            self.settled = Some(visit.view.applied().index);
+        }
+        Ok(())
+    }
+
+    fn directory(&self, visit: &Visit<'_>) -> Directory {
+        Directory::new(visit.wanted.target.archive, &visit.wanted.keyspace, self.progress.chain)
+    }
+
+    fn upload_segment(&mut self, visit: &mut Visit<'_>, Plan { nonce, end }: Plan) {
+        assert!(self.proposal.is_none(), "B1: a plan is committed before its upload");
+        if std::mem::take(&mut self.is_shared) {
+            visit.actions.push(Action::Leave(visit.wanted.target.archive));
+        }
+        // While the store is down, an operator may raise the limit for the wait.
+        if self
+            .stored
+            .as_ref()
+            .is_some_and(|row| row.wait_bytes_max != visit.wanted.target.wait_bytes)
+        {
+            self.store_progress(visit);
+        }
+        if !self.segment.is_ready(visit.now) || !visit.slots.segments.acquire(self.range) {
+            return;
+        }
+        let directory = self.directory(visit);
+        let Progress { segments: number, uploaded, .. } = self.progress;
+        let head = Head {
+            name: directory.segment(number),
+            number,
+            previous: self.progress.hash.clone(),
+            nonce,
+            end,
+            description: (self.description != self.progress.description)
+                .then(|| visit.wanted.description.clone()),
+            ..Head::default()
+        };
+        let writer = Writer::new(&directory, head, &self.limits);
+        let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
+        let work =
+            async move |io| Work::Segment(keyspace.write_segment(&io, writer, uploaded, end).await);
+        visit.actions.push(self.segment.start(
+            Purpose::Segment,
+            &visit.wanted.target,
+            Routine::new(SEGMENT_ATTEMPTS, work),
+        ));
+    }
+
+    fn upload_base(&mut self, visit: &mut Visit<'_>) {
+        let Some(NextBase::Planned(view)) = &self.next_base else { return };
+        let view = view.clone();
+        let end = self.progress.uploaded;
+        assert_eq!(view.applied().index, end.index, "a base is the state after its segment");
+        self.next_base = Some(NextBase::Writing(end.revision));
+        let directory = self.directory(visit);
+        let number = self.progress.segments - 1;
+        let head = Head {
+            name: directory.base(base_name(number, end)),
+            number,
+            hash: self.progress.hash.clone(),
+            end,
+            description: Some(visit.wanted.description.clone()),
+            ..Head::default()
+        };
+        let writer = Writer::new(&directory, head, &self.limits);
+        let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
+        let work = async move |io| Work::Base(keyspace.write_base(&io, writer, view).await);
+        visit.actions.push(self.background.start(
+            Purpose::Background,
+            &visit.wanted.target,
+            Routine::new(BASE_ATTEMPTS, work),
+        ));
+    }
+
+    /// The last segment of the next block, if that is complete.
+    fn next_summary(&self) -> Option<u64> {
+        self.progress.base?;
+        Some(self.progress.summarized + summary::FANOUT)
+            .filter(|&last| last < self.progress.segments)
+    }
+
+    fn summarize(&mut self, visit: &mut Visit<'_>) {
+        let Some((base, last)) = self.progress.base.zip(self.next_summary()) else { return };
+        if self.next_base.is_none()
+            && self.background.is_ready(visit.now)
+            && visit.slots.background.acquire(self.range)
+        {
+            let directory = self.directory(visit);
+            let limits = self.limits;
+            let work = async move |io| {
+                Work::Summary(summary::write(&io, &directory, base.number, last, &limits).await)
+            };
+            visit.actions.push(self.background.start(
+                Purpose::Background,
+                &visit.wanted.target,
+                Routine::new(SEGMENT_ATTEMPTS, work),
+            ));
+        }
+    }
+
+    pub(crate) fn finish(&mut self, now: Duration, Finished(work): Finished) {
+        let result = match work {
+            Work::Segment(result) => {
+                let result = result.and_then(|head| self.check_own(head));
+                self.is_shared = matches!(result, Err(BackupError::SharedArchive));
+                self.segment.end(now, result.as_ref().err());
+                if result.is_err() {
+                    // Its view would pin a memtable for as long as the store is down.
+                    self.next_base.take_if(|base| matches!(base, NextBase::Planned(_)));
+                }
+                result.map(|head| self.segment_uploaded(&head))
+            }
+            Work::Base(result) => {
+                self.background.end(now, result.as_ref().err());
+                self.next_base = None;
+                result.map(|head| self.base_uploaded(&head))
+            }
+            // A store that is down delays no change, so only the time of the last check shows that.
+            Work::Check(result) => {
+                self.background.running = None;
+                result.map(|time_ms| self.checked_ms = Some(time_ms))
+            }
+            Work::Summary(result) => {
+                self.background.end(now, result.as_ref().err());
+                result.map(|()| self.progress.summarized += summary::FANOUT)
+            }
+        };
+        match result {
+            Err(BackupError::State(Error::Compacted)) => {
+                self.broken = Some("a range has not kept all changes for the store")
+            }
+            Err(error) if error.is_damage() => {
+                self.settled = None;
+                self.broken = Some("an object of the chain is missing or damaged")
+            }
+            _ => {}
+        }
+    }
+
+    fn check_own(&self, head: Head) -> Result<Head, BackupError> {
+        let is_own = self.progress.plan == Some(Plan { nonce: head.nonce, end: head.end })
+            && head.previous == self.progress.hash;
+        if is_own { Ok(head) } else { Err(BackupError::SharedArchive) }
+    }
+
+    fn segment_uploaded(&mut self, head: &Head) {
+        if let Some(wanted) = &self.assignment {
+            self.pace.observe(head.bytes, wanted.target.interval, &self.limits);
+        }
+        let progress = &mut self.progress;
+        let plan = progress.plan.expect("a segment has a plan");
+        progress.plan = None;
+        progress.segments += 1;
+        progress.hash = Bytes::copy_from_slice(&head.hash);
+        progress.uploaded = plan.end;
+        progress.later_bytes = progress.later_bytes.saturating_add(head.bytes);
+        if let Some(description) = &head.description {
+            progress.description = hash(description);
+        }
+        // Commit times stay in the future after a wrong clock. The indexer ignores such a time, so one busy keyspace would stop
+        // the time of its whole archive.
+        let present = |time_ms| {
+            self.planned_ms.filter(|&wall_ms| is_future(time_ms, wall_ms)).unwrap_or(time_ms)
+        };
+        if progress.base.is_some() {
+            progress.behind_since_ms = Some(present(plan.end.seen_ms));
+        }
+        self.complete_ms = self.complete_ms.max(present(plan.end.complete_ms));
+        // Otherwise a routine would download the block, only to find it too large.
+        if self.pace.is_fast()
+            && self.background.running.is_none()
+            && self.next_summary() == Some(head.number)
+        {
+            self.progress.summarized = head.number;
+        }
+    }
+
+    fn base_uploaded(&mut self, head: &Head) {
+        let progress = &mut self.progress;
+        if progress.base.replace(base_name(head.number, head.end)).is_none() {
+            progress.behind_since_ms = Some(progress.uploaded.seen_ms);
+        }
+        progress.base_bytes = head.bytes;
+        progress.later_bytes = 0;
+        progress.summarized = head.number;
+    }
+
+    /// When [`Stream::tend`] is due. It is also due when a routine has ended, and when the stream gets a slot.
+    pub(crate) fn next_visit(&self, now: Duration) -> Option<Duration> {
+        if self.proposal.is_some() {
+            return Some(now + LOOK_AFTER);
+        }
+        // The interval also lets a stream notice a gap while it waits for the store.
+        let interval = next_multiple(now, self.pace.of(self.assignment.as_ref()?.target.interval));
+        [self.plan_at, self.segment.paused_until, self.background.paused_until, interval]
+            .into_iter()
+            .filter(|&at| at > now)
+            .min()
+    }
+
+    pub(crate) fn is_uploading(&self) -> bool {
+        self.segment.running.is_some()
+    }
+
+    pub(crate) fn uses_background(&self) -> bool {
+        self.background.running.is_some() || self.next_base.is_some()
+    }
+
+    /// Whether the range may sleep with this applied index.
+    pub(crate) fn is_settled_at(&self, index: u64) -> bool {
+        self.settled.is_some_and(|settled| settled == index || self.assignment.is_none())
+    }
+
+    /// `None` while the store has nothing of the wanted chain.
+    pub(crate) fn tip(&self) -> Option<Tip> {
+        let Progress { chain, segments, base, .. } = self.progress;
+        let wanted = self.assignment.as_ref()?;
+        (self.has_wanted_chain() && segments > 0).then_some(Tip {
+            keyspace: wanted.keyspace.clone(),
+            has_commit_wait: wanted.has_commit_wait,
+            chain,
+            segments,
+            base,
+            complete_ms: self.complete_ms,
+        })
+    }
+
+    pub(crate) fn status(&self, time_ms: u64) -> Status {
+        let Progress { base, uploaded, plan, behind_since_ms, gap_ms, .. } = self.progress;
+        Status {
+            epoch: self.assignment.as_ref().map(|wanted| wanted.epoch),
+            age_ms: behind_since_ms.map_or(0, |since_ms| time_ms.saturating_sub(since_ms)),
+            revision: (base.is_some() && self.has_wanted_chain()).then_some(uploaded.revision),
+            error: self.segment.error().or_else(|| self.background.error()),
+            is_failing: self.background.failures > 1,
+            upload_ms: plan.map_or(0, |plan| time_ms.saturating_sub(plan.end.seen_ms)),
+            gap_ms,
+            checked_ms: self.checked_ms,
+            has_future_times: is_future(uploaded.seen_ms, time_ms),
+        }
+    }
+}
+
+fn base_name(number: u64, end: Position) -> BaseName {
+    BaseName { number, revision: end.revision, time_ms: end.seen_ms }
+}
+
+/// The position of the leader's state.
+fn position_after(
+    earlier: Position,
+    Visit { view, leader, wanted, .. }: &Visit<'_>,
+) -> Result<Position, Error> {
+    let commit_ms = times::latest(view)?;
+    // The next change can have the time of the last one.
+    let complete_ms = commit_ms.saturating_sub(1).max(leader.closed_ms(wanted).unwrap_or(0));
+    let seen_ms = leader.time_ms.max(commit_ms).max(earlier.seen_ms);
+    Ok(Position {
+        revision: view.revision().0,
+        index: view.applied().index,
+        commit_ms,
+        seen_ms,
+        complete_ms,
+        role: Role::of(view)?.into(),
+        clock_step: ClockStep::after(earlier.clock_step, seen_ms, leader.time_ms),
+    })
+}
+
+/// The first multiple of `interval` after `now`.
+pub(crate) fn next_multiple(now: Duration, interval: Duration) -> Duration {
+    let elapsed_ns = u64::try_from(now.as_nanos() % interval.as_nanos()).unwrap_or(0);
+    now - Duration::from_nanos(elapsed_ns) + interval
+}

@@ -1,0 +1,259 @@
+//! The streams of one shard: when each is due, which may upload, and what they report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use keyspace::Error;
+use keyspace::split::RangeId;
+
+use crate::slots::{Slots, TargetSlots};
+use crate::stream::Stream;
+use crate::{Action, ArchiveId, Assignment, Finished, Leader, Limits, Report, Status};
+
+/// A stream whose range cannot serve it yet is visited again after this time.
+const WAIT: Duration = Duration::from_millis(100);
+
+/// A changed tip is in this many reports. Afterwards they have its fingerprint, but each `REPEAT_EVERY`th has the tip again, in case
+/// that the indexer has missed it.
+const REPORTS_OF_CHANGE: u64 = 3;
+const REPEAT_EVERY: u64 = 16;
+
+/// The maximum number of keyspaces in one report, which keeps it below 256 KiB.
+const REPORT_LEN_MAX: usize = 1024;
+
+struct Entry {
+    stream: Stream,
+    /// The term in which this node leads its range.
+    term: u64,
+    due: Option<Duration>,
+    /// When the stream has begun, or its last check.
+    checked_at: Duration,
+    /// The last reported tip, in how many reports it was, and with which time.
+    fingerprint: u64,
+    reports: u64,
+    complete_ms: u64,
+}
+
+/// See the module. A stream is identified by the first range of its keyspace.
+pub struct Streams {
+    limits: Limits,
+    seed: u64,
+    entries: BTreeMap<RangeId, Entry>,
+    /// INVARIANT: This has exactly the times in [`Entry::due`].
+    schedule: BTreeSet<(Duration, RangeId)>,
+    slots: BTreeMap<ArchiveId, TargetSlots>,
+    /// The last one of each archive is being filled.
+    reports: BTreeMap<ArchiveId, Vec<Report>>,
+}
+
+impl Entry {
+    fn archive(&self) -> Option<ArchiveId> {
+        self.stream.assignment.as_ref().map(|wanted| wanted.target.archive)
+    }
+}
+
+impl Streams {
+    /// The random `seed` must differ for each process.
+    #[must_use]
+    pub fn new(seed: u64, limits: Limits) -> Self {
+        Self {
+            limits,
+            seed,
+            entries: BTreeMap::new(),
+            schedule: BTreeSet::new(),
+            slots: BTreeMap::new(),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    /// This node leads the first range of a keyspace. Without an assignment, the stream only ends an earlier protection.
+    pub fn assign(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        term: u64,
+        assignment: Option<Assignment>,
+    ) {
+        match self.entries.get(&range) {
+            Some(entry) if entry.term != term => self.remove(now, range),
+            Some(entry) if entry.stream.assignment.as_deref() == assignment.as_ref() => return,
+            _ => {}
+        }
+        let entry = self.entries.entry(range).or_insert_with(|| {
+            let stream = Stream::new(range, self.seed.wrapping_add(term), self.limits);
+            Entry {
+                stream,
+                term,
+                due: None,
+                checked_at: now,
+                fingerprint: 0,
+                reports: 0,
+                complete_ms: 0,
+            }
+        });
+        let before = entry.archive();
+        entry.stream.assign(assignment);
+        self.release(now, range, before);
+        self.set_due(range, Some(now));
+    }
+
+    /// This node no longer leads the range. That cancels the routines of its stream.
+    pub fn remove(&mut self, now: Duration, range: RangeId) {
+        self.set_due(range, None);
+        if let Some(entry) = self.entries.remove(&range) {
+            self.release(now, range, entry.archive());
+        }
+    }
+
+    /// When a stream is due.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Duration> {
+        self.schedule.first().map(|&(at, _)| at)
+    }
+
+    /// Returns a stream that is due. Unless the caller [tends](Streams::tend) it, it is due again a little later.
+    pub fn take_due(&mut self, now: Duration) -> Option<RangeId> {
+        let &(_, range) = self.schedule.first().filter(|&&(at, _)| at <= now)?;
+        self.set_due(range, Some(now + WAIT));
+        Some(range)
+    }
+
+    /// Lets a stream take its next step. Its leader must have applied an entry of its own term.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn tend(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        leader: &Leader,
+    ) -> Result<Vec<Action>, Error> {
+        let streams = self.entries.len();
+        let Some(entry) = self.entries.get_mut(&range) else { return Ok(Vec::new()) };
+        let archive = entry.archive();
+        let new_slots = || TargetSlots {
+            segments: Slots::new(self.limits.uploads),
+            background: Slots::new(self.limits.uploads / 4),
+        };
+        let mut slots = archive.map(|archive| self.slots.entry(archive).or_insert_with(new_slots));
+        let mut actions = entry.stream.tend(now, leader, slots.as_deref_mut())?;
+        if let Some((wanted, slots)) = entry.stream.assignment.as_ref().zip(slots)
+            && actions.is_empty()
+            && now
+                >= entry.checked_at
+                    + crate::presence::pause(range.0, streams, wanted.target.retention)
+            && let Some(check) = entry.stream.check(leader.time_ms, slots)
+        {
+            entry.checked_at = now;
+            actions.push(check);
+        }
+        let due = if matches!(actions[..], [Action::Wake]) {
+            Some(now + WAIT)
+        } else {
+            entry.stream.next_visit(now)
+        };
+        self.set_due(range, due);
+        self.release(now, range, archive);
+        self.report(range);
+        Ok(actions)
+    }
+
+    /// A routine has ended without being cancelled.
+    ///
+    /// # Panics
+    /// If its stream was removed, which cancels it.
+    pub fn finish(&mut self, now: Duration, range: RangeId, finished: Finished) {
+        let entry = self.entries.get_mut(&range).expect("a routine ends with its stream");
+        entry.stream.finish(now, finished);
+        let archive = entry.archive();
+        self.release(now, range, archive);
+        self.set_due(range, Some(now));
+    }
+
+    /// Whether a range may sleep with this applied index.
+    #[must_use]
+    pub fn is_settled(&self, range: RangeId, index: u64) -> bool {
+        self.entries.get(&range).is_none_or(|entry| entry.stream.is_settled_at(index))
+    }
+
+    /// The status of a stream at this wall-clock time. `None` unless it has an assignment.
+    #[must_use]
+    pub fn status(&self, range: RangeId, time_ms: u64) -> Option<Status> {
+        let entry = self.entries.get(&range)?;
+        entry.archive().map(|_| entry.stream.status(time_ms))
+    }
+
+    /// The status of all streams with an assignment.
+    pub fn statuses(&self, time_ms: u64) -> impl Iterator<Item = (&Assignment, Status)> {
+        let streams = self.entries.values().map(|entry| &entry.stream);
+        streams
+            .filter_map(move |stream| Some((stream.assignment.as_deref()?, stream.status(time_ms))))
+    }
+
+    /// What the streams have achieved or confirmed since the last call, for the [`Indexer`](crate::Indexer)s. Call it regularly.
+    pub fn take_reports(&mut self) -> impl Iterator<Item = Report> + use<> {
+        std::mem::take(&mut self.reports).into_values().flatten()
+    }
+
+    fn report(&mut self, range: RangeId) {
+        let entry = self.entries.get_mut(&range).expect("the stream was tended");
+        let Some((archive, tip)) = entry.archive().zip(entry.stream.tip()) else { return };
+        if entry.fingerprint != tip.fingerprint() {
+            entry.fingerprint = tip.fingerprint();
+            entry.reports = 0;
+        } else if entry.complete_ms == tip.complete_ms {
+            return;
+        }
+        entry.complete_ms = tip.complete_ms;
+        entry.reports += 1;
+        let reports = self.reports.entry(archive).or_default();
+        if reports.last().is_none_or(|last| last.tips.len() + last.idle.len() >= REPORT_LEN_MAX) {
+            reports.push(Report { archive: archive.0, ..Report::default() });
+        }
+        let report = reports.last_mut().expect("there is one");
+        if entry.reports <= REPORTS_OF_CHANGE
+            || (entry.reports + range.0).is_multiple_of(REPEAT_EVERY)
+        {
+            report.tips.push(tip);
+        } else {
+            report.idle.push(entry.fingerprint);
+            report.idle_complete_ms =
+                Some(report.idle_complete_ms.unwrap_or(u64::MAX).min(tip.complete_ms));
+        }
+    }
+
+    fn set_due(&mut self, range: RangeId, due: Option<Duration>) {
+        let Some(entry) = self.entries.get_mut(&range) else { return };
+        if let Some(old) = std::mem::replace(&mut entry.due, due) {
+            self.schedule.remove(&(old, range));
+        }
+        if let Some(new) = due {
+            self.schedule.insert((new, range));
+        }
+    }
+
+    /// Passes the slots that a stream does not use to the next streams that still write to this archive.
+    fn release(&mut self, now: Duration, range: RangeId, archive: Option<ArchiveId>) {
+        let Some(slots) = archive.and_then(|archive| self.slots.get_mut(&archive)) else { return };
+        let stream_of = |range| {
+            Some(&self.entries.get(&range).filter(|entry| entry.archive() == archive)?.stream)
+        };
+        let pass_on = |slots: &mut Slots, is_used: fn(&Stream) -> bool| {
+            if stream_of(range).is_some_and(is_used) {
+                return None;
+            }
+            let mut next = slots.release(range)?;
+            while stream_of(next).is_none() {
+                next = slots.release(next)?;
+            }
+            Some(next)
+        };
+        let granted = [
+            pass_on(&mut slots.segments, Stream::is_uploading),
+            pass_on(&mut slots.background, Stream::uses_background),
+        ];
+        for next in granted.into_iter().flatten() {
+            self.set_due(next, Some(now));
+        }
+    }
+}

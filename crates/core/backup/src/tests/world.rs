@@ -1,0 +1,380 @@
+//! One keyspace with its stream, its indexer and an unreliable store. The simulator adds Raft, and keyspaces with many ranges.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::split::RangeId;
+use keyspace::{Caller, Command, Evaluated, Machine, Request, protection};
+use mvcc::engine::mem::MemEngine;
+use mvcc::{KeySpan, State, View};
+use proto::etcdserverpb as pb;
+use rand::{RngExt as _, SeedableRng as _};
+use rand_pcg::Pcg64;
+
+use crate::store::{Location, StoreError, StoreRequest};
+use crate::*;
+
+pub(super) const ARCHIVE: ArchiveId = ArchiveId(0xa);
+pub(super) const RANGE: RangeId = RangeId(2);
+pub(super) const NAME: &str = "shop";
+const ORIGIN_MS: u64 = 1_800_000_000_000;
+
+/// An interval has this many ticks.
+pub(super) const TICKS: u32 = 4;
+const TICK: Duration = Duration::from_millis(250);
+
+/// What a restore must bring back.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Contents {
+    pub(super) records: Vec<mvcc::Record>,
+    rows: Vec<(Bytes, Bytes)>,
+}
+
+impl Contents {
+    pub(super) fn of(view: &View) -> Self {
+        Self {
+            records: view
+                .scan(&KeySpan::all(), view.revision())
+                .unwrap()
+                .map(Result::unwrap)
+                .collect(),
+            rows: protection::rows(view).unwrap().map(Result::unwrap).collect(),
+        }
+    }
+}
+
+pub(super) struct World {
+    rng: Pcg64,
+    now: Duration,
+    origin_ms: u64,
+    term: u64,
+    pub(super) machine: Machine<MemEngine>,
+    pub(super) limits: Limits,
+    pub(super) retention: Duration,
+    pub(super) epoch: u64,
+    pub(super) era: u64,
+    pub(super) range: RangeId,
+    /// With commit-wait: by how much the clock that the stream sees is ahead of that of the writes.
+    pub(super) clock_ahead_ms: Option<u64>,
+    pub(super) streams: Streams,
+    routines: Vec<(Routine<Finished>, EffectResult)>,
+    indexer: Indexer,
+    pub(super) roster: Roster,
+    pub(super) asks_to_leave: bool,
+    pub(super) store: MemoryStore,
+    /// The share of the requests and reports that fail.
+    pub(super) failures: f64,
+    /// The store refuses to create the objects whose names contain this text.
+    pub(super) refused: Option<&'static str>,
+    /// Failed requests that take effect later.
+    late: Vec<StoreRequest>,
+    /// All reports so far.
+    sent: Vec<Report>,
+    pub(super) by_revision: BTreeMap<i64, Contents>,
+    pub(super) by_time: BTreeMap<u64, Contents>,
+}
+
+impl World {
+    /// Its limits are so small that parts, bases and several passes are common.
+    pub(super) fn new(seed: u64) -> Self {
+        Self::with(
+            seed,
+            Limits {
+                part_bytes: 150,
+                summary_bytes: 5000,
+                base_after_bytes: 3000,
+                sort_bytes: 1000,
+                uploads: 4,
+                ..Limits::default()
+            },
+        )
+    }
+
+    /// Returns when the first base is in the index.
+    pub(super) fn with(seed: u64, limits: Limits) -> Self {
+        let state = State::open(Arc::new(MemEngine::new())).unwrap();
+        let mut world = Self {
+            rng: Pcg64::seed_from_u64(seed),
+            now: Duration::ZERO,
+            origin_ms: ORIGIN_MS,
+            term: 0,
+            machine: Machine::open(
+                state,
+                keyspace::Config { member_id: 1, limits: keyspace::Limits::default(), seed },
+            ),
+            limits,
+            retention: Duration::from_secs(1 << 20),
+            epoch: 1,
+            era: 0,
+            range: RANGE,
+            clock_ahead_ms: None,
+            streams: Streams::new(seed, limits),
+            routines: Vec::new(),
+            indexer: Indexer::new(ARCHIVE, Author::default()),
+            asks_to_leave: false,
+            roster: Roster {
+                archives: [(RANGE.0, Some(ARCHIVE))].into(),
+                last_range: RANGE.0,
+                ..Roster::default()
+            },
+            store: MemoryStore::default(),
+            failures: 0.0,
+            refused: None,
+            late: Vec::new(),
+            sent: Vec::new(),
+            by_revision: BTreeMap::new(),
+            by_time: BTreeMap::new(),
+        };
+        world.machine.set_clock(Some(Duration::from_millis(ORIGIN_MS)));
+        world.elect();
+        world.idle(5);
+        world
+    }
+
+    pub(super) fn time_ms(&self) -> u64 {
+        self.origin_ms + u64::try_from(self.now.as_millis()).unwrap()
+    }
+
+    pub(super) fn set_clock_error(&mut self, ahead_days: u64) {
+        self.origin_ms = ORIGIN_MS + ahead_days * 86_400_000;
+        self.machine.set_clock(Some(Duration::from_millis(self.origin_ms)));
+    }
+
+    /// The stream and the indexer lose all that they have in memory.
+    pub(super) fn elect(&mut self) {
+        self.term += 1;
+        self.machine.follow();
+        self.machine.skip(self.machine.applied().index + 1, self.term);
+        self.machine.lead(self.now, self.term).unwrap();
+        self.indexer = Indexer::new(ARCHIVE, Author { era: self.era, term: self.term, process: 1 });
+        self.assign();
+    }
+
+    pub(super) fn assign(&mut self) {
+        let target = Target {
+            archive: ARCHIVE,
+            location: Location::default(),
+            interval: TICKS * TICK,
+            retention: self.retention,
+            wait_bytes: 1 << 30,
+        };
+        let assignment = Assignment {
+            target: target.into(),
+            keyspace: NAME.into(),
+            epoch: self.epoch + self.era,
+            era: self.era,
+            recoveries: 0,
+            has_commit_wait: self.clock_ahead_ms.is_some(),
+            description: Bytes::new(),
+        };
+        self.streams.assign(self.now, self.range, self.term, Some(assignment));
+    }
+
+    fn execute(&mut self, request: Request) {
+        if let Evaluated::Propose { write_batch, .. } =
+            self.machine.evaluate(self.now, Command::new(Caller::Node, request))
+        {
+            self.machine
+                .apply(self.now, self.machine.applied().index + 1, self.term, &write_batch)
+                .unwrap();
+        }
+    }
+
+    pub(super) fn put(&mut self, key: &str) {
+        self.write(Request::Put(pb::PutRequest {
+            key: key.to_owned().into(),
+            ..Default::default()
+        }));
+    }
+
+    fn write(&mut self, request: Request) {
+        self.execute(request);
+        let view = self.machine.view();
+        self.by_revision.insert(view.revision().0, Contents::of(&view));
+        // Commit times are rounded up.
+        self.by_time.insert(self.time_ms() + 100, Contents::of(&view));
+    }
+
+    fn random_request(&mut self) -> Request {
+        let key = Bytes::from(format!("key-{}", self.rng.random_range(0..20)));
+        let id = self.rng.random_range(1..4);
+        let name = format!("role-{id}");
+        match self.rng.random_range(0..20) {
+            0 | 1 => Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 1 << 20 }),
+            2 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id }),
+            3 => Request::RoleAdd(pb::AuthRoleAddRequest { name }),
+            4 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role: name }),
+            5 | 6 => Request::Compact(pb::CompactionRequest {
+                revision: self.machine.view().revision().0,
+                physical: false,
+            }),
+            7 => Request::DeleteRange(pb::DeleteRangeRequest {
+                key,
+                range_end: "key-5".into(),
+                prev_kv: false,
+            }),
+            number => Request::Put(pb::PutRequest {
+                key,
+                value: number.to_string().into(),
+                lease: id * (number % 2),
+                ..Default::default()
+            }),
+        }
+    }
+
+    /// Runs random requests, with elections if anything may fail.
+    pub(super) fn busy(&mut self, intervals: u32) {
+        for _ in 0..intervals * TICKS {
+            for _ in 0..self.rng.random_range(0..3) {
+                let request = self.random_request();
+                self.write(request);
+            }
+            if self.rng.random_bool(self.failures / 10.0) {
+                self.elect();
+            }
+            self.tick();
+        }
+    }
+
+    pub(super) fn idle(&mut self, intervals: u32) {
+        for _ in 0..intervals * TICKS {
+            self.tick();
+        }
+    }
+
+    fn effect(&mut self, effect: Effect) -> EffectResult {
+        let Effect::Store(request) = effect else { return EffectResult::Continue };
+        let is_refused = matches!(&request, StoreRequest::Create(name, _) if self.refused.is_some_and(|text| name.contains(text)));
+        if !is_refused && !self.rng.random_bool(self.failures) {
+            return EffectResult::Store(self.store.execute(request));
+        }
+        if !is_refused && self.rng.random_bool(0.5) {
+            self.late.push(request);
+        }
+        EffectResult::Store(Err(StoreError::Failed("down".into())))
+    }
+
+    fn tick(&mut self) {
+        self.now += TICK;
+        for request in std::mem::take(&mut self.late) {
+            let _any = self.store.execute(request);
+        }
+        // A routine that needs more steps overlaps with the next requests.
+        for _ in 0..8 {
+            self.tend_stream();
+            for (mut routine, result) in std::mem::take(&mut self.routines) {
+                if routine.is_cancelled() {
+                    continue;
+                }
+                match routine.resume(result) {
+                    RoutineStep::Done(finished) => {
+                        self.streams.finish(self.now, self.range, finished)
+                    }
+                    RoutineStep::Needs(effect) => {
+                        let result = self.effect(effect);
+                        self.routines.push((routine, result));
+                    }
+                }
+            }
+        }
+        if self.now.subsec_nanos() == 0 {
+            self.index();
+        }
+    }
+
+    fn tend_stream(&mut self) {
+        while let Some(range) = self.streams.take_due(self.now) {
+            let leader = Leader {
+                time_ms: self.time_ms() + self.clock_ahead_ms.unwrap_or(0),
+                earliest_ms: Some(self.time_ms()),
+                is_quiet: true,
+                state: Some(self.machine.state().reader()),
+            };
+            for action in self.streams.tend(self.now, range, &leader).unwrap() {
+                match action {
+                    Action::Propose(request) => self.execute(Request::Protect(request)),
+                    Action::Run(.., routine) => {
+                        self.routines.push((routine, EffectResult::Continue))
+                    }
+                    Action::Leave(_) => self.asks_to_leave = true,
+                    Action::Wake | Action::Log(_) => {}
+                }
+            }
+        }
+    }
+
+    fn index(&mut self) {
+        let mut reports: Vec<_> = self.streams.take_reports().collect();
+        self.sent.extend(reports.clone());
+        reports.retain(|_| !self.rng.random_bool(self.failures));
+        self.run_round(reports);
+    }
+
+    /// The network delivers all reports again.
+    pub(super) fn repeat_reports(&mut self) {
+        self.run_round(self.sent.clone());
+    }
+
+    fn run_round(&mut self, reports: Vec<Report>) {
+        let round = Round {
+            reports,
+            roster: self.roster.clone().into(),
+            time_ms: self.time_ms(),
+            now: self.now,
+            retention_ms: self.retention.as_secs() * 1000,
+        };
+        let mut indexer =
+            std::mem::replace(&mut self.indexer, Indexer::new(ARCHIVE, Author::default()));
+        let routine = Routine::new(1, async move |io| {
+            let result = indexer.run(&io, round).await;
+            (indexer, result)
+        });
+        let (indexer, result) = routine.run(|effect| self.effect(effect));
+        self.indexer = indexer;
+        self.asks_to_leave |= result == Err(BackupError::SharedArchive);
+    }
+
+    pub(super) fn resolve(&mut self, moment: Moment) -> Result<Resolved, BackupError> {
+        self.store.run(async move |io| {
+            Archive::open(&io, ARCHIVE).await?.resolve(&io, NAME, moment, None).await
+        })
+    }
+
+    pub(super) fn build(
+        &mut self,
+        point: RestorePoint,
+        kind: NewRange,
+    ) -> Result<Contents, BackupError> {
+        let limits = self.limits;
+        let engine = (Arc::new(MemEngine::new()), mvcc::Limits::default());
+        let state = self.store.run(async move |io| {
+            build_range(&io, &point, &kind, engine, &limits, |_| Ok::<_, crate::BackupError>(()))
+                .await
+        })?;
+        Ok(Contents::of(&state.view()))
+    }
+
+    pub(super) fn restore(&mut self, moment: Moment) -> Result<Contents, BackupError> {
+        let point = self.resolve(moment)?.point;
+        self.build(point, NewRange::Whole)
+    }
+
+    /// The number of chains, or the first damage.
+    pub(super) fn verify(&mut self) -> Result<usize, BackupError> {
+        self.store.run(async |io| {
+            let chains = Archive::open(&io, ARCHIVE).await?.chains(&io, NAME).await?;
+            for chain in chains.clone() {
+                if let Some(error) = chain?.verify(&io, |_, _| {}).await?.errors.first() {
+                    return Err(error.clone());
+                }
+            }
+            Ok(chains.len())
+        })
+    }
+
+    pub(super) fn names_with(&self, text: &str) -> Vec<String> {
+        self.store.objects.keys().filter(|name| name.contains(text)).cloned().collect()
+    }
+}

@@ -1,0 +1,186 @@
+//! Reads segments and bases from a keyspace, with one range or many, and writes them to the store.
+//!
+//! The keyspace [keeps](keyspace::protection) what they need. So each page comes from a new view, and a slow store pins no memtable.
+
+use std::collections::VecDeque;
+
+use keyspace::split::history::{HistoryPage, HistoryQuery, Reader, ReaderStep, Source};
+use keyspace::split::{Layout, RangeId};
+use keyspace::{Error, protection, times};
+use mvcc::{Record, Revision, View};
+
+use crate::format::{Change, Head, Position, Writer};
+use crate::{BackupError, Io};
+
+/// The size of the rows that are read from one view.
+const ROWS_BYTES: usize = if cfg!(test) { 20 } else { 256 << 10 };
+
+/// The first range of a keyspace, on its leader.
+pub(crate) struct Keyspace {
+    pub(crate) range: RangeId,
+    pub(crate) state: mvcc::Reader,
+}
+
+impl Keyspace {
+    /// Writes the changes between two positions: those of rows, and then those of keys.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) async fn write_segment(
+        &self,
+        io: &Io,
+        mut writer: Writer,
+        start: Position,
+        end: Position,
+    ) -> Result<Head, BackupError> {
+        let mut index = start.index;
+        // broken BacksUpOnlyKeys: index = end.index;
+        while index < end.index {
+            for change in self.journal(&mut index, end.index)? {
+                writer.push(io, &change).await?;
+            }
+        }
+        if start.revision < end.revision {
+            let mut reader = Reader::changes(start.revision, end.revision, self.sources()?);
+            while let Some(page) = self.next_page(io, &mut reader).await? {
+                for change in self.with_times(page)? {
+                    writer.push(io, &change).await?;
+                }
+            }
+        }
+        self.finish(io, writer).await
+    }
+
+    /// Writes the state of a view: its rows, and then its keys in order. Rows have no history, so only they need the view itself.
+    pub(crate) async fn write_base(
+        &self,
+        io: &Io,
+        mut writer: Writer,
+        view: View,
+    ) -> Result<Head, BackupError> {
+        let mut rows = rows_after(&view, b"")?;
+        while let Some(last) = rows.last() {
+            for change in &rows {
+                writer.push(io, change).await?;
+            }
+            rows = rows_after(&view, &last.key)?;
+        }
+        let mut reader = Reader::keys(view.revision().0, self.sources()?);
+        drop(view);
+        while let Some(page) = self.next_page(io, &mut reader).await? {
+            for version in page.versions {
+                let record = Record::decode(version.content)
+                    .map_err(|error| Error::Storage(error.to_string()))?;
+                let change =
+                    Change { key: record.key(), value: Some(record.encoded), ..Change::default() };
+                writer.push(io, &change).await?;
+            }
+        }
+        self.finish(io, writer).await
+    }
+
+    /// After a gap, the journal may have lacked changes, and a recovered range may have answered with other keys.
+    async fn finish(&self, io: &Io, writer: Writer) -> Result<Head, BackupError> {
+        if protection::Protection::of(&self.state.view())?.is_none_or(|row| row.has_gap) {
+            return Err(Error::Compacted.into());
+        }
+        writer.finish(io).await
+    }
+
+    /// Returns the changes of some whole entries after the index `read`, and advances it.
+    fn journal(&self, read: &mut u64, last: u64) -> Result<Vec<Change>, Error> {
+        let view = self.state.view();
+        // A later leader has uploaded this segment, and has let the journal forget it.
+        if protection::Protection::of(&view)?.is_none_or(|row| row.journal_after > *read) {
+            return Err(Error::Compacted);
+        }
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        for record in protection::journal(&view, *read)? {
+            let (index, protection::RowChange { revision, time_ms, key, value }) = record?;
+            if index > last {
+                break;
+            }
+            if index > *read && bytes >= ROWS_BYTES {
+                return Ok(changes);
+            }
+            *read = index;
+            bytes += key.len() + value.as_ref().map_or(0, bytes::Bytes::len);
+            changes.push(Change { revision, time_ms, is_row: true, key, value });
+        }
+        *read = last;
+        Ok(changes)
+    }
+
+    fn with_times(&self, page: HistoryPage) -> Result<Vec<Change>, Error> {
+        let Some((first, last)) = page.events.first().zip(page.events.last()) else {
+            return Ok(Vec::new());
+        };
+        let view = self.state.view();
+        let table = times::between(&view, Revision(first.revision), Revision(last.revision))?;
+        let mut table = table.collect::<Result<VecDeque<_>, _>>()?;
+        let mut time_ms = 0;
+        let mut changes = Vec::with_capacity(page.events.len());
+        for event in page.events {
+            while let Some(&(_, later_ms)) =
+                table.front().filter(|(from, _)| from.0 <= event.revision)
+            {
+                time_ms = later_ms;
+                table.pop_front();
+            }
+            let value = if event.deleted { None } else { Some(event.record) };
+            changes.push(Change {
+                revision: event.revision,
+                time_ms,
+                is_row: false,
+                key: event.key,
+                value,
+            });
+        }
+        Ok(changes)
+    }
+
+    fn sources(&self) -> Result<Vec<Source>, Error> {
+        Source::all(&self.state.view(), self.range)
+    }
+
+    async fn next_page(&self, io: &Io, reader: &mut Reader) -> Result<Option<HistoryPage>, Error> {
+        loop {
+            match reader.step() {
+                ReaderStep::Ask(source, query) => {
+                    let result = self.ask(io, &source, query).await;
+                    reader.receive_or_follow(result, || self.sources().ok())?;
+                }
+                ReaderStep::Page(page) => return Ok(Some(page)),
+                ReaderStep::End => return Ok(None),
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        io: &Io,
+        source: &Source,
+        query: HistoryQuery,
+    ) -> Result<HistoryPage, Error> {
+        if source.span.id() != self.range {
+            return io.query(source.span.id(), source.query(query)).await?.try_into();
+        }
+        let view = self.state.view();
+        // P1: After its first split, this range has no keys.
+        if Layout::of(&view)?.is_some() { Err(Error::RangeChanged) } else { query.answer(&view) }
+    }
+}
+
+/// Some rows that follow a key.
+fn rows_after(view: &View, after: &[u8]) -> Result<Vec<Change>, Error> {
+    let mut changes = Vec::new();
+    let mut bytes = 0;
+    for row in protection::rows_after(view, after)? {
+        let (key, value) = row?;
+        bytes += key.len() + value.len();
+        changes.push(Change { is_row: true, key, value: Some(value), ..Change::default() });
+        if bytes >= ROWS_BYTES {
+            break;
+        }
+    }
+    Ok(changes)
+}

@@ -1,0 +1,130 @@
+//! Walks from a base to a moment, over as few summaries and segments as possible.
+
+use bytes::Bytes;
+use keyspace::split::history::Cut;
+use prost::Message;
+
+use crate::format::{Change, Head, Position, hash};
+use crate::names::Directory;
+use crate::{BackupError, BaseName, Io, summary};
+
+/// One state in an archive. It stays the same while its chain grows, so several nodes can each read a part of it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RestorePoint {
+    #[prost(message, required, tag = "1")]
+    pub(crate) directory: Directory,
+    #[prost(message, required, tag = "2")]
+    pub(crate) base: BaseName,
+    /// The last segment that may have changes of the state.
+    #[prost(uint64, tag = "3")]
+    pub(crate) last: u64,
+    /// The revision that the keyspace had.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    /// The state has no change with a later commit time.
+    #[prost(uint64, tag = "5")]
+    pub(crate) time_ms_max: u64,
+}
+
+impl RestorePoint {
+    /// The name of the keyspace in the archive.
+    #[must_use]
+    pub fn keyspace(&self) -> &str {
+        self.directory.keyspace()
+    }
+
+    /// The revisions of the restored state. It has no events, so it begins and is compacted one revision later.
+    #[must_use]
+    pub fn cut(&self) -> Cut {
+        let revision = self.revision.saturating_add(1);
+        Cut { revision, compacted: revision }
+    }
+
+    /// Identifies the archive, the chain and the moment. It does not depend on the objects that have the state, which can change.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let moment = Self { base: BaseName::default(), last: 0, ..self.clone() };
+        u64::from_be_bytes(
+            *hash(&moment.encode_to_vec()).first_chunk().expect("a hash has 32 bytes"),
+        )
+    }
+
+    /// Whether both states are in one chain.
+    #[must_use]
+    pub fn has_chain_of(&self, other: &Self) -> bool {
+        self.directory == other.directory
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn contains(&self, change: &Change) -> bool {
+        // broken RestoresWholeSegments: return true;
+        change.revision <= self.revision && change.time_ms <= self.time_ms_max
+    }
+
+    /// Whether a keyspace at this position has a change that the state lacks.
+    pub(crate) fn precedes(&self, end: Position) -> bool {
+        self.revision < end.revision || self.time_ms_max < end.commit_ms
+    }
+
+    /// Whether the state has all of a head that ends here, including its description.
+    pub(crate) fn covers(&self, end: Position) -> bool {
+        end.revision <= self.revision && end.seen_ms <= self.time_ms_max
+    }
+}
+
+/// Returns the heads that follow a base. Only the last one can have changes after the point.
+pub(crate) struct Walk {
+    point: RestorePoint,
+    /// These three fields describe the last head.
+    number: u64,
+    name: String,
+    hash: Bytes,
+    /// A summary that reaches this segment goes beyond the point.
+    too_far: u64,
+}
+
+impl Walk {
+    pub(crate) fn new(point: &RestorePoint, base: &Head) -> Self {
+        Self {
+            point: point.clone(),
+            number: base.number,
+            name: base.name.clone(),
+            hash: base.hash.clone(),
+            too_far: point.last.saturating_add(1),
+        }
+    }
+
+    pub(crate) async fn next(&mut self, io: &Io) -> Result<Option<Head>, BackupError> {
+        if self.number >= self.point.last {
+            return Ok(None);
+        }
+        let head = match self.longest_summary(io).await? {
+            Some(summary) => summary,
+            None => Head::get(io, &self.point.directory.segment(self.number + 1)).await?,
+        };
+        head.check_follows(&self.name, &self.hash)?;
+        self.number = head.number;
+        self.name.clone_from(&head.name);
+        self.hash = head.hash.clone();
+        if self.point.precedes(head.end) {
+            self.point.last = head.number;
+        }
+        Ok(Some(head))
+    }
+
+    /// A summary has only the last change of each key, so the point must cover it.
+    async fn longest_summary(&mut self, io: &Io) -> Result<Option<Head>, BackupError> {
+        for len in summary::LENGTHS.into_iter().rev() {
+            let last = self.number + len;
+            if !(self.number - self.point.base.number).is_multiple_of(len) || last >= self.too_far {
+                continue;
+            }
+            match Head::find(io, &self.point.directory.changes(last, len)).await? {
+                Some(summary) if self.point.covers(summary.end) => return Ok(Some(summary)),
+                Some(_) => self.too_far = last,
+                None => {}
+            }
+        }
+        Ok(None)
+    }
+}

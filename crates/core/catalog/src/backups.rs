@@ -1,0 +1,601 @@
+//! Where keyspaces are backed up. The cluster has one *target*, and each keyspace may have its own instead, or none.
+//!
+//! The catalog has no secret (B7), and no progress: each keyspace stores that itself, so uploads cause no writes here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use backup::store::Location;
+use backup::{ArchiveId, Assignment, RestorePoint, Roster, Target};
+use keyspace::{Error, Transaction};
+use placement::Rules;
+use prost::Message;
+use proto::quoratepb::{self as pb, BackupPolicy};
+use sha1::{Digest as _, Sha1};
+
+use crate::change::Editor;
+use crate::read::{all, record, store};
+use crate::{Catalog, Keyspace, KeyspacePhase, PrefixRules, events, keys, keyspaces};
+
+/// Each target has its own index, and its own uploads in flight.
+const TARGETS_MAX: usize = 256;
+
+/// A target remembers this many [former locations](BackupTarget::former).
+const FORMER_MAX: usize = 8;
+
+/// The maximum length of a URL or a path.
+const TEXT_BYTES_MAX: usize = 1024;
+
+const INTERVALS_MS: std::ops::RangeInclusive<u64> = 100..=3_600_000;
+const RETENTION_S_MAX: u64 = 100 * 366 * 24 * 3600;
+
+const DEFAULT_POLICY: BackupPolicy = BackupPolicy {
+    interval_ms: 3000,
+    retention_s: 7 * 24 * 3600,
+    wait_bytes: 1 << 30,
+    allows_constrained: None,
+};
+
+/// What concerns all backups of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct BackupSettings {
+    /// Increases with each change of this record or of a target. It is 0 if the cluster has never had a backup.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The id of the cluster's target.
+    #[prost(fixed64, optional, tag = "2")]
+    pub target: Option<u64>,
+    /// A random number, which distinguishes the archives of this cluster from those of others. The id of a cluster is not random.
+    #[prost(fixed64, tag = "3")]
+    salt: u64,
+    /// Increases with each recovery of the catalog.
+    #[prost(uint64, tag = "4")]
+    pub era: u64,
+}
+
+/// The record of a target. It outlives a deleted keyspace, whose backups must still expire.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct BackupTarget {
+    /// A hash of the URL and the key.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The store.
+    #[prost(message, required, tag = "2")]
+    pub location: Location,
+    /// It has no zeros.
+    #[prost(message, required, tag = "3")]
+    pub policy: BackupPolicy,
+    /// The number of keyspaces whose own target it is.
+    #[prost(uint64, tag = "4")]
+    pub keyspaces: u64,
+    /// See [`Assignment::epoch`].
+    #[prost(uint64, tag = "5")]
+    epoch: u64,
+    /// The other keys and parameters that this store has had, the latest first. Their archives have the earlier moments.
+    #[prost(message, repeated, tag = "6")]
+    pub former: Vec<Location>,
+}
+
+/// How a keyspace differs from its cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct KeyspaceBackup {
+    /// The id of its own target.
+    #[prost(fixed64, optional, tag = "1")]
+    pub target: Option<u64>,
+    /// Whether it has no backup.
+    #[prost(bool, tag = "2")]
+    pub is_disabled: bool,
+    /// See [`Assignment::epoch`].
+    #[prost(uint64, tag = "3")]
+    epoch: u64,
+}
+
+/// The data of a [`Load`](crate::Load) that nodes read from a backup.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct BackupSource {
+    /// The store.
+    #[prost(message, required, tag = "1")]
+    pub location: Location,
+    /// The state.
+    #[prost(message, required, tag = "2")]
+    pub point: RestorePoint,
+    /// Its estimated size, for the progress of the job.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+
+/// A request to change backups.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct BackupChange {
+    /// What to do.
+    #[prost(enumeration = "BackupAction", tag = "1")]
+    pub action: i32,
+    /// The name of a keyspace. Without one, the change concerns the cluster.
+    #[prost(string, optional, tag = "2")]
+    pub keyspace: Option<String>,
+    /// A [checked](backup::store::Stores::check) location.
+    #[prost(message, optional, tag = "3")]
+    pub location: Option<Location>,
+    /// For a location. Each 0 keeps the present value, or selects the default. All keyspaces of a target share it.
+    #[prost(message, required, tag = "4")]
+    pub policy: BackupPolicy,
+    /// A random number.
+    #[prost(fixed64, tag = "5")]
+    pub nonce: u64,
+    /// The archive for [`BackupAction::Leave`].
+    #[prost(fixed64, optional, tag = "6")]
+    pub archive: Option<u64>,
+}
+
+/// The kinds of changes. None deletes an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum BackupAction {
+    /// Sets the target. Without a location, a keyspace returns to that of the cluster.
+    Enable = 0,
+    /// Ends the backup. With a location, it only removes the targets with this URL whose keyspaces were deleted.
+    Disable = 1,
+    /// Begins new chains, for example after objects were lost.
+    Restart = 2,
+    /// Begins new archives, because a clone of the cluster writes the given one. Only nodes ask for this.
+    Leave = 3,
+}
+
+/// Whether a keyspace is backed up.
+#[derive(Clone, Copy, Debug)]
+pub enum Coverage<'a> {
+    /// No target applies, or the keyspace is not ready.
+    Off,
+    /// It has constraints, and the target of the cluster may be anywhere (B6).
+    Constrained,
+    /// It has this target.
+    Target(&'a BackupTarget),
+}
+
+/// The settings and all targets in one state of the catalog. The methods that read a catalog fail like those of [`Catalog`].
+#[derive(Clone, Default)]
+pub struct Backups {
+    /// The settings.
+    pub settings: BackupSettings,
+    /// By id.
+    pub targets: BTreeMap<u64, BackupTarget>,
+}
+
+impl KeyspaceBackup {
+    /// `version` is that of the settings after the action.
+    fn follow(&mut self, action: BackupAction, version: u64) {
+        if action != BackupAction::Restart {
+            self.is_disabled = action == BackupAction::Disable;
+        }
+        // While the backup is disabled, an operator may erase the chain. A leader that has missed that time must not continue it.
+        if action != BackupAction::Enable {
+            self.epoch = version;
+        }
+    }
+}
+
+impl BackupTarget {
+    /// The [`Assignment::epoch`] of a keyspace in this target. It differs from that in other targets.
+    #[must_use]
+    pub fn epoch_of(&self, keyspace: &Keyspace) -> u64 {
+        // Each of these numbers only grows. A recovery may lose changes, and its bump compacts the others.
+        let counts =
+            [self.epoch, keyspace.backup.epoch, keyspace.recoveries, keyspace.bumped_recoveries];
+        counts.into_iter().fold(self.id, u64::wrapping_add)
+    }
+}
+
+impl BackupSettings {
+    /// Reads the record.
+    ///
+    /// # Errors
+    /// See [`Catalog`].
+    pub fn of(catalog: &impl Catalog) -> Result<Self, Error> {
+        Ok(record(catalog, &keys::BACKUPS)?.unwrap_or_default())
+    }
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type describes them")]
+impl Backups {
+    /// Reads the records.
+    pub fn of(catalog: &impl Catalog) -> Result<Self, Error> {
+        let targets = all::<BackupTarget>(catalog, keys::TARGETS)?
+            .into_iter()
+            .map(|target| (target.id, target));
+        Ok(Self { settings: BackupSettings::of(catalog)?, targets: targets.collect() })
+    }
+
+    /// Reads only the records that decide the [coverage](Backups::coverage) of one keyspace.
+    pub fn of_keyspace(catalog: &impl Catalog, keyspace: &Keyspace) -> Result<Self, Error> {
+        let mut backups = Self { settings: BackupSettings::of(catalog)?, targets: BTreeMap::new() };
+        if let Some(id) = keyspace.backup.target.or(backups.settings.target)
+            && let Some(target) = record(catalog, &keys::numbered(keys::TARGETS, id))?
+        {
+            backups.targets.insert(id, target);
+        }
+        Ok(backups)
+    }
+
+    /// The archive that this cluster has, or would have, at a checked location.
+    #[must_use]
+    pub fn archive_at(&self, location: &Location) -> ArchiveId {
+        ArchiveId(self.settings.salt ^ target_id(location))
+    }
+
+    /// What streams need of a record.
+    #[must_use]
+    pub fn target(&self, BackupTarget { id, location, policy, .. }: &BackupTarget) -> Arc<Target> {
+        Arc::new(Target {
+            archive: ArchiveId(self.settings.salt ^ id),
+            location: location.clone(),
+            interval: Duration::from_millis(
+                policy.interval_ms.clamp(*INTERVALS_MS.start(), *INTERVALS_MS.end()),
+            ),
+            retention: Duration::from_secs(policy.retention_s.min(RETENTION_S_MAX)),
+            wait_bytes: policy.wait_bytes,
+        })
+    }
+
+    /// Whether and where a keyspace is backed up.
+    #[must_use]
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub fn coverage(&self, keyspace: &Keyspace) -> Coverage<'_> {
+        let own = keyspace.backup.target;
+        let Some(target) = own.or(self.settings.target).and_then(|id| self.targets.get(&id)) else {
+            return Coverage::Off;
+        };
+        let is_allowed = own.is_some()
+            || target.policy.allows_constrained()
+            || keyspace.all_rules().all(|rules| rules.constraints.is_empty());
+        // broken BacksUpConstrainedKeyspace: let is_allowed = true;
+        if keyspace.backup.is_disabled || keyspace.phase() != KeyspacePhase::Ready {
+            Coverage::Off
+        } else if is_allowed {
+            Coverage::Target(target)
+        } else {
+            Coverage::Constrained
+        }
+    }
+
+    /// Whether the leader of a keyspace must neither continue nor end its backup now. This reads all its descriptors.
+    ///
+    /// A data range that was forced or refilled lacks writes that its root has decided, and its next write hides that. Only the bump
+    /// ends those revisions. And if the keyspace is not ready, an earlier leader may have had a newer catalog.
+    pub fn is_paused(catalog: &impl Catalog, keyspace: &Keyspace) -> Result<bool, Error> {
+        if keyspace.phase() != KeyspacePhase::Ready || keyspace.owes_bump() {
+            return Ok(true);
+        }
+        let mut recoveries =
+            catalog.ranges_of(keyspace)?.into_iter().filter_map(|one| one.recovery);
+        Ok(recoveries.any(|recovery| recovery.chosen != 0))
+    }
+
+    /// What the leader of a keyspace must back up. This reads all its descriptors.
+    pub fn assignment(
+        &self,
+        catalog: &impl Catalog,
+        keyspace: &Keyspace,
+    ) -> Result<Option<Assignment>, Error> {
+        let Coverage::Target(target) = self.coverage(keyspace) else { return Ok(None) };
+        let mut description = pb::KeyspaceCreateRequest {
+            settings: Some(keyspace.settings.clone()),
+            rules: Some(shown_rules(keyspace.rules.clone())),
+            origin: keyspace.origin,
+            ..Default::default()
+        };
+        for PrefixRules { prefix, rules } in keyspace.prefix_rules.iter().cloned() {
+            description
+                .prefix_rules
+                .push(pb::PrefixRules { prefix, rules: rules.map(shown_rules) });
+        }
+        // The root and the first data range begin at no boundary.
+        for range in catalog.ranges_of(keyspace)?.into_iter().skip(2) {
+            if range.is_automatic {
+                description.automatic_boundaries.push(range.start.clone());
+            }
+            description.split_at.push(range.start);
+        }
+        let follow = catalog.job(keyspace.follow_job)?.and_then(|job| {
+            let migration::Follow { source, identity, source_settings, .. } =
+                job.follow()?.record.clone();
+            Some(
+                migration::Follow { source, identity, source_settings, ..Default::default() }
+                    .encode_to_vec()
+                    .into(),
+            )
+        });
+        let description = backup::Description { keyspace: description, follow };
+        Ok(Some(Assignment {
+            target: self.target(target),
+            keyspace: keyspace.name.clone(),
+            epoch: target.epoch_of(keyspace),
+            era: self.settings.era,
+            recoveries: keyspace.recoveries,
+            has_commit_wait: keyspace.settings.commit_wait(),
+            description: description.encode_to_vec().into(),
+        }))
+    }
+
+    /// Reads all keyspaces, so a core thread must not call it.
+    pub fn roster(catalog: &impl Catalog) -> Result<Roster, Error> {
+        let backups = Self::of(catalog)?;
+        let mut roster = Roster {
+            archives: BTreeMap::new(),
+            loading: BTreeSet::new(),
+            permanent: crate::DEFAULT_KEYSPACE,
+            restored: BTreeSet::new(),
+            last_range: catalog.counts()?.last_range,
+        };
+        for keyspace in all::<Keyspace>(catalog, keys::KEYSPACES)? {
+            let Some(range) = keyspace.ranges().next() else { continue };
+            if keyspace.phase() != KeyspacePhase::Ready {
+                roster.loading.insert(range.0);
+            } else if let Coverage::Target(target) = backups.coverage(&keyspace) {
+                roster.archives.insert(range.0, Some(ArchiveId(backups.settings.salt ^ target.id)));
+            } else {
+                roster.archives.insert(range.0, None);
+            }
+        }
+        for job in catalog.running_jobs()? {
+            if let Some(crate::Work::Load(crate::Load { backup: Some(source), .. })) = job.work {
+                roster.restored.insert(source.point.keyspace().to_owned());
+            }
+        }
+        Ok(roster)
+    }
+
+    /// Adds or updates a target, and returns its id. A new one begins with the policy of the target that it `replaces`.
+    fn add(
+        &mut self,
+        location: Location,
+        wanted: BackupPolicy,
+        replaces: Option<u64>,
+    ) -> Result<u64, Error> {
+        let id = target_id(&location);
+        let mut policy = DEFAULT_POLICY;
+        let mut former = Vec::new();
+        if let Some(old) = replaces.and_then(|id| self.targets.get(&id)) {
+            policy = old.policy;
+            if old.location.url.split('?').next() == location.url.split('?').next() {
+                let all = std::iter::once(&old.location).chain(&old.former);
+                former.extend(all.filter(|one| target_id(one) != id).take(FORMER_MAX).cloned());
+            }
+            // B6: The permission was given for the old store.
+            if old.location.url != location.url {
+                policy.allows_constrained = None;
+            }
+        }
+        let new = BackupTarget {
+            id,
+            policy,
+            former,
+            epoch: self.settings.version,
+            ..BackupTarget::default()
+        };
+        let target = self.targets.entry(id).or_insert(new);
+        let or = |wanted, present| if wanted == 0 { present } else { wanted };
+        target.policy = BackupPolicy {
+            interval_ms: or(wanted.interval_ms, target.policy.interval_ms),
+            retention_s: or(wanted.retention_s, target.policy.retention_s),
+            wait_bytes: or(wanted.wait_bytes, target.policy.wait_bytes),
+            allows_constrained: wanted.allows_constrained.or(target.policy.allows_constrained),
+        };
+        let problem = if [&location.url, &location.key_file, &location.credentials_file]
+            .iter()
+            .any(|text| text.len() > TEXT_BYTES_MAX)
+        {
+            format!("a URL or a path has at most {TEXT_BYTES_MAX} bytes")
+        } else if !INTERVALS_MS.contains(&target.policy.interval_ms) {
+            "the interval must be between 100 ms and one hour".to_owned()
+        } else if target.policy.retention_s > RETENTION_S_MAX {
+            "the retention is at most 100 years".to_owned()
+        } else {
+            target.location = location;
+            return Ok(id);
+        };
+        Err(Error::Unsafe(problem))
+    }
+
+    /// Removes those of the chosen targets that nothing uses. Returns whether there were any.
+    fn remove_unused(&mut self, is_chosen: impl Fn(&BackupTarget) -> bool) -> bool {
+        let before = self.targets.len();
+        self.targets.retain(|&id, target| {
+            target.keyspaces > 0 || self.settings.target == Some(id) || !is_chosen(target)
+        });
+        self.targets.len() < before
+    }
+
+    /// Sets the target of a keyspace or of the cluster.
+    fn choose(&mut self, keyspace: Option<&mut Keyspace>, new: Option<u64>) {
+        let old = match keyspace {
+            None => std::mem::replace(&mut self.settings.target, new),
+            Some(keyspace) => {
+                let old = std::mem::replace(&mut keyspace.backup.target, new);
+                for (id, change) in [(old, -1), (new, 1)] {
+                    if let Some(target) = id.and_then(|id| self.targets.get_mut(&id)) {
+                        target.keyspaces = target.keyspaces.saturating_add_signed(change);
+                    }
+                }
+                old
+            }
+        };
+        self.remove_unused(|target| Some(target.id) == old);
+    }
+
+    fn store_changes(&self, txn: &mut Transaction<'_>, before: &Self) -> Result<(), Error> {
+        for &id in before.targets.keys().filter(|id| !self.targets.contains_key(id)) {
+            txn.delete(&keys::numbered(keys::TARGETS, id))?;
+        }
+        for target in
+            self.targets.values().filter(|&target| before.targets.get(&target.id) != Some(target))
+        {
+            store(txn, &keys::numbered(keys::TARGETS, target.id), target)?;
+        }
+        store(txn, &keys::BACKUPS, &self.settings)
+    }
+}
+
+/// Rules as the API has them.
+#[must_use]
+pub fn shown_rules(rules: Rules) -> pb::Rules {
+    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
+    pb::Rules { replicas, constraints, leader_preferences, survive, follows_members }
+}
+
+fn hash(number: u64, text: &str) -> u64 {
+    let digest = Sha1::new().chain_update(number.to_be_bytes()).chain_update(text).finalize();
+    u64::from_be_bytes(*digest.first_chunk().expect("a hash has 20 bytes"))
+}
+
+fn target_id(location: &Location) -> u64 {
+    hash(location.key_id, &location.url)
+}
+
+pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Result<(), Error> {
+    let action = BackupAction::try_from(change.action).map_err(|_| Error::NotCapable)?;
+    let find = |name| editor.txn.keyspace_named(name)?.ok_or(Error::KeyspaceNotFound);
+    let mut keyspace = change.keyspace.as_deref().map(find).transpose()?;
+    let whose =
+        change.keyspace.map_or_else(|| "the cluster".to_owned(), |name| format!("keyspace {name}"));
+    let before = Backups::of(&*editor.txn)?;
+    let mut backups = before.clone();
+    if backups.settings.version == 0 {
+        backups.settings.salt = change.nonce;
+    }
+    let version = backups.settings.version.saturating_add(1);
+    backups.settings.version = version;
+    let event = match (action, change.location) {
+        (BackupAction::Enable, Some(location)) => {
+            let event = format!("{whose} is backed up to {}", location.url);
+            let present =
+                keyspace.as_ref().and_then(|one| one.backup.target).or(backups.settings.target);
+            let id = backups.add(location, change.policy, present)?;
+            backups.choose(keyspace.as_mut(), Some(id));
+            event
+        }
+        (BackupAction::Enable, None) if keyspace.is_some() && backups.settings.target.is_some() => {
+            backups.choose(keyspace.as_mut(), None);
+            format!("{whose} is backed up to the target of the cluster")
+        }
+        (BackupAction::Enable, None) => {
+            return Err(Error::Unsafe("name the URL of the backups".to_owned()));
+        }
+        (BackupAction::Disable, Some(Location { url, .. })) => {
+            if keyspace.is_some() || !backups.remove_unused(|target| target.location.url == url) {
+                return Err(Error::Unsafe(
+                    "no unused target has this URL: see `quorate backup status`".to_owned(),
+                ));
+            }
+            format!("the backups at {url} no longer expire")
+        }
+        (BackupAction::Disable, None) => {
+            backups.choose(keyspace.as_mut(), None);
+            format!("{whose} is no longer backed up")
+        }
+        (BackupAction::Leave, _) => {
+            let salt = backups.settings.salt;
+            // Several nodes may ask.
+            let Some(archive) =
+                change.archive.filter(|archive| backups.targets.contains_key(&(archive ^ salt)))
+            else {
+                return Ok(());
+            };
+            backups.settings.salt = hash(salt, &change.nonce.to_string());
+            format!(
+                "the backups continue in new archives, because a copy of this cluster writes archive {}",
+                ArchiveId(archive)
+            )
+        }
+        (BackupAction::Restart, _) => {
+            if keyspace.is_none() {
+                for target in backups.targets.values_mut() {
+                    target.epoch = version;
+                }
+            }
+            format!("the backup of {whose} begins again")
+        }
+    };
+    if backups.targets.len() > TARGETS_MAX {
+        return Err(Error::Unsafe(format!(
+            "a cluster has at most {TARGETS_MAX} targets for backups"
+        )));
+    }
+    if let Some(mut keyspace) = keyspace {
+        keyspace.backup.follow(action, version);
+        keyspaces::put(editor.txn, &keyspace)?;
+    }
+    backups.store_changes(editor.txn, &before)?;
+    events::record(editor, "backup", event)
+}
+
+/// If a restore reads from a target that belongs to one keyspace, the catalog gives that target to the restored keyspace. The target
+/// of the cluster may be the wrong place for its data (B6). The caller stores the keyspace.
+pub(crate) fn keyspace_restored(
+    txn: &mut Transaction<'_>,
+    keyspace: &mut Keyspace,
+    source: &BackupSource,
+) -> Result<(), Error> {
+    let id = target_id(&source.location);
+    if keyspace.backup.target.is_some()
+        || keyspace.backup.is_disabled
+        || BackupSettings::of(&*txn)?.target == Some(id)
+    {
+        return Ok(());
+    }
+    let key = keys::numbered(keys::TARGETS, id);
+    let Some(target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
+    keyspace.backup.target = Some(id);
+    store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_add(1), ..target })
+}
+
+/// A deleted keyspace no longer uses its own target.
+pub(crate) fn keyspace_deleted(
+    txn: &mut Transaction<'_>,
+    keyspace: &Keyspace,
+) -> Result<(), Error> {
+    let Some(key) = keyspace.backup.target.map(|id| keys::numbered(keys::TARGETS, id)) else {
+        return Ok(());
+    };
+    let Some(target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
+    store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_sub(1), ..target })
+}
+
+/// Lets all keyspaces begin chains that follow those of the lost catalog.
+pub(crate) fn begin_era(txn: &mut Transaction<'_>, era: u64) -> Result<(), Error> {
+    let before = Backups::of(&*txn)?;
+    if before.settings.version == 0 {
+        return Ok(());
+    }
+    let mut backups = before.clone();
+    backups.settings.era = era;
+    backups.settings.version = before.settings.version.saturating_add(era);
+    for target in backups.targets.values_mut() {
+        target.epoch = backups.settings.version;
+    }
+    backups.store_changes(txn, &before)
+}
+
+/// Gives a cluster new archives, because the one that `node` has left may still write and expire the old ones (B1).
+pub(crate) fn leave_archives(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error> {
+    let mut settings = BackupSettings::of(&*txn)?;
+    if settings.version == 0 {
+        return Ok(());
+    }
+    settings.version = settings.version.saturating_add(1);
+    settings.salt = hash(settings.salt, &format!("{node} {}", txn.counts()?.last_event));
+    store(txn, &keys::BACKUPS, &settings)
+}
+
+/// Ends all backups of a copied cluster. If it gets the same target again, it has other archives there.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(crate) fn forget_targets(txn: &mut Transaction<'_>, salt: u64) -> Result<(), Error> {
+    // broken CopyKeepsBackups: return Ok(());
+    let before = Backups::of(&*txn)?;
+    if before.settings.version == 0 {
+        return Ok(());
+    }
+    let version = before.settings.version.saturating_add(1);
+    let settings =
+        BackupSettings { version, target: None, salt: hash(salt, ""), ..before.settings };
+    Backups { settings, targets: BTreeMap::new() }.store_changes(txn, &before)
+}

@@ -1,0 +1,154 @@
+//! Pauses a job or a mirror that harms its nodes, in the whole cluster.
+//!
+//! A replica stays on its node, so that node can isolate it alone. But a job moves on when its node dies, and every node keeps a mirror of
+//! the services of a keyspace. So the nodes report each [`Incident`], and the catalog pauses its owner after the second one in a day.
+
+use keyspace::Error;
+use prost::Message;
+
+use crate::change::Editor;
+use crate::{Catalog as _, JobState, Keyspace, KeyspaceId, events, jobs, keyspaces};
+
+/// Two incidents count together within this time.
+const WINDOW_S: u64 = 24 * 3600;
+
+/// Work for a keyspace that belongs to no range.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
+pub enum Owner {
+    /// The job with this id.
+    #[prost(uint64, tag = "1")]
+    Job(u64),
+    /// The mirrors of service discovery for the keyspace with this id.
+    #[prost(uint64, tag = "2")]
+    Mirror(u64),
+}
+
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Job(id) => write!(f, "job {id}"),
+            Self::Mirror(id) => write!(f, "mirror {id}"),
+        }
+    }
+}
+
+/// An owner has crashed a node, or has stalled one of its shared threads.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Incident {
+    /// What the thread has worked for.
+    #[prost(oneof = "Owner", tags = "1, 2")]
+    pub owner: Option<Owner>,
+    /// A random number, so that a repeated report counts once.
+    #[prost(fixed64, tag = "3")]
+    pub id: u64,
+    /// Whether it is a stall, and not a crash.
+    #[prost(bool, tag = "4")]
+    pub is_stall: bool,
+    /// The node.
+    #[prost(fixed64, tag = "5")]
+    pub node: u64,
+}
+
+/// What the catalog knows of the incidents of one owner.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Quarantine {
+    /// The last incident.
+    #[prost(fixed64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    time_s: u64,
+    /// What has happened.
+    #[prost(string, tag = "3")]
+    text: String,
+    #[prost(bool, tag = "4")]
+    is_paused: bool,
+}
+
+impl Quarantine {
+    /// Pauses an owner at once.
+    pub(crate) fn because(text: String) -> Box<Self> {
+        Box::new(Self { text, is_paused: true, ..Self::default() })
+    }
+
+    pub(crate) fn pause(&self) -> Option<&str> {
+        self.is_paused.then_some(&self.text)
+    }
+
+    /// The record after an incident, unless that changes nothing.
+    fn after(old: Option<&Self>, id: u64, time_s: u64, what: &str) -> Option<Box<Self>> {
+        let first = Self { id, time_s, text: format!("it has {what}"), is_paused: false };
+        Some(Box::new(match old {
+            Some(old) if old.is_paused || old.id == id => return None,
+            Some(old) if time_s.abs_diff(old.time_s) < WINDOW_S => {
+                Self { text: format!("{}, and then {what}", old.text), is_paused: true, ..first }
+            }
+            _ => first,
+        }))
+    }
+}
+
+pub(crate) fn report(editor: &mut Editor<'_, '_>, incident: Incident) -> Result<(), Error> {
+    let verb = if incident.is_stall { "stalled" } else { "crashed" };
+    let what = format!("{verb} node {}", jobs::name_of(&editor.nodes()?, incident.node));
+    let time_s = editor.facts.unix_time_s;
+    let after = |old: Option<&Quarantine>| Quarantine::after(old, incident.id, time_s, &what);
+    match incident.owner.ok_or(Error::NotCapable)? {
+        Owner::Job(id) => {
+            if let Some(job) = editor.txn.job(id)?.filter(|job| job.state() == JobState::Running)
+                && let Some(new) = after(job.quarantine.as_deref())
+            {
+                jobs::record(editor, &job, &format!("has {what}"))?;
+                jobs::set_quarantine(editor, job, Some(new))?;
+            }
+        }
+        Owner::Mirror(id) => {
+            if let Some(keyspace) = editor.txn.keyspace(KeyspaceId(id))?
+                && let Some(new) = after(keyspace.mirror_quarantine.as_deref())
+            {
+                let text = format!("service discovery for keyspace {} has {what}", keyspace.name);
+                events::record(editor, "keyspace", text)?;
+                keyspaces::put(editor.txn, &Keyspace { mirror_quarantine: Some(new), ..keyspace })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Lets the paused owners of a keyspace continue. Returns whether it had any.
+pub(crate) fn release(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<bool, Error> {
+    let mut had_any = keyspace.mirror_pause().is_some();
+    if had_any {
+        keyspaces::put(editor.txn, &Keyspace { mirror_quarantine: None, ..keyspace.clone() })?;
+    }
+    for job in editor.txn.running_jobs()? {
+        if job.keyspace == keyspace.name && job.pause().is_some() {
+            had_any = true;
+            jobs::set_quarantine(editor, job, None)?;
+        }
+    }
+    if had_any {
+        events::record(
+            editor,
+            "keyspace",
+            format!("the paused work of keyspace {} continues", keyspace.name),
+        )?;
+    }
+    Ok(had_any)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_incident_within_a_day_pauses() {
+        let first = Quarantine::after(None, 1, 100, "crashed node a").unwrap();
+        assert_eq!(first.pause(), None);
+        let next = |id, time_s| Quarantine::after(Some(&first), id, time_s, "stalled node b");
+        assert_eq!(next(1, 101), None);
+        assert_eq!(next(2, 100 + WINDOW_S).unwrap().pause(), None);
+        let paused = next(2, 101).unwrap();
+        assert_eq!(paused.pause(), Some("it has crashed node a, and then stalled node b"));
+        assert_eq!(Quarantine::after(Some(&paused), 3, 9 * WINDOW_S, ""), None);
+    }
+}

@@ -1,0 +1,133 @@
+//! The checks of drains, removals and rules, and the events that they leave.
+
+use std::sync::Arc;
+
+use catalog::{
+    Catalog as _, Dependents, Event, EventReport, KeyspaceAction, KeyspaceChange, Limits,
+    NodeAction, NodeChange,
+};
+use keyspace::Error;
+use placement::Rules;
+
+use super::{LEADER, Leader, cluster, observe};
+
+/// Takes a survey while these nodes are up.
+fn survey(leader: &mut Leader, up: &[u64]) {
+    observe(leader, up);
+    let mut dependents = Dependents::default();
+    leader.view().all_placed().unwrap().iter().for_each(|placed| dependents.add(placed));
+    leader.facts.survey.dependents = Arc::new(dependents);
+    leader.facts.survey.last_event = leader.view().counts().unwrap().last_event;
+}
+
+fn with_keyspaces(nodes: &[u64]) -> Leader {
+    let mut leader = cluster(nodes, Limits::default());
+    (0..20)
+        .for_each(|number| leader.change(KeyspaceAction::Create, &format!("k{number}")).unwrap());
+    leader
+}
+
+fn ask(leader: &mut Leader, action: NodeAction, id: u64, force: bool) -> Result<(), String> {
+    let change = NodeChange { force, ..NodeChange::new(action, id) };
+    leader.request(change).map(drop).map_err(|error| error.to_string())
+}
+
+fn events(leader: &Leader) -> Vec<String> {
+    leader
+        .view()
+        .recent_events(0, usize::MAX)
+        .unwrap()
+        .into_iter()
+        .map(|event| event.text)
+        .collect()
+}
+
+#[test]
+fn the_second_of_two_decommissions_needs_force_although_the_survey_is_the_same() {
+    let nodes = [LEADER, 8, 9, 10];
+    let mut leader = with_keyspaces(&nodes);
+    survey(&mut leader, &nodes);
+    assert_eq!(ask(&mut leader, NodeAction::Decommission, 9, false), Ok(()));
+    let refused = ask(&mut leader, NodeAction::Decommission, 10, false).unwrap_err();
+    assert!(refused.contains("no node can take the replicas of 21 keyspaces"), "{refused}");
+    assert_eq!(ask(&mut leader, NodeAction::Decommission, 10, true), Ok(()));
+}
+
+#[test]
+fn the_relay_of_a_broken_link_is_needed_and_so_is_the_last_replica() {
+    let mut dependents = catalog::Dependents::default();
+    let placed = with_keyspaces(&[LEADER, 8, 9]).view().all_placed().unwrap();
+    placed.iter().for_each(|placed| dependents.add(placed));
+    let node = |id| placement::Node { id, is_voter: true, ..Default::default() };
+    let mut nodes = [LEADER, 8, 9].map(node);
+    let needed = |nodes: &[placement::Node]| {
+        [LEADER, 8, 9]
+            .map(|id| dependents.losing_quorum(nodes, id, placement::Node::is_up).count > 0)
+    };
+    assert_eq!(needed(&nodes), [false; 3]);
+    nodes[1].unheard = vec![9];
+    assert_eq!(needed(&nodes), [true, false, false]);
+    (nodes[1].health, nodes[2].health) = (placement::Health::Down, placement::Health::Down);
+    assert_eq!(needed(&nodes), [true, false, false]);
+}
+
+#[test]
+fn a_drain_counts_the_nodes_that_are_down_or_drained() {
+    let nodes = [LEADER, 8, 9, 10, 11];
+    let mut leader = with_keyspaces(&nodes);
+    survey(&mut leader, &nodes[..4]);
+    let refused = ask(&mut leader, NodeAction::Drain, 10, false).unwrap_err();
+    assert!(
+        refused.contains("would have no quorum") && refused.contains("m11 is down"),
+        "{refused}"
+    );
+    survey(&mut leader, &nodes);
+    assert_eq!(ask(&mut leader, NodeAction::Drain, 10, false), Ok(()));
+    assert!(ask(&mut leader, NodeAction::Drain, 9, false).unwrap_err().contains("m10 is drained"));
+    assert_eq!(ask(&mut leader, NodeAction::Drain, 9, true), Ok(()));
+}
+
+#[test]
+fn the_survey_of_a_cancelled_removal_does_not_complete_the_next_one() {
+    let nodes = [LEADER, 8, 9, 10];
+    let mut leader = with_keyspaces(&nodes);
+    survey(&mut leader, &nodes);
+    ask(&mut leader, NodeAction::Decommission, 10, false).unwrap();
+    survey(&mut leader, &nodes);
+    leader.facts.survey.empty.insert(10);
+    for action in
+        [NodeAction::Resume, NodeAction::Remove, NodeAction::Decommission, NodeAction::Remove]
+    {
+        ask(&mut leader, action, 10, false).unwrap();
+    }
+    assert_eq!(leader.view().nodes().unwrap().len(), 4);
+    leader.facts.survey.last_event += 2;
+    ask(&mut leader, NodeAction::Remove, 10, false).unwrap();
+    let last = events(&leader).split_off(5);
+    let leaving = "node m10 is leaving: its replicas move to other nodes";
+    assert_eq!(last, ["node m10 stays: its removal is cancelled", leaving, "node m10 is removed"]);
+}
+
+#[test]
+fn constraints_must_name_a_tier_that_exists() {
+    let mut leader = with_keyspaces(&[LEADER]);
+    for constraint in ["regoin=eu", "regoin!=eu"] {
+        let rules = Some(Rules { constraints: vec![constraint.to_owned()], ..Rules::default() });
+        let refused = leader
+            .request(KeyspaceChange { rules, ..KeyspaceChange::new(KeyspaceAction::Update, "k1") });
+        assert!(
+            matches!(refused, Err(Error::Unsafe(text)) if text.contains("no node has a tier regoin"))
+        );
+    }
+}
+
+#[test]
+fn the_catalog_keeps_the_last_events_and_counts_a_report_of_two_nodes_once() {
+    let mut leader = cluster(&[LEADER], Limits { events_max: 3, ..Limits::default() });
+    for (observer, text) in [("a", "1"), ("a", "2"), ("b", "2"), ("a", "3"), ("a", "3")] {
+        let event =
+            Event { observer: observer.to_owned(), text: text.to_owned(), ..Event::default() };
+        leader.request(EventReport { events: vec![event] }).unwrap();
+    }
+    assert_eq!(events(&leader), ["2", "3", "3"]);
+}

@@ -1,0 +1,319 @@
+//! The problems that follow from the catalog and the health of the nodes. Every node finds them itself, so no quorum is needed.
+//!
+//! Each [state](KeyspaceState) in which a keyspace refuses its clients is a critical problem that names this keyspace.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catalog::{Catalog as _, KeyspaceState, Placed, Refusal, SYSTEM_KEYSPACE, Sample};
+use keyspace::Error;
+use multiraft::NodeId;
+use mvcc::View;
+use placement::{Disk, Health, Node};
+
+use super::{Problem, ProblemKind};
+use crate::reports::StuckShards;
+
+/// The kinds that [`find`] returns.
+pub(super) const KINDS: [ProblemKind; 12] = [
+    ProblemKind::Quarantined,
+    ProblemKind::LostRange,
+    ProblemKind::NoQuorum,
+    ProblemKind::Corruption,
+    ProblemKind::NoSpace,
+    ProblemKind::OverQuota,
+    ProblemKind::NoCommitTime,
+    ProblemKind::Isolated,
+    ProblemKind::NodeDown,
+    ProblemKind::TooFewReplicas,
+    ProblemKind::Source,
+    ProblemKind::ViolatedRules,
+];
+
+/// The keyspaces that have one problem in common.
+#[derive(Default)]
+struct Affected {
+    /// For the text of the problem.
+    sample: Sample,
+    names: BTreeSet<String>,
+    /// What is wrong with the first keyspace.
+    example: String,
+}
+
+impl Affected {
+    fn add(&mut self, Placed { keyspace, range }: &Placed) {
+        self.sample.add_range(keyspace, range);
+        self.names.insert(keyspace.name.clone());
+    }
+
+    fn add_example(&mut self, placed: &Placed, problem: &placement::Problem) {
+        if self.names.is_empty() {
+            self.example = format!(". For example, {}: {problem}", placed.keyspace.name);
+        }
+        self.add(placed);
+    }
+
+    /// The text is `what`, followed by the keyspaces.
+    fn problem(
+        self,
+        kind: ProblemKind,
+        subject: &str,
+        what: &str,
+        remedy: &str,
+    ) -> Option<Problem> {
+        let text = format!("{what} {}{}", self.sample, self.example);
+        (!self.names.is_empty()).then(|| Problem::new(kind, subject, text, remedy).of(self.names))
+    }
+}
+
+/// The isolated replicas of one keyspace.
+#[derive(Default)]
+struct Isolated {
+    nodes: BTreeSet<String>,
+    /// The ranges that have lost their quorum with them.
+    without_quorum: Sample,
+}
+
+impl Isolated {
+    fn problems(&self, name: &str) -> Vec<Problem> {
+        let nodes = self.nodes.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let remedy = format!(
+            "find the cause in the logs of these nodes, and run `quorate keyspace retry {name}`. For other ways, see \"A keyspace \
+             is isolated\" in docs/guides/runbooks.md"
+        );
+        let text = format!(
+            "keyspace {name} has crashed its nodes, so its replicas are isolated on {nodes}"
+        );
+        let mut problems =
+            vec![Problem::new(ProblemKind::Isolated, name, text, &remedy).of([name])];
+        if self.without_quorum.count > 0 {
+            let text = format!("no quorum in {}, which has isolated replicas", self.without_quorum);
+            let subject = format!("isolated {name}");
+            problems.push(Problem::new(ProblemKind::NoQuorum, &subject, text, remedy).of([name]));
+        }
+        problems
+    }
+}
+
+/// What the descriptors of all ranges show.
+#[derive(Default)]
+struct Findings {
+    /// The keyspaces that have lost their only range or their root, and those that have lost data ranges.
+    lost: Affected,
+    lost_in_part: Affected,
+    without_quorum: Affected,
+    /// The keyspaces that would have a quorum without their stuck shards.
+    stuck: Affected,
+    without_space: Affected,
+    /// The nodes that have no space for those keyspaces.
+    short_nodes: BTreeSet<String>,
+    /// The critical problems that concern a single keyspace.
+    refusals: Vec<Problem>,
+    isolated: BTreeMap<String, Isolated>,
+    too_few: Affected,
+    violated: Affected,
+}
+
+impl Findings {
+    fn add(&mut self, placed: &Placed, nodes: &[Node]) {
+        let Placed { keyspace, range } = placed;
+        let found = placed.problems(0, nodes);
+        for problem in &found {
+            if let placement::Problem::Isolated(node) = problem {
+                self.isolated.entry(keyspace.name.clone()).or_default().nodes.insert(node.clone());
+            }
+        }
+        match placed.state(nodes) {
+            KeyspaceState::Incomplete => return,
+            KeyspaceState::Lost if range.root().is_none() => return self.lost.add(placed),
+            // A root has a lower id than its data ranges, so it was added before.
+            KeyspaceState::Lost if self.lost.names.contains(&keyspace.name) => return,
+            KeyspaceState::Lost => return self.lost_in_part.add(placed),
+            KeyspaceState::Isolated => {
+                let isolated = self.isolated.entry(keyspace.name.clone()).or_default();
+                return isolated.without_quorum.add_range(keyspace, range);
+            }
+            KeyspaceState::NoQuorum => return self.without_quorum.add(placed),
+            KeyspaceState::Corrupt => self.refusals.push(Problem::corruption(&keyspace.name)),
+            KeyspaceState::NoCommitTime => self.refusals.push(no_commit_time(placed)),
+            KeyspaceState::NoSpace => {
+                self.without_space.add(placed);
+                let is_short = |node: &&Node| {
+                    node.disk == Disk::Full || node.refused_keyspaces.contains(&keyspace.id().0)
+                };
+                let own = nodes.iter().filter(|node| range.placement.on(node.id).is_some());
+                self.short_nodes.extend(own.filter(is_short).map(Node::label));
+            }
+            KeyspaceState::OverQuota => self.refusals.push(over_quota(&keyspace.name)),
+            KeyspaceState::Ready => {}
+        }
+        // The remedies for missing replicas would not help isolated ones.
+        if !range.placement.has_isolated() {
+            use placement::Problem::{Damaged, NodeDown, TooFew};
+            let is_missing = |one: &&_| matches!(one, NodeDown(_) | Damaged(_) | TooFew { .. });
+            if let Some(problem) = found.iter().find(is_missing) {
+                self.too_few.add_example(placed, problem);
+            }
+            if let Some(problem) = found.iter().find(|one| !is_missing(one)) {
+                self.violated.add_example(placed, problem);
+            }
+        }
+    }
+
+    fn into_problems(self, nodes: &[Node]) -> Vec<Problem> {
+        use ProblemKind::{LostRange, NoQuorum, NoSpace, TooFewReplicas, ViolatedRules};
+        let down: Vec<_> = nodes.iter().filter(|node| !node.is_up()).collect();
+        let mut names: Vec<_> = down.iter().map(|node| node.label()).collect();
+        names.sort_unstable();
+        let start = format!(
+            "start {}. If they are lost for ever, run `quorate recover`. If they have new addresses, run `quorate relocate`",
+            names.join(", ")
+        );
+        let mut all = Vec::from_iter(catalog_outage(nodes, &start));
+        all.extend(self.without_quorum.problem(NoQuorum, "", "no quorum in", &start));
+        let needs_recovery = !all.is_empty();
+        all.extend(down.iter().map(|node| node_down(node, needs_recovery)));
+
+        let restart = "restart the nodes with stuck shards. See \"A shard is stuck\" in docs/guides/runbooks.md";
+        all.extend(self.stuck.problem(
+            NoQuorum,
+            "stuck shards",
+            "stuck shards leave no quorum in",
+            restart,
+        ));
+        let restore = "restore them from a backup, after deleting them unless it is default";
+        all.extend(self.lost.problem(LostRange, "", "no replica is left of", restore));
+        let refill = "run `quorate recover --refill KEYSPACE` with `--from BACKUP` or `--empty`, unless `quorate job list` shows that it runs. The keys of the other ranges stay";
+        all.extend(self.lost_in_part.problem(LostRange, "data", "no replica is left of", refill));
+
+        let short = Vec::from_iter(self.short_nodes).join(", ");
+        let what = format!("the disks of {short} have no room, so puts fail in");
+        let free = "enlarge these disks or add nodes; or delete keys and compact. `quorate client top --by written` shows who writes. \
+                    See \"The disk is full\" in docs/guides/runbooks.md";
+        all.extend(self.without_space.problem(NoSpace, "", &what, free));
+        all.extend(self.refusals);
+        all.extend(self.isolated.iter().flat_map(|(name, isolated)| isolated.problems(name)));
+
+        let add = if needs_recovery {
+            "start the nodes that are down"
+        } else {
+            "start the nodes that are down, or add nodes; `quorate range list --unsettled` shows the ranges"
+        };
+        all.extend(self.too_few.problem(TooFewReplicas, "", "too few working replicas in", add));
+        let change = "add nodes with suitable localities, or change the rules with `quorate keyspace update`";
+        all.extend(self.violated.problem(ViolatedRules, "", "violated rules in", change));
+        all
+    }
+}
+
+/// Reads all descriptors. A node that has just become silent still counts as up, because that may be a restart.
+pub(super) fn find(
+    catalog: &View,
+    mut nodes: Vec<Node>,
+    stuck: &BTreeMap<NodeId, StuckShards>,
+) -> Result<Vec<Problem>, Error> {
+    for node in nodes.iter_mut().filter(|node| node.health == Health::Silent) {
+        node.health = Health::Returned;
+    }
+    let mut findings = Findings::default();
+    let mut paused = Vec::from_iter(catalog.running_jobs()?.iter().filter_map(paused_job));
+    for placed in catalog.all_placed()? {
+        paused.extend(paused_mirror(&placed));
+        findings.add(&placed, &nodes);
+        if is_stopped_by(stuck, &placed, &nodes) {
+            findings.stuck.add(&placed);
+        }
+    }
+    let mut problems = findings.into_problems(&nodes);
+    problems.extend(paused);
+    problems.extend(super::sources::find(catalog)?);
+    // No descriptor shows this.
+    if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?
+        && default.ranges().len() == 0
+        && default.job == 0
+        && default.follow_job == 0
+    {
+        let text = "keyspace default has no data, because its restore has failed or was cancelled, or it no longer follows its source"
+            .to_owned();
+        let remedy = "find the reason with `quorate job list --all`, and repeat the restore. `quorate keyspace create default --root-password TEXT` creates an empty one";
+        problems.push(
+            Problem::new(ProblemKind::LostRange, "restore of default", text, remedy)
+                .of([default.name]),
+        );
+    }
+    Ok(problems)
+}
+
+/// Whether a range has a quorum of running nodes, but not of working shards.
+fn is_stopped_by(stuck: &BTreeMap<NodeId, StuckShards>, placed: &Placed, nodes: &[Node]) -> bool {
+    let address = crate::shard_address(&placed.range);
+    let has_range = |shards: &StuckShards| shards.have(address);
+    if !stuck.values().any(has_range) {
+        return false;
+    }
+    let mut working = nodes.to_vec();
+    for node in working.iter_mut().filter(|node| stuck.get(&NodeId(node.id)).is_some_and(has_range))
+    {
+        node.health = Health::Down;
+    }
+    placed.state(&working) == KeyspaceState::NoQuorum
+        && placed.state(nodes) != KeyspaceState::NoQuorum
+}
+
+fn catalog_outage(nodes: &[Node], remedy: &str) -> Option<Problem> {
+    let voters = nodes.iter().filter(|node| node.is_voter);
+    let up = voters.clone().filter(|node| node.is_up()).count();
+    let text = "the catalog has no quorum: replicas do not move, and administration fails";
+    (!nodes.is_empty() && 2 * up <= voters.count()).then(|| {
+        Problem::new(ProblemKind::NoQuorum, SYSTEM_KEYSPACE, text.to_owned(), remedy)
+            .of([SYSTEM_KEYSPACE])
+    })
+}
+
+fn no_commit_time(Placed { keyspace, range }: &Placed) -> Problem {
+    let name = &keyspace.name;
+    let reason = match range.refusal() {
+        Refusal::CommitTimeAhead => "its latest commit time is in the future",
+        _ => "the clock of its leader has no usable error bound",
+    };
+    let text = format!("keyspace {name} has commit-wait and refuses writes: {reason}");
+    let remedy = format!(
+        "synchronize the clocks, declare their bound with `quorate start --clock-error`, or run `quorate keyspace \
+         update {name} --commit-wait=false`. See \"A clock is wrong\" in docs/guides/runbooks.md"
+    );
+    Problem::new(ProblemKind::NoCommitTime, name, text, remedy).of([name])
+}
+
+fn paused_job(job: &catalog::Job) -> Option<Problem> {
+    Some(quarantined(&job.keyspace, &format!("job {} ({})", job.id, job.kind()), job.pause()?))
+}
+
+fn paused_mirror(Placed { keyspace, range }: &Placed) -> Option<Problem> {
+    let reason = keyspace.mirror_pause()?;
+    range.root().is_none().then(|| quarantined(&keyspace.name, "service discovery", reason))
+}
+
+fn quarantined(name: &str, owner: &str, reason: &str) -> Problem {
+    let text = format!("{owner} of keyspace {name} is paused: {reason}");
+    let remedy = format!(
+        "remove the cause, and run `quorate keyspace retry {name}`. See \"A job or a mirror is paused\" in docs/guides/runbooks.md"
+    );
+    Problem::new(ProblemKind::Quarantined, &format!("{name}/{owner}"), text, remedy).of([name])
+}
+
+fn over_quota(name: &str) -> Problem {
+    let text = format!("keyspace {name} has exceeded its quota, and refuses writes");
+    let remedy = format!(
+        "raise the quota with `quorate keyspace update {name} --quota SIZE`. Or let its user root delete keys, compact, and run \
+         `quorate --keyspace {name} alarm disarm`"
+    );
+    Problem::new(ProblemKind::OverQuota, name, text, remedy).of([name])
+}
+
+fn node_down(node: &Node, needs_recovery: bool) -> Problem {
+    let name = node.label();
+    let what = if node.name.is_empty() { "was added, but has never started" } else { "is down" };
+    let command =
+        if needs_recovery { "recover".to_owned() } else { format!("node replace {name}") };
+    let remedy = format!("start it. If it is lost for ever, run `quorate {command}`");
+    Problem::new(ProblemKind::NodeDown, &name, format!("node {name} {what}"), remedy)
+}

@@ -1,0 +1,64 @@
+//! Which store a source is, and which history it has.
+
+use keyspace::timelines::Lineage;
+use prost::Message;
+use proto::quoratepb::{KeyspaceSettings, TimelinesResponse};
+
+/// No valid settings are longer.
+const SETTINGS_BYTES_MAX: usize = 4096;
+
+/// What the record of a job knows about its source. For an etcd, all three numbers are its cluster id.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Identity {
+    /// The cluster id in its responses. It changes with each fork and each promotion.
+    #[prost(fixed64, tag = "1")]
+    pub client_cluster_id: u64,
+    /// The id of the cluster that takes its writes.
+    #[prost(fixed64, tag = "2")]
+    pub cluster_id: u64,
+    /// Its timeline. A planned promotion keeps that.
+    #[prost(fixed64, tag = "3")]
+    pub timeline: u64,
+}
+
+/// What a source says about itself now. If it follows another store, this describes that store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// See [`Identity`].
+    pub identity: Identity,
+    /// Its timeline, and the ancestors of that.
+    pub lineage: Lineage,
+    /// Its settings, which are not validated yet. An etcd has none.
+    pub settings: KeyspaceSettings,
+}
+
+impl History {
+    pub(crate) fn of_etcd(cluster_id: u64) -> Self {
+        let identity = Identity { client_cluster_id: cluster_id, cluster_id, timeline: cluster_id };
+        Self { identity, lineage: Lineage::default().or_first(cluster_id), ..Self::default() }
+    }
+
+    pub(crate) fn of_keyspace(response: TimelinesResponse) -> Self {
+        let TimelinesResponse { header, mut timelines, cluster_id, settings } = response;
+        // In each cluster, `default` begins with the timeline 0. Only the cluster tells these apart.
+        for timeline in timelines.iter_mut().filter(|timeline| timeline.id == 0) {
+            timeline.id = cluster_id;
+        }
+        let lineage = Lineage::new(timelines).or_first(cluster_id);
+        let identity = Identity {
+            client_cluster_id: header.unwrap_or_default().cluster_id,
+            cluster_id,
+            timeline: lineage.current().unwrap_or_default().id,
+        };
+        let settings =
+            settings.filter(|all| all.encoded_len() <= SETTINGS_BYTES_MAX).unwrap_or_default();
+        Self { identity, lineage, settings }
+    }
+
+    /// Whether this is the known source or a successor of it, and not a stranger that has taken its address. It may have lost data.
+    #[must_use]
+    pub fn is_related_to(&self, known: Identity) -> bool {
+        self.identity.cluster_id == known.cluster_id
+            || self.lineage.timelines().iter().any(|timeline| timeline.id == known.timeline)
+    }
+}

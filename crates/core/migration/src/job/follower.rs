@@ -1,0 +1,299 @@
+//! Copies what a watch does not report, and promotes the copy. The [`Replayer`] runs beside it all the time.
+
+use std::time::Duration;
+
+use keyspace::guards::Guards;
+use keyspace::replay::{Replayed, is_frozen};
+use keyspace::timelines::Lineage;
+
+use proto::etcdserverpb::alarm_request::AlarmAction;
+
+use super::accounts::{self, Likeness};
+use super::compare::Comparison;
+use super::leases::Leases;
+use super::member::Member;
+use super::replayer::Replayer;
+use super::revisions::COMPACTED;
+use super::session::{REPORT_INTERVAL, Session, check_revision};
+use super::{Download as _, Host, Replica as _, Stop};
+use crate::record::{Action, Change, Stage};
+use crate::time::{Schedule, race, until};
+
+/// How often the job asks for the revision, the compaction and the leases of the source.
+const POLL: Duration = Duration::from_secs(1);
+
+/// A copy keeps up if it reaches the revision of the source within this time.
+const LAG_MAX: Duration = Duration::from_secs(5);
+
+/// A watch that brings no revision for this time, although the source has some, is given up.
+const STALL_MAX: Duration = Duration::from_secs(60);
+
+/// Before the freeze, the job catches up until that takes less than this time, but at most so often.
+const SHORT_LAG: Duration = Duration::from_millis(100);
+const CATCH_UPS_MAX: usize = 10;
+
+/// A freeze is aborted after this time.
+const FREEZE_MAX: Duration = Duration::from_secs(10);
+
+/// Up to this number of leases, all TTLs are read again under the freeze. More would prolong it.
+const REREAD_LEASES_MAX: usize = 500;
+
+pub(super) struct Follower<'a, H: Host> {
+    session: &'a Session<'a, H>,
+    host: &'a H,
+    member: &'a Member<'a, H>,
+    replayer: &'a Replayer<'a, H::Replica>,
+    leases: Leases,
+}
+
+impl<H: Host> Follower<'_, H> {
+    /// Returns when the catalog has recorded the takeover.
+    pub(super) async fn run(
+        session: &Session<'_, H>,
+        member: &Member<'_, H>,
+        replica: &H::Replica,
+    ) -> Result<(), Stop> {
+        let (requests, mut responses) = member.watch();
+        let replayer = &Replayer {
+            replica,
+            epoch: session.epoch,
+            requests,
+            is_quorate: member.is_quorate,
+            waits_for_rate: false.into(),
+        };
+        let mut follower =
+            Follower { session, host: session.host, member, replayer, leases: Leases::default() };
+        follower.source_revision().await?;
+        // A watch may begin at the compacted revision. But before 3.5.16, etcd omits the deletions of that revision.
+        let own = replayer.revision();
+        if member.oldest_revision(own, own + 1).await? > own {
+            return Err(Stop::Outdated(COMPACTED.to_owned()));
+        }
+        // Each fork that the job accepts compacts, so the copy is on the current timeline now.
+        if Lineage::of(&replica.view())? != member.history.lineage {
+            replayer.write(Replayed::Lineage(member.history.lineage.clone())).await?;
+        }
+        // A copy above its quota can replay nothing before this.
+        follower.copy_compaction().await?;
+        let steps = async {
+            Box::pin(follower.follow()).await?;
+            Box::pin(follower.promote()).await
+        };
+        let needs_fragments = &session.findings.needs_fragments;
+        race(steps, replayer.run(session.host, &mut *responses, needs_fragments)).await
+    }
+
+    async fn source_revision(&self) -> Result<i64, Stop> {
+        let own = self.replayer.revision();
+        let revision = self.member.revision().await?;
+        // No report may hide a restore of the source from the next session.
+        check_revision(self.member, own, revision)?;
+        self.session.findings.revision.set(own);
+        self.session.findings.source_revision.set(revision);
+        Ok(revision)
+    }
+
+    /// Returns when the copy keeps up, and a promotion is requested.
+    async fn follow(&mut self) -> Result<(), Stop> {
+        let host = self.host;
+        let mut leases = Schedule::new(Duration::ZERO);
+        let mut accounts = Schedule::new(REPORT_INTERVAL);
+        let mut reports = Schedule::new(REPORT_INTERVAL);
+        let mut advanced = host.now();
+        loop {
+            let before = self.replayer.revision();
+            let keeps_up = self.catch_up().await?;
+            if keeps_up || self.replayer.revision() > before || self.replayer.waits_for_rate.get() {
+                advanced = host.now();
+            } else if host.now() >= advanced + STALL_MAX {
+                return Err(Stop::Outdated("the watch of the source brings no events".to_owned()));
+            }
+            self.session.examine_alarms(self.member).await?;
+            self.copy_compaction().await?;
+            leases.run(host, async { self.copy_leases().await.map(drop) }).await?;
+            accounts.run(host, self.copy_accounts(Likeness::LooksEqual)).await?;
+            self.copy_guards().await?;
+            reports.run(host, self.report_progress(keeps_up)).await?;
+            let requested = host.record(|record| record.stage() == Stage::Comparing);
+            if until(host.sleep(POLL), requested).await.is_some() && keeps_up {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until the copy has the current revision of the source. Returns false after [`LAG_MAX`].
+    async fn catch_up(&self) -> Result<bool, Stop> {
+        let revision = self.source_revision().await?;
+        let reached =
+            until(self.host.sleep(LAG_MAX), self.replayer.reach(self.host, revision)).await;
+        Ok(reached.is_some())
+    }
+
+    /// An idle source causes no write.
+    async fn report_progress(&self, keeps_up: bool) -> Result<(), Stop> {
+        let source_revision = self.source_revision().await?;
+        let revision = self.replayer.revision().min(source_revision);
+        let text = if keeps_up {
+            String::new()
+        } else {
+            format!("the copy is more than {LAG_MAX:?} behind")
+        };
+        let change = Change {
+            epoch: self.session.epoch,
+            text,
+            revision,
+            source_revision,
+            source_settings: Some(self.member.current_history().await?.settings.into()),
+            ..Action::Progress.into()
+        };
+        let stored = self.host.record(|_| true).await;
+        let mut changed = stored.clone();
+        changed.apply(&change)?;
+        if changed != stored {
+            // The replay continues while the catalog has no quorum.
+            let _next_report_repeats_it = self.session.change(change).await;
+        }
+        Ok(())
+    }
+
+    async fn copy_compaction(&self) -> Result<(), Stop> {
+        let own = self.replayer.replica.view().compacted().0.max(1);
+        let oldest = self.member.oldest_revision(own, self.replayer.revision()).await?;
+        if oldest > own {
+            self.replayer.write(Replayed::Compaction(oldest)).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_leases(&mut self) -> Result<bool, Stop> {
+        self.leases.copy(self.member, self.replayer, self.host.leases_max()).await
+    }
+
+    async fn copy_guards(&self) -> Result<(), Stop> {
+        let guards = self.member.guards().await?;
+        if guards != Guards::of(&self.replayer.replica.view())? {
+            self.replayer.write(Replayed::Guards(guards)).await?;
+        }
+        Ok(())
+    }
+
+    async fn compare_accounts(&self) -> Result<Likeness, Stop> {
+        accounts::compare(self.member, self.replayer.replica.view()).await
+    }
+
+    /// Takes the accounts from a new snapshot, unless their likeness is `sufficient` or better.
+    async fn copy_accounts(&self, sufficient: Likeness) -> Result<(), Stop> {
+        if ![Likeness::Equal, sufficient].contains(&self.compare_accounts().await?) {
+            let accounts = self.session.download(self.member).await?.accounts().await?;
+            self.replayer.write(Replayed::Accounts(Box::new(accounts))).await?;
+        }
+        Ok(())
+    }
+
+    async fn promote(&mut self) -> Result<(), Stop> {
+        // 1. All that depends on the size of the data happens while the source still writes.
+        self.check_alarms(None).await?;
+        self.compare_keys().await?;
+        self.copy_accounts(Likeness::Equal).await?;
+        self.leases.forget();
+        self.copy_leases().await?;
+        for _ in 0..CATCH_UPS_MAX {
+            let began = self.host.now();
+            if !self.catch_up().await? {
+                return Err(too_slow());
+            }
+            self.copy_leases().await?;
+            self.copy_compaction().await?;
+            if self.host.now() < began + SHORT_LAG {
+                break;
+            }
+        }
+
+        // 2. After any failure from here on, the next session lifts the alarm (M1, M2).
+        self.session.report(Action::Freeze, "").await?;
+        let frozen = until(self.host.sleep(FREEZE_MAX), self.freeze()).await;
+        let revision = frozen.ok_or_else(|| {
+            Stop::Refused(format!("the freeze has taken more than {FREEZE_MAX:?}"))
+        })??;
+        Ok(self.session.change(Change { revision, ..Action::TakeOver.into() }).await?)
+    }
+
+    async fn compare_keys(&self) -> Result<(), Stop> {
+        let mut comparison = Comparison::new();
+        let mut reports = Schedule::new(REPORT_INTERVAL);
+        let mut advanced = self.host.now();
+        while !comparison.is_complete() {
+            let view = self.replayer.replica.view();
+            let text = format!("{} of {} keys are equal", comparison.keys, view.live_keys());
+            if comparison.advance(self.member, view).await? {
+                advanced = self.host.now();
+            } else if !self.catch_up().await? || self.host.now() >= advanced + STALL_MAX {
+                return Err(too_slow());
+            }
+            reports.run(self.host, self.session.report(Action::Describe, text)).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises the alarm, and makes both sides equal (M4). Returns their revision.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn freeze(&mut self) -> Result<i64, Stop> {
+        let alarm = self.session.record.alarm_of(self.session.epoch);
+        self.member.set_alarm(AlarmAction::Activate, alarm).await?;
+        let revision = self.source_revision().await?;
+        // broken TakesOverBeforeLastEvents: return Ok(revision);
+        self.replayer.reach(self.host, revision).await;
+        // broken TakesOverWithoutLastLeases: return Ok(revision);
+        self.copy_compaction().await?;
+        if self.leases.len() <= REREAD_LEASES_MAX {
+            self.leases.forget();
+        }
+        if !self.copy_leases().await? {
+            return Err(Stop::Failed(
+                "the leases of the copy differ from those of the frozen source".to_owned(),
+            ));
+        }
+        self.copy_guards().await?;
+        let has_changed = self.compare_accounts().await? == Likeness::Different;
+        // broken TakesOverWithOldUsers: let has_changed = false;
+        if has_changed {
+            return Err(Stop::Failed(
+                "users or roles of the source have changed during the promotion".to_owned(),
+            ));
+        }
+        // `etcdctl alarm disarm` may have ended the freeze. In etcd 3.4 and 3.5, any change of NOSPACE does so, too.
+        self.check_alarms(Some(alarm)).await?;
+        if self.source_revision().await? != revision {
+            return Err(Stop::Refused(
+                "the source has accepted writes despite the alarm".to_owned(),
+            ));
+        }
+        Ok(revision)
+    }
+
+    /// Requires that the source has only the alarm `own`, and the copy none.
+    async fn check_alarms(&self, own: Option<u64>) -> Result<(), Stop> {
+        let alarms = self.session.lift_aborted(self.member).await?;
+        if let Some(other) = alarms.iter().find(|alarm| Some(alarm.member_id) != own) {
+            return Err(Stop::Refused(format!(
+                "the source has the alarm {} of member {:x}. If another keyspace has taken over from it, follow that one. Otherwise \
+                 remove the cause, and run `etcdctl alarm disarm` there",
+                other.alarm().as_str_name(),
+                other.member_id
+            )));
+        }
+        if own.is_some() && alarms.is_empty() {
+            return Err(Stop::Refused(
+                "another client has lifted the alarm of the source".to_owned(),
+            ));
+        }
+        if is_frozen(&self.replayer.replica.view())? {
+            return Err(Stop::Outdated("the replicas of the copy differ".to_owned()));
+        }
+        Ok(())
+    }
+}
+
+fn too_slow() -> Stop {
+    Stop::Failed("the copy does not keep up with the source".to_owned())
+}

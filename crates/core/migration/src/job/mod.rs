@@ -1,0 +1,253 @@
+//! The job that keeps a copy up to date, and promotes it.
+//!
+//! The job is a series of *sessions*. Each has its own epoch, and one connection to one member of the source. Any failure ends the
+//! session, and the next one finds out from the record and the copy what is left to do. So a lost response, a new leader and the death
+//! of the node all take the same path.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `session` | the beginning of a session: alarms and snapshots |
+//! | `replayer`, `revisions`, `turn` | the events of the watch |
+//! | `follower` | what is not in the watch; the promotion |
+//! | `leases`, `accounts`, `compare` | the comparisons of both sides |
+//! | `retirement` | the source after the takeover |
+//! | `member` | typed calls to the source |
+//! | `probe` | the check of a source before a job begins |
+
+mod accounts;
+mod compare;
+mod follower;
+mod leases;
+mod member;
+mod probe;
+mod replayer;
+mod retirement;
+mod revisions;
+mod session;
+mod turn;
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use keyspace::Error;
+use keyspace::replay::{Accounts, Replay};
+use keyspace::timelines::Fork;
+use mvcc::View;
+
+pub use self::probe::{Probed, probe};
+#[cfg(feature = "fuzzing")]
+pub(crate) use self::revisions::Revisions;
+use self::session::Session;
+use crate::record::{Action, Change, Follow, Stage};
+use crate::source::{ArrivalLimit, CallError, Dialer};
+use crate::time::{Clock, until};
+
+/// The pause after a failed session. It triples with each further one.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Why a session ends.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Stop {
+    /// Another session may succeed.
+    #[error("{0}")]
+    Failed(String),
+    /// An operator must change something first. A promotion or the first copy gives up.
+    #[error("{0}")]
+    Refused(String),
+    /// Only a new snapshot can bring the copy up to date.
+    #[error("{0}, so the job copies a new snapshot")]
+    Outdated(String),
+    /// The source was restored or rebuilt, so the copy may have the last of its former data.
+    #[error(
+        "the source has another history now ({0}), so the copy stays as it is: keep it with `quorate keyspace promote --force`, or drop \
+         it with `quorate keyspace unfollow --force`"
+    )]
+    Replaced(String),
+}
+
+impl Stop {
+    fn went_back(from: i64, to: i64) -> Self {
+        Self::Replaced(format!("it has gone back from revision {from} to {to}"))
+    }
+}
+
+/// What a session leaves to the next ones on its node. Another node finds it out again.
+#[derive(Default)]
+struct Findings {
+    needs_snapshot: Cell<bool>,
+    needs_fragments: Cell<bool>,
+    /// The revisions of the copy and of the source at their last contact.
+    revision: Cell<i64>,
+    source_revision: Cell<i64>,
+}
+
+impl From<CallError> for Stop {
+    fn from(error: CallError) -> Self {
+        let of_user =
+            [Error::AuthFailed, Error::UserEmpty, Error::UserNotFound, Error::PermissionDenied];
+        match error {
+            _ if of_user.iter().any(|known| error.is(known)) => Self::Refused(format!(
+                "the source answers \"{error}\": the copy needs a user with the role root (--from-user and --from-password-file)"
+            )),
+            CallError::Status { .. } => Self::Failed(format!("the source answers \"{error}\"")),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::ReplayDiverged => Self::Outdated("an event of the source does not fit the copy".to_owned()),
+            Error::NoSpace => Self::Refused(
+                "the copy has no space: check the disks, or raise its quota with `quorate keyspace update NAME --quota SIZE`".to_owned(),
+            ),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+/// The node that runs a job.
+pub trait Host: Clock {
+    /// See [`Replica`].
+    type Replica: Replica;
+    /// See [`Download`].
+    type Download: Download;
+
+    /// The id of this node.
+    fn node(&self) -> u64;
+
+    /// The id of its cluster.
+    fn cluster_id(&self) -> u64;
+
+    /// The number of leases that a keyspace may have.
+    fn leases_max(&self) -> usize;
+
+    /// A fork for a forced promotion, with the time of this node.
+    fn fork(&self) -> Fork;
+
+    /// The way to the source.
+    fn dialer(&self) -> &dyn Dialer;
+
+    /// The number of jobs that follow a source on this node.
+    fn jobs(&self) -> usize;
+
+    /// The limit that they share for large responses to single calls.
+    fn arrivals(&self) -> ArrivalLimit;
+
+    /// Waits until the record in this node's catalog passes a test. It never returns after the end of the job.
+    async fn record(&self, test: impl Fn(&Follow) -> bool) -> Follow;
+
+    /// Lets the catalog [apply](Follow::apply) a change, and returns the epoch after it.
+    ///
+    /// # Errors
+    /// Those of the change. After others, the outcome is unknown.
+    async fn change(&self, change: Change) -> Result<u64, Error>;
+
+    /// This node's replica of the copy. Waits while a snapshot is being loaded, and returns `None` if none has been.
+    ///
+    /// # Errors
+    /// If this node has no replica.
+    async fn replica(&self) -> Result<Option<Self::Replica>, Error>;
+
+    /// Waits until this node may receive another snapshot.
+    ///
+    /// # Errors
+    /// If it cannot create a file.
+    async fn begin_download(&self) -> Result<Self::Download, Stop>;
+}
+
+/// A replica of the copy.
+pub trait Replica {
+    /// The permission to hold a large batch of events, until it is dropped.
+    type Turn;
+
+    /// Waits until few other jobs of this node hold one.
+    async fn turn(&self) -> Self::Turn;
+
+    /// Waits until the rate limit of the keyspace has made up for the revisions so far, also for those of earlier sessions.
+    async fn pace(&self);
+
+    /// Its state, with all requests that have returned.
+    fn view(&self) -> View;
+
+    /// Executes a request. Concurrent ones usually keep the order in which they were first polled.
+    ///
+    /// # Errors
+    /// Those of the request, and of consensus.
+    async fn replay(&self, request: Replay) -> Result<(), Error>;
+}
+
+/// A snapshot of the source, in a temporary file.
+pub trait Download {
+    /// Adds a chunk, after which so many bytes follow.
+    ///
+    /// # Errors
+    /// If the disk has no room for the whole snapshot.
+    fn append(&mut self, chunk: &[u8], remaining_bytes: u64) -> Result<(), Stop>;
+
+    /// Reads the users and roles.
+    ///
+    /// # Errors
+    /// If the snapshot is invalid.
+    async fn accounts(self) -> Result<Accounts, Stop>;
+
+    /// Replaces the copy, unless the session with this epoch has ended. The old copy remains until the snapshot is verified.
+    ///
+    /// # Errors
+    /// If the snapshot is invalid, or its load fails.
+    async fn load(self, epoch: u64) -> Result<(), Stop>;
+}
+
+/// Runs the job. The host drops this future when the catalog no longer assigns the job to its node.
+pub async fn run(host: &impl Host) -> std::convert::Infallible {
+    let mut pause = PAUSE_MIN;
+    let findings = &Findings::default();
+    loop {
+        let began = host.now();
+        // After a load, the source would compact past the new copy during a pause.
+        if run_session(host, findings).await {
+            continue;
+        }
+        if host.now() >= began + 2 * PAUSE_MAX {
+            pause = PAUSE_MIN;
+        }
+        // Clients wait while the source is frozen, and after the takeover.
+        let is_urgent =
+            |record: &Follow| record.position.may_be_frozen || record.stage() == Stage::Promoted;
+        host.sleep(pause / 8).await;
+        until(host.record(is_urgent), host.sleep(pause)).await;
+        pause = PAUSE_MAX.min(3 * pause);
+    }
+}
+
+/// Claims an epoch, runs its session, and reports a failure. Returns whether the session has succeeded.
+async fn run_session(host: &impl Host, findings: &Findings) -> bool {
+    let claim = Change { node: host.node(), ..Action::Claim.into() };
+    let Ok(epoch) = host.change(claim).await else { return false };
+    let record = host.record(|record| record.epoch >= epoch).await;
+    let session = Session { host, epoch, record, findings };
+    let deposed = host.record(|record| record.epoch != epoch);
+    let stop = match until(deposed, Box::pin(session.run())).await {
+        None => return false,
+        Some(Ok(())) => return true,
+        Some(Err(stop)) => stop,
+    };
+    if let Stop::Outdated(_) = stop {
+        findings.needs_snapshot.set(true);
+    }
+    let action = match stop {
+        Stop::Failed(_) | Stop::Outdated(_) => Action::Retry,
+        Stop::Refused(_) => Action::GiveUp,
+        Stop::Replaced(_) => Action::Halt,
+    };
+    let report = Change {
+        text: stop.to_string(),
+        revision: findings.revision.take(),
+        source_revision: findings.source_revision.take(),
+        ..action.into()
+    };
+    let _next_claim_also_aborts = session.change(report).await;
+    false
+}

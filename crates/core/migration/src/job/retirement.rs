@@ -1,0 +1,86 @@
+//! After the takeover, the job reports a problem for as long as the source can answer a forgotten client.
+
+use std::time::Duration;
+
+use keyspace::Code;
+use keyspace::replay::is_frozen;
+use proto::etcdserverpb::AlarmType;
+
+use super::session::Session;
+use super::{Host, Replica as _, Stop};
+use crate::record::Action;
+use crate::source::CallError;
+
+const POLL: Duration = Duration::from_secs(2);
+
+/// What has become of the source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Former {
+    Frozen,
+    Writing,
+    /// A member answers with an error.
+    Failing,
+    Silent,
+    /// Its keyspace was deleted. It may exist again, and even have taken over from this one.
+    Deleted,
+}
+
+impl Former {
+    fn trouble(self) -> &'static str {
+        match self {
+            Self::Frozen => "the frozen source still runs, and answers reads with old data",
+            Self::Writing => {
+                "the source still runs and is not frozen, so it accepts writes that the keyspace never gets"
+            }
+            Self::Failing => {
+                "a member of the source still runs, and can answer reads with old data"
+            }
+            Self::Silent | Self::Deleted => "",
+        }
+    }
+}
+
+/// Lets the keyspace serve, and ends the job when the source is deleted. Even a frozen source can return and write at any time, from a
+/// member or a backup that has missed the freeze. So silence does not end the job.
+pub(super) async fn watch_source(
+    session: &Session<'_, impl Host>,
+    is_forced: bool,
+) -> Result<(), Stop> {
+    let host = session.host;
+    let mut shown = if is_forced { Former::Silent } else { Former::Frozen };
+    session.report(Action::Serve, shown.trouble()).await?;
+    loop {
+        let found = examine(session).await?;
+        if found == Former::Deleted {
+            break;
+        }
+        if std::mem::replace(&mut shown, found) != found {
+            session.report(Action::Serve, found.trouble()).await?;
+        }
+        host.sleep(POLL).await;
+    }
+    Ok(session.report(Action::Finish, "").await?)
+}
+
+async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
+    let alarms = match session.connect().await {
+        // A new keyspace at its address follows this one.
+        Ok(member) if member.history.identity.cluster_id == session.host.cluster_id() => {
+            return Ok(Former::Deleted);
+        }
+        Ok(member) => member.alarms().await,
+        Err(error) => Err(error),
+    };
+    Ok(match alarms {
+        Ok(alarms) if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) => {
+            Former::Frozen
+        }
+        Ok(_) => match session.host.replica().await? {
+            Some(replica) if is_frozen(&replica.view())? => Former::Deleted,
+            _ => Former::Writing,
+        },
+        Err(error) if error.has_code(Code::NotFound) => Former::Deleted,
+        Err(CallError::Status { .. } | CallError::NoMemory) => Former::Failing,
+        Err(CallError::NotSent(_) | CallError::Lost(_)) => Former::Silent,
+    })
+}

@@ -1,0 +1,284 @@
+//! The state of the API: what all frontend threads share, and what each of them has for itself.
+
+use std::cell::RefCell;
+use std::num::NonZeroUsize;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catalog::Catalog as _;
+use keyspace::{Identity, Proof};
+use net::Remote;
+use node::Handle;
+use prometheus_client::registry::Registry;
+use tokio::sync::watch;
+
+use crate::attribution::Attribution;
+use crate::auth::Authenticator;
+use crate::budget::{Account, Budget, Meter};
+use crate::client::Client;
+use crate::config::ApiConfig;
+use crate::dispatcher::Dispatcher;
+use crate::failure::Failure;
+use crate::follow::gates::Gates;
+use crate::forward::{ForwardedClient, Forwarder};
+use crate::keyspace::Keyspaces;
+use crate::metrics::{ClientCounters, Metrics};
+use crate::monitor::Monitor;
+use crate::pool::{Party, Pools};
+use crate::ports::Ports;
+use crate::reuse::Age;
+
+/// Becomes true when the node stops serving clients.
+pub type Drain = watch::Receiver<bool>;
+
+/// What the [`Api`]s of all frontend threads share.
+#[derive(Clone)]
+pub struct ApiResources {
+    pub(crate) config: Arc<ApiConfig>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) pools: Arc<Pools>,
+    monitor: Arc<Monitor>,
+    attribution: Arc<Attribution>,
+    /// The memory of all clients.
+    pub budget: Arc<Budget>,
+    /// The ports of keyspaces, which the server opens.
+    pub ports: Arc<Ports>,
+    /// Whether the node stops.
+    pub drain: Drain,
+}
+
+impl ApiResources {
+    /// Creates the resources for this number of frontend `threads`. The page of metrics includes those in `registry`.
+    pub fn new(
+        config: ApiConfig,
+        node: &Handle,
+        threads: NonZeroUsize,
+        mut registry: Registry,
+        drain: Drain,
+    ) -> Self {
+        Metrics::describe(&mut registry, node.member_id(), &config.feature_gates);
+        node.register_metrics(&mut registry);
+        let budget = Budget::new(config.client_memory_bytes, &mut registry);
+        let pinned_bytes_max = config.client_memory_bytes / 2;
+        let pools = Arc::new(Pools::new(config.pools, threads, pinned_bytes_max, &mut registry));
+        let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
+        let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
+        let monitor = Arc::new(Monitor::new(config.history_retention));
+        let attribution = Arc::new(Attribution::new(config.history_retention));
+        Self {
+            config: Arc::new(config),
+            metrics,
+            authenticator,
+            pools,
+            monitor,
+            attribution,
+            budget,
+            ports: Arc::default(),
+            drain,
+        }
+    }
+
+    /// Ends the work of clients that holds too much memory. Call it a few times in a second. `lacks_memory` says whether the process has
+    /// almost all that it may use, although the limits should prevent that.
+    pub fn limit_memory(&self, lacks_memory: bool) {
+        self.pools.running.enforce_limit(lacks_memory);
+        if lacks_memory && self.budget.is_in_use() {
+            self.budget.halve_largest();
+        }
+    }
+
+    /// Runs this node's jobs that follow a source. One thread must run this future, and dropping it stops them.
+    pub fn follow_sources(&self, node: Handle) -> crate::LocalFuture<'static, ()> {
+        Box::pin(crate::follow::runner::supervise(node, Arc::clone(&self.config)))
+    }
+
+    /// Records the history of the node for the console. One thread must run this future, which never ends.
+    pub fn record_history(&self, node: Handle) -> impl Future<Output = ()> + use<> {
+        let monitor = Arc::clone(&self.monitor);
+        let attribution = Arc::clone(&self.attribution);
+        async move {
+            tokio::join!(monitor.record(node), attribution.maintain());
+        }
+    }
+}
+
+/// The API on one frontend thread. [`Api::begin`] begins a call.
+pub struct Api {
+    /// The keyspaces that are open on this thread.
+    pub keyspaces: Keyspaces,
+    /// The metrics of all threads.
+    pub metrics: Arc<Metrics>,
+    pub(crate) config: Arc<ApiConfig>,
+    pub(crate) forwarder: Forwarder,
+    pub(crate) gates: Gates,
+    pub(crate) client_counters: RefCell<ClientCounters>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) attribution: Arc<Attribution>,
+    pub(crate) drain: Drain,
+    pub(crate) ports: Arc<Ports>,
+    budget: Arc<Budget>,
+    own_client: RefCell<Option<Rc<Client>>>,
+}
+
+impl Api {
+    /// Starts the API on the local runtime of this thread. `node` is the handle of the catalog.
+    pub fn start(node: Handle, resources: ApiResources, seed: u64) -> Rc<Self> {
+        let ApiResources { config, metrics, monitor, attribution, budget, ports, drain, .. } =
+            resources.clone();
+        let own_client = RefCell::default();
+        let forwarder = Forwarder::default();
+        let api = Rc::new_cyclic(|api| Self {
+            keyspaces: Keyspaces::new(api.clone(), node, resources, seed),
+            metrics,
+            config,
+            forwarder,
+            gates: Gates::default(),
+            client_counters: RefCell::default(),
+            monitor,
+            attribution,
+            drain,
+            ports,
+            budget,
+            own_client,
+        });
+        let maintained = Rc::clone(&api);
+        tokio::task::spawn_local(async move { maintained.keyspaces.maintain().await });
+        api
+    }
+
+    /// A client that connects now. `keyspace` is that of its listener.
+    pub fn new_client(&self, peer: Remote, tls: bool, keyspace: Option<Arc<str>>) -> Client {
+        let age = Rc::new(Age::new(self.next_keyspace_id()));
+        let account = self.budget.open(peer);
+        let tracker = Rc::new(self.attribution.connections.open(&account, None));
+        let mut client = Client::new(peer, tls, account, age, tracker);
+        client.selector.fixed = keyspace;
+        client
+    }
+
+    /// A client of another node, or that node itself.
+    pub(crate) fn forwarded_client(&self, described: ForwardedClient) -> Client {
+        let peer = described.address.parse().map_or(Remote::Unix, Remote::Tcp);
+        let age = Rc::new(Age::new(described.next_keyspace_id));
+        let account = self.budget.open(peer);
+        let tracker = self.attribution.connections.open(&account, Some(described.connection));
+        let mut client = Client::new(peer, described.tls, account, age, Rc::new(tracker));
+        let identity = |name| Arc::new(Identity { name, proof: Proof::Certificate });
+        client.certificate = described.user.map(identity);
+        client.is_forwarded = true;
+        client.is_node = described.is_node;
+        client
+    }
+
+    /// This node, as a client of itself and of others.
+    pub(crate) fn own_client(&self) -> Rc<Client> {
+        let mut own = self.own_client.borrow_mut();
+        own.take_if(|own| own.account.is_closed());
+        let create = || {
+            let described = ForwardedClient { is_node: true, ..Default::default() };
+            let mut client = self.forwarded_client(described);
+            // Its calls begin here, so this node may still forward them.
+            client.is_forwarded = false;
+            Rc::new(client)
+        };
+        Rc::clone(own.get_or_insert_with(create))
+    }
+
+    /// The id of the next keyspace. Connections only become [outdated](Api::is_outdated) when it changes.
+    pub fn next_keyspace_id(&self) -> u64 {
+        self.keyspaces.catalog().node.view().counts().map_or(0, |counts| counts.last_keyspace + 1)
+    }
+
+    /// Whether a connection is for a keyspace that was deleted and created again since it began.
+    pub fn is_outdated(&self, client: &Client) -> bool {
+        client.age.is_outdated(&client.selector, &self.keyspaces.catalog().node.view())
+    }
+
+    /// The name of the keyspace of a request that is not a call, such as a health check. It is `fallback` if the request selects none.
+    ///
+    /// # Errors
+    /// If the name is invalid, contradicts the address, or is not allowed by the certificate.
+    pub fn select_or(
+        &self,
+        client: &Client,
+        host: Option<&[u8]>,
+        named: Option<&[u8]>,
+        fallback: &str,
+    ) -> Result<String, Failure> {
+        let domain = self.config.keyspace_domain.as_deref();
+        Ok(client.selector.select_or(domain, host, named, fallback)?.name.into_owned())
+    }
+
+    /// Whether this node passes the calls for a keyspace on to its source.
+    pub fn passes_on(&self, name: &str) -> bool {
+        let gate = self.gates.get(self.keyspaces.catalog(), name);
+        gate.is_ok_and(|gate| gate.is_some_and(|gate| gate.observer.has_caught_up()))
+    }
+
+    /// Whether a keyspace has authentication. A node without a replica asks another one.
+    ///
+    /// # Errors
+    /// If the keyspace does not exist, or is not available.
+    pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
+        match self.keyspaces.open(name).await {
+            // Its copy is being replaced. The source checks the caller.
+            Err(_) if self.passes_on(name) => Ok(false),
+            Err(failure) if failure.is_no_replica() => {
+                Ok(Dispatcher::of_node(self, name).auth_status().await?.enabled)
+            }
+            opened => Ok(opened?.is_auth_enabled()?),
+        }
+    }
+
+    /// Whose turn it takes to convert a response. The keyspace of the call may have no replica here, so the connection decides.
+    pub(crate) fn party_of(&self, account: &Account) -> Party {
+        let open = account.tenant().and_then(|tenant| self.keyspaces.get(&tenant.name));
+        open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party())
+    }
+
+    /// Runs long work for a connection on another thread, on which keyspaces take turns.
+    ///
+    /// # Errors
+    /// If that thread fails.
+    pub async fn run_large<T: Send + 'static>(
+        &self,
+        account: &Account,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        self.keyspaces.catalog().pools.run(self.party_of(account), work).await
+    }
+
+    /// Waits until a connection may send a large response. The result holds the reservation.
+    ///
+    /// # Errors
+    /// If there is no memory in time.
+    pub async fn reserve_response(
+        &self,
+        account: &Arc<Account>,
+        response: Bytes,
+    ) -> Result<Bytes, Failure> {
+        Ok(Meter::reserved(account, response.len(), self.config.memory_wait_max)
+            .await?
+            .hold(response))
+    }
+
+    /// Converts a large response to another format, on other threads. `measure` finds the size of the result, and `convert`
+    /// runs when there is this much memory. The input must not hold a reservation, because this function waits for one.
+    ///
+    /// # Errors
+    /// If there is no memory in time, or if one of the functions fails.
+    pub async fn convert_large(
+        &self,
+        account: &Arc<Account>,
+        measure: impl FnOnce() -> Result<usize, Failure> + Send + 'static,
+        convert: impl FnOnce(usize) -> Result<Bytes, Failure> + Send + 'static,
+    ) -> Result<Bytes, Failure> {
+        let party = self.party_of(account);
+        let pools = &self.keyspaces.catalog().pools;
+        let bytes = pools.run(party, measure).await??;
+        let meter = Meter::reserved(account, bytes, self.config.memory_wait_max).await?;
+        pools.run(party, move || Ok(meter.hold(convert(bytes)?))).await?
+    }
+}

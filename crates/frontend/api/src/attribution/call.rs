@@ -1,0 +1,121 @@
+//! Attributes one running call.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use keyspace::Response;
+use proto::quoratepb as pb;
+
+use super::connections::Usage;
+use super::phases::{Phase, Phases};
+use super::renewers::Renewer;
+use super::{Attribution, slow_calls, whole};
+use crate::budget::{Account, lock};
+use crate::call::Call;
+use crate::failure::{Failure, code_name};
+use crate::message::state_request_of;
+use crate::monitor::unix_time;
+
+/// What is known about a running call.
+pub(crate) struct CallRecord {
+    call: Call,
+    /// `None` for a call of a node, and until the keyspace is known to exist.
+    usage: Option<Arc<Usage>>,
+    pub(crate) phases: Phases,
+    /// The encoded request, if it has keys. Only a slow call decodes it again.
+    request: Cell<Option<Bytes>>,
+}
+
+impl CallRecord {
+    pub(crate) fn new(call: Call, began: Instant) -> Self {
+        Self { call, usage: None, phases: Phases::new(began), request: Cell::new(None) }
+    }
+
+    /// Counts the call for a connection and a keyspace.
+    pub(crate) fn count_for(&mut self, usage: Arc<Usage>) {
+        usage.count_call();
+        self.usage = Some(usage);
+    }
+
+    pub(crate) fn usage(&self) -> Option<&Arc<Usage>> {
+        self.usage.as_ref()
+    }
+
+    /// The only request has arrived.
+    pub(crate) fn received(&self, request: &Bytes) {
+        self.phases.enter(Phase::Other);
+        if matches!(self.call, Call::Range | Call::Put | Call::DeleteRange | Call::Txn) {
+            self.request.set(Some(request.clone()));
+        }
+    }
+
+    /// A request has arrived on a stream.
+    pub(crate) fn received_on_stream(&self) {
+        if let Some(usage) = &self.usage {
+            usage.count_call();
+        }
+    }
+
+    pub(crate) fn sent(&self, bytes: usize) {
+        if let Some(usage) = &self.usage {
+            usage.count_read(bytes);
+        }
+    }
+
+    /// Remembers the client if this response grants or renews a lease.
+    pub(crate) fn note_lease(&self, all: &Attribution, response: &Response) {
+        let (lease, is_grant) = match response {
+            Response::LeaseGrant(granted) => (granted.id, true),
+            Response::LeaseKeepAlive(renewed) if renewed.ttl > 0 => (renewed.id, false),
+            _ => return,
+        };
+        if let Some(usage) = &self.usage {
+            let renewer = Renewer { requester: usage.requester(), at: Instant::now(), is_grant };
+            lock(&all.renewers).add(lease, renewer);
+        }
+    }
+
+    /// The call has succeeded.
+    pub(crate) fn count_written(&self) {
+        if matches!(self.call, Call::Put | Call::DeleteRange | Call::Txn)
+            && let Some(usage) = &self.usage
+        {
+            let request = self.request.take();
+            usage.count_written(request.as_ref().map_or(0, Bytes::len));
+            self.request.set(request);
+        }
+    }
+
+    /// Adds the call to the slow ones, unless its client is a stranger to the keyspace.
+    pub(crate) fn note_slow(
+        &self,
+        all: &Attribution,
+        account: &Account,
+        now: Instant,
+        failed: Option<&Failure>,
+    ) {
+        let Some(requester) = self.usage.as_ref().map(|usage| usage.requester()) else { return };
+        let is_tenant = account.tenant().is_some_and(|one| one.name == *requester.keyspace_name);
+        if requester.user.is_empty() && !is_tenant {
+            return;
+        }
+        self.phases.mark(now);
+        let mut entry = pb::SlowCall {
+            time_ms: whole(unix_time().as_millis()),
+            requester: Some(requester.describe()),
+            method: self.call.names().1.to_owned(),
+            code: code_name(failed.map(|failure| failure.code)).to_owned(),
+            took_us: whole(self.phases.elapsed(now).as_micros()),
+            phases: self.phases.describe(),
+            ..Default::default()
+        };
+        if let (Some(decode), Some(request)) = (state_request_of(self.call), self.request.take())
+            && let Ok(request) = decode(request)
+        {
+            slow_calls::add_keys(&mut entry, &request);
+        }
+        lock(&all.slow_calls).add(requester.keyspace, entry);
+    }
+}

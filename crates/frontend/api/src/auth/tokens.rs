@@ -1,0 +1,113 @@
+//! Signs and verifies JSON Web Tokens (RFC 7519) with the claims of etcd. So etcd and Quorate accept each other's tokens,
+//! and those of other programs that have the key.
+
+use catalog::{DEFAULT_KEYSPACE, KeyspaceId};
+use jsonwebtoken::{Header, Validation};
+use keyspace::Error;
+use serde::Deserialize;
+
+use super::es512;
+use super::keys::{Jwt, Keys};
+use crate::failure::Failure;
+
+/// The content of a token. Numbers may have fractions, and times are seconds since 1970.
+#[derive(Debug, Deserialize)]
+pub(super) struct Claims {
+    /// The alias protects `default` from verifiers that ignore the keyspace, such as etcd: they find no user.
+    #[serde(alias = "keyspace_username")]
+    pub(super) username: String,
+    revision: f64,
+    exp: Option<f64>,
+    nbf: Option<f64>,
+    /// Absent for `default`, as in the tokens of etcd.
+    keyspace: Option<String>,
+    /// Distinguishes the keyspace from a deleted one with the same name. Other issuers may leave it out.
+    keyspace_id: Option<f64>,
+    /// The text after the last dot of a simple token.
+    quorate_index: Option<String>,
+}
+
+/// The keyspace for which a token is valid.
+#[derive(Clone, Copy)]
+pub(super) struct Audience<'a> {
+    pub(super) name: &'a str,
+    pub(super) id: KeyspaceId,
+}
+
+impl Audience<'_> {
+    pub(super) const DEFAULT: Self = Self { name: DEFAULT_KEYSPACE, id: KeyspaceId::DEFAULT };
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "rounds down, and saturates")]
+fn whole(number: f64) -> u64 {
+    number as u64
+}
+
+impl Claims {
+    /// The auth revision at which the token was issued.
+    pub(super) fn revision(&self) -> u64 {
+        whole(self.revision)
+    }
+
+    pub(super) fn is_for(&self, keyspace: Audience<'_>) -> bool {
+        self.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE) == keyspace.name
+            && self.keyspace_id.is_none_or(|id| whole(id) == keyspace.id.0)
+    }
+
+    /// Whether a simple token was issued with this text at its end.
+    pub(super) fn has_index(&self, text: &str) -> bool {
+        self.quorate_index.as_deref() == Some(text)
+    }
+
+    pub(super) fn has_begun(&self, now_s: u64) -> bool {
+        self.nbf.is_none_or(|first| whole(first) <= now_s)
+    }
+
+    /// The last second in which the token is valid.
+    pub(super) fn valid_until_s(&self) -> u64 {
+        self.exp.map_or(u64::MAX, |end| whole(end).saturating_sub(1))
+    }
+}
+
+/// Creates a token that is valid before the second `expires_s`. A simple token has an `index`.
+pub(super) fn sign(
+    jwt: &Jwt,
+    keyspace: Audience<'_>,
+    user: &str,
+    revision: u64,
+    expires_s: u64,
+    index: Option<u64>,
+) -> Result<String, Failure> {
+    let mut claims = serde_json::json!({ "revision": revision, "exp": expires_s });
+    if keyspace.name == DEFAULT_KEYSPACE {
+        claims["username"] = user.into();
+    } else {
+        claims["keyspace_username"] = user.into();
+        claims["keyspace"] = keyspace.name.into();
+        claims["keyspace_id"] = keyspace.id.0.into();
+    }
+    if let Some(index) = index {
+        claims["quorate_index"] = index.to_string().into();
+    }
+    match &jwt.0 {
+        Keys::Common { method, private: Some(key), .. } => {
+            jsonwebtoken::encode(&Header::new(*method), &claims, key)
+                .map_err(|error| Failure::internal(format!("cannot sign a token: {error}")))
+        }
+        Keys::Es512 { private: Some(key), .. } => Ok(es512::sign(key, &claims)),
+        _ => Err(Error::VerifyOnly.into()),
+    }
+}
+
+/// Returns the claims if the token was signed with this key and method. The caller must check their times.
+pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
+    let (method, public) = match &jwt.0 {
+        Keys::Common { method, public, .. } => (*method, public),
+        Keys::Es512 { public, .. } => return es512::verify(public, token),
+    };
+    let mut rules = Validation::new(method);
+    rules.required_spec_claims.clear();
+    rules.validate_exp = false;
+    rules.validate_aud = false;
+    jsonwebtoken::decode(token, public, &rules).ok().map(|token| token.claims)
+}

@@ -1,0 +1,385 @@
+//! What a frontend thread keeps for each keyspace that its clients use.
+//!
+//! The first call for a keyspace *opens* it on this thread. It is closed again when it has had no call for a while, so
+//! idle keyspaces cost the frontend nothing.
+//!
+//! INVARIANT: A call reaches views, watches, permissions and tokens only through its [`Keyspace`]. So no data crosses
+//! keyspaces.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::{Catalog as _, KeyspaceId};
+use keyspace::split::RootCache;
+use keyspace::{Error, Permissions};
+use mvcc::Revision;
+use node::{Batcher, Handle};
+use proto::etcdserverpb::ResponseHeader;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::{AbortHandle, spawn_local};
+
+use crate::api::{Api, ApiResources, Drain};
+use crate::auth::Authenticator;
+use crate::budget::Tenant;
+use crate::config::ApiConfig;
+use crate::failure::Failure;
+use crate::forward::Queries;
+use crate::metrics::Metrics;
+use crate::monitor::samples::Countdown;
+use crate::pool::{Party, Pools};
+use crate::read_index::ReadIndexBatch;
+use crate::renewals::Renewals;
+use crate::status::{RaftStatus, ReplicaStatus};
+use crate::watch::{Feed, Watches};
+
+/// The number of election timeouts without a leader after which streams that require a leader are ended.
+const LEADERLESS_TICKS_MAX: u32 = 3;
+
+/// The number of election timeouts without a call after which a keyspace is closed.
+const UNUSED_TICKS_MAX: u32 = 5;
+
+/// A keyspace, as one frontend thread uses it.
+pub struct Keyspace {
+    /// This node, and its replica of the keyspace.
+    pub node: Handle,
+    /// Whether a deleted keyspace had its name, so that old connections must not use it.
+    pub(crate) reuses_name: bool,
+    /// The settings of the API.
+    pub config: Arc<ApiConfig>,
+    /// The metrics of all keyspaces.
+    pub metrics: Arc<Metrics>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    /// Checks callers against the users and roles in a view.
+    pub permissions: RefCell<Permissions>,
+    pub(crate) watches: Watches,
+    pub(crate) read_index: ReadIndexBatch,
+    /// The way to the core, for writes.
+    pub(crate) batcher: Rc<Batcher>,
+    pub(crate) queries: Rc<Queries>,
+    /// If the keyspace is split: what reads have looked up in its root.
+    pub(crate) root_cache: RefCell<RootCache>,
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) tenant: Arc<Tenant>,
+    pub(crate) renewals: RefCell<Renewals>,
+    pub(crate) next_sample: Countdown,
+    pub(crate) activity_turn: tokio::sync::Mutex<()>,
+    /// Starts the task that follows the commits. See [`Keyspace::follow`].
+    first_feed: Cell<Option<oneshot::Sender<Feed>>>,
+    /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
+    interruption: Notify,
+    /// Notified when the watches should look for a replica that has a leader.
+    pub(crate) stranded: Notify,
+    leaderless_ticks: Cell<u32>,
+    unused_ticks: Cell<u32>,
+}
+
+/// An open keyspace, and the tasks that work for it.
+struct Open {
+    keyspace: Rc<Keyspace>,
+    tasks: [AbortHandle; 2],
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+/// The open keyspaces of a frontend thread.
+pub struct Keyspaces {
+    api: Weak<Api>,
+    catalog: Open,
+    others: RefCell<HashMap<String, Open>>,
+    resources: ApiResources,
+    seed: u64,
+}
+
+impl Keyspaces {
+    pub(crate) fn new(api: Weak<Api>, catalog: Handle, resources: ApiResources, seed: u64) -> Self {
+        Self {
+            catalog: Open::new(&api, catalog, false, &resources, seed),
+            api,
+            others: RefCell::default(),
+            resources,
+            seed,
+        }
+    }
+
+    /// The catalog, which every node has, and which is always open.
+    pub fn catalog(&self) -> &Rc<Keyspace> {
+        &self.catalog.keyspace
+    }
+
+    /// Returns a keyspace if it is open.
+    pub(crate) fn get(&self, name: &str) -> Option<Rc<Keyspace>> {
+        if name == self.catalog().node.keyspace_name() {
+            return Some(Rc::clone(self.catalog()));
+        }
+        let others = self.others.borrow();
+        let keyspace =
+            &others.get(name).filter(|open| open.keyspace.node.ended().is_none())?.keyspace;
+        keyspace.unused_ticks.set(0);
+        Some(Rc::clone(keyspace))
+    }
+
+    /// Returns a keyspace, and opens it if necessary.
+    pub async fn open(&self, name: &str) -> Result<Rc<Keyspace>, Failure> {
+        if let Some(keyspace) = self.get(name) {
+            return Ok(keyspace);
+        }
+        let node = self.catalog().node.keyspace(name).await;
+        let node = node.map_err(|error| with_name(error, name))?;
+        let reuses_name = self.catalog().node.view().was_used(name)?;
+        // Another call may have opened it meanwhile.
+        Ok(self.get(name).unwrap_or_else(|| {
+            let open = Open::new(&self.api, node, reuses_name, &self.resources, self.seed);
+            let keyspace = Rc::clone(&open.keyspace);
+            if let Some(deleted) = self.others.borrow_mut().insert(name.to_owned(), open) {
+                deleted.keyspace.interruption.notify_waiters();
+            }
+            keyspace
+        }))
+    }
+
+    /// Regularly checks the leaders of all keyspaces, and closes those that are unused or deleted.
+    pub(crate) async fn maintain(&self) {
+        let mut interval = tokio::time::interval(self.resources.config.election_timeout);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            self.catalog().check_leader();
+            self.others.borrow_mut().retain(|_, open| {
+                open.keyspace.check_leader();
+                open.keyspace.watches.signal_starved();
+                open.keyspace.watches.measure_lags();
+                open.is_needed()
+            });
+        }
+    }
+}
+
+/// Sets the fields of a response header that identify this member and its term.
+pub(crate) fn fill_header(node: &Handle, header: &mut ResponseHeader) {
+    let range = node.range_status();
+    header.cluster_id = keyspace::timelines::client_cluster_id(node.cluster_id(), range.timeline);
+    header.member_id = node.member_id();
+    header.raft_term = range.term;
+}
+
+/// Converts an error, and names the keyspace in it if it is about one.
+pub(crate) fn with_name(error: Error, name: &str) -> Failure {
+    let is_about_name = matches!(
+        error,
+        Error::KeyspaceNotFound
+            | Error::KeyspaceExists
+            | Error::KeyspaceNameUsed
+            | Error::KeyspaceNotReady
+            | Error::RateLimited
+    );
+    let mut failure = Failure::from(error);
+    if is_about_name {
+        failure.message =
+            failure.message.replacen("the keyspace", &format!("keyspace {name}"), 1).into();
+    }
+    failure
+}
+
+impl Open {
+    fn new(
+        api: &Weak<Api>,
+        node: Handle,
+        reuses_name: bool,
+        resources: &ApiResources,
+        seed: u64,
+    ) -> Self {
+        let raft_status = RaftStatus::of(&node);
+        let watch_config = keyspace::watch::WatchConfig {
+            cluster_id: raft_status.cluster_id,
+            member_id: raft_status.member_id,
+            limits: keyspace::watch::Limits {
+                silence: resources.config.election_timeout / 2,
+                ..resources.config.watch_limits
+            },
+            seed,
+        };
+        let revision = node.view().revision();
+        let slow = resources.metrics.slow_watchers.clone();
+        let tenant = resources.budget.tenant(node.keyspace_name());
+        let (first_feed, feed) = oneshot::channel();
+        let batcher = Batcher::new(node.clone());
+        let keyspace = Rc::new(Keyspace {
+            queries: Queries::new(api.clone(), node.clone(), Rc::clone(&batcher)),
+            node,
+            reuses_name,
+            config: Arc::clone(&resources.config),
+            metrics: Arc::clone(&resources.metrics),
+            authenticator: Arc::clone(&resources.authenticator),
+            permissions: RefCell::default(),
+            watches: Watches::new(watch_config, revision, raft_status.term, slow, &tenant),
+            read_index: ReadIndexBatch::default(),
+            batcher,
+            root_cache: RefCell::default(),
+            pools: Arc::clone(&resources.pools),
+            tenant,
+            renewals: RefCell::default(),
+            next_sample: Countdown::default(),
+            activity_turn: Default::default(),
+            first_feed: Cell::new(Some(first_feed)),
+            interruption: Notify::new(),
+            stranded: Notify::new(),
+            leaderless_ticks: Cell::new(0),
+            unused_ticks: Cell::new(0),
+        });
+        let tasks = [
+            spawn_local(Rc::clone(&keyspace).follow_commits(feed, resources.drain.clone()))
+                .abort_handle(),
+            spawn_local(crate::watch::drive(Rc::clone(&keyspace))).abort_handle(),
+        ];
+        Self { keyspace, tasks }
+    }
+
+    /// Counts one tick.
+    fn is_needed(&self) -> bool {
+        if self.keyspace.node.ended().is_some() {
+            self.keyspace.interruption.notify_waiters();
+            return false;
+        }
+        let has_calls = Rc::strong_count(&self.keyspace) > 1 + self.tasks.len();
+        let ticks = &self.keyspace.unused_ticks;
+        ticks.set(if has_calls { 0 } else { ticks.get() + 1 });
+        ticks.get() < UNUSED_TICKS_MAX || self.keyspace.is_reserved()
+    }
+}
+
+impl Keyspace {
+    /// The role of this node in the Raft group of the keyspace.
+    pub fn raft_status(&self) -> RaftStatus {
+        RaftStatus::of(&self.node)
+    }
+
+    /// Whether the replica knows a leader.
+    pub fn has_leader(&self) -> bool {
+        self.node.range_status().leader.is_some()
+    }
+
+    /// The progress of the replica, with the size and the quota of the whole node.
+    pub fn status(&self) -> ReplicaStatus {
+        ReplicaStatus::of(&self.node)
+    }
+
+    /// Whether this is the catalog or `default`, which belong to the administrators of the cluster.
+    pub fn is_reserved(&self) -> bool {
+        self.node.keyspace_id() <= KeyspaceId::DEFAULT
+    }
+
+    /// Whether this is the catalog.
+    pub(crate) fn is_catalog(&self) -> bool {
+        self.node.keyspace_id() == KeyspaceId::SYSTEM
+    }
+
+    /// The record of this keyspace, unless every member has a replica with its role, as in etcd.
+    pub(crate) fn placed(&self) -> Result<Option<catalog::Placed>, Error> {
+        let node = &self.node;
+        let found = node.catalog().view().placed(node.range())?;
+        Ok(found.filter(|found| !found.keyspace.rules.follows_members))
+    }
+
+    /// The party that the clients of this keyspace belong to in pools.
+    pub(crate) fn party(&self) -> Party {
+        if self.is_reserved() { Party::Default } else { Party::Tenant(self.node.keyspace_id().0) }
+    }
+
+    /// The header of a response that is based on `revision`.
+    pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        let mut header = ResponseHeader { revision: revision.0, ..Default::default() };
+        fill_header(&self.node, &mut header);
+        Some(header)
+    }
+
+    /// Whether authentication is enabled, as far as this member has applied the log.
+    pub(crate) fn is_auth_enabled(&self) -> Result<bool, Error> {
+        self.permissions.borrow_mut().is_enabled(&self.node.view())
+    }
+
+    /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.
+    pub(crate) async fn interrupted(&self, require_leader: bool) -> Failure {
+        // The end of the feed is the first sign of a deletion or move.
+        self.follow();
+        loop {
+            if let Some(reason) = self.node.ended() {
+                return with_name(reason, self.node.keyspace_name());
+            }
+            self.interruption.notified().await;
+            if require_leader && self.node.ended().is_none() {
+                return Error::NoLeader.into();
+            }
+        }
+    }
+
+    /// Waits up to an election timeout for a leader. A keyspace that follows the members fails at once, as in etcd. The leaders of
+    /// other keyspaces move together with their replicas, just when clients open their watches again, and etcd's clients
+    /// give up a watch after this error.
+    pub(crate) async fn wait_for_leader(&self) -> Result<(), Error> {
+        const CHECKS: u32 = 50;
+        for _ in 0..self.placed()?.map_or(0, |_| CHECKS) {
+            tokio::time::sleep(self.config.election_timeout / CHECKS).await;
+            if let Some(reason) = self.node.ended() {
+                return Err(reason);
+            }
+            if self.has_leader() {
+                return Ok(());
+            }
+        }
+        Err(Error::NoLeader)
+    }
+
+    fn check_leader(&self) {
+        let has_leader = self.has_leader();
+        let ticks = if has_leader { 0 } else { self.leaderless_ticks.get().saturating_add(1) };
+        self.leaderless_ticks.set(ticks);
+        if node::routing::streams_leave(ticks) {
+            self.stranded.notify_waiters();
+        }
+        if ticks >= LEADERLESS_TICKS_MAX {
+            self.interruption.notify_waiters();
+        }
+    }
+
+    /// Lets this thread receive all commits from now on, until it closes the keyspace. Only streams and waiting requests need
+    /// them, and each commit wakes the thread.
+    pub(crate) fn follow(&self) {
+        if let Some(task) = self.first_feed.take() {
+            // The task has ended if the keyspace was closed.
+            let _ = task.send(self.subscribe());
+        }
+    }
+
+    fn subscribe(&self) -> Feed {
+        let feed = self.node.subscribe();
+        Watches::skip_to_current(self);
+        feed
+    }
+
+    /// Passes the commits of the keyspace to its watches.
+    async fn follow_commits(self: Rc<Self>, first: oneshot::Receiver<Feed>, drain: Drain) {
+        let Ok(mut feed) = first.await else { return };
+        loop {
+            Watches::publish_all(&self, &mut feed).await;
+            if self.node.ended().is_some() {
+                return self.interruption.notify_waiters();
+            }
+            if *drain.borrow() {
+                return;
+            }
+            tracing::warn!("the subscription to commits ended; watches read the missed changes");
+            // When the member has stopped, every subscription ends immediately. Do not retry in a busy loop.
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            feed = self.subscribe();
+        }
+    }
+}

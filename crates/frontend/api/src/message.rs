@@ -1,0 +1,183 @@
+//! Requests and responses in their protobuf encoding.
+//!
+//! The handlers have typed messages, but protocols exchange encoded ones with this crate. A request may only be decoded when
+//! there is memory for the result, and a forwarded one is never decoded. A large response is encoded on another thread.
+//!
+//! An encoded response begins with a *prefix*: a zero byte, and the length (four bytes, big-endian). So one buffer can contain
+//! several responses, and gRPC can send it without a copy.
+
+use std::sync::Arc;
+
+use bounded::DecodeError;
+use bytes::{BufMut as _, Bytes};
+use keyspace::{Code, Request as EtcdRequest};
+use prost::Message;
+
+use crate::budget::Account;
+use crate::call::Call;
+use crate::failure::Failure;
+
+/// The size of the prefix of each message.
+pub const PREFIX_BYTES: usize = 5;
+
+/// A decoded message may refer to a buffer with this many bytes more than twice its size.
+const WASTED_BYTES_MAX: usize = 512;
+
+/// The maximum size of a response message in grpc-go.
+const SEND_BYTES_MAX: usize = i32::MAX as usize;
+
+/// The memory for the lists of a request other than a transaction. It suffices for 65,000 keys or texts.
+pub(crate) const REQUEST_LISTS_BYTES_MAX: usize = 4 << 20;
+
+/// The same for a response of a node, whose keys a tenant has chosen. It suffices for 130,000 events, or four times as many keys.
+const RESPONSE_LISTS_BYTES_MAX: usize = 50 << 20;
+
+/// Decodes a request without its prefix.
+///
+/// # Errors
+/// If the message is malformed, or its lists are too long.
+pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Failure> {
+    decode_within(message, REQUEST_LISTS_BYTES_MAX)
+}
+
+/// Decodes a response with its prefix.
+pub(crate) fn decode_response<M: Message + Default>(response: &Bytes) -> Result<M, Failure> {
+    decode_within(response.slice(PREFIX_BYTES..), RESPONSE_LISTS_BYTES_MAX)
+}
+
+fn decode_within<M: Message + Default>(
+    message: Bytes,
+    lists_bytes_max: usize,
+) -> Result<M, Failure> {
+    let bytes = message.len();
+    // Texts are copied.
+    let bytes_max = bytes.saturating_add(lists_bytes_max);
+    let decoded: M = bounded::decode(message, bytes_max)?;
+    // Most of the message may consist of unknown or repeated fields.
+    if bytes > WASTED_BYTES_MAX && 2 * decoded.encoded_len() + WASTED_BYTES_MAX < bytes {
+        return Ok(bounded::decode(decoded.encode_to_vec().into(), bytes_max)?);
+    }
+    Ok(decoded)
+}
+
+impl From<DecodeError> for Failure {
+    fn from(error: DecodeError) -> Self {
+        match error {
+            DecodeError::Malformed(_) => {
+                Self::internal(format!("grpc: error unmarshalling request: {error}"))
+            }
+            DecodeError::TooLarge(_) => Self::new(
+                Code::ResourceExhausted,
+                format!("quorate: a message is too large: {error}"),
+            ),
+        }
+    }
+}
+
+/// Encodes a message with its prefix.
+///
+/// # Errors
+/// If the message is larger than etcd's clients accept.
+pub fn encode(message: &impl Message) -> Result<Bytes, Failure> {
+    let length = message.encoded_len();
+    let too_large = || {
+        Failure::new(
+            Code::ResourceExhausted,
+            format!("trying to send message larger than max ({length} vs. {SEND_BYTES_MAX})"),
+        )
+    };
+    if length > SEND_BYTES_MAX {
+        return Err(too_large());
+    }
+    let prefix = u32::try_from(length).map_err(|_| too_large())?;
+    // Protobuf writes many single bytes, which is cheaper in a `Vec` than in a `BytesMut`.
+    let mut buffer = Vec::with_capacity(PREFIX_BYTES + length);
+    buffer.put_u8(0);
+    buffer.put_u32(prefix);
+    message.encode_raw(&mut buffer);
+    Ok(buffer.into())
+}
+
+/// The size of the response at the beginning of `bytes` with its prefix, if the prefix is complete.
+pub fn first_len(bytes: &[u8]) -> Option<usize> {
+    let &[_, a, b, c, d] = bytes.first_chunk()?;
+    Some(PREFIX_BYTES + u32::from_be_bytes([a, b, c, d]) as usize)
+}
+
+/// Compares the size of an encoded request with [its limit](crate::ApiConfig::message_bytes_max).
+///
+/// # Errors
+/// If the request is larger. The text is that of grpc-go.
+#[inline]
+pub fn check_request_size(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    let text = format!("grpc: received message larger than max ({bytes} vs. {bytes_max})");
+    Err(Failure::new(Code::ResourceExhausted, text))
+}
+
+/// Copies the parts of encoded responses, and charges for the copy. This ends their reservation of memory. A frontend that
+/// converts them or makes further calls may have to wait for another reservation, and must hold none meanwhile.
+///
+/// # Errors
+/// If the account is closed, for example because of this charge.
+pub fn copy_out(
+    account: &Arc<Account>,
+    first: Bytes,
+    second: Option<Bytes>,
+) -> Result<Bytes, Failure> {
+    let second = second.unwrap_or_default();
+    drop(account.charge(first.len() + second.len()));
+    if account.is_closed() {
+        return Err(keyspace::Error::TooManyRequests.into());
+    }
+    Ok(account.hold([first, second].concat().into()))
+}
+
+/// Decodes the message of a call that is a request to the state machine.
+pub(crate) type ReadRequest = fn(Bytes) -> Result<EtcdRequest, Failure>;
+
+pub(crate) fn state_request_of(call: Call) -> Option<ReadRequest> {
+    let read: ReadRequest = match call {
+        Call::Range => |message| decode(message).map(EtcdRequest::Range),
+        Call::Put => |message| decode(message).map(EtcdRequest::Put),
+        // Its operations were counted before, because etcd has an error for too many of them.
+        Call::Txn => |message| decode_within(message, usize::MAX).map(EtcdRequest::Txn),
+        Call::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
+        Call::Compact => |message| decode(message).map(EtcdRequest::Compact),
+        Call::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),
+        Call::LeaseRevoke => |message| decode(message).map(EtcdRequest::LeaseRevoke),
+        Call::LeaseTimeToLive => |message| decode(message).map(EtcdRequest::LeaseTimeToLive),
+        Call::LeaseLeases => |message| decode(message).map(EtcdRequest::LeaseLeases),
+        Call::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
+        Call::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
+        Call::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
+        Call::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
+        Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
+        Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
+        Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
+        Call::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
+        Call::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
+        Call::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
+        Call::UserList => |message| decode(message).map(EtcdRequest::UserList),
+        Call::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
+        Call::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
+        Call::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
+        Call::GuardAdd => |message| decode(message).map(EtcdRequest::GuardAdd),
+        Call::GuardRemove => |message| decode(message).map(EtcdRequest::GuardRemove),
+        Call::GuardList => |message| decode(message).map(EtcdRequest::GuardList),
+        Call::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
+        Call::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
+        Call::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
+        Call::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
+        Call::RoleGrantPermission => {
+            |message| decode(message).map(EtcdRequest::RoleGrantPermission)
+        }
+        Call::RoleRevokePermission => {
+            |message| decode(message).map(EtcdRequest::RoleRevokePermission)
+        }
+        _ => return None,
+    };
+    Some(read)
+}

@@ -1,0 +1,203 @@
+//! The service Times, and the metadata `quorate-time` of reads and watches. Both use the [table](keyspace::times) of the first range.
+//!
+//! Any user of a keyspace may ask. Times say nothing about keys, and each response already shows how fast the revision grows.
+//!
+//! With commit-wait, a time always means the same revision. So even a serializable or stale read asks the leader to close its time,
+//! unless the local state already has a later one.
+
+use std::rc::Rc;
+
+use catalog::Catalog as _;
+use keyspace::timelines::{Lineage, client_cluster_id};
+use keyspace::{Caller, Code, Command, Error, Need, Request, times};
+use mvcc::{Revision, View};
+use node::{Cost, Handle};
+use proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use proto::quoratepb as pb;
+
+use crate::api::Api;
+use crate::call::Call;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::forward::{Outgoing, Target};
+use crate::read_index::linearizable_view;
+
+/// One call asks for the times of at most this many revisions.
+const REVISIONS_MAX: usize = 128;
+
+/// About as many rows are read by one search in a large table.
+const SEARCH_ROWS: usize = 20;
+
+pub(crate) async fn revision_at(
+    context: Rc<Context>,
+    request: pb::RevisionAtRequest,
+) -> Result<pb::RevisionAtResponse, Failure> {
+    let caller = context.caller().await?;
+    let view = view_for(&context, &caller, request.time_ms, !request.serializable).await?;
+    Ok(pb::RevisionAtResponse { revision: times::revision_at(&view, request.time_ms)?.0 })
+}
+
+pub(crate) async fn commit_times(
+    context: Rc<Context>,
+    request: pb::CommitTimesRequest,
+) -> Result<pb::CommitTimesResponse, Failure> {
+    if request.revisions.len() > REVISIONS_MAX {
+        let text =
+            format!("quorate: ask for the times of at most {REVISIONS_MAX} revisions in one call");
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    context.view(!request.serializable).await?;
+    context.require(Need::User).await?;
+    context.charge_rate(|| Cost::of_rows(SEARCH_ROWS * request.revisions.len()));
+    let mut times_ms = Vec::new();
+    for revision in request.revisions {
+        times_ms
+            .push(times::time_of(&context.keyspace.node.view(), Revision(revision))?.unwrap_or(0));
+        // A search may read from the disk, and other clients share this thread.
+        tokio::task::yield_now().await;
+    }
+    let node = &context.keyspace.node;
+    let has_commit_wait = commit_wait_of(node)?.applies(&node.view())?;
+    Ok(pb::CommitTimesResponse { times_ms, has_commit_wait })
+}
+
+pub(crate) async fn timelines(
+    context: Rc<Context>,
+    request: pb::TimelinesRequest,
+) -> Result<pb::TimelinesResponse, Failure> {
+    let view = context.view(!request.serializable).await?;
+    context.require(Need::User).await?;
+    let node = &context.keyspace.node;
+    let catalog::Keyspace { origin, settings, .. } =
+        node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default();
+    let caller = context.caller().await?;
+    let is_root =
+        context.keyspace.permissions.borrow_mut().check(&view, &caller, Need::Root).is_ok();
+    let timelines = Lineage::of(&view)?.or_first(origin).timelines().to_vec();
+    let cluster_id = node.cluster_id();
+    // The status of the replica can be a moment older than its view.
+    let mut header = context.keyspace.header(view.revision()).unwrap_or_default();
+    header.cluster_id = client_cluster_id(cluster_id, timelines[0].id);
+    Ok(pb::TimelinesResponse {
+        header: Some(header),
+        timelines,
+        cluster_id,
+        settings: is_root.then_some(settings),
+    })
+}
+
+/// A view in which the caller may search for a time. With commit-wait, it has all writes up to that time.
+async fn view_for(
+    context: &Context,
+    caller: &Caller,
+    time_ms: u64,
+    is_linearizable: bool,
+) -> Result<View, Failure> {
+    let keyspace = &context.keyspace;
+    let view = context.view(is_linearizable).await?;
+    keyspace.permissions.borrow_mut().check(&view, caller, Need::User)?;
+    context.charge_rate(|| Cost::of_rows(SEARCH_ROWS));
+    if times::is_closed(&view, time_ms)? || !commit_wait_of(&keyspace.node)?.applies(&view)? {
+        return Ok(view);
+    }
+    // A waiting read must pin no view.
+    drop(view);
+    execute_as_node(&keyspace.node, Request::CloseTime(time_ms)).await?;
+    // A replica that lags may pass the response on before it has the writes.
+    linearizable_view(keyspace).await
+}
+
+/// What the catalog of this node says about a keyspace.
+fn commit_wait_of(keyspace: &Handle) -> Result<times::CommitWaitSetting, Error> {
+    let catalog = keyspace.catalog().view();
+    let placed = catalog.placed_keyspace(keyspace.keyspace_id())?;
+    Ok(placed.map(|placed| placed.commit_wait(catalog.revision())).unwrap_or_default())
+}
+
+async fn execute_as_node(keyspace: &Handle, request: Request) -> Result<(), Error> {
+    keyspace.execute_as(Command { caller: Caller::Node, ..request.into() }).await.map(drop)
+}
+
+/// Returns when the present and all later leaders of a keyspace follow what the catalog says about commit-wait.
+pub(super) async fn put_commit_wait_into_effect(
+    api: &Rc<Api>,
+    catalog: &Handle,
+    name: &str,
+) -> Result<(), Failure> {
+    let client = api.own_client();
+    let request = pb::KeyspaceRequest { name: name.to_owned() };
+    let mut reason = Failure::from(Error::NoReplica);
+    for node in api.forwarder.candidates(catalog, name, false)? {
+        let outgoing = Outgoing::new(&client, Target::Node(node), Call::PeerCommitWait);
+        match api.ask(&outgoing, &request).await {
+            Ok(pb::Done {}) => return Ok(()),
+            Err(failure) => reason = failure,
+        }
+    }
+    let text = format!(
+        "quorate: the setting is stored, but keyspace {name} has not confirmed it: {}",
+        reason.message
+    );
+    Err(Failure::new(Code::FailedPrecondition, text))
+}
+
+/// The part of [`put_commit_wait_into_effect`] that needs a replica.
+pub(crate) async fn store_commit_wait(
+    context: Rc<Context>,
+    request: pb::KeyspaceRequest,
+) -> Result<pb::Done, Failure> {
+    let catalog = super::peer::node_of(&context)?;
+    let keyspace = catalog.keyspace(&request.name).await?;
+    let before = keyspace.read_index().await?;
+    catalog.read_index().await?;
+    let setting = commit_wait_of(&keyspace)?.superseding(&before)?;
+    drop(before);
+    execute_as_node(&keyspace, Request::SetCommitWait(setting)).await?;
+    Ok(pb::Done {})
+}
+
+/// Returns the view for a read. A read without a revision gets the one at the time of its call, if that has a time.
+pub(super) async fn resolve_read(
+    context: &Context,
+    caller: &Caller,
+    request: &mut RangeRequest,
+) -> Result<View, Failure> {
+    match context.options.time_ms {
+        Some(time_ms) if request.revision <= 0 => {
+            let view = view_for(context, caller, time_ms, !request.serializable).await?;
+            request.revision = times::revision_at(&view, time_ms)?.0;
+            Ok(view)
+        }
+        _ => context.view(!request.serializable).await,
+    }
+}
+
+/// Lets a watch without a revision begin after the time of its stream, if that has one.
+///
+/// The node of the client does this, even without a replica. It must know the revision to continue the watch at another node.
+pub(super) async fn resolve_watch(
+    context: &Rc<Context>,
+    watch: &mut WatchCreateRequest,
+) -> Result<(), Failure> {
+    if let Some(time_ms) = context.options.time_ms
+        && watch.start_revision == 0
+    {
+        let request = pb::RevisionAtRequest { time_ms, serializable: false };
+        watch.start_revision =
+            Box::pin(ask_any_replica(context, request)).await?.revision.saturating_add(1);
+    }
+    Ok(())
+}
+
+async fn ask_any_replica(
+    context: &Rc<Context>,
+    request: pb::RevisionAtRequest,
+) -> Result<pb::RevisionAtResponse, Failure> {
+    if context.has_replica() && !context.should_try_others() {
+        match revision_at(Rc::clone(context), request).await {
+            Err(failure) if context.may_forward(&failure) => {}
+            outcome => return outcome,
+        }
+    }
+    context.api.ask(&Outgoing { call: Call::RevisionAt, ..context.outgoing() }, &request).await
+}

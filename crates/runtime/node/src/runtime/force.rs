@@ -1,0 +1,325 @@
+//! `--force-new-cluster`: one member continues alone, because the majority is permanently lost.
+//!
+//! The member applies its whole log, including entries that may not be committed. Some of them may have been
+//! acknowledged to clients. For the others the outcome was unknown, so both outcomes are allowed. Then it applies one
+//! additional change, which removes all other members from the Raft membership and from the member list. This change
+//! has a term of its own, and the log restarts after it.
+//!
+//! 1. The state is written, including the removal. It is now ahead of the log.
+//! 2. The log is reset to the same position. If the process crashes before, the next start does this.
+//!
+//! Then the member does the same for each range of each keyspace. A data range follows its root, and drops the writes that this has
+//! not decided. When the node runs, the root brings all ranges to one revision, as after any recovery.
+//!
+//! Each start with the flag begins new timelines, even without other members, because the directory may be a copy.
+//!
+//! # Caveats
+//!
+//! If the other members are only partitioned, and not lost, they still have the old membership and may elect a leader.
+//! Then there are two clusters with the same id. Their members refuse to connect to each other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catalog::{Catalog as _, Placed, SYSTEM_RANGE};
+use keyspace::Detached;
+use keyspace::guards::Guards;
+use keyspace::split::WriteId;
+use keyspace::timelines::{Fork, TimelineCause};
+use multiraft::{NodeId, RangeId};
+use mvcc::engine::EngineError;
+use mvcc::engine::partition::Partition;
+use raft::multi::GroupId;
+use raft::{LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
+use storage::Log;
+use vfs::RealDisk;
+
+use super::start::StartError;
+use crate::Engine;
+use crate::boot::{self, Recovered};
+use crate::core::{SKIPPED_TERMS, founders, heir_state, membership_row};
+
+/// The amount of log that is read at once.
+const READ_BYTES: usize = 4 << 20;
+
+/// The number of keyspaces that share one write.
+const KEYSPACES_AT_ONCE: usize = 256;
+
+type Machine = keyspace::Machine<Partition<Engine>>;
+
+/// A range that has applied the removal of the other replicas, but has not written it yet.
+struct Unwritten {
+    range: RangeId,
+    position: LogPosition,
+    checkpoint: mvcc::Job<Partition<Engine>>,
+}
+
+/// Makes `own` the only member. `restored` describes the log, which must be consistent with the state.
+///
+/// # Errors
+/// Returns [`StartError::Config`] if this member itself was removed, or the error of the log or the state.
+pub(super) fn alone(
+    log: &mut Log<RealDisk>,
+    restored: Restored,
+    machine: &mut Machine,
+    own: ReplicaId,
+    time_ms: u64,
+) -> Result<Restored, StartError> {
+    let mut position = replay(log, SYSTEM_RANGE.group(), &restored, machine, |_| None)?;
+    // The catalog has a copy of the key for the tokens of `default`. Equal nonces keep both equal.
+    let fork = Fork::new(TimelineCause::ByRecovery, time_ms, machine.config().seed);
+    apply_fork(machine, &mut position, &Fork { bump: Some(0), ..fork })?;
+    let detached = machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
+    machine.apply(Duration::ZERO, position.index.0, position.term.0, &detached).map_err(damaged)?;
+    position.index = position.index.next();
+    let members = machine.view().members().map_err(damaged)?;
+    let others = members.iter().filter(|member| member.id != own.get());
+    let removed: Vec<String> = others.map(|member| format!("{:x}", member.id)).collect();
+    let write_batch = keyspace::transact_alone(&machine.view(), position.term.0, |txn| {
+        catalog::continue_alone(txn, own.get())
+    });
+    let write_batch = write_batch.map_err(|error| {
+        StartError::Config(format!(
+            "--force-new-cluster: this member cannot continue alone: {error}"
+        ))
+    })?;
+    write(log, vec![remove_others(SYSTEM_RANGE, position, machine, &write_batch, own)?])?;
+    tracing::warn!(
+        ?removed,
+        "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
+    );
+    Ok(boot::beginning_at(position, Membership::of_voters([own])))
+}
+
+/// Makes the replicas of this member the only ones of their keyspaces. `system` is the state machine with their list.
+///
+/// # Errors
+/// Returns the error of the log or the state.
+pub(super) fn keyspaces_alone(
+    log: &mut Log<RealDisk>,
+    system: &Machine,
+    recovered: &mut BTreeMap<RangeId, Recovered>,
+    limits: mvcc::Limits,
+    time_ms: u64,
+    bump: u64,
+) -> Result<(), StartError> {
+    let node = NodeId(system.config().member_id);
+    if bump == 0 {
+        tracing::warn!(
+            "--force-new-cluster: keyspaces with one range use the revisions again that only other members had, as in etcd. Running \
+             watches can miss writes, so restart all clients. `quorate recover` and --force-new-cluster-bump-amount avoid this"
+        );
+    }
+    for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
+        let (mut unwritten, mut roots) = (Vec::new(), BTreeMap::new());
+        for placed @ Placed { keyspace, range } in keyspaces.iter().filter(|one| !one.is_loading())
+        {
+            let own = range.placement.wanted().find(|own| own.node == node.0);
+            let (range, founders) = (range.id(), founders(&range.placement));
+            let own = own.and_then(|own| ReplicaId::new(own.id));
+            let restored = match recovered.get(&range) {
+                Some(Recovered::Replica(found)) => boot::with_founders((**found).clone(), founders),
+                None if own.is_some_and(|own| founders.contains(own)) => {
+                    Restored::founding(founders)
+                }
+                _ => Restored::blank(),
+            };
+            let Some(own) = own.filter(|_| restored.applied > LogIndex(0)) else {
+                let consequence = if placed.range.root().is_some() {
+                    "a data range, whose keys remain unavailable; if the keyspace still has its root, replace the range with \
+                     `quorate recover --refill`"
+                } else {
+                    "a keyspace, which remains unavailable; restore it from a snapshot, after deleting it unless it is default"
+                };
+                tracing::error!(
+                    keyspace = keyspace.name,
+                    range = range.0,
+                    "--force-new-cluster: this member has no replica of {consequence}"
+                );
+                continue;
+            };
+            let mut machine = open(system, placed, &roots, limits)?;
+            let heir = |id| inherit(system, recovered, id);
+            let mut position = replay(log, range.group(), &restored, &mut machine, heir)?;
+            if keyspace.is_split() || keyspace.resizes.running.is_some() {
+                position.term.0 += u64::from(SKIPPED_TERMS.get());
+            }
+            if placed.range.root().is_none() {
+                let mut fork = keyspace.recovery_fork(time_ms, system.config().seed);
+                // etcd keeps its revisions. With guards, that would give out the tokens of lost holders again (G4).
+                if bump > 0 || Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
+                    fork.bump = Some(bump);
+                }
+                apply_fork(&mut machine, &mut position, &fork)?;
+            }
+            let write_batch =
+                machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
+            unwritten.push(remove_others(range, position, &mut machine, &write_batch, own)?);
+            roots.extend(machine.layout().map(|_| (range, machine.state().reader())));
+            let restored = boot::beginning_at(position, Membership::of_voters([own]));
+            recovered.insert(range, Recovered::Replica(Box::new(restored)));
+        }
+        write(log, unwritten)?;
+    }
+    Ok(())
+}
+
+/// Applies a fork at `position`, and advances that.
+fn apply_fork(
+    machine: &mut Machine,
+    position: &mut LogPosition,
+    fork: &Fork,
+) -> Result<(), StartError> {
+    machine
+        .apply(Duration::ZERO, position.index.0, position.term.0, &fork.write_batch())
+        .map_err(damaged)?;
+    position.index = position.index.next();
+    Ok(())
+}
+
+/// Where a split puts its keys, unless the heir needs none on this node. The heir has a higher id, so its turn comes later.
+fn inherit(
+    system: &Machine,
+    recovered: &mut BTreeMap<RangeId, Recovered>,
+    heir: RangeId,
+) -> Option<mvcc::Heir> {
+    let range = system.view().descriptor(heir).ok()??;
+    range.placement.wanted().next()?;
+    let mut restored = Restored::founding(Membership::default());
+    match recovered.get(&heir) {
+        Some(Recovered::Replica(blank)) if blank.applied == LogIndex(0) => {
+            restored.hard_state.term = restored.hard_state.term.max(blank.hard_state.term)
+        }
+        Some(_) => return None,
+        None => {}
+    }
+    recovered.insert(heir, Recovered::Replica(Box::new(restored)));
+    Some(heir_state(&range))
+}
+
+/// Opens the state of a range. `roots` are those whose last entries are not in the engine yet.
+fn open(
+    system: &Machine,
+    placed: &Placed,
+    roots: &BTreeMap<RangeId, mvcc::Reader>,
+    limits: mvcc::Limits,
+) -> Result<Machine, StartError> {
+    let stored =
+        |range| boot::open_range(system.state().engine().inner(), range, limits).map_err(damaged);
+    let mut machine = Machine::open(stored(placed.range.id())?, system.config().clone());
+    if machine.applied().index == 0 {
+        let LogPosition { index, term } = Restored::FOUNDED_AT;
+        let row = system
+            .view()
+            .founding_row(placed)
+            .map_err(damaged)?
+            .map(|(key, value)| (key, Some(value)));
+        machine.apply_with(Duration::ZERO, index.0, term.0, &Bytes::new(), row).map_err(damaged)?;
+    }
+    machine.read_role().map_err(damaged)?;
+    if let Some((writes, root)) = machine.data_range_mut().zip(placed.range.root()) {
+        writes.set_root(Some(match roots.get(&root) {
+            Some(reader) => reader.clone(),
+            None => stored(root)?.reader(),
+        }));
+    }
+    Ok(machine)
+}
+
+/// Applies the last entry of the old cluster.
+fn remove_others(
+    range: RangeId,
+    position: LogPosition,
+    machine: &mut Machine,
+    write_batch: &Bytes,
+    own: ReplicaId,
+) -> Result<Unwritten, StartError> {
+    let row = Some(membership_row(&Membership::of_voters([own])));
+    let LogPosition { index, term } = position;
+    machine.apply_with(Duration::ZERO, index.0, term.0, write_batch, row).map_err(damaged)?;
+    let checkpoint = machine.state_mut().freeze().expect("the state has a new entry");
+    // If the write fails, the state must not contain parts of entries that another member could still overwrite.
+    Ok(Unwritten { range, position, checkpoint: checkpoint.in_one_write() })
+}
+
+/// Writes the states, and then resets the logs.
+fn write(log: &mut Log<RealDisk>, ranges: Vec<Unwritten>) -> Result<(), StartError> {
+    if ranges.is_empty() {
+        return Ok(());
+    }
+    let parts = |one: Unwritten| (one.checkpoint, boot::begin_log(one.range, one.position));
+    let (checkpoints, resets): (Vec<_>, Vec<_>) = ranges.into_iter().map(parts).unzip();
+    mvcc::run_together(&checkpoints).map_err(|error| match error {
+        EngineError::Full { .. } => StartError::DiskFull(error.to_string()),
+        error => damaged(error),
+    })?;
+    log.append(&resets).map_err(|error| StartError::Log(error.to_string()))?;
+    log.sync().map(drop).map_err(|error| StartError::Log(error.to_string()))
+}
+
+fn damaged(error: impl std::fmt::Display) -> StartError {
+    StartError::Damaged(error.to_string())
+}
+
+/// Applies the rest of the log, and returns the position for one more entry with a new term. Skips changes of the Raft
+/// membership, because the new membership replaces them.
+pub(super) fn replay(
+    log: &Log<RealDisk>,
+    group: GroupId,
+    restored: &Restored,
+    machine: &mut Machine,
+    mut heir: impl FnMut(RangeId) -> Option<mvcc::Heir>,
+) -> Result<LogPosition, StartError> {
+    let applied = machine.applied();
+    let applied = LogPosition::new(applied.index, applied.term);
+    if let Some(writes) = machine.data_range_mut() {
+        // A later entry may have the note with the decision about a write.
+        read_entries(log, group, restored, applied, |at, write_batch| {
+            Ok(writes.commit(WriteId { term: at.term.0, index: at.index.0 }, write_batch)?)
+        })?;
+        writes.void_undecided().map_err(damaged)?;
+    }
+    let last = read_entries(log, group, restored, applied, |at, write_batch| {
+        let id = WriteId { term: at.term.0, index: at.index.0 };
+        let Some(resize) = machine.resize_in(id, write_batch)? else {
+            return Ok(machine
+                .apply_with(Duration::ZERO, id.index, id.term, write_batch, None)
+                .map(drop)?);
+        };
+        if let Some(checkpoint) = machine.state_mut().freeze() {
+            drop(machine.state_mut().finish(checkpoint.in_one_write().run()?));
+        }
+        let heir = resize.heir_id().and_then(&mut heir);
+        let write = machine.begin_resize(id, *resize, heir).expect("the state is in the engine");
+        Ok(machine.end_resize(Duration::ZERO, write()?).map(drop)?)
+    })?;
+    let term = Term(last.term.max(restored.hard_state.term).0 + 1);
+    Ok(LogPosition { index: last.index.next(), term })
+}
+
+/// Visits the write batches of the entries after `last`, and returns the position of the last one.
+fn read_entries(
+    log: &Log<RealDisk>,
+    group: GroupId,
+    restored: &Restored,
+    mut last: LogPosition,
+    mut visit: impl FnMut(LogPosition, &Bytes) -> Result<(), Box<dyn std::error::Error>>,
+) -> Result<LogPosition, StartError> {
+    let reader = log.reader();
+    while last.index < restored.last_index {
+        let entries = reader
+            .entries(group, last.index.next(), restored.last_index, READ_BYTES)
+            .map_err(damaged)?;
+        for entry in entries {
+            last = entry.position();
+            let write_batch = match &entry.payload {
+                Payload::Empty => Bytes::new(),
+                Payload::Data(write_batch) => write_batch.clone(),
+                Payload::Membership(change) => change.context.clone(),
+            };
+            visit(last, &write_batch).map_err(|error| damaged(format!("entry {last}: {error}")))?;
+        }
+    }
+    Ok(last)
+}

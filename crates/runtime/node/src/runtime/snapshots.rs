@@ -1,0 +1,229 @@
+//! Sends and receives snapshots of the state, on separate threads and connections.
+//!
+//! The sender transmits the snapshot's message, then the chunks of the state, then an empty frame. The receiver
+//! responds with one frame when it has everything. The sender reads from a view, one chunk at a time, at the speed of
+//! the connection. So a snapshot uses little memory and does not delay the readers of the log. The receiver writes into
+//! the staging partition of the range. It becomes the state when consensus accepts the snapshot.
+//!
+//! The core decides which snapshot is sent next (`core/peers/outgoing.rs`), and which one is received (`core/peers/incoming.rs`).
+
+use std::io;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use multiraft::{NodeId, RangeId};
+use mvcc::engine::partition::Partition;
+use net::Stream;
+use prost::Message as _;
+use raft::{Body, LogPosition, SnapshotOutcome};
+use storage::Pacer;
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::{Inbox, Limit, Reply, guard};
+use crate::Engine;
+use crate::core::{ImportTarget, Input, SnapshotOut, snapshot_message};
+use crate::handle::NodeResources;
+use crate::transport::{STALL_MAX, Transport, frame};
+use crate::wire;
+
+/// The maximum number of incoming snapshots, including waiting ones. Each peer sends at most two.
+const STREAMS_MAX: usize = 32;
+
+/// A move makes up for a delay of at most this time. The thread of a saturated node wakes late after each chunk, and would otherwise
+/// stay far below the permitted rate.
+const CATCH_UP_MAX: Duration = Duration::from_millis(200);
+
+/// Sends snapshots.
+pub(super) struct Snapshots {
+    pub(super) runtime: Handle,
+    pub(super) pacer: Arc<dyn Pacer>,
+    /// See [`Config::move_bytes_per_s`](crate::Config).
+    pub(super) move_bytes_per_s: u64,
+}
+
+impl Snapshots {
+    /// Sends `view` to a peer on a new thread, which reports the result to the core.
+    pub(super) fn send(
+        &self,
+        shard: &Inbox,
+        out: SnapshotOut,
+        view: mvcc::View,
+        transport: Arc<Transport>,
+    ) {
+        let inbox = shard.clone();
+        let runtime = self.runtime.clone();
+        let pacer = Arc::clone(&self.pacer);
+        let rate = if out.is_move { self.move_bytes_per_s } else { u64::MAX };
+        let failed = Input::SnapshotSent(out.clone(), SnapshotOutcome::Failed);
+        let spawned = thread::Builder::new().name("snapshot-out".to_owned()).spawn(move || {
+            guard::Priority::Low.apply();
+            let sent = guard::caught(|| {
+                runtime.block_on(stream(&out, &view, &transport, (&*pacer, rate)))
+            });
+            let (peer, range) = (format_args!("{:x}", out.node.0), out.range.0);
+            let outcome = match sent.and_then(|sent| sent) {
+                Ok(position) => {
+                    tracing::info!(peer, range, index = position.index.0, "sent a snapshot");
+                    SnapshotOutcome::Delivered(position.index)
+                }
+                Err(error) => {
+                    tracing::warn!(peer, range, error, "could not send a snapshot");
+                    SnapshotOutcome::Failed
+                }
+            };
+            inbox.input(Input::SnapshotSent(out, outcome));
+        });
+        if let Err(error) = spawned {
+            tracing::warn!(%error, "could not start a thread for a snapshot");
+            shard.input(failed);
+        }
+    }
+}
+
+async fn stream(
+    out: &SnapshotOut,
+    view: &mvcc::View,
+    transport: &Transport,
+    (pacer, bytes_per_s): (&dyn Pacer, u64),
+) -> Result<LogPosition, String> {
+    let text = |error: &dyn std::fmt::Display| error.to_string();
+    let (position, head) = snapshot_message(out, view)?;
+    let head = wire::message::encode(head).encode_to_vec();
+    let mut socket = transport.dial_snapshot(out.node).await.map_err(|error| text(&error))?;
+    let sent = timeout(STALL_MAX, frame::write(&mut socket, &head)).await;
+    sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
+    let mut next_at = Instant::now();
+    for chunk in view.export() {
+        let chunk = chunk.map_err(|error| text(&error))?;
+        pacer.pause();
+        // This thread has nothing else to do.
+        thread::sleep(next_at.saturating_duration_since(Instant::now()));
+        pacer.resume();
+        let now = Instant::now();
+        next_at = next_at.max(now.checked_sub(CATCH_UP_MAX).unwrap_or(now))
+            + Duration::from_secs_f64(chunk.len() as f64 / bytes_per_s as f64);
+        let sent = timeout(STALL_MAX, frame::write(&mut socket, &chunk)).await;
+        sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
+    }
+    let sent = timeout(STALL_MAX, async {
+        frame::write(&mut socket, &[]).await?;
+        socket.flush().await
+    });
+    sent.await.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
+    match timeout(STALL_MAX, frame::read(&mut socket)).await {
+        Ok(Ok(Some(_))) => Ok(position),
+        Ok(Ok(None)) => Err("the peer did not accept it".to_owned()),
+        Ok(Err(error)) => Err(text(&error)),
+        Err(error) => Err(text(&error)),
+    }
+}
+
+/// Receives snapshots.
+pub(super) struct Receiving {
+    pub(super) runtime: Handle,
+    pub(super) inbox: Inbox,
+    pub(super) shared: Arc<NodeResources>,
+    pub(super) streams: Arc<Limit>,
+}
+
+impl Receiving {
+    pub(super) fn new(runtime: Handle, inbox: Inbox, shared: Arc<NodeResources>) -> Receiving {
+        Receiving { runtime, inbox, shared, streams: Limit::new(STREAMS_MAX) }
+    }
+
+    /// Receives a snapshot on a new thread.
+    pub(super) fn receive(self: &Arc<Self>, from: NodeId, stream: Stream) {
+        let peer = from.0;
+        let Some(place) = self.streams.acquire() else {
+            tracing::warn!(
+                peer = format_args!("{peer:x}"),
+                "refused a snapshot, because too many are being received"
+            );
+            return;
+        };
+        let receiving = Arc::clone(self);
+        let spawned = thread::Builder::new().name("snapshot-in".to_owned()).spawn(move || {
+            guard::Priority::Low.apply();
+            let _place = place;
+            let taken = guard::caught(|| receiving.take(from, stream));
+            if let Err(error) = taken.and_then(|taken| taken) {
+                tracing::warn!(
+                    peer = format_args!("{peer:x}"),
+                    error,
+                    "could not receive a snapshot"
+                );
+            }
+        });
+        if let Err(error) = spawned {
+            tracing::warn!(%error, "could not start a thread for a snapshot");
+        }
+    }
+
+    fn take(&self, from: NodeId, mut socket: Stream) -> Result<(), String> {
+        let head = self.runtime.block_on(next(&mut socket)).map_err(text)?;
+        let head = wire::pb::GroupMessage::decode(head).map_err(text)?;
+        let envelope = wire::message::decode(head).map_err(text)?;
+        let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else {
+            return Err("the stream does not begin with a snapshot message".to_owned());
+        };
+        let (range, position) = (envelope.range, snapshot.position);
+        let inbox = self.inbox.of(self.inbox.shards().of_range(&self.shared.catalog.view(), range));
+        // The sender has one snapshot at a time for this node, so a wait would delay those of all shards.
+        if inbox.stuck_since().is_some() {
+            return Err("the shard of the range is stuck".to_owned());
+        }
+        let offer = inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
+        let target = offer.blocking_recv().ok().flatten();
+        let target =
+            target.ok_or("this member receives other snapshots, or has no replica of the range")?;
+        let state =
+            guard::caught(|| self.runtime.block_on(import(&mut socket, target, range, position)));
+        let state = state.flatten().inspect_err(|_| inbox.input(Input::ImportFailed(range)))?;
+        self.shared.metrics.snapshots_received.inc();
+        tracing::info!(peer = format_args!("{:x}", from.0), range = range.0, "received a snapshot");
+        inbox.input(Input::SnapshotStaged(from, envelope, state));
+        Ok(())
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+/// Imports all chunks up to the empty one.
+async fn import(
+    socket: &mut Stream,
+    target: ImportTarget<Engine>,
+    range: RangeId,
+    position: LogPosition,
+) -> Result<Box<mvcc::State<Partition<Engine>>>, String> {
+    let mut import = mvcc::Import::begin(target.partition, target.limits);
+    loop {
+        let chunk = next(socket).await.map_err(text)?;
+        if chunk.is_empty() {
+            break;
+        }
+        import.push(&chunk).map_err(text)?;
+    }
+    let state = import.finish().map_err(text)?;
+    let applied = state.applied();
+    if LogPosition::new(applied.index, applied.term) != position {
+        return Err(format!("the message has the position {position}, the state {applied:?}"));
+    }
+    crate::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {}).map_err(text)?;
+    if range == catalog::SYSTEM_RANGE {
+        catalog::check_records(&state.view()).map_err(text)?;
+    }
+    frame::write(socket, b"taken").await.map_err(text)?;
+    socket.flush().await.map_err(text)?;
+    Ok(Box::new(state))
+}
+
+async fn next(socket: &mut Stream) -> io::Result<Bytes> {
+    let frame = timeout(STALL_MAX, frame::read(socket)).await??;
+    frame.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}

@@ -1,0 +1,307 @@
+//! The first start of a node in a [`NodeSet`]: the files and connections for the decisions of [`control::bootstrap`].
+//!
+//! | file in the data directory | content |
+//! |---|---|
+//! | `applicant` | the id of a node that has never run as a member |
+//! | `founders` | the ids of the first members, which a member tells to applicants |
+//! | `joining` | the id of this member, while it [awaits its replicas](crate::Handle::awaits_replicas) |
+//! | `removed` | the id of this member, after the cluster has removed it. The next start moves its data to `removed-ID` |
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use catalog::FoundingMember;
+use control::bootstrap::{Answer, Applicant, Cluster, Decision, awaits_replicas};
+use storage::{DataDir, DataDirError, Identity};
+use tokio::sync::watch;
+use vfs::{Disk as _, RealDisk};
+
+use super::{Node, StartError, create, refuse_etcd, refuse_ownerless, refuse_unfinished};
+use crate::handle::NodeResources;
+use crate::transport::bootstrap::{Question, ask, listen};
+use crate::transport::hello::DescribedMember;
+use crate::transport::{self, Links};
+use crate::{Config, NodeSet};
+
+const APPLICANT: &str = "applicant";
+const FOUNDERS: &str = "founders";
+const JOINING: &str = "joining";
+const REMOVED: &str = "removed";
+
+/// The pause between two checks whether a new node has its replicas.
+const REPLICAS_PAUSE: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Gives a node of a [`NodeSet`] its place in a cluster, so that [`Node::start`] can start it. Returns at once for other nodes, and
+    /// for members. Otherwise it may wait for ever, and calls `waits` with the reason after each round. The future can be dropped at any time.
+    ///
+    /// # Errors
+    /// If a setting, a peer port or the data directory cannot be used.
+    pub async fn bootstrap(config: &Config, waits: impl Fn(&str)) -> Result<(), StartError> {
+        let Some(set) = &config.set else { return Ok(()) };
+        set_aside_if_removed(&DataDir::open(RealDisk, &config.data_dir)?)?;
+        let mut data = DataDir::open(RealDisk, &config.data_dir)?;
+        if data.identity().is_some() {
+            return Ok(());
+        }
+        config.validate().map_err(StartError::Config)?;
+        refuse_unfinished(&data)?;
+        refuse_etcd(&data)?;
+        refuse_ownerless(config, &data)?;
+        let (id, cluster) = loop {
+            let id = applicant_id(data.path())?;
+            match decide(config, set, id, &waits).await? {
+                Some(cluster) => break (id, cluster),
+                None => forget_applicant(data.path())?,
+            }
+        };
+        let founders = founding_members(set, &cluster, id)?;
+        let what = if founders.is_some() { "founding the cluster" } else { "joining the cluster" };
+        tracing::info!(
+            member = format_args!("{id:x}"),
+            cluster = format_args!("{:x}", cluster.id),
+            "{what}"
+        );
+        write_ids(data.path(), FOUNDERS, &cluster.founders)?;
+        if founders.is_none() {
+            write_ids(data.path(), JOINING, &[id])?;
+        }
+        create(
+            config,
+            &mut data,
+            Identity { cluster_id: cluster.id, member_id: id },
+            founders.as_deref(),
+        )
+    }
+
+    /// Records that the cluster has removed this node. The next [bootstrap](Node::bootstrap) then makes it a new member.
+    ///
+    /// # Errors
+    /// If the data directory cannot be written.
+    pub fn mark_as_removed(&self) -> Result<(), StartError> {
+        Ok(write_ids(self.data.path(), REMOVED, &[self.handle.member_id()])?)
+    }
+}
+
+/// Runs the rounds of an applicant. Returns `None` if it needs another id.
+async fn decide(
+    config: &Config,
+    set: &NodeSet,
+    id: u64,
+    waits: &impl Fn(&str),
+) -> Result<Option<Cluster>, StartError> {
+    let links =
+        Arc::new(Links::new(config).map_err(|error| StartError::Config(error.to_string()))?);
+    let ports = transport::bind(&config.listen_peer_urls).map_err(StartError::Listen)?;
+    let mut applicant = Applicant::new(id, set.own_url(), set.urls());
+    let (answer, latest) = watch::channel(applicant.answer());
+    let mut listeners = listen(&links, ports, &latest)?;
+    let cluster = loop {
+        let question =
+            Question { id, url: set.own_url(), joins: applicant.joins(), nonce: random()? };
+        let results = round(&links, &applicant, &question).await;
+        match applicant.round_ended(results) {
+            Decision::Start(cluster) => break Some(cluster),
+            Decision::DrawNewId => break None,
+            Decision::Wait { pause, reason } => {
+                answer.send_replace(applicant.answer());
+                waits(&reason);
+                tokio::time::sleep(pause).await;
+            }
+        }
+    };
+    listeners.shutdown().await;
+    Ok(cluster)
+}
+
+async fn round(
+    links: &Arc<Links>,
+    applicant: &Applicant,
+    question: &Question,
+) -> Vec<Result<Answer, String>> {
+    let mut requests = Vec::new();
+    for url in applicant.peers() {
+        let url = url.clone();
+        let links = Arc::clone(links);
+        let question = question.clone();
+        requests.push(tokio::spawn(async move { ask(&links, &url, &question).await }));
+    }
+    let mut results = Vec::new();
+    for request in requests {
+        results.push(request.await.unwrap_or_else(|error| Err(error.to_string())));
+    }
+    results
+}
+
+/// The first members, if the node with this id is one of them.
+fn founding_members(
+    set: &NodeSet,
+    cluster: &Cluster,
+    own: u64,
+) -> Result<Option<Vec<FoundingMember>>, StartError> {
+    let ids: BTreeSet<u64> = cluster.founders.iter().copied().collect();
+    if !ids.contains(&own) {
+        return Ok(None);
+    }
+    if ids.len() != cluster.founders.len() || catalog::cluster_id(&ids) != cluster.id {
+        return Err(StartError::Join(format!(
+            "the file `{FOUNDERS}` of a member is damaged: delete the volume of this node"
+        )));
+    }
+    let member = |(number, &id)| FoundingMember {
+        id,
+        name: set.name(number),
+        peer_urls: vec![set.url(number)],
+    };
+    Ok(Some(cluster.founders.iter().enumerate().map(member).collect()))
+}
+
+/// The members, for a node that has joined and has no catalog yet. Other nodes may lack it, too, or have an old one.
+pub(super) fn ask_members(
+    set: &NodeSet,
+    links: &Links,
+    own: u64,
+) -> Result<Vec<DescribedMember>, StartError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut found = None;
+    for url in crate::core::parse_urls(&set.urls()) {
+        match runtime.block_on(transport::describe(links, &[url])) {
+            Ok((_, members)) if members.iter().any(|member| member.id == own) => {
+                return Ok(members);
+            }
+            // These members will tell this node if it was removed.
+            Ok((_, members)) if !members.is_empty() => found = Some(members),
+            _ => {}
+        }
+    }
+    found.ok_or_else(|| {
+        StartError::Join(
+            "no node with the catalog answers: start this node again when one runs".to_owned(),
+        )
+    })
+}
+
+/// Maintains [`Handle::awaits_replicas`](crate::Handle::awaits_replicas).
+pub(super) fn await_replicas(
+    config: &Config,
+    dir: &Path,
+    shared: &Arc<NodeResources>,
+    runtime: &tokio::runtime::Handle,
+) {
+    if config.set.is_none() || !dir.join(JOINING).exists() {
+        return;
+    }
+    shared.awaits_replicas.store(true, Ordering::Relaxed);
+    let dir = dir.to_owned();
+    let shared = Arc::clone(shared);
+    let has_ended = move || {
+        if awaits_replicas(&shared.catalog.view(), shared.node.0).unwrap_or(true) {
+            return false;
+        }
+        shared.awaits_replicas.store(false, Ordering::Relaxed);
+        let _or_the_next_start_checks_again = remove(&dir, JOINING);
+        true
+    };
+    runtime.spawn(async move {
+        while let Ok(false) = tokio::task::spawn_blocking(has_ended.clone()).await {
+            tokio::time::sleep(REPLICAS_PAUSE).await;
+        }
+    });
+}
+
+pub(super) fn random() -> io::Result<u64> {
+    let bytes = ring::rand::generate(&ring::rand::SystemRandom::new())
+        .map_err(|_| io::Error::other("no random numbers"))?;
+    Ok(u64::from_le_bytes(bytes.expose()).max(1))
+}
+
+/// An applicant keeps its id across restarts, because node 0 may have founded the cluster with it.
+fn applicant_id(dir: &Path) -> Result<u64, StartError> {
+    if let [id @ (1..)] = read_ids(dir, APPLICANT)?[..] {
+        return Ok(id);
+    }
+    let id = random()?;
+    write_ids(dir, APPLICANT, &[id])?;
+    Ok(id)
+}
+
+/// A member calls this before it can vote. So it does not get its id again if it loses its other files.
+pub(super) fn forget_applicant(dir: &Path) -> Result<(), DataDirError> {
+    remove(dir, APPLICANT)
+}
+
+/// See [`Cluster::founders`].
+pub(super) fn founders(dir: &Path) -> Result<Vec<u64>, DataDirError> {
+    read_ids(dir, FOUNDERS)
+}
+
+/// Keeps the data, because a node that a recovery has removed may have the only copy of some writes. After a crash, the next start
+/// moves the rest.
+fn set_aside_if_removed(data: &DataDir<RealDisk>) -> Result<(), DataDirError> {
+    let dir = data.path();
+    let [id] = read_ids(dir, REMOVED)?[..] else { return Ok(()) };
+    if data.identity().is_some_and(|identity| identity.member_id != id) {
+        return remove(dir, REMOVED);
+    }
+    let aside = dir.join(format!("{REMOVED}-{id:x}"));
+    RealDisk.create_dir_all(&aside).map_err(at(&aside))?;
+    let of_node = [
+        transport::INCARNATIONS_FILE,
+        transport::ROLLED_BACK_FILE,
+        super::relocation::FILE,
+        crate::runtime::crash_file::FILE,
+        FOUNDERS,
+        JOINING,
+    ];
+    for name in storage::data_dir::CONTENT.into_iter().chain(of_node) {
+        if dir.join(name).exists() {
+            fs::rename(dir.join(name), aside.join(name)).map_err(at(&aside))?;
+        }
+    }
+    RealDisk.sync_dir(&aside).and_then(|()| RealDisk.sync_dir(dir)).map_err(at(dir))?;
+    tracing::warn!(old_data = %aside.display(), "this node was removed from the cluster, and joins as a new member");
+    remove(dir, REMOVED)
+}
+
+fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    move |source| DataDirError::Io { path: path.to_owned(), source }
+}
+
+/// Reads one hexadecimal id from each line. A missing file has none.
+fn read_ids(dir: &Path, name: &str) -> Result<Vec<u64>, DataDirError> {
+    let path = dir.join(name);
+    let parse = |line| u64::from_str_radix(line, 16).map_err(io::Error::other).map_err(at(&path));
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        text => text.map_err(at(&path))?,
+    };
+    text.lines().map(parse).collect()
+}
+
+/// Replaces the file atomically and durably.
+fn write_ids(dir: &Path, name: &str, ids: &[u64]) -> Result<(), DataDirError> {
+    let path = dir.join(name);
+    let unfinished = path.with_extension("new");
+    let write = || {
+        let mut file = fs::File::create(&unfinished)?;
+        for id in ids {
+            writeln!(file, "{id:016x}")?;
+        }
+        file.sync_all()?;
+        fs::rename(&unfinished, &path)?;
+        RealDisk.sync_dir(dir)
+    };
+    write().map_err(at(&path))
+}
+
+fn remove(dir: &Path, name: &str) -> Result<(), DataDirError> {
+    match fs::remove_file(dir.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| RealDisk.sync_dir(dir)).map_err(at(dir)),
+    }
+}

@@ -1,0 +1,85 @@
+//! The data of a member that is not running, for a repair.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use storage::{DataDirError, Identity, data_dir};
+use vfs::{Disk, RealDisk};
+
+use crate::config::Config;
+
+/// The beginning of the names of directories with data that was set aside.
+const ASIDE: &str = "before-repair-";
+
+/// The entries of a data directory that belong to its member, in the order in which they are moved. Without the first, the
+/// member cannot start with the remains of the others.
+const ENTRIES: [&str; 10] = [
+    "identity",
+    "incarnations",
+    crate::transport::ROLLED_BACK_FILE,
+    super::start::relocation::FILE,
+    "crashes",
+    "log",
+    "tables",
+    "engine",
+    "state",
+    "ranges",
+];
+
+/// A locked data directory. It may be damaged in any way.
+pub struct Stopped {
+    data_dir: PathBuf,
+    log_dir: Option<PathBuf>,
+    _lock: <RealDisk as Disk>::Lock,
+}
+
+impl Stopped {
+    /// Locks the data directory.
+    ///
+    /// # Errors
+    /// If a member is running with it, or it does not exist.
+    pub fn open(config: &Config) -> Result<Self, DataDirError> {
+        let lock = data_dir::lock(&RealDisk, &config.data_dir)?;
+        Ok(Self { data_dir: config.data_dir.clone(), log_dir: config.log_dir.clone(), _lock: lock })
+    }
+
+    /// The owner of the data, unless the file that names it is missing or damaged.
+    #[must_use]
+    pub fn identity(&self) -> Option<Identity> {
+        data_dir::read_identity(&RealDisk, &self.data_dir).ok().flatten()
+    }
+
+    /// Moves the state and the log away, so that a new member can use the directory. Returns the directories that contain
+    /// them now. Nothing is deleted, so the disk needs space for a second copy.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn set_aside(self) -> io::Result<Vec<PathBuf>> {
+        let mut kept = Vec::new();
+        let own = ENTRIES.iter().map(|name| self.data_dir.join(name));
+        kept.extend(move_into(&self.data_dir, own.filter(|path| path.exists()).collect())?);
+        // A new member deletes the directory of its log with everything in it.
+        if let Some(log) = self.log_dir.filter(|log| log.exists()) {
+            let parent = log.parent().filter(|parent| !parent.as_os_str().is_empty());
+            kept.extend(move_into(parent.unwrap_or(Path::new(".")), vec![log.clone()])?);
+        }
+        Ok(kept)
+    }
+}
+
+/// Moves entries of `dir` into a new subdirectory, and returns it.
+fn move_into(dir: &Path, entries: Vec<PathBuf>) -> io::Result<Option<PathBuf>> {
+    if entries.is_empty() {
+        return Ok(None);
+    }
+    let mut names = (1..).map(|number: u64| dir.join(format!("{ASIDE}{number}")));
+    let aside = names.find(|path| !path.exists()).expect("there are more numbers than files");
+    RealDisk.create_dir_all(&aside)?;
+    for entry in entries {
+        fs::rename(&entry, aside.join(entry.file_name().unwrap_or_default()))?;
+        RealDisk.sync_dir(&aside)?;
+        RealDisk.sync_dir(dir)?;
+    }
+    Ok(Some(aside))
+}

@@ -1,0 +1,175 @@
+//! The default log: the write-ahead log of Quorate, and one file with the latest checkpoint.
+//!
+//! A rename installs a checkpoint. The entries are removed afterwards, and again at the next start if a crash came between.
+//! The file consists of a CRC-32C of the rest (4 bytes), the index and the term (8 bytes each), all big-endian, and the data.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf as _, Bytes};
+use raft::multi::GroupId;
+use raft::{Entry, HardState, LogIndex, LogPosition};
+use storage::GroupWrite;
+use storage::log::{Options, ReadError};
+use vfs::{Disk, DiskFile as _, RealDisk};
+
+use crate::{Checkpoint, Log, Stored};
+
+const GROUP: GroupId = GroupId(1);
+const CHECKPOINT: &str = "checkpoint";
+const UNFINISHED: &str = "checkpoint.new";
+const HEADER_BYTES: usize = 20;
+
+/// A log in a directory. It has checksums, and tells a write that a crash has interrupted from one that was damaged later.
+pub struct FileLog<D: Disk = RealDisk> {
+    disk: D,
+    directory: PathBuf,
+    log: storage::Log<D>,
+    hard_state: HardState,
+    _lock: D::Lock,
+}
+
+impl FileLog {
+    /// Opens or creates the log of the replica `id`. It occupies at least 16 MiB.
+    ///
+    /// # Errors
+    /// If the directory is in use, belongs to another replica, is damaged, or cannot be written.
+    pub fn open(directory: impl AsRef<Path>, id: u64) -> io::Result<Self> {
+        let directory = std::path::absolute(directory)?;
+        let named = |error: io::Error| {
+            io::Error::new(
+                error.kind(),
+                format!("cannot open {} for replica {id}: {error}", directory.display()),
+            )
+        };
+        Self::open_on(RealDisk, &directory, id, 8 << 20).map_err(named)
+    }
+}
+
+impl<D: Disk> FileLog<D> {
+    /// Opens the log on any disk, such as a simulated one. Each entry must fit into a file of `segment_bytes`.
+    ///
+    /// # Errors
+    /// As for [`FileLog::open`].
+    ///
+    /// # Panics
+    /// Unless `segment_bytes` is a multiple of 512, and at least 4096.
+    pub fn open_on(disk: D, directory: &Path, id: u64, segment_bytes: u32) -> io::Result<Self> {
+        disk.create_dir_all(directory)?;
+        let lock = disk.lock(&directory.join("lock")).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => io::Error::new(error.kind(), "another replica is using it"),
+            _ => error,
+        })?;
+        // The last process may have renamed a checkpoint without a sync.
+        disk.sync_dir(directory)?;
+        let must_exist = disk.list(directory)?.iter().any(|name| name == CHECKPOINT);
+        let options = Options {
+            log_id: id,
+            segment_bytes,
+            headroom_bytes: segment_bytes / 8,
+            must_exist,
+            ..Options::default()
+        };
+        let (log, recovered) = storage::Log::open(disk.clone(), &directory.join("log"), options)
+            .map_err(io::Error::other)?;
+        let hard_state =
+            recovered.groups.get(&GROUP).map(|group| group.hard_state).unwrap_or_default();
+        Ok(Self { disk, directory: directory.to_owned(), log, hard_state, _lock: lock })
+    }
+
+    fn damaged(&self, what: &str) -> io::Error {
+        let path = self.directory.join(CHECKPOINT);
+        io::Error::new(
+            ErrorKind::InvalidData,
+            format!(
+                "{} {what}: remove this replica from its group, and add one with a new id",
+                path.display()
+            ),
+        )
+    }
+
+    fn read_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
+        let file = match self.disk.open(&self.directory.join(CHECKPOINT)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        let mut data = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+        file.read_at(&mut data, 0)?;
+        let mut data = Bytes::from(data);
+        if data.len() < HEADER_BYTES || data.get_u32() != crc32c::crc32c(&data) {
+            return Err(self.damaged("has a wrong checksum"));
+        }
+        Ok(Some(Checkpoint { position: LogPosition::new(data.get_u64(), data.get_u64()), data }))
+    }
+
+    fn entries(&self, first: LogIndex, last: LogIndex) -> Result<Vec<Entry>, ReadError> {
+        match self.log.reader().entries(GROUP, first, last, usize::MAX) {
+            Err(ReadError::Beyond { .. } | ReadError::UnknownGroup(_)) => Ok(Vec::new()),
+            result => result,
+        }
+    }
+
+    /// Removes the entries that a durable checkpoint replaces.
+    fn begin_after(&mut self, position: LogPosition) -> io::Result<()> {
+        let mut write = GroupWrite::new(GROUP);
+        match self.entries(position.index, position.index) {
+            Err(ReadError::Truncated { .. }) => return Ok(()),
+            Err(error) => return Err(io::Error::other(error)),
+            Ok(found) if found.first().is_some_and(|entry| entry.term == position.term) => {
+                write.truncate_to = Some(position)
+            }
+            Ok(_) => write.reset = Some(position),
+        }
+        self.log.append(&[write]).map_err(io::Error::other)
+    }
+}
+
+impl<D: Disk> Log for FileLog<D> {
+    fn load(&mut self) -> io::Result<Stored> {
+        let checkpoint = self.read_checkpoint()?;
+        if let Some(checkpoint) = &checkpoint {
+            self.begin_after(checkpoint.position)?;
+        }
+        let first = checkpoint
+            .as_ref()
+            .map_or(LogIndex::ZERO, |checkpoint| checkpoint.position.index)
+            .next();
+        let entries = self.entries(first, LogIndex(u64::MAX)).map_err(|error| match error {
+            ReadError::Truncated { .. } => self.damaged("is missing or too old"),
+            other => io::Error::other(other),
+        })?;
+        Ok(Stored { checkpoint, hard_state: self.hard_state, entries })
+    }
+
+    fn append(&mut self, hard_state: Option<HardState>, entries: &[Entry]) -> io::Result<()> {
+        self.log
+            .append(&[GroupWrite {
+                hard_state,
+                entries: entries.to_vec(),
+                ..GroupWrite::new(GROUP)
+            }])
+            .map_err(io::Error::other)
+    }
+
+    fn save_checkpoint(&mut self, Checkpoint { position, data }: &Checkpoint) -> io::Result<()> {
+        // The checkpoint must not survive a crash without the calls before it.
+        self.sync()?;
+        let path = self.directory.join(UNFINISHED);
+        self.disk.remove(&path).or_else(|error| {
+            if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }
+        })?;
+        let numbers = [position.index.0, position.term.0].map(u64::to_be_bytes).concat();
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&numbers), data);
+        let file = self.disk.create(&path)?;
+        file.write_at(&[&checksum.to_be_bytes()[..], &numbers].concat(), 0)?;
+        file.write_at(data, HEADER_BYTES as u64)?;
+        file.sync()?;
+        self.disk.rename(&path, &self.directory.join(CHECKPOINT))?;
+        self.disk.sync_dir(&self.directory)?;
+        self.begin_after(*position)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.log.sync().map(drop).map_err(io::Error::other)
+    }
+}
