@@ -28,6 +28,7 @@ const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
         &[
             "crates/frontend/server/console",
             "crates/frontend/server/src/console.rs",
+            "crates/frontend/admin",
             "crates/frontend/api/src/monitor",
             "lib/proto",
             "testing/e2e/src/browser.rs",

@@ -145,10 +145,10 @@ impl From<daemon::DaemonError> for Exit {
     }
 }
 
-impl From<server::ConvertError> for Exit {
-    fn from(error: server::ConvertError) -> Self {
+impl From<etcd_snapshot::ConvertError> for Exit {
+    fn from(error: etcd_snapshot::ConvertError) -> Self {
         match error {
-            server::ConvertError::Sort(_) => Self::io(error),
+            etcd_snapshot::ConvertError::Sort(_) => Self::io(error),
             _ => Self::failed(error),
         }
     }

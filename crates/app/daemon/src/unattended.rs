@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use admin::setup;
 use node::{Handle, NodeSet, Problem, ProblemKind};
 use proto::quoratepb::{BackupLocation, BackupPolicy};
-use server::{Sockets, WaitingServer, setup};
+use server::{Sockets, WaitingServer};
 
 use crate::error::{DaemonError, Result};
 use crate::{Flags, StartConfig};

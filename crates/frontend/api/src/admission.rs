@@ -195,7 +195,7 @@ impl Context {
     }
 
     /// The node, if this call is charged for its work.
-    pub(crate) fn rate_limited(&self) -> Option<&Handle> {
+    pub fn rate_limited(&self) -> Option<&Handle> {
         if self.admitted.borrow().is_charged { self.rate_limit() } else { None }
     }
 

@@ -18,7 +18,6 @@ use crate::auth::Authenticator;
 use crate::budget::{Account, Budget, Meter};
 use crate::client::Client;
 use crate::config::ApiConfig;
-use crate::dispatcher::Dispatcher;
 use crate::failure::Failure;
 use crate::follow::gates::Gates;
 use crate::forward::{ForwardedClient, Forwarder};
@@ -26,7 +25,6 @@ use crate::keyspace::Keyspaces;
 use crate::metrics::{ClientCounters, Metrics};
 use crate::monitor::Monitor;
 use crate::pool::{Party, Pools};
-use crate::ports::Ports;
 use crate::reuse::Age;
 
 /// Becomes true when the node stops serving clients.
@@ -43,8 +41,6 @@ pub struct ApiResources {
     attribution: Arc<Attribution>,
     /// The memory of all clients.
     pub budget: Arc<Budget>,
-    /// The ports of keyspaces, which the server opens.
-    pub ports: Arc<Ports>,
     /// Whether the node stops.
     pub drain: Drain,
 }
@@ -75,7 +71,6 @@ impl ApiResources {
             monitor,
             attribution,
             budget,
-            ports: Arc::default(),
             drain,
         }
     }
@@ -89,11 +84,6 @@ impl ApiResources {
         }
     }
 
-    /// Runs this node's jobs that follow a source. One thread must run this future, and dropping it stops them.
-    pub fn follow_sources(&self, node: Handle) -> crate::LocalFuture<'static, ()> {
-        Box::pin(crate::follow::runner::supervise(node, Arc::clone(&self.config)))
-    }
-
     /// Records the history of the node for the console. One thread must run this future, which never ends.
     pub fn record_history(&self, node: Handle) -> impl Future<Output = ()> + use<> {
         let monitor = Arc::clone(&self.monitor);
@@ -104,28 +94,38 @@ impl ApiResources {
     }
 }
 
-/// The API on one frontend thread. [`Api::begin`] begins a call.
+/// Serves a connection on which a thread forwards calls to itself.
+pub(crate) type Loopback = Box<dyn Fn(Rc<Api>, tokio::io::DuplexStream)>;
+
+/// The state of the API on one frontend thread. [`ApiServer::start`](crate::ApiServer::start) creates it.
 pub struct Api {
     /// The keyspaces that are open on this thread.
     pub keyspaces: Keyspaces,
     /// The metrics of all threads.
     pub metrics: Arc<Metrics>,
-    pub(crate) config: Arc<ApiConfig>,
+    /// The settings.
+    pub config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
     pub(crate) gates: Gates,
     pub(crate) client_counters: RefCell<ClientCounters>,
-    pub(crate) monitor: Arc<Monitor>,
-    pub(crate) attribution: Arc<Attribution>,
+    /// What the console shows about the calls of this node.
+    pub monitor: Arc<Monitor>,
+    /// Who does what on this node.
+    pub attribution: Arc<Attribution>,
     pub(crate) drain: Drain,
-    pub(crate) ports: Arc<Ports>,
+    pub(crate) loopback: Loopback,
     budget: Arc<Budget>,
     own_client: RefCell<Option<Rc<Client>>>,
 }
 
 impl Api {
-    /// Starts the API on the local runtime of this thread. `node` is the handle of the catalog.
-    pub fn start(node: Handle, resources: ApiResources, seed: u64) -> Rc<Self> {
-        let ApiResources { config, metrics, monitor, attribution, budget, ports, drain, .. } =
+    pub(crate) fn start(
+        node: Handle,
+        resources: ApiResources,
+        loopback: Loopback,
+        seed: u64,
+    ) -> Rc<Self> {
+        let ApiResources { config, metrics, monitor, attribution, budget, drain, .. } =
             resources.clone();
         let own_client = RefCell::default();
         let forwarder = Forwarder::default();
@@ -139,7 +139,7 @@ impl Api {
             monitor,
             attribution,
             drain,
-            ports,
+            loopback,
             budget,
             own_client,
         });
@@ -173,7 +173,7 @@ impl Api {
     }
 
     /// This node, as a client of itself and of others.
-    pub(crate) fn own_client(&self) -> Rc<Client> {
+    pub fn own_client(&self) -> Rc<Client> {
         let mut own = self.own_client.borrow_mut();
         own.take_if(|own| own.account.is_closed());
         let create = || {
@@ -215,21 +215,6 @@ impl Api {
     pub fn passes_on(&self, name: &str) -> bool {
         let gate = self.gates.get(self.keyspaces.catalog(), name);
         gate.is_ok_and(|gate| gate.is_some_and(|gate| gate.observer.has_caught_up()))
-    }
-
-    /// Whether a keyspace has authentication. A node without a replica asks another one.
-    ///
-    /// # Errors
-    /// If the keyspace does not exist, or is not available.
-    pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
-        match self.keyspaces.open(name).await {
-            // Its copy is being replaced. The source checks the caller.
-            Err(_) if self.passes_on(name) => Ok(false),
-            Err(failure) if failure.is_no_replica() => {
-                Ok(Dispatcher::of_node(self, name).auth_status().await?.enabled)
-            }
-            opened => Ok(opened?.is_auth_enabled()?),
-        }
     }
 
     /// Whose turn it takes to convert a response. The keyspace of the call may have no replica here, so the connection decides.

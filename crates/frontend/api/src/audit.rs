@@ -41,7 +41,7 @@ const TEXT_CHARACTERS_MAX: usize = 256;
 const URLS_MAX: usize = 8;
 
 /// The beginning of a text.
-pub(crate) fn short(text: &str) -> String {
+pub fn short(text: &str) -> String {
     text.chars().take(TEXT_CHARACTERS_MAX).collect()
 }
 
@@ -54,7 +54,7 @@ fn urls(urls: &[String]) -> Vec<String> {
 }
 
 /// The id of a member, as `member list` prints it.
-pub(crate) fn member(id: u64) -> String {
+pub fn member(id: u64) -> String {
     format!("{id:x}")
 }
 

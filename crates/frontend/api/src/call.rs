@@ -67,7 +67,70 @@ impl Kind {
     }
 }
 
+/// Which code serves a method. Each of these enums has one exhaustive `match`, so a method without a handler does not compile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Method {
+    State(StateCall),
+    Service(ServiceCall),
+    Admin(AdminCall),
+}
+
+/// Defines [`Call`], and one enum for each variant of [`Method`].
 macro_rules! calls {
+    (
+        state { $($state:ident = $state_path:path, $state_kind:ident;)* }
+        service { $($service:ident = $service_path:path, $service_kind:ident;)* }
+        admin { $($admin:ident = $admin_path:path, $admin_kind:ident;)* }
+        admin_in_catalog { $($catalog:ident = $catalog_path:path, $catalog_kind:ident;)* }
+    ) => {
+        calls! {
+            $($state = $state_path, $state_kind;)*
+            $($service = $service_path, $service_kind;)*
+            $($admin = $admin_path, $admin_kind;)*
+            $($catalog = $catalog_path, $catalog_kind;)*
+        }
+
+        /// A method whose message is a request to the state machine.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum StateCall {
+            $($state,)*
+        }
+
+        /// A method that has a handler in the module `service`.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum ServiceCall {
+            $($service,)*
+        }
+
+        /// A method that has a handler in the crate `admin`.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum AdminCall {
+            $(#[doc = concat!("The method `", stringify!($admin_path), "`.")] $admin,)*
+            $(#[doc = concat!("The method `", stringify!($catalog_path), "`.")] $catalog,)*
+        }
+
+        impl Call {
+            pub(crate) fn method(self) -> Method {
+                match self {
+                    $(Call::$state => Method::State(StateCall::$state),)*
+                    $(Call::$service => Method::Service(ServiceCall::$service),)*
+                    $(Call::$admin => Method::Admin(AdminCall::$admin),)*
+                    $(Call::$catalog => Method::Admin(AdminCall::$catalog),)*
+                }
+            }
+
+            /// Whether this call always runs in the catalog, which every node has.
+            pub(crate) fn is_for_catalog(self) -> bool {
+                matches!(self, $(Call::$catalog)|*)
+            }
+        }
+
+        impl AdminCall {
+            /// All these methods, each also as a [`Call`].
+            pub const ALL: &[(AdminCall, Call)] =
+                &[$((AdminCall::$admin, Call::$admin),)* $((AdminCall::$catalog, Call::$catalog),)*];
+        }
+    };
     ($($call:ident = $path:path, $kind:ident;)*) => {
         /// A method of the API.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,126 +168,134 @@ macro_rules! calls {
 }
 
 calls! {
-    Range = kv::RANGE, Unary;
-    Put = kv::PUT, Unary;
-    Txn = kv::TXN, Unary;
-    DeleteRange = kv::DELETE_RANGE, Unary;
-    Compact = kv::COMPACT, Unary;
-    RangeStream = kv::RANGE_STREAM, ServerStream;
-    Watch = watch::WATCH, BothStream;
-    LeaseGrant = lease::GRANT, Unary;
-    LeaseRevoke = lease::REVOKE, Unary;
-    LeaseKeepAlive = lease::KEEP_ALIVE, BothStream;
-    LeaseTimeToLive = lease::TIME_TO_LIVE, Unary;
-    LeaseLeases = lease::LEASES, Unary;
-    MemberAdd = cluster::ADD, Unary;
-    MemberRemove = cluster::REMOVE, Unary;
-    MemberUpdate = cluster::UPDATE, Unary;
-    MemberList = cluster::LIST, Unary;
-    MemberPromote = cluster::PROMOTE, Unary;
-    Alarm = maintenance::ALARM, Unary;
-    Status = maintenance::STATUS, Unary;
-    Defragment = maintenance::DEFRAGMENT, Unary;
-    Hash = maintenance::HASH, Unary;
-    HashKv = maintenance::HASH_KV, Unary;
-    Snapshot = maintenance::SNAPSHOT, ServerStream;
-    MoveLeader = maintenance::MOVE_LEADER, Unary;
-    Downgrade = maintenance::DOWNGRADE, Unary;
-    AuthEnable = auth::ENABLE, Unary;
-    AuthDisable = auth::DISABLE, Unary;
-    AuthStatus = auth::STATUS, Unary;
-    Authenticate = auth::AUTHENTICATE, Unary;
-    UserAdd = auth::USER_ADD, Unary;
-    UserGet = auth::USER_GET, Unary;
-    UserList = auth::USER_LIST, Unary;
-    UserDelete = auth::USER_DELETE, Unary;
-    UserChangePassword = auth::USER_CHANGE_PASSWORD, Unary;
-    UserGrantRole = auth::USER_GRANT_ROLE, Unary;
-    UserRevokeRole = auth::USER_REVOKE_ROLE, Unary;
-    RoleAdd = auth::ROLE_ADD, Unary;
-    RoleGet = auth::ROLE_GET, Unary;
-    RoleList = auth::ROLE_LIST, Unary;
-    RoleDelete = auth::ROLE_DELETE, Unary;
-    RoleGrantPermission = auth::ROLE_GRANT_PERMISSION, Unary;
-    RoleRevokePermission = auth::ROLE_REVOKE_PERMISSION, Unary;
-    Lock = lock::LOCK, Unary;
-    Unlock = lock::UNLOCK, Unary;
-    Campaign = election::CAMPAIGN, Unary;
-    Proclaim = election::PROCLAIM, Unary;
-    Leader = election::LEADER, Unary;
-    Observe = election::OBSERVE, ServerStream;
-    Resign = election::RESIGN, Unary;
-    KeyspaceCreate = keyspaces::CREATE, Unary;
-    KeyspaceImport = keyspaces::IMPORT, BothStream;
-    KeyspaceGet = keyspaces::GET, Unary;
-    KeyspaceList = keyspaces::LIST, Unary;
-    KeyspaceUpdate = keyspaces::UPDATE, Unary;
-    KeyspaceDelete = keyspaces::DELETE, Unary;
-    KeyspaceRetry = keyspaces::RETRY, Unary;
-    KeyspaceSnapshot = keyspaces::SNAPSHOT, ServerStream;
-    RangeList = keyspaces::RANGE_LIST, Unary;
-    RangeMove = keyspaces::RANGE_MOVE, Unary;
-    RangeSplit = keyspaces::RANGE_SPLIT, Unary;
-    RangeMerge = keyspaces::RANGE_MERGE, Unary;
-    RangeRefill = keyspaces::RANGE_REFILL, Unary;
-    KeyspaceDefaults = keyspaces::DEFAULTS, Unary;
-    BackupConfigure = backups::CONFIGURE, Unary;
-    BackupTargetList = backups::TARGET_LIST, Unary;
-    BackupList = backups::LIST, ServerStream;
-    BackupVerify = backups::VERIFY, ServerStream;
-    BackupForget = backups::FORGET, ServerStream;
-    BackupRestore = backups::RESTORE, ServerStream;
-    BackupWriteBack = backups::WRITE_BACK, ServerStream;
-    Follow = sources::FOLLOW, Unary;
-    Promote = sources::PROMOTE, Unary;
-    Unfollow = sources::UNFOLLOW, Unary;
-    PeerProbe = peer_sources::PROBE, Unary;
-    NodeList = nodes::LIST, Unary;
-    NodeDrain = nodes::DRAIN, Unary;
-    NodeToken = nodes::TOKEN, Unary;
-    Recover = nodes::RECOVER, Unary;
-    UpgradeFinalize = nodes::UPGRADE_FINALIZE, Unary;
-    JobList = nodes::JOB_LIST, Unary;
-    JobCancel = nodes::JOB_CANCEL, Unary;
-    Replace = nodes::REPLACE, Unary;
-    NodeDecommission = nodes::DECOMMISSION, Unary;
-    NodeCanStop = nodes::CAN_STOP, Unary;
-    EventList = nodes::EVENT_LIST, Unary;
-    Placement = nodes::PLACEMENT, Unary;
-    Overview = monitor::OVERVIEW, Unary;
-    RangeSearch = monitor::RANGE_SEARCH, Unary;
-    Preview = monitor::PREVIEW, Unary;
-    Bundle = monitor::BUNDLE, Unary;
-    PeerCensus = peer_monitor::CENSUS, Unary;
-    PeerSamples = peer_monitor::SAMPLES, Unary;
-    ClientClose = clients::CLOSE, Unary;
-    PeerLags = peer_clients::LAGS, Unary;
-    PeerConnections = peer_clients::CONNECTIONS, Unary;
-    PeerClose = peer_clients::CLOSE, Unary;
-    PeerSlowCalls = peer_clients::SLOW_CALLS, Unary;
-    PeerRenewals = peer_clients::RENEWALS, Unary;
-    PeerDump = peer::DUMP, Unary;
-    PeerReplicas = peer::REPLICAS, Unary;
-    PeerReport = peer::REPORT, Unary;
-    PeerRecover = peer::RECOVER, Unary;
-    PeerPort = peer::PORT, Unary;
-    PeerClock = peer::CLOCK, Unary;
-    PeerCommitWait = peer::COMMIT_WAIT, Unary;
-    PeerFinalize = peer::FINALIZE, Unary;
-    Activity = monitor::ACTIVITY, Unary;
-    PrefixList = monitor::PREFIX_LIST, Unary;
-    ClientList = clients::LIST, Unary;
-    SlowCallList = clients::SLOW_CALLS, Unary;
-    RenewalList = clients::RENEWALS, Unary;
-    RevisionAt = times::REVISION_AT, Unary;
-    CommitTimes = times::COMMIT_TIMES, Unary;
-    Timelines = times::TIMELINES, Unary;
-    GuardAdd = guards::ADD, Unary;
-    GuardRemove = guards::REMOVE, Unary;
-    GuardList = guards::LIST, Unary;
-    FencingTokenCheck = guards::CHECK, Unary;
-    HealthCheck = health::CHECK, Unary;
-    HealthWatch = health::WATCH, ServerStream;
+    state {
+        Range = kv::RANGE, Unary;
+        Put = kv::PUT, Unary;
+        Txn = kv::TXN, Unary;
+        DeleteRange = kv::DELETE_RANGE, Unary;
+        Compact = kv::COMPACT, Unary;
+        LeaseGrant = lease::GRANT, Unary;
+        LeaseRevoke = lease::REVOKE, Unary;
+        LeaseTimeToLive = lease::TIME_TO_LIVE, Unary;
+        LeaseLeases = lease::LEASES, Unary;
+        MemberAdd = cluster::ADD, Unary;
+        MemberRemove = cluster::REMOVE, Unary;
+        MemberUpdate = cluster::UPDATE, Unary;
+        MemberPromote = cluster::PROMOTE, Unary;
+        Hash = maintenance::HASH, Unary;
+        HashKv = maintenance::HASH_KV, Unary;
+        AuthEnable = auth::ENABLE, Unary;
+        AuthDisable = auth::DISABLE, Unary;
+        AuthStatus = auth::STATUS, Unary;
+        UserGet = auth::USER_GET, Unary;
+        UserList = auth::USER_LIST, Unary;
+        UserDelete = auth::USER_DELETE, Unary;
+        UserGrantRole = auth::USER_GRANT_ROLE, Unary;
+        UserRevokeRole = auth::USER_REVOKE_ROLE, Unary;
+        RoleAdd = auth::ROLE_ADD, Unary;
+        RoleGet = auth::ROLE_GET, Unary;
+        RoleList = auth::ROLE_LIST, Unary;
+        RoleDelete = auth::ROLE_DELETE, Unary;
+        RoleGrantPermission = auth::ROLE_GRANT_PERMISSION, Unary;
+        RoleRevokePermission = auth::ROLE_REVOKE_PERMISSION, Unary;
+        GuardAdd = guards::ADD, Unary;
+        GuardRemove = guards::REMOVE, Unary;
+        GuardList = guards::LIST, Unary;
+    }
+    service {
+        RangeStream = kv::RANGE_STREAM, ServerStream;
+        Watch = watch::WATCH, BothStream;
+        LeaseKeepAlive = lease::KEEP_ALIVE, BothStream;
+        MemberList = cluster::LIST, Unary;
+        Alarm = maintenance::ALARM, Unary;
+        Status = maintenance::STATUS, Unary;
+        Authenticate = auth::AUTHENTICATE, Unary;
+        UserAdd = auth::USER_ADD, Unary;
+        UserChangePassword = auth::USER_CHANGE_PASSWORD, Unary;
+        Lock = lock::LOCK, Unary;
+        Unlock = lock::UNLOCK, Unary;
+        Campaign = election::CAMPAIGN, Unary;
+        Proclaim = election::PROCLAIM, Unary;
+        Leader = election::LEADER, Unary;
+        Observe = election::OBSERVE, ServerStream;
+        Resign = election::RESIGN, Unary;
+        PrefixList = monitor::PREFIX_LIST, Unary;
+        RevisionAt = times::REVISION_AT, Unary;
+        CommitTimes = times::COMMIT_TIMES, Unary;
+        Timelines = times::TIMELINES, Unary;
+        FencingTokenCheck = guards::CHECK, Unary;
+        HealthCheck = health::CHECK, Unary;
+        HealthWatch = health::WATCH, ServerStream;
+    }
+    admin {
+        Defragment = maintenance::DEFRAGMENT, Unary;
+        Snapshot = maintenance::SNAPSHOT, ServerStream;
+        MoveLeader = maintenance::MOVE_LEADER, Unary;
+        Downgrade = maintenance::DOWNGRADE, Unary;
+        Activity = monitor::ACTIVITY, Unary;
+        ClientList = clients::LIST, Unary;
+        SlowCallList = clients::SLOW_CALLS, Unary;
+        RenewalList = clients::RENEWALS, Unary;
+    }
+    admin_in_catalog {
+        KeyspaceCreate = keyspaces::CREATE, Unary;
+        KeyspaceImport = keyspaces::IMPORT, BothStream;
+        KeyspaceGet = keyspaces::GET, Unary;
+        KeyspaceList = keyspaces::LIST, Unary;
+        KeyspaceUpdate = keyspaces::UPDATE, Unary;
+        KeyspaceDelete = keyspaces::DELETE, Unary;
+        KeyspaceRetry = keyspaces::RETRY, Unary;
+        KeyspaceSnapshot = keyspaces::SNAPSHOT, ServerStream;
+        RangeList = keyspaces::RANGE_LIST, Unary;
+        RangeMove = keyspaces::RANGE_MOVE, Unary;
+        RangeSplit = keyspaces::RANGE_SPLIT, Unary;
+        RangeMerge = keyspaces::RANGE_MERGE, Unary;
+        RangeRefill = keyspaces::RANGE_REFILL, Unary;
+        KeyspaceDefaults = keyspaces::DEFAULTS, Unary;
+        BackupConfigure = backups::CONFIGURE, Unary;
+        BackupTargetList = backups::TARGET_LIST, Unary;
+        BackupList = backups::LIST, ServerStream;
+        BackupVerify = backups::VERIFY, ServerStream;
+        BackupForget = backups::FORGET, ServerStream;
+        BackupRestore = backups::RESTORE, ServerStream;
+        BackupWriteBack = backups::WRITE_BACK, ServerStream;
+        Follow = sources::FOLLOW, Unary;
+        Promote = sources::PROMOTE, Unary;
+        Unfollow = sources::UNFOLLOW, Unary;
+        PeerProbe = peer_sources::PROBE, Unary;
+        NodeList = nodes::LIST, Unary;
+        NodeDrain = nodes::DRAIN, Unary;
+        NodeToken = nodes::TOKEN, Unary;
+        Recover = nodes::RECOVER, Unary;
+        UpgradeFinalize = nodes::UPGRADE_FINALIZE, Unary;
+        JobList = nodes::JOB_LIST, Unary;
+        JobCancel = nodes::JOB_CANCEL, Unary;
+        Replace = nodes::REPLACE, Unary;
+        NodeDecommission = nodes::DECOMMISSION, Unary;
+        NodeCanStop = nodes::CAN_STOP, Unary;
+        EventList = nodes::EVENT_LIST, Unary;
+        Placement = nodes::PLACEMENT, Unary;
+        Overview = monitor::OVERVIEW, Unary;
+        RangeSearch = monitor::RANGE_SEARCH, Unary;
+        Preview = monitor::PREVIEW, Unary;
+        Bundle = monitor::BUNDLE, Unary;
+        PeerCensus = peer_monitor::CENSUS, Unary;
+        PeerSamples = peer_monitor::SAMPLES, Unary;
+        ClientClose = clients::CLOSE, Unary;
+        PeerLags = peer_clients::LAGS, Unary;
+        PeerConnections = peer_clients::CONNECTIONS, Unary;
+        PeerClose = peer_clients::CLOSE, Unary;
+        PeerSlowCalls = peer_clients::SLOW_CALLS, Unary;
+        PeerRenewals = peer_clients::RENEWALS, Unary;
+        PeerDump = peer::DUMP, Unary;
+        PeerReplicas = peer::REPLICAS, Unary;
+        PeerReport = peer::REPORT, Unary;
+        PeerRecover = peer::RECOVER, Unary;
+        PeerPort = peer::PORT, Unary;
+        PeerClock = peer::CLOCK, Unary;
+        PeerCommitWait = peer::COMMIT_WAIT, Unary;
+        PeerFinalize = peer::FINALIZE, Unary;
+    }
 }
 
 impl Call {
@@ -286,11 +357,6 @@ impl Call {
     /// Whether this call shows an administrator the clients of all keyspaces, and a tenant its own.
     pub(crate) fn describes_clients(self) -> bool {
         matches!(self, Call::ClientList | Call::SlowCallList | Call::RenewalList)
-    }
-
-    /// Whether this call always runs in the catalog, which every node has.
-    pub(crate) fn is_for_catalog(self) -> bool {
-        (Call::KeyspaceCreate as usize..=Call::PeerFinalize as usize).contains(&(self as usize))
     }
 
     /// The lane of the rate limit in which this call waits before it begins. Above the limit, monitoring must keep working, and

@@ -15,7 +15,7 @@ use crate::auth::{self, ConnectionTokens};
 use crate::budget::Account;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
-use crate::forward::ForwardedClient;
+use crate::forward::wire::ForwardedClient;
 use crate::keyspace::Keyspace;
 use crate::reuse::Age;
 use crate::select::{self, Selector};
@@ -33,7 +33,7 @@ pub struct Client {
     /// Whether its calls come from another node. They are never forwarded again.
     pub(crate) is_forwarded: bool,
     /// Whether this is a node itself, which has all permissions.
-    pub(crate) is_node: bool,
+    pub is_node: bool,
     pub(crate) selector: Selector,
     pub(crate) age: Rc<Age>,
     pub(crate) tracker: Rc<Tracker>,

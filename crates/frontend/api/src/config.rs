@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::audit::AuditLog;
-use crate::auth::AuthConfig;
+use crate::auth::config::AuthConfig;
 
 /// How much larger than `limits.max_request_bytes` an encoded request may be, in bytes. This allows for the encoding.
 pub const OVERHEAD_BYTES: usize = 512 * 1024;
@@ -99,8 +99,16 @@ impl Default for ApiConfig {
 }
 
 impl ApiConfig {
+    /// What connects to the sources of keyspaces.
+    ///
+    /// # Errors
+    /// If this node has nothing for that.
+    pub fn source_dialer(&self) -> Result<Arc<dyn migration::source::Dialer>, keyspace::Error> {
+        self.dialer.clone().ok_or(keyspace::Error::NotCapable)
+    }
+
     /// The limits of a call that reads a backup. Several such calls share the memory in which imports sort.
-    pub(crate) fn backup_limits(&self) -> backup::Limits {
+    pub fn backup_limits(&self) -> backup::Limits {
         let node::ImportMemory { at_once, sort_bytes, rows_bytes, .. } = self.imports;
         let sort_bytes = sort_bytes / crate::pool::ARCHIVE_CALLS * at_once;
         backup::Limits { sort_bytes, rows_bytes, ..backup::Limits::default() }

@@ -2,7 +2,9 @@
 
 use std::borrow::Cow;
 
-use keyspace::{Code, Effect};
+use backup::BackupError;
+use keyspace::{Code, Effect, Error};
+use migration::source::CallError;
 use node::routing::Refusal;
 
 /// The error of a call, as its client receives it.
@@ -24,24 +26,24 @@ impl Failure {
 
     /// The failure of a call that consists of several requests. If the last one had no effect, earlier ones may have had
     /// one.
-    pub(crate) fn after_other_steps(self) -> Failure {
+    pub fn after_other_steps(self) -> Failure {
         Failure { is_without_effect: false, ..self }
     }
 
     /// Whether the call has had no effect, and another node may serve it.
     pub fn is_no_replica(&self) -> bool {
-        self.is(keyspace::Error::NoReplica)
+        self.is(Error::NoReplica)
     }
 
     /// Whether a guard has refused a write.
     pub fn is_fenced(&self) -> bool {
-        self.message.starts_with(&keyspace::Error::Fenced(String::new()).to_string())
+        self.message.starts_with(&Error::Fenced(String::new()).to_string())
     }
 
     /// The failure with which a node tells another that it does not serve a call.
     pub(crate) fn of_refusal(refusal: Refusal) -> Failure {
         match refusal {
-            Refusal::Absent => keyspace::Error::NoReplica.into(),
+            Refusal::Absent => Error::NoReplica.into(),
             Refusal::NoLeader => {
                 let failure =
                     Failure::new(Code::Unavailable, "quorate: this replica has no leader");
@@ -65,7 +67,7 @@ impl Failure {
     }
 
     /// Whether this or another node has failed with `error`.
-    pub(crate) fn is(&self, error: keyspace::Error) -> bool {
+    pub fn is(&self, error: Error) -> bool {
         self.code == error.code() && *self == error.into()
     }
 
@@ -80,15 +82,44 @@ impl Failure {
     }
 
     /// The call has exceeded its timeout.
-    pub(crate) fn deadline_exceeded() -> Failure {
+    pub fn deadline_exceeded() -> Failure {
         Failure::new(Code::DeadlineExceeded, "context deadline exceeded")
     }
 }
 
-impl From<keyspace::Error> for Failure {
-    fn from(error: keyspace::Error) -> Failure {
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
         let is_without_effect = error.effect() == Effect::NotApplied;
         Failure { is_without_effect, ..Failure::new(error.code(), error.to_string()) }
+    }
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::State(error) => error.into(),
+            BackupError::Absent(text) => Failure::new(Code::NotFound, format!("quorate: {text}")),
+            // With `Unavailable`, a client would blame this node for the store.
+            error => Error::Unsafe(error.to_string()).into(),
+        }
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        let is_without_effect = error.is_without_effect();
+        let failure = match error {
+            CallError::Status { code, message, .. } => Failure::new(code, message),
+            CallError::Lost(_) => Error::TimeoutDueToConnectionLost.into(),
+            CallError::NoMemory => Error::Timeout.into(),
+            // Only administrators learn the addresses and files of a source.
+            CallError::NotSent(reason) => {
+                tracing::warn!(reason, "cannot pass a call on to the source of its keyspace");
+                let text = "quorate: the keyspace follows a source that does not serve this node: see `quorate status`";
+                Failure::new(Code::Unavailable, text)
+            }
+        };
+        Failure { is_without_effect, ..failure }
     }
 }
 

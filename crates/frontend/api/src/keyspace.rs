@@ -61,7 +61,8 @@ pub struct Keyspace {
     pub(crate) queries: Rc<Queries>,
     /// If the keyspace is split: what reads have looked up in its root.
     pub(crate) root_cache: RefCell<RootCache>,
-    pub(crate) pools: Arc<Pools>,
+    /// The threads for long work, which all keyspaces share.
+    pub pools: Arc<Pools>,
     pub(crate) tenant: Arc<Tenant>,
     pub(crate) renewals: RefCell<Renewals>,
     pub(crate) next_sample: Countdown,
@@ -116,7 +117,7 @@ impl Keyspaces {
     }
 
     /// Returns a keyspace if it is open.
-    pub(crate) fn get(&self, name: &str) -> Option<Rc<Keyspace>> {
+    pub fn get(&self, name: &str) -> Option<Rc<Keyspace>> {
         if name == self.catalog().node.keyspace_name() {
             return Some(Rc::clone(self.catalog()));
         }
@@ -172,7 +173,7 @@ pub(crate) fn fill_header(node: &Handle, header: &mut ResponseHeader) {
 }
 
 /// Converts an error, and names the keyspace in it if it is about one.
-pub(crate) fn with_name(error: Error, name: &str) -> Failure {
+pub fn with_name(error: Error, name: &str) -> Failure {
     let is_about_name = matches!(
         error,
         Error::KeyspaceNotFound
@@ -272,13 +273,30 @@ impl Keyspace {
         ReplicaStatus::of(&self.node)
     }
 
+    /// The status with the size and the quota of the keyspace. If it follows the members, the size is that of the whole node.
+    pub async fn sized_status(&self) -> Result<ReplicaStatus, Error> {
+        let mut status = self.status();
+        let handle = &self.node;
+        let Some(record) = handle.catalog().view().keyspace(handle.keyspace_id())? else {
+            return Ok(status);
+        };
+        status.quota_bytes =
+            Some(record.effective_quota(handle.limits())).filter(|&bytes| bytes > 0);
+        if !record.rules.follows_members {
+            let bytes = handle.describe(vec![handle.range()]).await?.remove(0).size_bytes;
+            status.db_size_bytes = bytes;
+            status.db_in_use_bytes = bytes;
+        }
+        Ok(status)
+    }
+
     /// Whether this is the catalog or `default`, which belong to the administrators of the cluster.
     pub fn is_reserved(&self) -> bool {
         self.node.keyspace_id() <= KeyspaceId::DEFAULT
     }
 
     /// Whether this is the catalog.
-    pub(crate) fn is_catalog(&self) -> bool {
+    pub fn is_catalog(&self) -> bool {
         self.node.keyspace_id() == KeyspaceId::SYSTEM
     }
 
@@ -290,19 +308,19 @@ impl Keyspace {
     }
 
     /// The party that the clients of this keyspace belong to in pools.
-    pub(crate) fn party(&self) -> Party {
+    pub fn party(&self) -> Party {
         if self.is_reserved() { Party::Default } else { Party::Tenant(self.node.keyspace_id().0) }
     }
 
     /// The header of a response that is based on `revision`.
-    pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+    pub fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         let mut header = ResponseHeader { revision: revision.0, ..Default::default() };
         fill_header(&self.node, &mut header);
         Some(header)
     }
 
     /// Whether authentication is enabled, as far as this member has applied the log.
-    pub(crate) fn is_auth_enabled(&self) -> Result<bool, Error> {
+    pub fn is_auth_enabled(&self) -> Result<bool, Error> {
         self.permissions.borrow_mut().is_enabled(&self.node.view())
     }
 

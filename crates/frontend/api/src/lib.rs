@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! once:                 ApiResources::new
-//! for each thread:      Api::start
+//! for each thread:      ApiServer::start
 //! for each connection:  Api::new_client
 //! ```
 //!
@@ -15,7 +15,7 @@
 //! Dispatcher::put(request)        gRPC, JSON
 //!            |                        |
 //!            v                        v
-//! Api::begin(client, CallHead)                 selects the keyspace
+//! ApiServer::begin(client, CallHead)           selects the keyspace
 //! PendingCall::run(Requests, Responder)        waits for memory and for the rate limit
 //!            |
 //!            +-- no replica here:  another node serves the call, and checks its caller
@@ -23,17 +23,17 @@
 //!            +-- a write:          passes the request and its caller to the node, whose leader checks them
 //! ```
 //!
-//! - [`node::Handle`] is the interface to the node. `dispatcher` and `protocol` are the interfaces to frontends.
-//! - `context` runs a call. `service` has the handlers, and [`message`] decodes and encodes their messages.
-//! - `service::reading` drives the reads of all keyspaces, with one range or with many.
-//! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
-//! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
-//! - `follow` passes calls on to the source of a keyspace, and runs the jobs that copy it.
-//! - `auth` finds out who has sent a call, and `audit` records administrative calls.
-//! - `monitor` keeps the history that the console shows, and `attribution` who does what.
-//! - [`archives`] reads continuous backups, also for the command line.
-//! - `pool` shares the threads for long work between keyspaces.
-//! - [`budget`] limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
+//! Imports point down this list:
+//!
+//! 1. `server` and `dispatcher` are the interfaces to frontends, and `dispatch` runs a call.
+//! 2. `service` has the handlers for applications. `service::reading` drives the reads of all keyspaces, with one range or with
+//!    many. The crate `admin` has the handlers for operators, and [provides](Administration) them to the server.
+//! 3. [`Context`] is what a handler knows about its call. `admission` applies the limits, and `follow` passes a call on to the
+//!    source of its keyspace.
+//! 4. [`Api`] is the state of a frontend thread, and [`Keyspace`] its part for one keyspace. `auth` finds out who has sent a call.
+//!    [`forward`] sends a call to another node if this one cannot serve it. [`node::Handle`] is the interface to this node.
+//! 5. [`budget`] limits the memory that clients hold, and [`pool`] shares the threads for long work between keyspaces. [`metrics`],
+//!    [`monitor`], [`attribution`] and [`audit`] record who does what. `call` lists the methods, and [`message`] decodes their messages.
 //!
 //! # Architecture invariants
 //!
@@ -47,59 +47,64 @@
 #![warn(clippy::match_bool)]
 
 mod admission;
+mod alarms;
 mod api;
-pub mod archives;
-mod attribution;
-mod audit;
+pub mod attribution;
+pub mod audit;
 mod auth;
 pub mod budget;
 mod call;
 mod client;
 mod config;
 mod context;
+mod dispatch;
 mod dispatcher;
 mod failure;
 mod follow;
-mod forward;
+pub mod forward;
+mod handler;
 mod keyspace;
 pub mod message;
 pub mod metrics;
-mod monitor;
+pub mod monitor;
 mod operations;
-mod pool;
-mod ports;
+pub mod pool;
 pub mod process;
 mod protocol;
 mod read_index;
 mod renewals;
 mod reuse;
-mod scratch;
 mod select;
+mod server;
 mod service;
-pub mod setup;
-mod snapshot;
 mod status;
 mod version;
 mod watch;
 
+pub use alarms::alarms;
 pub use api::{Api, ApiResources, Drain};
 pub use audit::{AuditLog, AuditRecord};
-pub use auth::{AuthConfig, Jwt, JwtError};
-pub use call::{Call, CallHead, CallOptions, Kind, unknown as unknown_method};
+pub use auth::config::AuthConfig;
+pub use auth::{Jwt, JwtError, Passwords, new_token_key};
+pub use call::{AdminCall, Call, CallHead, CallOptions, Kind, unknown as unknown_method};
 pub use client::Client;
 pub use config::{ApiConfig, OVERHEAD_BYTES};
-pub use context::{PendingCall, Reply};
+pub use context::Context;
+pub use dispatch::{PendingCall, Reply};
 pub use dispatcher::{Dispatcher, Watch};
 pub use failure::Failure;
-pub use keyspace::{Keyspace, Keyspaces};
+pub use handler::{Administration, Handler};
+pub use keyspace::{Keyspace, Keyspaces, with_name};
 pub use metrics::FeatureGate;
+pub use metrics::page::metrics_page;
 pub use pool::PoolLimits;
-pub use ports::{PortStates, Ports};
-pub use protocol::{LocalFuture, RequestStream, Requests, Responder, ResponseStream};
-pub use read_index::confirmed_view;
-pub use scratch::clear as clear_snapshot_dir;
-pub use service::maintenance::alarms;
-pub use service::status::why_not_stop;
-pub use snapshot::{ConvertError, ConvertProgress, SnapshotFile, snapshot_from_pages};
+pub use protocol::{
+    LocalFuture, MessageSender, OpenStream, RequestStream, Requests, Responder, ResponseStream,
+    Stalled,
+};
+pub use read_index::{confirmed_view, linearizable_view};
+pub use server::ApiServer;
+pub use service::auth::hash as hash_password;
+pub use service::times::commit_wait_of;
 pub use status::{RaftStatus, ReplicaStatus};
 pub use version::{API_VERSION, CLUSTER_VERSION, COMMIT, VERSION, version};

@@ -14,7 +14,7 @@ use keyspace::{Code, Request as EtcdRequest};
 use prost::Message;
 
 use crate::budget::Account;
-use crate::call::Call;
+use crate::call::StateCall;
 use crate::failure::Failure;
 
 /// The size of the prefix of each message.
@@ -138,46 +138,44 @@ pub fn copy_out(
 /// Decodes the message of a call that is a request to the state machine.
 pub(crate) type ReadRequest = fn(Bytes) -> Result<EtcdRequest, Failure>;
 
-pub(crate) fn state_request_of(call: Call) -> Option<ReadRequest> {
-    let read: ReadRequest = match call {
-        Call::Range => |message| decode(message).map(EtcdRequest::Range),
-        Call::Put => |message| decode(message).map(EtcdRequest::Put),
+pub(crate) fn decoder_of(call: StateCall) -> ReadRequest {
+    match call {
+        StateCall::Range => |message| decode(message).map(EtcdRequest::Range),
+        StateCall::Put => |message| decode(message).map(EtcdRequest::Put),
         // Its operations were counted before, because etcd has an error for too many of them.
-        Call::Txn => |message| decode_within(message, usize::MAX).map(EtcdRequest::Txn),
-        Call::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
-        Call::Compact => |message| decode(message).map(EtcdRequest::Compact),
-        Call::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),
-        Call::LeaseRevoke => |message| decode(message).map(EtcdRequest::LeaseRevoke),
-        Call::LeaseTimeToLive => |message| decode(message).map(EtcdRequest::LeaseTimeToLive),
-        Call::LeaseLeases => |message| decode(message).map(EtcdRequest::LeaseLeases),
-        Call::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
-        Call::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
-        Call::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
-        Call::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
-        Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
-        Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
-        Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
-        Call::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
-        Call::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
-        Call::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
-        Call::UserList => |message| decode(message).map(EtcdRequest::UserList),
-        Call::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
-        Call::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
-        Call::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
-        Call::GuardAdd => |message| decode(message).map(EtcdRequest::GuardAdd),
-        Call::GuardRemove => |message| decode(message).map(EtcdRequest::GuardRemove),
-        Call::GuardList => |message| decode(message).map(EtcdRequest::GuardList),
-        Call::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
-        Call::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
-        Call::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
-        Call::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
-        Call::RoleGrantPermission => {
+        StateCall::Txn => |message| decode_within(message, usize::MAX).map(EtcdRequest::Txn),
+        StateCall::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
+        StateCall::Compact => |message| decode(message).map(EtcdRequest::Compact),
+        StateCall::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),
+        StateCall::LeaseRevoke => |message| decode(message).map(EtcdRequest::LeaseRevoke),
+        StateCall::LeaseTimeToLive => |message| decode(message).map(EtcdRequest::LeaseTimeToLive),
+        StateCall::LeaseLeases => |message| decode(message).map(EtcdRequest::LeaseLeases),
+        StateCall::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
+        StateCall::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
+        StateCall::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
+        StateCall::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
+        StateCall::Hash => |message| decode(message).map(EtcdRequest::Hash),
+        StateCall::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
+        StateCall::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
+        StateCall::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
+        StateCall::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
+        StateCall::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
+        StateCall::UserList => |message| decode(message).map(EtcdRequest::UserList),
+        StateCall::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
+        StateCall::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
+        StateCall::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
+        StateCall::GuardAdd => |message| decode(message).map(EtcdRequest::GuardAdd),
+        StateCall::GuardRemove => |message| decode(message).map(EtcdRequest::GuardRemove),
+        StateCall::GuardList => |message| decode(message).map(EtcdRequest::GuardList),
+        StateCall::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
+        StateCall::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
+        StateCall::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
+        StateCall::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
+        StateCall::RoleGrantPermission => {
             |message| decode(message).map(EtcdRequest::RoleGrantPermission)
         }
-        Call::RoleRevokePermission => {
+        StateCall::RoleRevokePermission => {
             |message| decode(message).map(EtcdRequest::RoleRevokePermission)
         }
-        _ => return None,
-    };
-    Some(read)
+    }
 }

@@ -3,28 +3,24 @@
 //! The counters of all methods are created at the start, so a call only has to increment them. The page always has the
 //! text format 0.0.4, like that of etcd. The newer OpenMetrics would change the names of some counters.
 
-pub mod keyspaces;
+pub(crate) mod page;
 mod status;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use catalog::{Catalog as _, Work};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use proto::etcdserverpb as pb;
 
 pub(crate) use status::StateNumbers;
 
 use self::status::StatusGauges;
 use crate::call::Call;
 use crate::failure::{Failure, code_name};
-use crate::keyspace::Keyspace;
-use crate::service::maintenance;
 use crate::status::{RaftStatus, ReplicaStatus};
 use crate::version::{API_VERSION, CLUSTER_VERSION};
 
@@ -330,7 +326,7 @@ impl Metrics {
     }
 
     /// Counts a sent message.
-    pub(crate) fn sent(&self, call: Call, bytes: usize) {
+    pub fn sent(&self, call: Call, bytes: usize) {
         self.calls[call as usize].sent.inc();
         self.sent_bytes.inc_by(bytes as u64);
     }
@@ -413,29 +409,6 @@ impl Metrics {
         let _ = prometheus_client::encoding::text::encode(&mut text, &self.registry);
         plain_text(&text)
     }
-}
-
-/// The page `/metrics`. `keyspace` is `default`.
-pub fn text(keyspace: &Keyspace) -> String {
-    let view = keyspace.node.view();
-    let node = keyspace.node.status();
-    let jobs = keyspace.node.catalog().view().running_jobs().unwrap_or_default();
-    let alarms = maintenance::alarms(keyspace).unwrap_or_default();
-    let in_data_ranges = keyspace::split::Totals::of(&view).unwrap_or_default();
-    let state = StateNumbers {
-        checks: node.counts.hashes_computed,
-        damaged_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
-            as u64,
-        has_corrupt_alarm: node.counts.ranges_unclear > 0
-            || alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
-        revision: view.revision().0,
-        compacted: view.compacted().0,
-        keys: view.live_keys().saturating_add(in_data_ranges.keys),
-        auth_revision: keyspace.permissions.borrow_mut().revision(&view).unwrap_or(0),
-    };
-    let raft_status = keyspace.raft_status();
-    let status = keyspace.status();
-    keyspace.metrics.render(raft_status, &status, state)
 }
 
 impl ProcessGauges {

@@ -89,8 +89,8 @@ impl dyn ResponseStream + '_ {
     /// between the threads. A thread of the pool would be missing for other calls while the client does not read.
     ///
     /// # Errors
-    /// If the messages wait for `stall_max` in total, before the client has taken another [`PROGRESS_BYTES`].
-    pub(crate) async fn send_from_thread<T: Send + 'static>(
+    /// If the messages wait for `stall_max` in total, before the client has taken another 256 KiB.
+    pub async fn send_from_thread<T: Send + 'static>(
         &self,
         queue_len: usize,
         stall_max: Duration,
@@ -119,23 +119,26 @@ impl dyn ResponseStream + '_ {
 }
 
 /// The client does not read its messages.
-pub(crate) struct Stalled;
+pub struct Stalled;
 
 /// Sends response messages from another thread.
-pub(crate) struct MessageSender(mpsc::Sender<Bytes>);
+pub struct MessageSender(mpsc::Sender<Bytes>);
 
 /// The client has disconnected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Disconnected;
+pub struct Disconnected;
 
 impl MessageSender {
     /// Whether the client has disconnected.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.0.is_closed()
     }
 
     /// Sends a message. Blocks while the queue is full.
-    pub(crate) fn send(&self, message: Bytes) -> Result<(), Disconnected> {
+    pub fn send(&self, message: Bytes) -> Result<(), Disconnected> {
         self.0.blocking_send(message).map_err(|_| Disconnected)
     }
 }
+
+/// Begins the stream of responses: [`Responder::open`].
+pub type OpenStream<'a> = &'a dyn Fn() -> Rc<dyn ResponseStream>;

@@ -126,7 +126,7 @@ impl ReadIndexBatch {
 }
 
 /// Returns a view for a linearizable read. It contains all writes that any node acknowledged before this call.
-pub(crate) async fn linearizable_view(keyspace: &Rc<Keyspace>) -> Result<View, Failure> {
+pub async fn linearizable_view(keyspace: &Rc<Keyspace>) -> Result<View, Failure> {
     Ok(confirmed_view(keyspace).await?)
 }
 

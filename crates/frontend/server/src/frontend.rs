@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use api::{Api, ApiResources, Client, Drain, Failure};
+use admin::Admin;
+use api::{Api, ApiResources, ApiServer, Client, Drain, Failure};
 use bytes::{Bytes, BytesMut};
 use consul::Consul;
 use http::{HeaderMap, HeaderValue, Request};
@@ -103,6 +104,7 @@ pub(crate) struct ClientSocket {
 #[derive(Clone)]
 pub(crate) struct ServerResources {
     pub(crate) api: ApiResources,
+    pub(crate) admin: Arc<Admin>,
     pub(crate) config: Arc<ServerConfig>,
     pub(crate) tls: Option<Arc<net::tls::Acceptor>>,
     pub(crate) certificates: Arc<Certificates>,
@@ -114,6 +116,8 @@ pub(crate) type Load = Arc<AtomicUsize>;
 /// The state that all tasks of a frontend thread share.
 pub(crate) struct Frontend {
     pub(crate) api: Rc<Api>,
+    /// Begins the calls.
+    pub(crate) calls: ApiServer,
     pub(crate) config: Arc<ServerConfig>,
     /// Present on the thread for service discovery.
     pub(crate) consul: Option<Rc<Consul>>,
@@ -146,14 +150,16 @@ impl Frontend {
         seed: u64,
         discovery: Option<consul::Metrics>,
     ) -> Rc<Self> {
-        let ServerResources { api, config, tls, certificates } = resources;
+        let ServerResources { api, admin, config, tls, certificates } = resources;
         let (http2, drain) = (Arc::new(config.http2.clone()), api.drain.clone());
-        let api = Api::start(node, api, seed);
+        let calls = ApiServer::start(node, api, admin, seed);
+        let api = Rc::clone(&calls.api);
         let start =
             |metrics| Consul::start(Rc::clone(&api), config.consul.clone(), metrics, drain.clone());
         Rc::new(Frontend {
             consul: discovery.map(start),
             api,
+            calls,
             config,
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
             busy_connections: Default::default(),
@@ -262,7 +268,7 @@ impl Frontend {
                     if let Err(error) = net::adopt(&mut stream) {
                         tracing::debug!(%error, "the connection of a node remains with the thread for peers");
                     }
-                    Rc::clone(&frontend.api).serve_node(*stream).await;
+                    frontend.calls.clone().serve_node(*stream).await;
                     drop(guard);
                 });
                 return;

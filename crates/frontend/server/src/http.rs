@@ -186,7 +186,7 @@ async fn can_stop(frontend: &Frontend, purpose: Purpose) -> Response<Bytes> {
     // The answer needs all descriptors, and anyone may ask.
     let _turn = frontend.can_stop_turn.lock().await;
     let node = &frontend.api.keyspaces.catalog().node;
-    let text = match api::why_not_stop(node, node.member_id()).await {
+    let text = match admin::why_not_stop(node, node.member_id()).await {
         Ok(None) => return page(TEXT, "ok\n"),
         Ok(Some(reason)) if purpose == Purpose::Metrics => reason,
         Ok(Some(_)) => "a keyspace would have no quorum: see `quorate node can-stop`".to_owned(),
@@ -504,10 +504,10 @@ async fn metrics(
     purpose: Purpose,
     head: &Parts,
 ) -> Response<Bytes> {
-    let mut text = api::metrics::text(cluster);
+    let mut text = api::metrics_page(cluster);
     if purpose == Purpose::Metrics || require(cluster, client, head, Need::Root).await.is_ok() {
-        text.insert_str(0, &api::metrics::keyspaces::problems(&cluster.node));
-        text.insert_str(0, &api::metrics::keyspaces::source_lags(&cluster.node));
+        text.insert_str(0, &admin::metrics::problems(&cluster.node));
+        text.insert_str(0, &admin::metrics::source_lags(&cluster.node));
     }
     page(METRICS_TEXT, text)
 }
@@ -525,7 +525,7 @@ async fn keyspace_metrics(
         let text = format!("{}; send a token, or use --listen-metrics-urls", failure.message);
         return error_page(StatusCode::UNAUTHORIZED, &text);
     }
-    match api::metrics::keyspaces::text(&cluster.node, client.account.budget()).await {
+    match admin::metrics::text(&cluster.node, client.account.budget()).await {
         Ok(text) => page(OPEN_METRICS, text),
         Err(error) => error_page(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }

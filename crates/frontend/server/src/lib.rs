@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! clients ---> acceptor ---> frontend 0   one thread with its own runtime:
-//!                      \---> frontend 1   connections -> gRPC or JSON -> api::Api
+//!                      \---> frontend 1   connections -> gRPC or JSON -> api::ApiServer
 //! ```
 //!
 //! - [`Server`] starts and stops the threads, and opens the sockets. [`ServerConfig`] contains the settings and limits.
@@ -43,9 +43,8 @@ mod waiting;
 
 pub use access::{ANY, Access};
 pub use api::{
-    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, ConvertError, Failure,
-    FeatureGate, Jwt, PoolLimits, SnapshotFile, VERSION, archives, setup, snapshot_from_pages,
-    version,
+    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, Failure, FeatureGate, Jwt,
+    PoolLimits, VERSION, version,
 };
 pub use config::ServerConfig;
 pub use console::CONSOLE_PATH;

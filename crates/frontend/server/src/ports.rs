@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{PortStates, Ports};
+use admin::{PortStates, Ports};
 use catalog::Catalog as _;
 use net::{Host, Reserved, Url};
 use node::{Handle, Problem, ProblemKind};

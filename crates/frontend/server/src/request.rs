@@ -71,7 +71,7 @@ pub(crate) fn serve(
     let host = head.authority();
     let (call_head, encoding) = metadata::read(call, host, |index| head.known_header(index));
     let client = if metadata::is_of_proxy(head) { client.without_certificate() } else { client };
-    let pending = frontend.api.begin(client, call_head);
+    let pending = frontend.calls.begin(client, call_head);
     if call == Call::KeyspaceImport {
         body.widen(IMPORT_WINDOW_BYTES);
     }

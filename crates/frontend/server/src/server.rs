@@ -85,7 +85,7 @@ impl Server {
         node: Handle,
     ) -> Result<Server, StartError> {
         let path = config.api.snapshot_dir.clone();
-        api::clear_snapshot_dir(&path)
+        etcd_snapshot::scratch::clear(&path)
             .map_err(|source| StartError::SnapshotDir { path, source })?;
         let client_addresses = sockets.addresses(&[Purpose::Clients, Purpose::Grpc]);
         let http_addresses = sockets.addresses(&[Purpose::Http]);
@@ -99,7 +99,8 @@ impl Server {
         let discovery = config.consul.is_enabled().then(|| consul::Metrics::new(&mut registry));
         let ((drain, draining), threads) = (watch::channel(false), config.frontend_threads);
         let api = ApiResources::new(config.api.clone(), &node, threads, registry, draining);
-        let resources = ServerResources { api, config: Arc::new(config), tls, certificates };
+        let admin = admin::Admin::new(config.api.clone());
+        let resources = ServerResources { api, admin, config: Arc::new(config), tls, certificates };
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
@@ -263,9 +264,9 @@ impl Acceptor {
             tokio::task::spawn_local(close_slow_clients(resources.clone()));
             tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
             tokio::task::spawn_local(resources.api.record_history(node.clone()));
-            tokio::task::spawn_local(resources.api.follow_sources(node.clone()));
+            tokio::task::spawn_local(Arc::clone(&resources.admin).run(node.clone()));
             let accept = move |port| accept(port, frontends.clone(), drain.clone());
-            let keyspace_ports = Arc::clone(&resources.api.ports);
+            let keyspace_ports = Arc::clone(&resources.admin.ports);
             tokio::task::spawn_local(crate::ports::follow(
                 node,
                 client_urls,

@@ -15,8 +15,8 @@ mod restore;
 
 use std::path::PathBuf;
 
+use admin::archives::Inspection;
 use client::backups::BackupEvents;
-use server::archives::Inspection;
 
 use self::configure::EnableArgs;
 pub(super) use self::configure::wait_for_upload;

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use bolt::etcd::{Digest, VerifyError};
 use daemon::{Defaults, Flags, StartConfig, node_config};
+use etcd_snapshot::SnapshotFile;
 use keyspace::BUMPED_REVISION_MAX;
 use mvcc::Revision;
 use node::{Restore, RestoredRevisions};
-use server::SnapshotFile;
 
 use crate::exit::{Exit, Result};
 use crate::print::{print_text, text};

@@ -13,9 +13,9 @@ use super::phases::{Phase, Phases};
 use super::renewers::Renewer;
 use super::{Attribution, slow_calls, whole};
 use crate::budget::{Account, lock};
-use crate::call::Call;
+use crate::call::{Call, Method};
 use crate::failure::{Failure, code_name};
-use crate::message::state_request_of;
+use crate::message::decoder_of;
 use crate::monitor::unix_time;
 
 /// What is known about a running call.
@@ -111,8 +111,8 @@ impl CallRecord {
             phases: self.phases.describe(),
             ..Default::default()
         };
-        if let (Some(decode), Some(request)) = (state_request_of(self.call), self.request.take())
-            && let Ok(request) = decode(request)
+        if let (Method::State(call), Some(request)) = (self.call.method(), self.request.take())
+            && let Ok(request) = decoder_of(call)(request)
         {
             slow_calls::add_keys(&mut entry, &request);
         }

@@ -26,7 +26,7 @@ const KEYSPACES_MAX: usize = 16;
 const ID_BITS: u32 = 48;
 
 /// All connections of a node.
-pub(crate) struct Connections {
+pub struct Connections {
     /// Each connection by the id of its account, under [`Scope::All`] and under each of its keyspaces. So the question of a tenant visits
     /// only its own connections.
     open: Mutex<BTreeMap<(Scope, u64), Weak<Connection>>>,
@@ -130,7 +130,7 @@ impl Connections {
     }
 
     /// Closes a connection to this node. Returns the address of its client, unless there is no such connection.
-    pub(crate) fn close(&self, id: u64) -> Option<String> {
+    pub fn close(&self, id: u64) -> Option<String> {
         let connection =
             lock(&self.open).get(&(Scope::All, id.checked_sub(self.first_id)?))?.upgrade()?;
         if connection.is_forwarded {
@@ -150,7 +150,7 @@ impl Connections {
     }
 
     /// The `limit` largest lags of forwarded connections. It visits each one in the scope.
-    pub(crate) fn forwarded_lags(&self, scope: Scope, limit: usize) -> Vec<pb::WatchLag> {
+    pub fn forwarded_lags(&self, scope: Scope, limit: usize) -> Vec<pb::WatchLag> {
         let mut lags = Vec::new();
         for connection in self.within(scope).iter().filter(|connection| connection.is_forwarded) {
             for usage in connection.usages(scope) {
@@ -167,7 +167,7 @@ impl Connections {
     }
 
     /// This node's part of a list. `lags` are the [forwarded lags](Self::forwarded_lags) of all nodes. It visits each one in the scope.
-    pub(crate) fn list(
+    pub fn list(
         &self,
         scope: Scope,
         request: &pb::ClientListRequest,
@@ -233,7 +233,7 @@ impl Connections {
 }
 
 /// The position of an entry in a list: the smallest first.
-pub(crate) fn rank(entry: &pb::Connection, order: pb::ClientOrder) -> impl Ord + use<> {
+pub fn rank(entry: &pb::Connection, order: pb::ClientOrder) -> impl Ord + use<> {
     let traffic = entry.traffic.unwrap_or_default();
     let amount = match order {
         pb::ClientOrder::ByWatches => entry.watches,

@@ -23,8 +23,9 @@ const OLD_CLIENTS_MAX: usize = 256;
 const MEASURES: [ClientOrder; 3] =
     [ClientOrder::ByCalls, ClientOrder::ByWritten, ClientOrder::ByRead];
 
+/// Identifies a client in a ranking.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClientKey {
+pub struct ClientKey {
     keyspace: KeyspaceId,
     keyspace_name: Arc<str>,
     user: Arc<str>,
@@ -145,7 +146,7 @@ fn largest<K: Ord>(
 }
 
 /// The ranking of one node.
-pub(super) fn rank(
+pub fn rank(
     entries: Vec<(ClientKey, Traffic)>,
     order: ClientOrder,
     limit: usize,
@@ -162,7 +163,7 @@ pub(super) fn rank(
 }
 
 /// Combines the rankings of several nodes.
-pub(crate) fn merge(
+pub fn merge(
     rankings: Vec<pb::RankedClient>,
     order: ClientOrder,
     limit: usize,

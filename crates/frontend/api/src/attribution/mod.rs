@@ -8,7 +8,7 @@
 //! | `slow_calls` | recent slow calls, with their `phases` | both | 256 calls |
 //!
 //! When a part is full, the keyspace with the most entries loses some. So a tenant cannot displace the entries of another one.
-//! `service::clients` collects the parts of all nodes.
+//! The crate `admin` collects the parts of all nodes.
 //!
 //! A call that is not slow only adds to counters of its own connection, so it takes no lock that another thread wants.
 //!
@@ -16,8 +16,8 @@
 //! page of a tenant.
 
 mod call;
-pub(crate) mod connections;
-pub(crate) mod ledger;
+pub mod connections;
+pub mod ledger;
 pub(crate) mod phases;
 pub(crate) mod renewers;
 pub(crate) mod slow_calls;
@@ -43,10 +43,13 @@ const TEXT_BYTES_MAX: usize = 128;
 const SETTLE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The parts, which all frontend threads share.
-pub(crate) struct Attribution {
-    pub(crate) connections: Arc<Connections>,
-    pub(crate) renewers: Mutex<Renewers>,
-    pub(crate) slow_calls: Mutex<SlowCalls>,
+pub struct Attribution {
+    /// The open connections.
+    pub connections: Arc<Connections>,
+    /// Who has last renewed each lease.
+    pub renewers: Mutex<Renewers>,
+    /// The last slow calls.
+    pub slow_calls: Mutex<SlowCalls>,
 }
 
 impl Attribution {
@@ -105,17 +108,21 @@ impl Requester {
 
 /// The keyspaces that a question concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Scope {
+pub enum Scope {
+    /// All keyspaces.
     All,
+    /// One keyspace.
     Only(KeyspaceId),
 }
 
 impl Scope {
-    pub(crate) fn of_wire(keyspace: Option<u64>) -> Self {
+    /// The reverse of [`Self::to_wire`].
+    pub fn of_wire(keyspace: Option<u64>) -> Self {
         keyspace.map_or(Self::All, |id| Self::Only(KeyspaceId(id)))
     }
 
-    pub(crate) fn to_wire(self) -> Option<u64> {
+    /// The field for a request to another node: the id of the keyspace, or `None` for all.
+    pub fn to_wire(self) -> Option<u64> {
         match self {
             Self::All => None,
             Self::Only(keyspace) => Some(keyspace.0),

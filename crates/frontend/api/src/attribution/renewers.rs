@@ -40,7 +40,7 @@ impl Generations {
     }
 }
 
-pub(crate) struct Renewers {
+pub struct Renewers {
     keyspaces: BTreeMap<KeyspaceId, Generations>,
     /// The number of all entries.
     count: usize,
@@ -78,7 +78,7 @@ impl Renewers {
         self.keyspaces.retain(|_, keyspace| keyspace.len() > 0);
     }
 
-    pub(crate) fn of(&self, keyspace: KeyspaceId, lease: i64, now: Instant) -> Option<pb::Renewal> {
+    pub fn of(&self, keyspace: KeyspaceId, lease: i64, now: Instant) -> Option<pb::Renewal> {
         let own = self.keyspaces.get(&keyspace)?;
         let renewer = own.young.get(&lease).or_else(|| own.old.get(&lease))?;
         Some(pb::Renewal {

@@ -17,7 +17,7 @@ const CALLS_MAX: usize = 256;
 const KEYS_MAX: usize = 3;
 
 #[derive(Default)]
-pub(crate) struct SlowCalls {
+pub struct SlowCalls {
     /// The oldest first. No list is empty.
     keyspaces: BTreeMap<KeyspaceId, VecDeque<pb::SlowCall>>,
     count: usize,
@@ -43,7 +43,7 @@ impl SlowCalls {
         }
     }
 
-    pub(crate) fn of(&self, scope: Scope) -> Vec<pb::SlowCall> {
+    pub fn of(&self, scope: Scope) -> Vec<pb::SlowCall> {
         let lists = self.keyspaces.iter().filter(|(keyspace, _)| scope.includes(**keyspace));
         lists.flat_map(|(_, calls)| calls).cloned().collect()
     }

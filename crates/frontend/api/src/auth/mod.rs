@@ -21,13 +21,13 @@
 //! As in etcd, each use of a simple token extends its life on the node that receives it. A node that sees a token for
 //! the first time counts from the time at which it was issued. This is the only use of another node's clock.
 
+pub(crate) mod config;
 mod es512;
 mod keys;
 mod passwords;
 mod tokens;
 
 use std::cell::RefCell;
-use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +41,8 @@ use quick_cache::sync::Cache;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub use keys::{Jwt, JwtError};
-pub(crate) use passwords::{Passwords, Sender};
+pub use passwords::Passwords;
+pub(crate) use passwords::Sender;
 
 use crate::config::ApiConfig;
 use crate::failure::Failure;
@@ -59,36 +60,6 @@ const USUAL_TOKEN_BYTES: u64 = 512;
 /// The check of a signature takes up to milliseconds, and anyone can send thousands of forged tokens. So a connection waits
 /// for this time after each, and the thread serves the others.
 const FORGED_TOKEN_PAUSE: Duration = Duration::from_millis(2);
-
-/// The settings for authentication. The defaults are those of etcd.
-#[derive(Clone, Debug)]
-pub struct AuthConfig {
-    /// The keys for JSON Web Tokens. Without them, the node issues simple tokens.
-    pub jwt: Option<Arc<Jwt>>,
-    /// A simple token expires if it is not used for this time. A JSON Web Token expires this long after it was issued.
-    pub token_ttl: Duration,
-    /// The memory for verified tokens. A node verifies the others again.
-    pub token_cache_bytes: u64,
-    /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a login.
-    pub bcrypt_cost: u32,
-    /// The number of passwords that are hashed at the same time.
-    pub bcrypt_threads: NonZeroUsize,
-    /// Whether the common name of a client's certificate is its user, if it sends no token.
-    pub trusts_common_names: bool,
-}
-
-impl Default for AuthConfig {
-    fn default() -> Self {
-        Self {
-            jwt: None,
-            token_ttl: Duration::from_secs(300),
-            token_cache_bytes: 32 << 20,
-            bcrypt_cost: 10,
-            bcrypt_threads: NonZeroUsize::MIN,
-            trusts_common_names: false,
-        }
-    }
-}
 
 /// What all frontend threads share for authentication.
 pub(crate) struct Authenticator {
@@ -320,7 +291,7 @@ pub(crate) async fn prepare_logins(keyspace: &Keyspace) {
 }
 
 /// The request that gives a keyspace a key for simple tokens, unless it has one.
-pub(crate) fn new_token_key() -> Result<Request, Error> {
+pub fn new_token_key() -> Result<Request, Error> {
     let mut key = vec![0; TOKEN_KEY_BYTES];
     SystemRandom::new()
         .fill(&mut key)

@@ -24,7 +24,8 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// The address of a client, and its keyspace.
 pub(crate) type Sender = (Address, Party);
 
-pub(crate) struct Passwords {
+/// Hashes and checks passwords on a limited number of threads.
+pub struct Passwords {
     cost: u32,
     cost_max: u32,
     thread_count: usize,
@@ -53,7 +54,7 @@ impl Passwords {
     }
 
     /// Fails if a new password is too long.
-    pub(crate) fn check_length(password: &str) -> Result<(), Error> {
+    pub fn check_length(password: &str) -> Result<(), Error> {
         if password.len() > PASSWORD_BYTES_MAX { Err(Error::PasswordTooLong) } else { Ok(()) }
     }
 
@@ -64,7 +65,7 @@ impl Passwords {
     }
 
     /// Computes that hash on this thread.
-    pub(crate) fn hash_here(password: &str, cost: u32) -> Result<String, Failure> {
+    pub fn hash_here(password: &str, cost: u32) -> Result<String, Failure> {
         let hash = bcrypt::hash_with_result(password, cost);
         let hash = hash.map_err(|error| Failure::internal(format!("bcrypt: {error}")))?;
         Ok(base64::prelude::BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))

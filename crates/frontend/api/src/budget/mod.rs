@@ -46,8 +46,9 @@ pub(crate) use large::Meter;
 use largest::{Holder, Largest};
 use pool::Pool;
 pub(crate) use pool::{Reservation, Use};
+pub(crate) use tenant::StreamSlot;
 pub use tenant::Tenant;
-pub(crate) use tenant::{StreamSlot, TenantUsage};
+pub use tenant::TenantUsage;
 
 /// The bit of [`Account::bytes`] that marks a closed account.
 const CLOSED: u64 = 1 << 63;
@@ -120,7 +121,8 @@ impl<T> AsRef<[u8]> for Held<T> {
     }
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+/// Locks a mutex, also if another thread has panicked while it held it.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

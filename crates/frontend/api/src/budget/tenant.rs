@@ -27,10 +27,13 @@ pub(crate) struct StreamSlot(Arc<Tenant>);
 
 /// What a tenant holds, for metrics.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct TenantUsage {
-    pub(crate) watches: usize,
-    pub(crate) streams: usize,
-    pub(crate) bytes: u64,
+pub struct TenantUsage {
+    /// The number of watches.
+    pub watches: usize,
+    /// The number of streams and waiting calls.
+    pub streams: usize,
+    /// The memory of the connections.
+    pub bytes: u64,
 }
 
 impl Budget {
@@ -55,7 +58,7 @@ impl Budget {
     }
 
     /// The watches, streams and bytes of the keyspaces that have clients.
-    pub(crate) fn usage_by_keyspace(&self) -> BTreeMap<String, TenantUsage> {
+    pub fn usage_by_keyspace(&self) -> BTreeMap<String, TenantUsage> {
         let mut all = BTreeMap::new();
         let tenants: Vec<_> = lock(&self.accounts).tenants.values().cloned().collect();
         for tenant in tenants.iter().filter_map(Weak::upgrade) {

@@ -1,14 +1,16 @@
-//! Runs a call: selects its keyspace and its handler.
+//! What a handler knows about its call, and what it may do with it.
 //!
 //! All calls go through the same steps, in the order of etcd: select the keyspace, check the restrictions for learners
 //! and for clients that require a leader, and read the message. At the end of a call, its duration and status are
 //! counted. Slow calls and internal errors are logged, and administrative calls are recorded in the audit log.
+//!
+//! INVARIANT: This module imports no handler. `dispatch` connects the two.
 
-mod dispatch;
+mod members;
+mod tenants;
 
 use std::borrow::Cow;
-use std::cell::{Cell, OnceCell, RefCell};
-use std::pin::pin;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -20,38 +22,40 @@ use node::Cost;
 use node::routing::{self, Refusal};
 use prost::Message;
 
-use self::dispatch::{dispatch, dispatch_both_stream, dispatch_server_stream, dispatch_watch};
 use crate::admission::Admitted;
 use crate::api::Api;
 use crate::attribution::CallRecord;
 use crate::attribution::phases::Phase;
 use crate::audit::AuditRecord;
 use crate::budget::{Charge, Meter};
-use crate::call::{Call, CallHead, CallOptions, Kind};
+use crate::call::{Call, CallHead, CallOptions, Method};
 use crate::client::Client;
 use crate::failure::{Failure, code_name};
 use crate::follow::calls::{SourceCall, goes_to_source};
 use crate::follow::gates::SourceGate;
 use crate::forward::{Attempt, Outgoing, Route, Target};
 use crate::keyspace::Keyspace;
-use crate::message::{decode, encode, state_request_of};
-use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
+use crate::message::{decode, decode_response, encode};
+use crate::protocol::{OpenStream, RequestStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
-use crate::service::maintenance;
 
 /// A running call.
-pub(crate) struct Context {
-    pub(crate) api: Rc<Api>,
-    pub(crate) keyspace: Rc<Keyspace>,
+pub struct Context {
+    /// The state of this frontend thread.
+    pub api: Rc<Api>,
+    /// The keyspace in which the call runs.
+    pub keyspace: Rc<Keyspace>,
     /// The name of the keyspace, if this node has no replica of it, or the call has a `gate`. Then `keyspace` is the catalog.
     remote: Option<String>,
     /// The way to the source, if the keyspace has followed one at the beginning of the call.
     gate: Option<Rc<SourceGate>>,
     /// The host that the client has used, if it selects the keyspace and the call lists the members.
     pub(crate) keyspace_host: Option<String>,
-    pub(crate) call: Call,
+    /// The method.
+    pub call: Call,
     client: Rc<Client>,
-    pub(crate) options: CallOptions,
+    /// The credentials and wishes of the client.
+    pub options: CallOptions,
     /// The record for the audit log, if the call is administrative.
     audit: RefCell<Option<Box<AuditRecord>>>,
     /// Who makes the call, and where its time goes.
@@ -64,28 +68,13 @@ pub(crate) struct Context {
     failed_at: Cell<Option<Instant>>,
     pub(crate) admitted: RefCell<Admitted>,
     /// An upper bound for the staleness of the response.
-    staleness: Cell<Option<Duration>>,
+    pub(crate) staleness: Cell<Option<Duration>>,
     is_finished: Cell<bool>,
     /// What the forwarding node has added. Empty for the call of a local client.
     pub(crate) attempt: Attempt,
     /// Whether a call that waits in a queue would find its entry again at another node, and whether it has gone there.
-    pub(crate) is_resumable: Cell<bool>,
-    is_handed_over: Cell<bool>,
-}
-
-/// A call that has begun, and has not read its request yet.
-pub struct PendingCall {
-    context: Rc<Context>,
-    /// The name of the keyspace, if it is not open yet. Or why the head of the call is invalid.
-    to_open: Result<Option<String>, Failure>,
-}
-
-/// The end of a successful call.
-pub struct Reply {
-    /// The only response, with its prefix. `None` after a stream.
-    pub message: Option<Bytes>,
-    /// An upper bound for the staleness of a stale read.
-    pub staleness: Option<Duration>,
+    pub is_resumable: Cell<bool>,
+    pub(crate) is_handed_over: Cell<bool>,
 }
 
 /// The keyspace in which a call runs, if its client has selected this one.
@@ -103,26 +92,21 @@ fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Fail
     }
 }
 
-/// Begins the stream of responses: [`Responder::open`].
-pub(crate) type OpenStream<'a> = &'a dyn Fn() -> Rc<dyn ResponseStream>;
+/// The name of the keyspace of a call, if it is not open yet. Or why the head of the call is invalid.
+pub(crate) type ToOpen = Result<Option<String>, Failure>;
 
-impl Api {
-    /// Begins a call. This step is not asynchronous, so that the head can borrow from the buffers of a connection.
-    pub fn begin(self: &Rc<Self>, client: &Rc<Client>, head: CallHead<'_>) -> PendingCall {
-        self.begin_attempt(client, head, Attempt::default())
-    }
-
-    pub(crate) fn begin_attempt(
-        self: &Rc<Self>,
+impl Context {
+    /// Selects the keyspace of a call. The caller must [prepare](Self::prepare) the result before anything else uses it.
+    pub(crate) fn begin(
+        api: &Rc<Api>,
         client: &Rc<Client>,
         head: CallHead<'_>,
         attempt: Attempt,
-    ) -> PendingCall {
+    ) -> (Rc<Self>, ToOpen) {
         let CallHead { call, host, keyspace, client_version, options } = head;
-        self.metrics.started(call);
-        self.metrics.count_client(&mut self.client_counters.borrow_mut(), call, client_version);
-        let domain =
-            if client.is_forwarded { None } else { self.config.keyspace_domain.as_deref() };
+        api.metrics.started(call);
+        api.metrics.count_client(&mut api.client_counters.borrow_mut(), call, client_version);
+        let domain = if client.is_forwarded { None } else { api.config.keyspace_domain.as_deref() };
         let selected = client.selector.select(domain, host, keyspace);
         let by_address = if client.is_forwarded {
             host.is_some()
@@ -146,13 +130,13 @@ impl Api {
         if !call.may_have_time() {
             options.time_ms = None;
         }
-        let open = name.as_ref().ok().and_then(|name| self.keyspaces.get(name));
+        let open = name.as_ref().ok().and_then(|name| api.keyspaces.get(name));
         let to_open = name.map(|name| open.is_none().then(|| name.into_owned()));
         let began = Instant::now();
         let context = Rc::new(Context {
-            api: Rc::clone(self),
+            api: Rc::clone(api),
             // After an error the call only reports it, so it never uses this keyspace.
-            keyspace: open.unwrap_or_else(|| Rc::clone(self.keyspaces.catalog())),
+            keyspace: open.unwrap_or_else(|| Rc::clone(api.keyspaces.catalog())),
             remote: None,
             gate: None,
             keyspace_host: (call == Call::MemberList && by_address).then(host),
@@ -171,46 +155,20 @@ impl Api {
             is_resumable: Cell::new(false),
             is_handed_over: Cell::new(false),
         });
-        PendingCall { context, to_open }
-    }
-}
-
-impl PendingCall {
-    /// Runs the call to its end. Dropping the future cancels it.
-    ///
-    /// # Errors
-    /// The failure that the client must receive. Afterwards, [`Client::must_reconnect`] may be true.
-    pub async fn run(
-        mut self,
-        mut requests: impl Requests,
-        responder: &impl Responder,
-    ) -> Result<Reply, Failure> {
-        let outcome = match self.check().await {
-            Err(failure) => Err(failure),
-            Ok(()) if self.context.may_wait() => {
-                Box::pin(self.context.run_waiting(requests, responder)).await
-            }
-            Ok(()) => self.context.run_unary(&mut requests).await.map(Some),
-        };
-        self.context.finish(outcome.as_ref().err());
-        outcome.map(|message| Reply { message, staleness: self.context.staleness.get() })
+        (context, to_open)
     }
 
     /// Opens the keyspace if necessary, and checks whether this node may serve the call.
-    async fn check(&mut self) -> Result<(), Failure> {
-        let to_open = std::mem::replace(&mut self.to_open, Ok(None))?;
-        let context = Rc::get_mut(&mut self.context).expect("no handler has started");
-        let name = to_open.as_deref().unwrap_or_else(|| context.keyspace.node.keyspace_name());
-        if to_open.is_some() || context.find_gate(name)?.is_some() {
-            let name = to_open.unwrap_or_else(|| context.keyspace.node.keyspace_name().to_owned());
-            Box::pin(context.locate(name)).await?;
+    pub(crate) async fn prepare(&mut self, to_open: Option<String>) -> Result<(), Failure> {
+        let name = to_open.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name());
+        if to_open.is_some() || self.find_gate(name)?.is_some() {
+            let name = to_open.unwrap_or_else(|| self.keyspace.node.keyspace_name().to_owned());
+            Box::pin(self.locate(name)).await?;
         }
-        context.count_call();
-        context.check_restrictions().await
+        self.count_call();
+        self.check_restrictions().await
     }
-}
 
-impl Context {
     /// Finds out what serves the call: the source of its keyspace, the replica of this node, or another node.
     async fn locate(&mut self, name: String) -> Result<(), Failure> {
         let api = Rc::clone(&self.api);
@@ -305,7 +263,7 @@ impl Context {
         {
             return Err(Failure::of_refusal(refusal));
         }
-        let can_leave = state_request_of(self.call).is_some() || self.call == Call::Watch;
+        let can_leave = matches!(self.call.method(), Method::State(_)) || self.call == Call::Watch;
         if can_leave && self.should_try_others() {
             return Ok(());
         }
@@ -325,58 +283,6 @@ impl Context {
     /// Whether the call may last for ever. Another node forwards each renewal of a lease as a call of its own.
     pub(crate) fn may_wait(&self) -> bool {
         self.call.may_wait() && !(self.call == Call::LeaseKeepAlive && self.client.is_forwarded)
-    }
-
-    /// Runs a call with one request and one response.
-    async fn run_unary(self: &Rc<Self>, requests: &mut impl Requests) -> Result<Bytes, Failure> {
-        // Without the pin, the future of each call would have space for two of these.
-        let mut call = pin!(async { dispatch(self, self.admit_request(requests).await?).await });
-        let mut has_waited = false;
-        let running = std::future::poll_fn(|task| {
-            if std::mem::replace(&mut has_waited, true) {
-                self.record.phases.mark(Instant::now());
-            }
-            let _blame = self.remote.is_none().then(|| self.keyspace.node.blame());
-            call.as_mut().poll(task)
-        });
-        match self.options.timeout {
-            None => running.await,
-            Some(timeout) => tokio::time::timeout(timeout, running)
-                .await
-                .unwrap_or_else(|_| Err(Failure::deadline_exceeded())),
-        }
-    }
-
-    /// Runs a stream, or a call that may wait for other clients, until it ends or its connection is interrupted.
-    async fn run_waiting(
-        self: &Rc<Self>,
-        mut requests: impl Requests,
-        responder: &impl Responder,
-    ) -> Result<Option<Bytes>, Failure> {
-        Box::pin(self.open_stream()).await?;
-        let out = OnceCell::new();
-        let open = || Rc::clone(out.get_or_init(|| responder.open()));
-        let mut stop = pin!(responder.interrupted());
-        if self.call == Call::Watch {
-            return Err(dispatch_watch(self, Box::new(requests), &open, stop).await);
-        }
-        // Without the boxes, each idle watch would need as much memory as the other kinds of calls.
-        let running = async {
-            match self.call.kind() {
-                Kind::Unary => return Box::pin(self.run_unary(&mut requests)).await.map(Some),
-                Kind::ServerStream => {
-                    let message = Box::pin(self.admit_request(&mut requests)).await?;
-                    dispatch_server_stream(self, message, &open).await?;
-                }
-                Kind::BothStream => dispatch_both_stream(self, Box::new(requests), &open).await?,
-            }
-            Ok(None)
-        };
-        tokio::select! {
-            biased;
-            outcome = running => outcome,
-            () = &mut stop => Err(self.stopped()),
-        }
     }
 
     /// The failure of a call that has not ended when this node stops. The node that has forwarded it may continue it elsewhere.
@@ -470,7 +376,7 @@ impl Context {
         self.enter(Phase::OtherNode);
         let (response, staleness) = route.exchange(message).await?;
         let response = match self.call {
-            Call::Status => maintenance::with_own_id(self, &response)?,
+            Call::Status => self.with_own_id(&response)?,
             _ => response,
         };
         self.staleness.set(staleness);
@@ -478,11 +384,24 @@ impl Context {
         Ok(response)
     }
 
-    async fn forward_unary(&self, message: Bytes) -> Result<Bytes, Failure> {
+    /// A response of another node to `Status`, with the id of this one. Operators use this call to identify an endpoint.
+    fn with_own_id(&self, response: &Bytes) -> Result<Bytes, Failure> {
+        let mut status: proto::etcdserverpb::StatusResponse = decode_response(response)?;
+        let own = self.keyspace.raft_status();
+        status.header.get_or_insert_default().member_id = own.member_id;
+        status.is_learner = own.is_learner;
+        encode(&status)
+    }
+
+    pub(crate) async fn forward_unary(&self, message: Bytes) -> Result<Bytes, Failure> {
         self.forward(&self.outgoing(), message).await
     }
 
-    async fn forward_stream(&self, message: Bytes, open: OpenStream<'_>) -> Result<(), Failure> {
+    pub(crate) async fn forward_stream(
+        &self,
+        message: Bytes,
+        open: OpenStream<'_>,
+    ) -> Result<(), Failure> {
         if let Some(call) = self.at_source()
             && Box::pin(call.stream(&message, open)).await?
         {
@@ -494,12 +413,13 @@ impl Context {
         Ok(())
     }
 
-    pub(crate) fn client(&self) -> &Client {
+    /// The connection of the client.
+    pub fn client(&self) -> &Client {
         &self.client
     }
 
     /// Verifies the credentials of the call. Streams call this for each request, because their token may expire.
-    pub(crate) async fn caller(&self) -> Result<Caller, Failure> {
+    pub async fn caller(&self) -> Result<Caller, Failure> {
         let caller = self.client.identify(&self.keyspace, self.options.token.as_deref()).await?;
         if let Caller::User(identity) = &caller {
             self.audit_user(&identity.name);
@@ -541,14 +461,14 @@ impl Context {
     }
 
     /// Checks the permissions of the caller against the state of this node.
-    pub(crate) async fn require(&self, need: Need<'_>) -> Result<(), Failure> {
+    pub async fn require(&self, need: Need<'_>) -> Result<(), Failure> {
         let caller = self.caller().await?;
         let keyspace = &self.keyspace;
         Ok(keyspace.permissions.borrow_mut().check(&keyspace.node.view(), &caller, need)?)
     }
 
     /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
-    pub(crate) fn audit(&self, arguments: impl FnOnce() -> Option<serde_json::Value>) {
+    pub fn audit(&self, arguments: impl FnOnce() -> Option<serde_json::Value>) {
         if self.api.config.audit.is_some()
             && let Some(arguments) = arguments()
         {
@@ -572,7 +492,7 @@ impl Context {
     }
 
     /// Counts the end of the call. Logs it if it was slow or failed with an internal error.
-    fn finish(&self, failed: Option<&Failure>) {
+    pub(crate) fn finish(&self, failed: Option<&Failure>) {
         self.is_finished.set(true);
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began.get());
@@ -631,19 +551,19 @@ impl Context {
     }
 
     /// Encodes a response message, and counts it as sent.
-    pub(crate) fn encode(&self, message: &impl Message) -> Result<Bytes, Failure> {
+    pub fn encode(&self, message: &impl Message) -> Result<Bytes, Failure> {
         let bytes = encode(message)?;
         self.count_response(bytes.len());
         Ok(bytes)
     }
 
-    fn count_response(&self, bytes: usize) {
+    pub(crate) fn count_response(&self, bytes: usize) {
         self.count_sent(bytes);
         self.charge_rate(|| Cost::of_bytes(bytes));
     }
 
     /// Counts a response for the metrics and for its client.
-    pub(crate) fn count_sent(&self, bytes: usize) {
+    pub fn count_sent(&self, bytes: usize) {
         self.api.metrics.sent(self.call, bytes);
         self.record.sent(bytes);
     }
@@ -659,7 +579,7 @@ impl Context {
     }
 
     /// Reads the next message of a stream.
-    pub(crate) async fn next<Q: Message + Default>(
+    pub async fn next<Q: Message + Default>(
         &self,
         messages: &mut dyn RequestStream,
     ) -> Result<Option<Q>, Failure> {
@@ -669,25 +589,6 @@ impl Context {
             self.record.received_on_stream();
         }
         Ok(request)
-    }
-
-    /// Runs the handler of a streaming call until it returns, its keyspace ends, or the leader that the client requires
-    /// has been missing for too long. If the client disconnects, the future is dropped.
-    async fn stream<F>(
-        self: &Rc<Self>,
-        open: OpenStream<'_>,
-        handler: impl FnOnce(Rc<Self>, Rc<dyn ResponseStream>) -> F,
-    ) -> Result<(), Failure>
-    where
-        F: Future<Output = Result<(), Failure>>,
-    {
-        // Without the box, each idle watch would need as much memory as the largest handler.
-        let running = Box::pin(handler(Rc::clone(self), open()));
-        tokio::select! {
-            biased;
-            outcome = running => outcome,
-            failure = self.keyspace.interrupted(self.options.require_leader) => Err(failure),
-        }
     }
 }
 

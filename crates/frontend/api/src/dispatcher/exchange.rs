@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 use super::Dispatcher;
 use crate::api::Drain;
 use crate::budget::{Account, Charge, Held, lock};
-use crate::context::{PendingCall, Reply};
+use crate::dispatch::{PendingCall, Reply};
 use crate::failure::Failure;
 use crate::message::{check_request_size, copy_out, first_len};
 use crate::protocol::{CALL_BYTES, LocalFuture, Requests, Responder, ResponseStream};

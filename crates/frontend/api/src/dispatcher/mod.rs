@@ -1,6 +1,6 @@
 //! Typed calls, for frontends whose clients do not speak etcd's protocol.
 //!
-//! A [`Dispatcher`] encodes each request, and runs it through [`Api::begin`] like a call with gRPC. The limits for size and
+//! A [`Dispatcher`] encodes each request, and runs it as a [`PendingCall`], like a call with gRPC. The limits for size and
 //! memory measure the encoding, and a node without a replica forwards it. So a typed call needs it anyway.
 //!
 //! INVARIANT: A dispatcher calls no handler and no node itself. So it cannot skip a check, and it gets each new one.
@@ -21,8 +21,9 @@ use self::exchange::{OneRequest, Responses, WatchRequests, decode_response, run_
 use crate::api::Api;
 use crate::call::{Call, CallHead, CallOptions};
 use crate::client::Client;
-use crate::context::PendingCall;
+use crate::dispatch::PendingCall;
 use crate::failure::Failure;
+use crate::forward::Attempt;
 use crate::message::copy_out;
 
 /// Makes the calls of one client in one keyspace, with its permissions and limits, on whichever node has a replica.
@@ -211,7 +212,10 @@ impl Dispatcher {
             client_version: None,
             options: Ok(self.options.clone()),
         };
-        self.api.begin(&self.client, head)
+        let handler = crate::service::handler(call, &self.client, |call| {
+            unreachable!("a dispatcher has no function for {call:?}")
+        });
+        PendingCall::new(&self.api, &self.client, head, Attempt::default(), handler)
     }
 
     async fn unary<A: Message + Default + 'static>(
@@ -237,6 +241,23 @@ impl Dispatcher {
 
     fn stream(&self, call: Call, request: &impl Message) -> Responses {
         Responses::start(self, self.begin(call), OneRequest::new(self, request))
+    }
+}
+
+impl Api {
+    /// Whether a keyspace has authentication. A node without a replica asks another one.
+    ///
+    /// # Errors
+    /// If the keyspace does not exist, or is not available.
+    pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
+        match self.keyspaces.open(name).await {
+            // Its copy is being replaced. The source checks the caller.
+            Err(_) if self.passes_on(name) => Ok(false),
+            Err(failure) if failure.is_no_replica() => {
+                Ok(Dispatcher::of_node(self, name).auth_status().await?.enabled)
+            }
+            opened => Ok(opened?.is_auth_enabled()?),
+        }
     }
 }
 

@@ -16,11 +16,10 @@ use super::gates::SourceGate;
 use crate::attribution::phases::Phase;
 use crate::budget::{Meter, Tenant};
 use crate::call::{Call, CallOptions};
-use crate::context::{Context, OpenStream};
+use crate::context::Context;
 use crate::failure::Failure;
 use crate::message::decode;
-use crate::protocol::ResponseStream;
-use crate::service::members;
+use crate::protocol::{OpenStream, ResponseStream};
 
 /// A smaller response needs no reservation.
 const RESERVED_BYTES_MIN: usize = 64 << 10;
@@ -205,7 +204,7 @@ impl SourceCall<'_> {
         // The source has checked the caller, but its members would lead the client back to it.
         if context.call == Call::MemberList {
             let header = source::decode_header(&response)?;
-            let own = members::of_catalog(context, decode(request.clone())?).await?;
+            let own = context.members(decode(request.clone())?).await?;
             return context
                 .encode(&proto::etcdserverpb::MemberListResponse { header, ..own })
                 .map(Some);

@@ -7,9 +7,10 @@ use catalog::DEFAULT_KEYSPACE;
 use keyspace::Error;
 use proto::etcdserverpb::AuthenticateRequest;
 
+use crate::call::Call;
 use crate::context::Context;
-use crate::dispatcher::Dispatcher;
 use crate::failure::Failure;
+use crate::forward::{Outgoing, Route, Target};
 use crate::message::decode;
 
 /// The users of the source of `default` are the administrators. And a client that may not reach the catalog must not test passwords there.
@@ -35,11 +36,13 @@ pub(super) async fn check_login(
     };
     let account = &context.client().account;
     let sender = (account.address(), context.api.party_of(account));
-    if !catalog.authenticator.passwords.verify(sender, password.clone(), hash).await? {
+    if !catalog.authenticator.passwords.verify(sender, password, hash).await? {
         return Ok(());
     }
     // The client gets the error of the copy, which is also that of the source unless its users have just changed.
-    Dispatcher::of_node(&context.api, keyspace).authenticate(&name, &password).await.map(drop)
+    let node = context.api.own_client();
+    let outgoing = Outgoing::new(&node, Target::Keyspace(keyspace), Call::Authenticate);
+    Route::new(&context.api, &outgoing).exchange(request.clone()).await.map(drop)
 }
 
 /// Refuses a token that this cluster has issued to an administrator.

@@ -41,7 +41,15 @@ impl Drop for JobObserver {
     }
 }
 
-super::node_clock!(JobObserver);
+impl migration::Clock for JobObserver {
+    fn now(&self) -> std::time::Duration {
+        self.catalog.now()
+    }
+
+    async fn sleep(&self, time: std::time::Duration) {
+        tokio::time::sleep(time).await;
+    }
+}
 
 fn position_of(catalog: &View, job: u64) -> Result<Option<Position>, Error> {
     let Some(job) = catalog.job(job)? else { return Ok(None) };
@@ -173,7 +181,7 @@ impl Gates {
                     let seed = system.node.member_id().to_le_bytes()[0].into();
                     Rc::new(Gate::new(
                         observer,
-                        super::dialer(&system.config)?,
+                        system.config.source_dialer()?,
                         follow.record.clone(),
                         seed,
                     ))

@@ -102,7 +102,7 @@ impl Api {
         let relay = relay_to(own, node).ok_or("it is down")?;
         if node == own.member_id() {
             let (near, far) = tokio::io::duplex(READ_BYTES);
-            spawn_local(Rc::clone(self).serve_node(far));
+            (self.loopback)(Rc::clone(self), far);
             spawn_local(forward_on(near, Rc::clone(&pipes), own.clone(), (node, relay)));
             return Ok(pipes);
         }

@@ -18,7 +18,7 @@ mod connection;
 mod pipes;
 mod queries;
 mod serve;
-mod wire;
+pub(crate) mod wire;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -44,17 +44,17 @@ use crate::attribution::connections::Usage;
 use crate::budget::Account;
 use crate::call::{Call, CallOptions};
 use crate::client::Client;
-use crate::context::OpenStream;
 use crate::failure::Failure;
 use crate::keyspace::with_name;
 use crate::message::decode;
+use crate::protocol::OpenStream;
 
 /// The maximum number of placements that a frontend thread keeps.
 const PLACEMENTS_MAX: usize = 4096;
 
 /// Where to send a call.
 #[derive(Clone, Copy)]
-pub(crate) enum Target<'a> {
+pub enum Target<'a> {
     /// Any node that serves this keyspace.
     Keyspace(&'a str),
     /// This node, in the catalog.
@@ -62,7 +62,7 @@ pub(crate) enum Target<'a> {
 }
 
 /// A call to forward.
-pub(crate) struct Outgoing<'a> {
+pub struct Outgoing<'a> {
     /// The client for which the other node serves the call.
     pub(crate) client: &'a Client,
     pub(crate) target: Target<'a>,
@@ -76,7 +76,7 @@ pub(crate) struct Outgoing<'a> {
 
 impl<'a> Outgoing<'a> {
     /// A call without options. It has all permissions if `client` is [this node](crate::Api::own_client).
-    pub(crate) fn new(client: &'a Client, target: Target<'a>, call: Call) -> Self {
+    pub fn new(client: &'a Client, target: Target<'a>, call: Call) -> Self {
         Self { client, target, call, host: None, options: CallOptions::default() }
     }
 
@@ -166,7 +166,7 @@ impl Forwarder {
 }
 
 /// A call at another node. Dropping it aborts the call.
-pub(crate) struct RemoteCall {
+pub struct RemoteCall {
     pipe: Pipe,
     account: Arc<Account>,
     usage: Option<Arc<Usage>>,
@@ -174,7 +174,7 @@ pub(crate) struct RemoteCall {
 }
 
 /// The next step of a call at another node.
-pub(crate) enum Received {
+pub enum Received {
     /// The call will send a stream.
     Accepted,
     /// A response with its prefix.
@@ -187,19 +187,19 @@ pub(crate) enum Received {
 
 impl RemoteCall {
     /// Queues a request.
-    pub(crate) fn send(&self, request: Bytes) {
+    pub fn send(&self, request: Bytes) {
         let [a, b, c, d] =
             u32::try_from(request.len()).expect("a request has a limit").to_be_bytes();
         self.pipe.send(Kind::Data, &[0, a, b, c, d], request);
     }
 
     /// Waits until few requests are queued.
-    pub(crate) fn writable(&self) -> impl Future<Output = ()> {
+    pub fn writable(&self) -> impl Future<Output = ()> {
         poll_fn(|context| self.pipe.poll_writable(context))
     }
 
     /// Waits for the next step. The other node may send more only while this function waits.
-    pub(crate) async fn receive(&self) -> Result<Received, Failure> {
+    pub async fn receive(&self) -> Result<Received, Failure> {
         let (status, is_last) = match poll_fn(|cx| self.pipe.poll_next(cx, self.is_repeatable))
             .await
         {
@@ -228,7 +228,7 @@ impl RemoteCall {
 }
 
 /// The search for a node that serves one call.
-pub(crate) struct Route<'a> {
+pub struct Route<'a> {
     api: &'a Rc<Api>,
     own: &'a Handle,
     outgoing: &'a Outgoing<'a>,
@@ -237,7 +237,8 @@ pub(crate) struct Route<'a> {
 }
 
 impl<'a> Route<'a> {
-    pub(crate) fn new(api: &'a Rc<Api>, outgoing: &'a Outgoing<'a>) -> Self {
+    /// Begins the search. It sends nothing yet.
+    pub fn new(api: &'a Rc<Api>, outgoing: &'a Outgoing<'a>) -> Self {
         let own = &api.keyspaces.catalog().node;
         Self {
             api,
@@ -300,7 +301,7 @@ impl<'a> Route<'a> {
     }
 
     /// Sends the only request of the call to the next node that can be reached.
-    pub(crate) async fn send(&mut self, request: &Bytes) -> Result<(u64, RemoteCall), Failure> {
+    pub async fn send(&mut self, request: &Bytes) -> Result<(u64, RemoteCall), Failure> {
         loop {
             let (node, insists) = match self.outgoing.target {
                 Target::Keyspace(_) => self.next_node().await?.ok_or_else(|| self.unreachable())?,
@@ -335,7 +336,7 @@ impl<'a> Route<'a> {
 
     /// Makes a call with a stream of responses, and returns their staleness. After the first response, only `Observe` can continue
     /// at another node, because it begins with the current leader.
-    pub(crate) async fn stream(
+    pub async fn stream(
         &mut self,
         request: Bytes,
         open: OpenStream<'_>,
@@ -397,11 +398,19 @@ impl<'a> Route<'a> {
 }
 
 impl Api {
+    /// The nodes to ask for a keyspace, with its leader first. `catalog` is the handle of the catalog.
+    ///
+    /// # Errors
+    /// If the keyspace does not exist, or is not ready.
+    pub fn nodes_for(&self, catalog: &Handle, name: &str) -> Result<Vec<u64>, Failure> {
+        self.forwarder.candidates(catalog, name, false)
+    }
+
     /// Makes a call with one request and one response on another node.
     ///
     /// # Errors
     /// If the call fails, or no node accepts it.
-    pub(crate) async fn ask<A: Message + Default>(
+    pub async fn ask<A: Message + Default>(
         self: &Rc<Self>,
         outgoing: &Outgoing<'_>,
         request: &impl Message,

@@ -17,20 +17,20 @@ use tokio::sync::Notify;
 use super::connection::{CHECKS_PER_TIMEOUT, drive};
 use super::pipes::{Arrived, Kind, Pipe, Pipes, Violation};
 use super::wire::{ForwardedClient, Head, Status, micros};
-use crate::api::Api;
 use crate::call::{Call, CallHead, CallOptions, unknown};
 use crate::client::Client;
-use crate::context::{PendingCall, Reply};
+use crate::dispatch::{PendingCall, Reply};
 use crate::failure::Failure;
 use crate::message::PREFIX_BYTES;
 use crate::protocol::{CALL_BYTES, Requests, Responder, ResponseStream};
+use crate::server::ApiServer;
 
 /// The number of election timeouts after which a silent connection is closed. The other node may only have paused.
 const SILENT_TIMEOUTS_MAX: u32 = 30;
 
 /// The serving side of a connection.
 struct Served {
-    api: Rc<Api>,
+    server: ApiServer,
     pipes: Rc<Pipes>,
     /// The recent clients by their descriptions, and whether each has begun a call since the last sweep.
     clients: RefCell<HashMap<Bytes, (Rc<Client>, bool)>>,
@@ -38,21 +38,25 @@ struct Served {
     interruption: Rc<Notify>,
 }
 
-impl Api {
+impl ApiServer {
     /// Serves a connection on which another node forwards calls, until that node closes it. It does so after this node has begun
     /// to stop.
-    pub async fn serve_node(self: Rc<Self>, io: impl AsyncRead + AsyncWrite) {
+    pub async fn serve_node(self, io: impl AsyncRead + AsyncWrite) {
         let pipes = Pipes::new(true);
-        let timeout = self.config.election_timeout;
-        let served =
-            Served { api: self, pipes, clients: RefCell::default(), interruption: Rc::default() };
+        let timeout = self.api.config.election_timeout;
+        let served = Served {
+            server: self,
+            pipes,
+            clients: RefCell::default(),
+            interruption: Rc::default(),
+        };
         let mut checks = (0..CHECKS_PER_TIMEOUT).cycle();
         let check = |silent_checks| {
             served.check(checks.next() == Some(0));
             silent_checks < SILENT_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT
         };
         let stop = async {
-            let _ = served.api.drain.clone().wait_for(|drain| *drain).await;
+            let _ = served.server.api.drain.clone().wait_for(|drain| *drain).await;
             served.pipes.signal(Kind::Closing);
             served.interruption.notify_waiters();
             std::future::pending().await
@@ -69,7 +73,8 @@ impl Api {
 
 impl Served {
     fn turns_clients_away(&self) -> bool {
-        *self.api.drain.borrow() || self.api.keyspaces.catalog().node.status().turns_clients_away
+        *self.server.api.drain.borrow()
+            || self.server.api.keyspaces.catalog().node.status().turns_clients_away
     }
 
     fn check(&self, sweeps: bool) {
@@ -94,7 +99,7 @@ impl Served {
             return Ok(Rc::clone(client));
         }
         let client = ForwardedClient::decode(described).map_err(|_| Violation)?;
-        let client = Rc::new(self.api.forwarded_client(client));
+        let client = Rc::new(self.server.api.forwarded_client(client));
         clients.insert(Bytes::copy_from_slice(described), (Rc::clone(&client), true));
         Ok(client)
     }
@@ -118,7 +123,7 @@ impl Served {
             Err(failure) => responder.finish(Err(failure)),
             Ok(call) => {
                 let charge = responder.client.account.charge(charged_bytes);
-                let bytes_max = self.api.config.message_bytes_max();
+                let bytes_max = self.server.api.config.message_bytes_max();
                 let requests = PipeRequests { pipe: Rc::clone(&pipe), bytes_max };
                 let task = tokio::task::spawn_local(async move {
                     responder.finish(call.run(requests, &responder).await);
@@ -131,8 +136,9 @@ impl Served {
     }
 
     fn answer(&self, id: u64, head: Head) {
-        let pipe = Rc::new(self.pipes.add(id, &head.keyspace, &self.api.own_client().account));
-        let catalog = Rc::clone(self.api.keyspaces.catalog());
+        let pipe =
+            Rc::new(self.pipes.add(id, &head.keyspace, &self.server.api.own_client().account));
+        let catalog = Rc::clone(self.server.api.keyspaces.catalog());
         let of_task = Rc::clone(&pipe);
         let task = tokio::task::spawn_local(async move {
             of_task.send(Kind::End, &[], super::queries::answer(&catalog.node, head.queries).await);
@@ -161,7 +167,7 @@ impl Served {
         let host = head.host.as_deref().map(str::as_bytes);
         let keyspace = Some(head.keyspace.as_bytes());
         let call_head = CallHead { call, host, keyspace, client_version: None, options };
-        Ok(self.api.begin_attempt(client, call_head, head.attempt))
+        Ok(self.server.begin_attempt(client, call_head, head.attempt))
     }
 }
 

@@ -59,18 +59,19 @@ impl CallTimes {
 
 /// The last points of one node, with increasing times.
 #[derive(Clone)]
-pub(crate) struct History {
+pub struct History {
     points: VecDeque<Point>,
     points_max: u64,
 }
 
 impl History {
-    pub(crate) fn new(retention: Duration) -> Self {
+    /// An empty history that keeps its points for this time.
+    pub fn new(retention: Duration) -> Self {
         Self { points: VecDeque::new(), points_max: retention.as_secs() / STEP_S }
     }
 
     /// If the clock has gone back, a point replaces those that seem newer.
-    pub(crate) fn extend(&mut self, points: impl IntoIterator<Item = Point>) {
+    pub fn extend(&mut self, points: impl IntoIterator<Item = Point>) {
         for point in points {
             self.points.truncate(self.points.partition_point(|old| old.time_s < point.time_s));
             self.points.push_back(point);
@@ -80,22 +81,24 @@ impl History {
         }
     }
 
-    pub(crate) fn after(&self, time_s: u64) -> impl Iterator<Item = Point> {
+    /// The points after a time, in seconds since 1970.
+    pub fn after(&self, time_s: u64) -> impl Iterator<Item = Point> {
         self.points.range(self.points.partition_point(|one| one.time_s <= time_s)..).copied()
     }
 
-    pub(crate) fn last_s(&self) -> u64 {
+    /// The time of the newest point, or 0.
+    pub fn last_s(&self) -> u64 {
         self.points.back().map_or(0, |last| last.time_s)
     }
 }
 
 /// The time between the points of a chart of this length.
-pub(crate) fn chart_step_s(window_s: u64) -> u64 {
+pub fn chart_step_s(window_s: u64) -> u64 {
     window_s.div_ceil(CHART_POINTS).max(1).next_multiple_of(STEP_S)
 }
 
 /// Combines the histories of several nodes in the `window_s` up to `end_s`.
-pub(crate) fn chart(nodes: &[&History], end_s: u64, window_s: u64) -> Vec<Point> {
+pub fn chart(nodes: &[&History], end_s: u64, window_s: u64) -> Vec<Point> {
     let step_s = chart_step_s(window_s);
     let mut all = BTreeMap::<u64, Point>::new();
     let time_of = |point: &Point| point.time_s.next_multiple_of(step_s).min(end_s);

@@ -3,31 +3,24 @@
 //! | part | content |
 //! |---|---|
 //! | `history` | the rate and the latency of this node's calls |
-//! | `samples` | the keys of some calls, from which `heat` computes rankings and heat maps |
-//! | `census` | the last report of each node. A node only collects them while a client asks |
+//! | `samples` | the keys of some calls, from which the crate `admin` computes rankings and heat maps |
 
-pub(crate) mod census;
-pub(crate) mod heat;
-pub(crate) mod history;
-pub(crate) mod samples;
+pub mod history;
+pub mod samples;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use node::Handle;
 
-use self::census::Census;
 use self::history::{CallTimes, History, STEP_S};
 use self::samples::Samples;
 
 /// The parts, which all frontend threads share.
-pub(crate) struct Monitor {
+pub struct Monitor {
     pub(crate) calls: CallTimes,
     history: Mutex<History>,
     samples: Mutex<Samples>,
-    census: Mutex<Census>,
-    /// Held by the call that renews the census, so that others wait for its result.
-    pub(crate) census_turn: Arc<tokio::sync::Mutex<()>>,
     /// Held by the call of a tenant that collects samples from other nodes.
     pub(crate) tenant_turn: tokio::sync::Mutex<()>,
 }
@@ -38,22 +31,18 @@ impl Monitor {
             calls: CallTimes::default(),
             history: History::new(retention).into(),
             samples: Samples::new(retention).into(),
-            census: Census::new(retention).into(),
-            census_turn: Default::default(),
             tenant_turn: Default::default(),
         }
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+    /// The rate and the latency of this node's calls. The result holds a lock.
+    pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
+    /// The keys of some calls. The result holds a lock.
+    pub fn samples(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn census(&self) -> MutexGuard<'_, Census> {
-        self.census.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a point to the history at each multiple of [`STEP_S`], so that the points of all nodes have the same times.
@@ -66,12 +55,11 @@ impl Monitor {
             let elapsed = std::mem::replace(&mut began, Instant::now()).elapsed();
             let point = self.calls.take_point(time_s, elapsed, node.disk_bytes().0);
             self.history().extend([point]);
-            self.census().free_if_unused(began);
         }
     }
 }
 
 /// The time since 1970.
-pub(crate) fn unix_time() -> Duration {
+pub fn unix_time() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use proto::quoratepb::Sample;
 
 /// The length of a slot.
-pub(crate) const SLOT_S: u64 = 15;
+pub const SLOT_S: u64 = 15;
 /// The maximum number of samples in each of the last two slots, and in an older one.
 const RECENT_SAMPLES_MAX: usize = 1024;
 const OLD_SAMPLES_MAX: usize = 256;
@@ -41,7 +41,7 @@ impl Countdown {
 }
 
 /// A sample that shares no memory with its request.
-pub(crate) fn sample(time_s: u64, key: &[u8], weight: u32) -> Sample {
+pub fn sample(time_s: u64, key: &[u8], weight: u32) -> Sample {
     Sample { time_s, key: Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]), weight }
 }
 
@@ -100,7 +100,7 @@ impl Slot {
 }
 
 /// The samples of all keyspaces, by their ids.
-pub(crate) struct Samples {
+pub struct Samples {
     slots: VecDeque<Slot>,
     retention_s: u64,
 }
@@ -140,7 +140,7 @@ impl Samples {
     }
 
     /// About `count_max` samples from the slots since `start_s`. Half of them are from the last two.
-    pub(crate) fn of(&self, keyspace: u64, start_s: u64, count_max: usize) -> Vec<Sample> {
+    pub fn of(&self, keyspace: u64, start_s: u64, count_max: usize) -> Vec<Sample> {
         let slots = self.slots.iter().filter(|slot| slot.start_s >= start_s);
         let mut all: Vec<_> =
             slots.filter_map(|slot| slot.keyspaces.get(&keyspace)).cloned().collect();
@@ -152,7 +152,7 @@ impl Samples {
     }
 
     /// The samples of all keyspaces from the slots since `start_s`.
-    pub(crate) fn since(&self, start_s: u64) -> BTreeMap<u64, Vec<Sample>> {
+    pub fn since(&self, start_s: u64) -> BTreeMap<u64, Vec<Sample>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         let slots = self.slots.iter().filter(|slot| slot.start_s >= start_s);
         for (&keyspace, one) in slots.flat_map(|slot| &slot.keyspaces) {

@@ -23,7 +23,7 @@ use prometheus_client::registry::Registry;
 
 pub(crate) use allowance::Allowance;
 use running::RunningReads;
-pub(crate) use slots::{Party, Slot, Slots};
+pub use slots::{Party, Slot, Slots};
 
 use crate::failure::Failure;
 
@@ -58,14 +58,16 @@ impl Default for PoolLimits {
 }
 
 /// The slots for each kind of long work.
-pub(crate) struct Pools {
+pub struct Pools {
     reads: Arc<Slots>,
     snapshots: Arc<Slots>,
     backups: Arc<Slots>,
     archives: Arc<Slots>,
-    pub(crate) running: RunningReads,
+    /// The long reads that run now.
+    pub running: RunningReads,
     pub(crate) waiting_logins: Gauge,
-    pub(crate) stalled_snapshots: Counter,
+    /// Counts the snapshots that were ended because their clients did not read them.
+    pub stalled_snapshots: Counter,
 }
 
 impl Pools {
@@ -115,7 +117,7 @@ impl Pools {
     }
 
     /// Runs `work` on another thread, when `party` has its turn. It cannot be ended, so its input must be limited.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         party: Party,
         work: impl FnOnce() -> T + Send + 'static,
@@ -129,12 +131,12 @@ impl Pools {
     }
 
     /// Waits until the call of an administrator may use object stores.
-    pub(crate) async fn archives(&self) -> Slot {
+    pub async fn archives(&self) -> Slot {
         self.archives.acquire(Party::Default).await
     }
 
     /// Waits until a snapshot may begin. Only administrators get one of `default`, or ask through a node.
-    pub(crate) async fn snapshot(&self, party: Party, is_for_node: bool) -> Slot {
+    pub async fn snapshot(&self, party: Party, is_for_node: bool) -> Slot {
         let is_backup = is_for_node || party == Party::Default;
         let slots = if is_backup { &self.backups } else { &self.snapshots };
         slots.acquire(party).await
@@ -142,7 +144,7 @@ impl Pools {
 }
 
 /// Runs `work` on a thread that may block, without waiting for a turn. Tenants must not be able to cause it.
-pub(crate) async fn run_blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work)

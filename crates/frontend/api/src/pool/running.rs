@@ -24,7 +24,7 @@ use crate::failure::Failure;
 const VIEWS_MAX: usize = 4;
 
 /// See the [module](self).
-pub(crate) struct RunningReads {
+pub struct RunningReads {
     /// The limit, in addition to the memory of the read that pins the most.
     pinned_bytes_max: usize,
     /// The oldest first.
@@ -56,11 +56,11 @@ impl Monitor for Read {
 }
 
 /// Ends the reads of a view when it is dropped.
-pub(crate) struct CancelOnDrop(Arc<Cancellation>);
+pub struct CancelOnDrop(Arc<Cancellation>);
 
 impl CancelOnDrop {
     /// Fails if the node has ended the read.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), Failure> {
         if !self.0.is_canceled() {
             return Ok(());
         }
@@ -111,7 +111,7 @@ impl RunningReads {
     }
 
     /// Returns the view with which the read must work.
-    pub(crate) fn begin(&self, party: Party, view: &View) -> (CancelOnDrop, View) {
+    pub fn begin(&self, party: Party, view: &View) -> (CancelOnDrop, View) {
         let cancellation = Arc::<Cancellation>::default();
         let read = Arc::new(Read {
             party,

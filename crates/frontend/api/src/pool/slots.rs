@@ -16,7 +16,7 @@ use crate::budget::lock;
 
 /// The clients that take turns together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
+pub enum Party {
     /// The clients of the keyspace `default`.
     Default,
     /// The clients of the keyspace with this id.
@@ -24,7 +24,7 @@ pub(crate) enum Party {
 }
 
 /// Limits how much work of one kind runs at a time, and decides whose work begins next.
-pub(crate) struct Slots {
+pub struct Slots {
     shared: usize,
     total: usize,
     state: Mutex<State>,
@@ -49,7 +49,7 @@ struct Share {
 }
 
 /// A slot, or the place in the queue for it. Dropping it gives up either.
-pub(crate) struct Slot {
+pub struct Slot {
     slots: Arc<Slots>,
     party: Party,
     ticket: u64,
@@ -57,13 +57,13 @@ pub(crate) struct Slot {
 
 impl Slots {
     /// At most `total` slots, of which `shared` are for any party.
-    pub(crate) fn new(shared: usize, total: usize, waiting: Gauge) -> Arc<Self> {
+    pub fn new(shared: usize, total: usize, waiting: Gauge) -> Arc<Self> {
         assert!(0 < shared && shared <= total, "the shared slots are a part of all");
         Arc::new(Self { shared, total, state: Mutex::default(), waiting })
     }
 
     /// Waits for a slot.
-    pub(crate) async fn acquire(self: &Arc<Self>, party: Party) -> Slot {
+    pub async fn acquire(self: &Arc<Self>, party: Party) -> Slot {
         let (sender, granted) = oneshot::channel();
         let slot = {
             let mut state = lock(&self.state);

@@ -72,7 +72,7 @@ pub(crate) async fn user_change_password(
 }
 
 /// Hashes a new password, unless the leader would refuse the request anyway.
-pub(super) async fn hash(context: &Context, password: String) -> Result<String, Failure> {
+pub async fn hash(context: &Context, password: String) -> Result<String, Failure> {
     Passwords::check_length(&password)?;
     if context.require(Need::Root).await.is_err() {
         // This node may not have applied the caller's role yet.

@@ -39,7 +39,30 @@ impl Drop for Renewal {
 /// The memory of the task that executes a request.
 const RENEWAL_BYTES: usize = 2048;
 
+/// Serves a stream until its keyspace is deleted, or the leader that the client requires has been missing for too long.
 pub(crate) async fn keep_alive(
+    context: &Rc<Context>,
+    responses: Rc<dyn ResponseStream>,
+    messages: Box<dyn RequestStream>,
+) -> Result<(), Failure> {
+    let interrupted = async {
+        if !context.is_remote() {
+            let failure = context.keyspace.interrupted(context.options.require_leader).await;
+            // The stream outlives the replica.
+            if !failure.is_no_replica() {
+                return failure;
+            }
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        outcome = renew_all(Rc::clone(context), responses, messages) => outcome,
+        failure = interrupted => Err(failure),
+    }
+}
+
+async fn renew_all(
     context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     mut messages: Box<dyn RequestStream>,

@@ -16,7 +16,7 @@ use proto::{quoratepb as pb, wire};
 use tokio::sync::oneshot;
 
 use super::gaps::{Gaps, read};
-use super::{activity, range_stream, requests};
+use super::{range_stream, requests};
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -40,7 +40,7 @@ pub(crate) async fn list(
         is_administrative
             .then(|| serde_json::json!({ "keyspace": crate::audit::short(&request.keyspace) }))
     });
-    if let Some(name) = activity::other_keyspace(&context, &request.keyspace).await? {
+    if let Some(name) = context.other_keyspace(&request.keyspace).await? {
         let client = context.api.own_client();
         let outgoing = Outgoing::new(&client, Target::Keyspace(name), Call::PrefixList);
         return context.api.ask(&outgoing, &request).await;

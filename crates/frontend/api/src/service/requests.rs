@@ -67,7 +67,7 @@ async fn run<T: Send + 'static>(
     let caller = caller_of(context, &request).await?;
     let mut command =
         Command { caller, request, fencing_tokens: context.options.fencing_tokens.clone() };
-    super::activity::count(context, &command.caller, &command.request);
+    super::sampling::count(context, &command.caller, &command.request);
     let view = match route {
         Route::Leader => {
             if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {

@@ -15,11 +15,10 @@ use node::{Cost, Handle};
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use proto::quoratepb as pb;
 
-use crate::api::Api;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::forward::{Outgoing, Target};
+use crate::forward::Outgoing;
 use crate::read_index::linearizable_view;
 
 /// One call asks for the times of at most this many revisions.
@@ -108,7 +107,7 @@ async fn view_for(
 }
 
 /// What the catalog of this node says about a keyspace.
-fn commit_wait_of(keyspace: &Handle) -> Result<times::CommitWaitSetting, Error> {
+pub fn commit_wait_of(keyspace: &Handle) -> Result<times::CommitWaitSetting, Error> {
     let catalog = keyspace.catalog().view();
     let placed = catalog.placed_keyspace(keyspace.keyspace_id())?;
     Ok(placed.map(|placed| placed.commit_wait(catalog.revision())).unwrap_or_default())
@@ -116,44 +115,6 @@ fn commit_wait_of(keyspace: &Handle) -> Result<times::CommitWaitSetting, Error> 
 
 async fn execute_as_node(keyspace: &Handle, request: Request) -> Result<(), Error> {
     keyspace.execute_as(Command { caller: Caller::Node, ..request.into() }).await.map(drop)
-}
-
-/// Returns when the present and all later leaders of a keyspace follow what the catalog says about commit-wait.
-pub(super) async fn put_commit_wait_into_effect(
-    api: &Rc<Api>,
-    catalog: &Handle,
-    name: &str,
-) -> Result<(), Failure> {
-    let client = api.own_client();
-    let request = pb::KeyspaceRequest { name: name.to_owned() };
-    let mut reason = Failure::from(Error::NoReplica);
-    for node in api.forwarder.candidates(catalog, name, false)? {
-        let outgoing = Outgoing::new(&client, Target::Node(node), Call::PeerCommitWait);
-        match api.ask(&outgoing, &request).await {
-            Ok(pb::Done {}) => return Ok(()),
-            Err(failure) => reason = failure,
-        }
-    }
-    let text = format!(
-        "quorate: the setting is stored, but keyspace {name} has not confirmed it: {}",
-        reason.message
-    );
-    Err(Failure::new(Code::FailedPrecondition, text))
-}
-
-/// The part of [`put_commit_wait_into_effect`] that needs a replica.
-pub(crate) async fn store_commit_wait(
-    context: Rc<Context>,
-    request: pb::KeyspaceRequest,
-) -> Result<pb::Done, Failure> {
-    let catalog = super::peer::node_of(&context)?;
-    let keyspace = catalog.keyspace(&request.name).await?;
-    let before = keyspace.read_index().await?;
-    catalog.read_index().await?;
-    let setting = commit_wait_of(&keyspace)?.superseding(&before)?;
-    drop(before);
-    execute_as_node(&keyspace, Request::SetCommitWait(setting)).await?;
-    Ok(pb::Done {})
 }
 
 /// Returns the view for a read. A read without a revision gets the one at the time of its call, if that has a time.

@@ -20,10 +20,11 @@ use tokio::sync::Notify;
 use super::{times, watch, watch_source};
 use crate::attribution::connections::CountedWatches;
 use crate::budget::Charge;
-use crate::context::{Context, OpenStream};
+use crate::context::Context;
 use crate::failure::Failure;
 use crate::forward::{Attempt, Received, RemoteCall, Route};
 use crate::message::{PREFIX_BYTES, encode};
+use crate::protocol::OpenStream;
 use crate::protocol::{RequestStream, ResponseStream};
 
 /// The requests that no hub has taken yet.

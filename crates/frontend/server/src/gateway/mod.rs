@@ -260,7 +260,7 @@ async fn answer(
                 "quorate: this node falls behind: use another one",
             ));
         }
-        Ok(frontend.api.begin(client, head(call, headers)))
+        Ok(frontend.calls.begin(client, head(call, headers)))
     };
     let pending = match accepted.await {
         Err(failure) if call.kind() != Kind::Unary => return Ok(failure_line_page(&failure)),

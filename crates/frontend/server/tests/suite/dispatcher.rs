@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::{Api, ApiConfig, ApiResources, CallOptions, Dispatcher, Failure, Watch};
+use api::{Api, ApiConfig, ApiResources, ApiServer, CallOptions, Dispatcher, Failure, Watch};
 use catalog::{KeyspaceAction, KeyspaceChange};
 use keyspace::{Code, Error, Request};
 use node::Handle;
@@ -37,6 +37,7 @@ impl TypedFrontend {
 
     fn start_with(node: &TestNode, config: ApiConfig) -> Self {
         let (drain, draining) = tokio::sync::watch::channel(false);
+        let admin = admin::Admin::new(config.clone());
         let resources = ApiResources::new(
             config,
             node.catalog(),
@@ -44,7 +45,7 @@ impl TypedFrontend {
             Default::default(),
             draining,
         );
-        Self { api: Api::start(node.catalog().clone(), resources, 1), drain }
+        Self { api: ApiServer::start(node.catalog().clone(), resources, admin, 1).api, drain }
     }
 
     fn connect(&self, keyspace: &str) -> Dispatcher {

@@ -243,7 +243,7 @@ async fn write_from_pages(
     let convert = move || {
         let mut file = tempfile::NamedTempFile::new_in(&dir)?;
         pages.rewind()?;
-        let guards = server::snapshot_from_pages(pages, &mut file, &dir)?;
+        let guards = etcd_snapshot::snapshot_from_pages(pages, &mut file, &dir)?;
         file.as_file().sync_all()?;
         file.persist(path)?;
         std::fs::File::open(dir)?.sync_all()?;

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use admin::archives::{self, Candidate, Events, Inspection, OpenArchive, Store};
 use backup::ArchiveId;
 use backup_store::RealStores;
 use client::Client;
-use server::archives::{self, Candidate, Events, Inspection, OpenArchive, Store};
 
 use super::options::{MomentArgs, Source, SourceArgs};
 use super::{directory, receive};

@@ -1,0 +1,97 @@
+//! Monitor.Activity: the ranges of one keyspace, and how its clients use it. Tenants may ask about their own keyspace.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use api::monitor::unix_time;
+use api::{Call, Context, Failure};
+use catalog::Placed;
+use keyspace::{Error, Need};
+use node::Handle;
+use proto::quoratepb as pb;
+
+use crate::census::Census;
+use crate::heat;
+use crate::keyspaces::find;
+use crate::overview::{self, PATIENCE};
+use crate::peer::{self, RANGES_AT_ONCE};
+use crate::state::Admin;
+
+/// The length of the ranking.
+const TOP: usize = 10;
+/// The number of samples that a call collects from all nodes together.
+const SAMPLES_MAX: u32 = 12_000;
+
+pub(crate) async fn activity(
+    admin: Arc<Admin>,
+    context: Rc<Context>,
+    request: pb::ActivityRequest,
+) -> Result<pb::ActivityResponse, Failure> {
+    context.require(Need::Root).await?;
+    let api = &context.api;
+    let own = &context.keyspace;
+    let handle = own.node.catalog();
+    let other = context.other_keyspace(&request.keyspace).await?;
+    let first = find(&handle, other.unwrap_or(own.node.keyspace_name()))?;
+    if other.is_none() && first.keyspace.id() != own.node.keyspace_id() {
+        return Err(Error::KeyspaceNotFound.into());
+    }
+    context.wait_for_tenant_turn().await;
+    let now = unix_time();
+    let nodes = handle.nodes();
+    let columns = heat::Columns::new(now, request.window_s.into());
+    let keyspace = first.keyspace.id().0;
+    let start_s = columns.start_s;
+    // A node that has lost its replica still has the samples of earlier calls.
+    let limit =
+        SAMPLES_MAX / u32::try_from(first.range.placement.replicas.len().max(1)).unwrap_or(1);
+    let asked = nodes.iter().filter(|node| node.is_up());
+    let asked = asked.map(|node| (node.id, pb::PeerSamplesRequest { keyspace, start_s, limit }));
+    let (census, responses) = tokio::join!(
+        overview::census(admin, api, &handle),
+        peer::ask::<_, pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
+    );
+    let census = census?;
+    let compute = move || {
+        let serving = first.range.placement.serving().map(|replica| replica.node);
+        let missing =
+            serving.filter(|node| !responses.get(node).is_some_and(Result::is_ok)).collect();
+        let samples: Vec<_> =
+            responses.into_values().flatten().flat_map(|one| one.samples).collect();
+        pb::ActivityResponse {
+            missing,
+            busiest_keys: heat::rank(&samples, now, TOP),
+            heat: columns.fill(&samples),
+            start_s,
+            step_s: columns.step_s.try_into().unwrap_or(u32::MAX),
+            ..describe(&handle, &census, &first, request.skip as usize)
+        }
+    };
+    own.pools.run(own.party(), compute).await
+}
+
+fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb::ActivityResponse {
+    let all = overview::select(handle, census, |one| one.keyspace.id() == first.keyspace.id());
+    let figures = all.first().map(|&(_, figures)| figures).unwrap_or_default();
+    let page = all.iter().skip(1).skip(skip).take(RANGES_AT_ONCE);
+    // Each node of a data range has a replica of the root.
+    let nodes = handle.nodes();
+    let nodes = nodes.iter().filter(|node| first.range.placement.on(node.id).is_some());
+    pb::ActivityResponse {
+        keyspace: Some(overview::describe(handle, &(first, figures))),
+        ranges: page.map(|one| overview::describe(handle, one)).collect(),
+        nodes: nodes
+            .map(|node| pb::Node { id: node.id, name: node.label(), ..Default::default() })
+            .collect(),
+        ..Default::default()
+    }
+}
+
+pub(crate) async fn own_samples(
+    context: Rc<Context>,
+    pb::PeerSamplesRequest { keyspace, start_s, limit }: pb::PeerSamplesRequest,
+) -> Result<pb::PeerSamplesResponse, Failure> {
+    peer::node_of(&context)?;
+    let samples = context.api.monitor.samples().of(keyspace, start_s, limit as usize);
+    Ok(pb::PeerSamplesResponse { samples })
+}

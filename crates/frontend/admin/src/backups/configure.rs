@@ -1,0 +1,157 @@
+//! `BackupConfigure`: tests a target, and changes the catalog.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::rc::Rc;
+
+use api::audit::short;
+use api::{Context, Failure, linearizable_view, with_name};
+use backup::store::Location;
+use catalog::{BackupAction, BackupChange, Backups};
+use proto::quoratepb::{self as pb, backup_configure_request::Action};
+use serde_json::json;
+
+use super::{audited_location, plain_url, store_at, targets_for};
+use crate::archives::{Store, refusal};
+use crate::keyspaces::{administer, find};
+
+pub(crate) async fn configure(
+    context: Rc<Context>,
+    request: pb::BackupConfigureRequest,
+) -> Result<pb::BackupTargets, Failure> {
+    let policy = request.policy.unwrap_or_default();
+    let arguments = json!({
+        "action": request.action().as_str_name(),
+        "keyspace": request.keyspace.as_deref().map(short),
+        "location": request.location.as_ref().map(audited_location),
+        "interval_ms": policy.interval_ms,
+        "retention_s": policy.retention_s,
+        "wait_bytes": policy.wait_bytes,
+        "allows_constrained": policy.allows_constrained,
+    });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let name = request.keyspace.as_deref();
+    let keyspace = name.map(|name| find(&handle, name)).transpose()?.map(|placed| placed.keyspace);
+    let (action, location) = match Action::try_from(request.action).map_err(refusal)? {
+        Action::Enable => {
+            (BackupAction::Enable, location_to_enable(&context, &request, keyspace).await?)
+        }
+        Action::Disable => (BackupAction::Disable, request.location.clone()),
+        Action::Restart => (BackupAction::Restart, None),
+    };
+    let change = BackupChange {
+        action: action.into(),
+        keyspace: request.keyspace.clone(),
+        location,
+        policy,
+        nonce: random(),
+        archive: None,
+    };
+    handle
+        .change_backups(caller, change)
+        .await
+        .map_err(|error| with_name(error, request.keyspace()))?;
+    linearizable_view(&context.keyspace).await.map_err(Failure::after_other_steps)?;
+    targets_for(&handle, name)
+}
+
+/// Makes a location the target of the cluster in the name of this node, like `quorate backup enable`. Writes nothing if the cluster has
+/// this target, and the interval and the retention that are not 0 in `policy`.
+///
+/// # Errors
+/// Those of that command.
+pub async fn enable_backups(
+    catalog: &node::Handle,
+    location: Location,
+    policy: pb::BackupPolicy,
+) -> Result<(), Failure> {
+    let backups = Backups::of(&catalog.read_index().await?)?;
+    let present = backups.settings.target.and_then(|id| backups.targets.get(&id));
+    let open = |location| Store::open(catalog.stores(), location);
+    let location = tested(&backups, present.map(|target| &target.location), location, open).await?;
+    if let Some(target) = present
+        && target.location == location
+        && [0, target.policy.interval_ms].contains(&policy.interval_ms)
+        && [0, target.policy.retention_s].contains(&policy.retention_s)
+    {
+        return Ok(());
+    }
+    let change = BackupChange {
+        action: BackupAction::Enable.into(),
+        location: Some(location),
+        policy,
+        nonce: random(),
+        ..BackupChange::default()
+    };
+    Ok(catalog.change_backups(keyspace::Caller::Node, change).await?)
+}
+
+fn random() -> u64 {
+    RandomState::new().hash_one(())
+}
+
+/// Completes and tests the location of a request. `None` gives a keyspace the target of the cluster.
+async fn location_to_enable(
+    context: &Context,
+    request: &pb::BackupConfigureRequest,
+    keyspace: Option<catalog::Keyspace>,
+) -> Result<Option<Location>, Failure> {
+    let backups = Backups::of(&context.keyspace.node.view())?;
+    let mut location = request.location.clone().unwrap_or_default();
+    let replaced =
+        keyspace.as_ref().map_or(backups.settings.target, |keyspace| keyspace.backup.target);
+    let replaced = replaced.and_then(|id| backups.targets.get(&id)).map(|target| &target.location);
+    if location.url.is_empty() {
+        let has_files = location != Location::default();
+        if keyspace.is_some()
+            && !has_files
+            && request.policy.unwrap_or_default() == pb::BackupPolicy::default()
+        {
+            return Ok(None);
+        }
+        let present = replaced
+            .ok_or_else(|| refusal("there is no such target to change: name a URL"))?
+            .clone();
+        if !has_files {
+            return Ok(Some(present));
+        }
+        let or = |given: String, present| if given.is_empty() { present } else { given };
+        location = Location {
+            key_file: or(location.key_file, present.key_file),
+            credentials_file: or(location.credentials_file, present.credentials_file),
+            url: present.url,
+            key_id: 0,
+        };
+    }
+    tested(&backups, replaced, location, async |location| store_at(context, location).await)
+        .await
+        .map(Some)
+}
+
+/// Checks a location, and tests its store unless the cluster uses it already.
+async fn tested(
+    backups: &Backups,
+    replaced: Option<&Location>,
+    location: Location,
+    open: impl AsyncFnOnce(Location) -> Result<Store, Failure>,
+) -> Result<Location, Failure> {
+    let known: Vec<_> = backups.targets.values().map(|target| &target.location).collect();
+    let is_encrypted = |one: &&&Location| {
+        let is_related = plain_url(&one.url) == plain_url(&location.url) || Some(**one) == replaced;
+        is_related && !one.key_file.is_empty()
+    };
+    if location.key_file.is_empty()
+        && !known.contains(&&location)
+        && let Some(encrypted) = known.iter().find(is_encrypted)
+    {
+        return Err(refusal(format!(
+            "the present backups are encrypted: add --encryption-key {}. To end the encryption, disable them first",
+            encrypted.key_file
+        )));
+    }
+    let store = open(location).await?;
+    // An operator must be able to raise the limit of a target while its store is down.
+    if !known.contains(&store.location()) {
+        store.run(async |io| backup::probe(&io, random()).await).await?;
+    }
+    Ok(store.location().clone())
+}

@@ -1,0 +1,326 @@
+//! quoratepb.Peer: what a node tells others about itself, and how it asks them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::forward::{Outgoing, Target};
+use api::monitor::{Monitor, unix_time};
+use api::pool::run_blocking;
+use api::{Api, Call, Context, Failure};
+use bytes::Bytes;
+use catalog::{Catalog as _, Placed, SYSTEM_RANGE};
+use keyspace::{Code, Error};
+use mvcc::{KeySpan, View};
+use node::{Handle, NodeId, RangeId, RangeReport, ShardId};
+use prost::Message;
+use proto::quoratepb as pb;
+
+use crate::heat;
+
+/// The number of replicas that the core describes between two turns.
+pub(crate) const RANGES_AT_ONCE: usize = 256;
+
+/// How long a node may take to report.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The length at which a ranking cuts its keys.
+const KEY_BYTES_MAX: usize = 256;
+
+/// Makes one call to each of these nodes at the same time, which may include this one.
+pub(crate) async fn ask<Q, A>(
+    api: &Rc<Api>,
+    (call, timeout): (Call, Duration),
+    requests: impl IntoIterator<Item = (u64, Q)>,
+) -> BTreeMap<u64, Result<A, Failure>>
+where
+    Q: Message + 'static,
+    A: Message + Default + 'static,
+{
+    let mut calls = tokio::task::JoinSet::new();
+    for (node, request) in requests {
+        let api = Rc::clone(api);
+        calls.spawn_local(async move {
+            let client = api.own_client();
+            let outgoing = Outgoing::new(&client, Target::Node(node), call);
+            let response = tokio::time::timeout(timeout, api.ask(&outgoing, &request)).await;
+            (node, response.unwrap_or_else(|_| Err(Failure::deadline_exceeded())))
+        });
+    }
+    calls.join_all().await.into_iter().collect()
+}
+
+/// The ranges of these keyspaces of which a node should have a replica.
+pub(crate) fn ranges_on(keyspaces: &[Placed], node: &placement::Node) -> Vec<u64> {
+    let ranges = keyspaces.iter().map(|placed| &placed.range);
+    ranges.filter(|range| range.placement.on(node.id).is_some()).map(|range| range.id().0).collect()
+}
+
+/// Asks each node about its replicas of some ranges. Returns for each range the nodes that have data of it, with their
+/// reports. Also returns an error if a node has not responded.
+pub(crate) async fn ask_for_replicas(
+    api: &Rc<Api>,
+    handle: &Handle,
+    ranges_on: &dyn Fn(&placement::Node) -> Vec<u64>,
+) -> (BTreeMap<u64, Vec<(u64, pb::ReplicaReport)>>, Option<Failure>) {
+    let nodes = handle.nodes();
+    let requests =
+        nodes.iter().map(|node| (node.id, pb::PeerReplicasRequest { ranges: ranges_on(node) }));
+    let requests = requests.filter(|(_, request)| !request.ranges.is_empty());
+    let mut reports = BTreeMap::<_, Vec<_>>::new();
+    let mut failure = None;
+    for (node, response) in ask(api, (Call::PeerReplicas, REPORT_TIMEOUT), requests).await {
+        let response: pb::PeerReplicasResponse =
+            response.map_err(|status| failure = Some(status)).unwrap_or_default();
+        for report in response.replicas.into_iter().filter(|report| report.last_term > 0) {
+            let range = report.keyspace.as_ref().map_or(0, |keyspace| keyspace.range);
+            reports.entry(range).or_default().push((node, report));
+        }
+    }
+    (reports, failure)
+}
+
+/// The name of the keyspace of a range that still exists. The catalog has none here, because operators rank their keyspaces.
+fn name_of(handle: &Handle, range: u64) -> Option<String> {
+    Some(handle.view().placed(RangeId(range)).ok()??.keyspace.name)
+}
+
+pub(crate) fn node_of(context: &Context) -> Result<&Handle, Failure> {
+    if !context.client().is_node {
+        return Err(Failure::new(Code::PermissionDenied, "quorate: only nodes can make this call"));
+    }
+    Ok(&context.keyspace.node)
+}
+
+/// Reports on replicas of this node, without blocking its core for long. The report is empty for a range in a stuck shard.
+pub(crate) async fn describe(
+    handle: &Handle,
+    ranges: &[RangeId],
+) -> Result<Vec<(RangeId, RangeReport)>, Error> {
+    let mut reports = Vec::new();
+    for some in ranges.chunks(RANGES_AT_ONCE) {
+        for (&range, report) in some.iter().zip(handle.describe_unless_stuck(some).await?) {
+            reports.push((range, report.unwrap_or_default()));
+        }
+    }
+    Ok(reports)
+}
+
+pub(crate) async fn replicas(
+    context: Rc<Context>,
+    request: pb::PeerReplicasRequest,
+) -> Result<pb::PeerReplicasResponse, Failure> {
+    let ranges: Vec<RangeId> = request.ranges.into_iter().map(RangeId).collect();
+    let ids = |nodes: Vec<NodeId>| {
+        let mut ids: Vec<u64> = nodes.into_iter().map(|node| node.0).collect();
+        ids.sort_unstable();
+        ids
+    };
+    let convert = |(range, report): (RangeId, RangeReport)| {
+        let RangeReport { size_bytes, revision, keys, calls_per_s, has_quorum, last, .. } = report;
+        let keyspace = pb::Keyspace {
+            range: range.0,
+            leader: report.leader.map_or(0, |node| node.0),
+            voters: ids(report.voters),
+            learners: ids(report.learners),
+            lag_entries: report.lags.iter().map(|&(_, lag)| lag).max().unwrap_or(0),
+            size_bytes,
+            revision,
+            keys,
+            calls_per_s,
+            backup: report.backup.map(|status| pb::BackupStatus {
+                epoch: status.epoch,
+                age_ms: Some(status.age_ms),
+                revision: status.revision.unwrap_or(0),
+                error: status.error.unwrap_or_default(),
+                ..Default::default()
+            }),
+            ..pb::Keyspace::default()
+        };
+        let (last_term, last_index) = last.map_or((0, 0), |last| (last.term.0, last.index.0));
+        pb::ReplicaReport { keyspace: Some(keyspace), last_term, last_index, has_quorum }
+    };
+    // A stuck shard makes this call fail, because a recovery would conclude from an empty report that this node has no data.
+    let handle = node_of(&context)?;
+    let mut replicas = Vec::new();
+    for some in ranges.chunks(RANGES_AT_ONCE) {
+        let reports = handle.describe(some.to_vec()).await?;
+        replicas.extend(some.iter().copied().zip(reports).map(convert));
+    }
+    Ok(pb::PeerReplicasResponse { replicas })
+}
+
+/// Keeps the `count` items with the highest amounts, in order.
+pub(crate) fn keep_top<T>(items: &mut Vec<T>, count: usize, amount: impl Fn(&T) -> u64) {
+    items.sort_by_key(|item| Reverse(amount(item)));
+    items.truncate(count);
+}
+
+pub(crate) async fn report(
+    context: Rc<Context>,
+    request: pb::NodeListRequest,
+) -> Result<pb::PeerReportResponse, Failure> {
+    let handle = node_of(&context)?;
+    let top = request.top as usize;
+    let mut led = describe(handle, &handle.ranges_led().await?).await?;
+    let mut lag_entries = HashMap::new();
+    for (node, lag) in led.iter().flat_map(|(_, report)| &report.lags) {
+        *lag_entries.entry(node.0).or_default() += lag;
+    }
+    // The leadership of the catalog only counts while an operator waits for its end.
+    let must_hand_over = |node: &placement::Node| {
+        node.id == handle.member_id() && node.duty != placement::Duty::Serving
+    };
+    let all = led.len();
+    led.retain(|(range, _)| *range != SYSTEM_RANGE);
+    let leaders = if handle.nodes().iter().any(must_hand_over) { all } else { led.len() } as u64;
+    let mut sizes: Vec<_> =
+        led.iter().map(|(range, report)| (range.0, report.size_bytes)).collect();
+    sizes.sort_by_key(|&(_, bytes)| Reverse(bytes));
+    let mut rates: Vec<_> =
+        handle.busy_ranges().iter().map(|&(range, rate)| (range.0, rate)).collect();
+
+    keep_top(&mut rates, top, |&(_, rate)| rate);
+
+    // The size of a root includes its data ranges.
+    let is_first = |&(range, _): &(u64, u64)| matches!(handle.view().descriptor(RangeId(range)), Ok(Some(found)) if found.root().is_none());
+    let searched = if request.largest_keys { &sizes[..] } else { &[] };
+    let backup_age = |(range, report): &(RangeId, RangeReport)| {
+        let status = report.backup.as_ref().filter(|status| status.revision.is_some())?;
+        Some((range.0, status.age_ms))
+    };
+    Ok(pb::PeerReportResponse {
+        backup_ages_ms: led.iter().filter_map(backup_age).collect(),
+        node: Some(pb::Node { leaders, ..own_node(handle) }),
+        problems: crate::status::own_problems(handle),
+        lag_entries,
+        calls_per_s: rates.into_iter().collect(),
+        busiest_keys: busiest_keys(handle, &context.api.monitor, top),
+        largest_keys: largest_keys(handle, searched, top).await?,
+        size_bytes: sizes.into_iter().filter(is_first).take(top).collect(),
+    })
+}
+
+/// The fields of this node that only it knows.
+pub(crate) fn own_node(handle: &Handle) -> pb::Node {
+    let (disk_used_bytes, disk_free_bytes) = handle.disk_bytes();
+    pb::Node {
+        version: api::VERSION.to_owned(),
+        calls_per_s: handle.busy_ranges().iter().map(|&(_, rate)| rate).sum(),
+        disk_used_bytes,
+        disk_free_bytes,
+        shards: shard_loads(handle),
+        clock: Some(handle.wall_clock()),
+        ..pb::Node::default()
+    }
+}
+
+fn shard_loads(handle: &Handle) -> Vec<pb::ShardLoad> {
+    let convert = |(shard, load): (usize, node::ShardLoad)| pb::ShardLoad {
+        busy_percent: load.busy_percent,
+        queued_events: load.queued as u64,
+        replicas: load.ranges as u64,
+        leaders: load.ranges_led as u64,
+        is_stuck: handle.is_stuck(ShardId(shard)),
+    };
+    handle.shard_loads().into_iter().enumerate().map(convert).collect()
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the ranking has whole numbers")]
+fn busiest_keys(handle: &Handle, monitor: &Monitor, top: usize) -> Vec<pb::RankedKey> {
+    let now = unix_time();
+    let mut all = Vec::new();
+    let samples = monitor.samples().since(heat::recent_s(now));
+    for (id, samples) in samples {
+        let rates = heat::rank(&samples, now, top).into_iter();
+        all.extend(rates.map(|rate| (id, rate.name, rate.calls_per_s as u64)));
+    }
+    keep_top(&mut all, top, |&(.., amount)| amount);
+    let ranked = |(id, key, amount)| {
+        let keyspace = handle.view().keyspace(catalog::KeyspaceId(id)).ok()??.name;
+        (amount > 1).then_some(pb::RankedKey { keyspace, key, amount })
+    };
+    all.into_iter().filter_map(ranked).collect()
+}
+
+/// Reads the ranges, the largest first, until the next one is smaller than all keys in the ranking.
+async fn largest_keys(
+    handle: &Handle,
+    sizes: &[(u64, u64)],
+    top: usize,
+) -> Result<Vec<pb::RankedKey>, Failure> {
+    let mut ranking: Vec<pb::RankedKey> = Vec::new();
+    for &(range, bytes) in sizes {
+        if bytes <= threshold(&ranking, top) {
+            break;
+        }
+        let Some(name) = name_of(handle, range) else { continue };
+        // The keyspace may have moved meanwhile.
+        let Ok(keyspace) = handle.keyspace(&name).await else { continue };
+        let Some(view) = view_of(&keyspace, range).await else { continue };
+        let pacer = handle.pacer();
+        let search = move || rank_keys(&view, &name, (ranking, top), &*pacer);
+        ranking =
+            run_blocking(search).await?.map_err(|error| Failure::internal(error.to_string()))?;
+    }
+    Ok(ranking)
+}
+
+/// The state of this node's replica of a range with keys.
+async fn view_of(keyspace: &Handle, range: u64) -> Option<View> {
+    let view = keyspace.view();
+    let Ok(layout) = keyspace.layout(&view) else { return Some(view) };
+    // A read opens the replica. No key is empty.
+    let key = layout.range(RangeId(range))?.start.clone().max("\0".into());
+    let read = proto::etcdserverpb::RangeRequest {
+        key,
+        serializable: true,
+        keys_only: true,
+        ..Default::default()
+    };
+    keyspace.execute(keyspace::Request::Range(read)).await.ok()?;
+    keyspace.data_view(RangeId(range))
+}
+
+/// The amount that a key must exceed to enter a ranking.
+fn threshold(ranking: &[pb::RankedKey], top: usize) -> u64 {
+    ranking.get(top.saturating_sub(1)).map_or(0, |last| last.amount)
+}
+
+fn rank_keys(
+    view: &View,
+    keyspace: &str,
+    (mut ranking, top): (Vec<pb::RankedKey>, usize),
+    pacer: &dyn node::Pacer,
+) -> Result<Vec<pb::RankedKey>, mvcc::ReadError> {
+    pacer.resume();
+    for record in view.scan(&KeySpan { start: Bytes::new(), end: None }, view.revision())? {
+        let record = record?;
+        let amount = record.value().len() as u64;
+        if amount > threshold(&ranking, top) {
+            let key = record.key().iter().copied().take(KEY_BYTES_MAX).collect();
+            ranking.push(pb::RankedKey { keyspace: keyspace.to_owned(), key, amount });
+            keep_top(&mut ranking, top, |key| key.amount);
+        }
+        pacer.pause();
+    }
+    Ok(ranking)
+}
+
+pub(crate) async fn recover(
+    context: Rc<Context>,
+    request: pb::PeerRecoverRequest,
+) -> Result<pb::Done, Failure> {
+    node_of(&context)?.recover_catalog(request.lost.into_iter().map(NodeId).collect()).await?;
+    Ok(pb::Done {})
+}
+
+pub(crate) async fn finalize(
+    context: Rc<Context>,
+    _: pb::UpgradeFinalizeRequest,
+) -> Result<pb::Done, Failure> {
+    let handle = node_of(&context)?.clone();
+    run_blocking(move || handle.finalize_upgrade()).await??;
+    Ok(pb::Done {})
+}

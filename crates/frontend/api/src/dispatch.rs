@@ -1,0 +1,243 @@
+//! Runs a call: passes it to its handler when it is admitted, or forwards it if this node cannot serve it.
+
+use std::cell::OnceCell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use keyspace::Request as EtcdRequest;
+
+use crate::api::Api;
+use crate::call::{Call, CallHead, StateCall};
+use crate::client::Client;
+use crate::context::{Context, ToOpen};
+use crate::failure::Failure;
+use crate::forward::Attempt;
+use crate::handler::{Form, Handler, ServerStream, Unary, UnaryForm};
+use crate::message::{decode, decoder_of};
+use crate::protocol::{LocalFuture, OpenStream, RequestStream, Requests, Responder};
+use crate::service::{requests, watch_route};
+
+/// A call that has begun, and has not read its request yet.
+pub struct PendingCall {
+    context: Rc<Context>,
+    to_open: ToOpen,
+    handler: Handler,
+}
+
+/// The end of a successful call.
+pub struct Reply {
+    /// The only response, with its prefix. `None` after a stream.
+    pub message: Option<Bytes>,
+    /// An upper bound for the staleness of a stale read.
+    pub staleness: Option<Duration>,
+}
+
+impl PendingCall {
+    pub(crate) fn new(
+        api: &Rc<Api>,
+        client: &Rc<Client>,
+        head: CallHead<'_>,
+        attempt: Attempt,
+        handler: Handler,
+    ) -> Self {
+        let (context, to_open) = Context::begin(api, client, head, attempt);
+        Self { context, to_open, handler }
+    }
+
+    /// Runs the call to its end. Dropping the future cancels it.
+    ///
+    /// # Errors
+    /// The failure that the client must receive. Afterwards, [`Client::must_reconnect`] may be true.
+    pub async fn run(
+        mut self,
+        mut requests: impl Requests,
+        responder: &impl Responder,
+    ) -> Result<Reply, Failure> {
+        let prepared = match self.to_open {
+            Ok(name) => {
+                Rc::get_mut(&mut self.context).expect("no handler has started").prepare(name).await
+            }
+            Err(failure) => Err(failure),
+        };
+        let context = &self.context;
+        let outcome = match (prepared, self.handler.0) {
+            (Err(failure), _) => Err(failure),
+            (Ok(()), Form::Unary(form)) if !context.may_wait() => {
+                run_unary(context, form, &mut requests).await.map(Some)
+            }
+            (Ok(()), form) => Box::pin(run_waiting(context, form, requests, responder)).await,
+        };
+        context.finish(outcome.as_ref().err());
+        outcome.map(|message| Reply { message, staleness: context.staleness.get() })
+    }
+}
+
+/// Runs a call with one request and one response.
+async fn run_unary(
+    context: &Rc<Context>,
+    form: UnaryForm,
+    requests: &mut impl Requests,
+) -> Result<Bytes, Failure> {
+    // Without the pin, the future of each call would have space for two of these.
+    let mut call =
+        pin!(async { dispatch(context, form, context.admit_request(requests).await?).await });
+    let mut has_waited = false;
+    let running = std::future::poll_fn(|task| {
+        if std::mem::replace(&mut has_waited, true) {
+            context.record.phases.mark(Instant::now());
+        }
+        let _blame = (!context.is_remote()).then(|| context.keyspace.node.blame());
+        call.as_mut().poll(task)
+    });
+    match context.options.timeout {
+        None => running.await,
+        Some(timeout) => tokio::time::timeout(timeout, running)
+            .await
+            .unwrap_or_else(|_| Err(Failure::deadline_exceeded())),
+    }
+}
+
+/// Runs a stream, or a call that may wait for other clients, until it ends or its connection is interrupted.
+async fn run_waiting(
+    context: &Rc<Context>,
+    form: Form,
+    mut requests: impl Requests,
+    responder: &impl Responder,
+) -> Result<Option<Bytes>, Failure> {
+    Box::pin(context.open_stream()).await?;
+    let out = OnceCell::new();
+    let open = || Rc::clone(out.get_or_init(|| responder.open()));
+    let mut stop = pin!(responder.interrupted());
+    // Without the boxes, each idle watch would need as much memory as the other kinds of calls.
+    let running: LocalFuture<'_, _> = match form {
+        Form::Watch => return Err(watch(context, Box::new(requests), &open, stop).await),
+        Form::Unary(form) => {
+            Box::pin(async move { run_unary(context, form, &mut requests).await.map(Some) })
+        }
+        Form::ServerStream(handler) => {
+            let open = &open;
+            Box::pin(async move {
+                let message = Box::pin(context.admit_request(&mut requests)).await?;
+                server_stream(context, handler, message, open).await.map(|()| None)
+            })
+        }
+        Form::BothStream(handler) => {
+            let running = handler(context, Box::new(requests), &open);
+            Box::pin(async { running.await.map(|()| None) })
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = running => outcome,
+        () = &mut stop => Err(context.stopped()),
+    }
+}
+
+async fn dispatch(
+    context: &Rc<Context>,
+    form: UnaryForm,
+    message: Bytes,
+) -> Result<Bytes, Failure> {
+    if context.is_remote() {
+        let is_read = context.call == Call::Range;
+        if is_read && context.keyspace.node.status().is_learner && !context.client().is_node {
+            requests::route(context, &EtcdRequest::Range(decode(message.clone())?))?;
+        }
+        return Box::pin(context.forward_unary(message)).await;
+    }
+    match form {
+        UnaryForm::State(call) => state_request(context, message, call).await,
+        UnaryForm::Function(handler) => unary(context, handler, message).await,
+    }
+}
+
+/// Runs a call whose message is a request to the state machine.
+async fn state_request(
+    context: &Rc<Context>,
+    message: Bytes,
+    call: StateCall,
+) -> Result<Bytes, Failure> {
+    loop {
+        let request = decoder_of(call)(message.clone())?;
+        let needs_leader = || {
+            let is_local =
+                request.route() == keyspace::Route::Here || context.options.staleness_max.is_some();
+            context.options.require_leader || !is_local
+        };
+        if context.should_try_others() && needs_leader() {
+            return Box::pin(context.forward_unary(message)).await;
+        }
+        let failure = match requests::execute_encoded(context, request).await {
+            Ok(bytes) => {
+                context.count_response(bytes.len());
+                return Ok(bytes);
+            }
+            Err(failure) => failure,
+        };
+        if context.may_forward(&failure) {
+            // The replica has moved meanwhile.
+            return Box::pin(context.forward_unary(message)).await;
+        }
+        if !context.pause_before_repeat(&failure).await {
+            return Err(failure);
+        }
+    }
+}
+
+/// Runs a call that has a handler of its own. If its replica moves meanwhile, another node may begin it again.
+///
+/// The box keeps the future small that every call needs.
+fn unary(
+    context: &Rc<Context>,
+    handler: Unary,
+    message: Bytes,
+) -> LocalFuture<'_, Result<Bytes, Failure>> {
+    Box::pin(async move {
+        let failure = match handler(context, message.clone()).await {
+            Err(failure) => failure,
+            response => return response,
+        };
+        let has_one_step =
+            matches!(context.call, Call::Unlock | Call::Resign | Call::Proclaim | Call::Alarm);
+        if !failure.is_no_replica()
+            || !(has_one_step || context.call.is_repeatable() || context.is_resumable.get())
+        {
+            return Err(failure.after_other_steps());
+        }
+        if context.may_forward(&failure) {
+            Box::pin(context.forward_unary(message)).await
+        } else {
+            Err(failure)
+        }
+    })
+}
+
+fn watch<'a>(
+    context: &'a Rc<Context>,
+    messages: Box<dyn RequestStream>,
+    open: OpenStream<'a>,
+    stop: watch_route::Stop<'a>,
+) -> LocalFuture<'a, Failure> {
+    Box::pin(watch_route::run(context, open, messages, stop))
+}
+
+fn server_stream<'a>(
+    context: &'a Rc<Context>,
+    handler: ServerStream,
+    message: Bytes,
+    open: OpenStream<'a>,
+) -> LocalFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        if !context.is_remote() {
+            // If the replica moves, another node begins the call again. A list or a snapshot forbids that before its first response.
+            context.is_resumable.set(context.call.is_repeatable());
+            match handler(context, message.clone(), open).await {
+                Err(failure) if context.is_resumable.get() && context.may_forward(&failure) => {}
+                outcome => return outcome,
+            }
+        }
+        Box::pin(context.forward_stream(message, open)).await
+    })
+}
