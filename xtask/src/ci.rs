@@ -20,37 +20,36 @@ const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--resize"], 30)];
 /// The files that all code depends on.
 const MANIFESTS: [&str; 3] = ["Cargo.toml", "Cargo.lock", ".cargo"];
 
-/// Modules of end-to-end tests that run only if their own file or one of these paths has changed. The other modules depend on
-/// the whole server, so they always run.
+/// Modules of end-to-end tests that run only if one of these paths has changed. The other modules depend on the whole
+/// server, so they always run.
 const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
     (
-        "console",
+        "e2e::console",
         &[
+            "testing/e2e/tests/suite/console.rs",
             "crates/frontend/server/console",
             "crates/frontend/server/src/console.rs",
             "crates/frontend/admin",
             "crates/frontend/api/src/monitor",
             "lib/proto",
-            "testing/e2e/src/browser.rs",
+            "testing/browser",
         ],
     ),
     (
-        "lessons",
+        "lab-page-tests::lessons",
         &[
             "lab",
             "lib/multiraft",
             "lib/raft",
             "crates/frontend/server/console",
             "docs/lessons.md",
-            "testing/e2e/src/lab_page",
-            "testing/e2e/src/browser.rs",
-            "testing/e2e/tests/suite/lessons",
-            "testing/e2e/tests/suite/lessons.js",
+            "testing/browser",
         ],
     ),
     (
-        "hostile",
+        "e2e::hostile",
         &[
+            "testing/e2e/tests/suite/hostile.rs",
             "crates/frontend/api/src/admission.rs",
             "crates/frontend/api/src/budget",
             "crates/frontend/api/src/pool",
@@ -76,8 +75,8 @@ pub(crate) fn run() -> Result<()> {
     steps.run("documentation tests", suite::documentation)?;
     let suite = steps.run("optimized build", || suite.optimize())?;
     passed += steps.run("slow tests", || {
-        // Only the optimized build has the unit tests of `e2e`.
-        let is_due = |test: &Test| test.tier == Tier::Ci || test.package() == "e2e";
+        // Only the optimized build has the unit tests of the packages with end-to-end tests.
+        let is_due = |test: &Test| test.tier == Tier::Ci || test.is_only_optimized();
         let tests = suite.select(|test| is_due(test) && !test.is_end_to_end());
         run_changed(&checkout, &Runner::default(), tests)
     })?;
@@ -198,9 +197,8 @@ fn group_of(test: &Test, packages: &[metadata::Package]) -> Result<Option<(Strin
     else {
         return Ok(None);
     };
-    let mut inputs: Vec<String> = paths.iter().map(|path| (*path).to_owned()).collect();
-    inputs.push(format!("testing/e2e/tests/suite/{module}.rs"));
-    Ok(Some((module.to_string(), inputs)))
+    let inputs = paths.iter().map(|path| (*path).to_owned()).collect();
+    Ok(Some((module.replace("::", " "), inputs)))
 }
 
 fn memory_of(checkout: &Checkout, name: &str, inputs: &[String]) -> Result<Memory> {
@@ -292,9 +290,8 @@ mod tests {
     /// After a file has moved, a change of it would no longer start its tests.
     #[test]
     fn the_inputs_of_end_to_end_tests_exist() {
-        for (module, paths) in END_TO_END_INPUTS {
-            let own = format!("testing/e2e/tests/suite/{module}.rs");
-            for path in paths.iter().chain([&own.as_str()]) {
+        for (_, paths) in END_TO_END_INPUTS {
+            for path in paths {
                 assert!(crate::run::root().join(path).exists(), "{path}");
             }
         }

@@ -26,8 +26,13 @@ const LAYERS: &[(&str, &[&str])] = &[
 const CORE: &str = "crates/core";
 /// The folders whose crates may use all layers. `xtask` is in the root.
 const ABOVE_ALL: &[&str] = &["testing", ""];
-/// The only dependency that points up. `features` has no code, and only `cargo quick` enables it (decision 0078).
-const UPWARD: (&str, &str) = ("cli", "features");
+/// The only dependencies that point up.
+const UPWARD: &[(&str, &str)] = &[
+    // `features` has no code, and only `cargo quick` enables it (decision 0078).
+    ("cli", "features"),
+    // This crate has only tests, so the lab's binary does not depend on it.
+    ("page-tests", "browser"),
+];
 
 /// Crates that may use an async runtime.
 const TOKIO: &[&str] = &[
@@ -145,7 +150,7 @@ fn faults_of_layers(allowed: &Allowed<'_>, packages: &[Package]) -> Vec<String> 
         let Some(listed) = allowed.get(name) else { continue };
         for target in packages.iter().filter(|target| listed.contains(&target.directory.as_str())) {
             let points_down = target.folder() == *own || lower.contains(&target.folder());
-            if !points_down && (name, target.directory.as_str()) != UPWARD {
+            if !points_down && !UPWARD.contains(&(name, target.directory.as_str())) {
                 faults.push(format!(
                     "{} may not depend on {}: wrong layer",
                     package.path, target.path

@@ -142,7 +142,7 @@ pub(crate) fn differential(args: &[String]) -> Result<()> {
     one("differential", &format!("{prefix}_{test}"), &options)
 }
 
-/// Runs a program of the package `e2e` that measures or judges instead of testing.
+/// Runs a program that measures or judges instead of testing.
 pub(crate) fn program(name: &str, args: &[String]) -> Result<()> {
     let path = suite::optimized_program(name)?;
     let task = run::program(&path.to_string_lossy(), &[]).args(args);

@@ -25,7 +25,15 @@ use serde_json::Value;
 use crate::run::{Task, cargo, target_dir};
 
 /// The packages of the build without optimization. The end-to-end tests take long to compile, and need the optimized programs anyway.
-pub(crate) const QUICK: &[&str] = &["--workspace", "--exclude=quorate-e2e"];
+pub(crate) const QUICK: &[&str] = &[
+    "--workspace",
+    "--exclude=quorate-browser",
+    "--exclude=quorate-e2e",
+    "--exclude=quorate-lab-page-tests",
+];
+
+/// The packages with end-to-end tests, without their prefix. Only the optimized build has them.
+const END_TO_END: &[&str] = &["e2e", "lab-page-tests"];
 
 /// The profile and the packages of the optimized build: those with the programs under test, and those whose tests are too slow
 /// without optimization. The slow tests of other packages come from the quick build.
@@ -39,6 +47,7 @@ const OPTIMIZED: &[&str] = &[
     "--package=quorate-history",
     "--package=quorate-http2",
     "--package=quorate-lab",
+    "--package=quorate-lab-page-tests",
     "--package=quorate-lab-protocols",
     "--package=quorate-multiraft",
     "--package=quorate-mvcc",
@@ -92,9 +101,9 @@ impl Test {
         self.executable.directory.file_name().and_then(|name| name.to_str()).unwrap_or_default()
     }
 
-    /// The first module of its path.
-    pub(crate) fn module(&self) -> &str {
-        self.path.split("::").next().unwrap_or_default()
+    /// The package and the module of an end-to-end test: `e2e::disk`. The night has one job for each.
+    pub(crate) fn module(&self) -> String {
+        format!("{}::{}", self.package(), self.path.split("::").next().unwrap_or_default())
     }
 
     /// The package, the modules and the function: `raft::paper::leaders_never_overwrite`.
@@ -104,7 +113,12 @@ impl Test {
 
     /// Whether the test starts servers or a browser. Such tests mostly wait, and need software besides Rust.
     pub(crate) fn is_end_to_end(&self) -> bool {
-        self.package() == "e2e" && self.tier > Tier::Test
+        self.is_only_optimized() && self.tier > Tier::Test
+    }
+
+    /// Whether the build without optimization leaves out its package.
+    pub(crate) fn is_only_optimized(&self) -> bool {
+        END_TO_END.contains(&self.package())
     }
 
     /// The command that runs only this test.
@@ -192,7 +206,7 @@ pub(crate) struct Suite {
 }
 
 impl Suite {
-    /// Builds the tests and programs without optimization, except for those of `e2e`.
+    /// Builds the tests and programs without optimization, except for the packages with end-to-end tests.
     pub(crate) fn quick() -> Result<Self> {
         Self::build(QUICK)
     }
@@ -207,7 +221,7 @@ impl Suite {
         Self::quick()?.optimize()
     }
 
-    /// Replaces the programs and the slow tests with optimized ones, and adds the tests of `e2e`.
+    /// Replaces the programs and the slow tests with optimized ones, and adds the packages with end-to-end tests.
     pub(crate) fn optimize(mut self) -> Result<Self> {
         let Self { tests, programs } = Self::optimized()?;
         self.programs.extend(programs);
@@ -218,7 +232,7 @@ impl Suite {
                 *test = faster;
             }
         }
-        self.tests.extend(optimized.into_values().filter(|test| test.package() == "e2e"));
+        self.tests.extend(optimized.into_values().filter(Test::is_only_optimized));
         self.tests.sort_by_cached_key(Test::name);
         Ok(self)
     }

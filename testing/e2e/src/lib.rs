@@ -16,7 +16,6 @@
 //! - [`failover`]: measures how long clients wait for a new leader.
 //! - [`follow`]: a keyspace that follows an etcd or another cluster, and a proxy that delays its freeze.
 //! - [`lives`]: one accident after the other, with backups, recoveries and standbys.
-//! - [`browser`], [`lab_page`]: control a real browser, to test and measure the page of the lab.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
@@ -29,7 +28,6 @@
 //! meantime, the server fails to start.
 
 pub mod blackbox;
-pub mod browser;
 pub mod certificates;
 pub mod chains;
 pub mod consul;
@@ -39,7 +37,6 @@ pub mod disk;
 pub mod failover;
 pub mod follow;
 pub mod hostile;
-pub mod lab_page;
 pub mod lives;
 pub mod network;
 pub mod pods;

@@ -1,5 +1,5 @@
 //! Finds the programs that the tests run: the server under test, three versions of etcd with their tools, and the
-//! simulator. A missing program fails the test.
+//! programs of other projects. A missing program fails the test.
 
 use std::path::{Path, PathBuf};
 
@@ -167,14 +167,6 @@ pub fn quorate() -> Result<Program> {
     Ok(program)
 }
 
-/// Returns the lab under test, from `QUORATE_LAB_BIN`.
-pub fn lab() -> Result<PathBuf> {
-    let Some(path) = variable("QUORATE_LAB_BIN") else {
-        bail!("QUORATE_LAB_BIN is not set: `cargo xtask e2e` builds the lab and sets it")
-    };
-    Ok(path)
-}
-
 fn version_of(path: &Path) -> Result<Version> {
     let output = std::process::Command::new(path).arg("--version").output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -183,14 +175,4 @@ fn version_of(path: &Path) -> Result<Version> {
         Some(version) if version.starts_with("3.5") => Version::V35,
         _ => Version::V37,
     })
-}
-
-/// Returns the simulator: `QUORATE_SIM_BIN`, or the program next to the server under test.
-pub fn simulator() -> Result<PathBuf> {
-    let path = match variable("QUORATE_SIM_BIN") {
-        Some(path) => path,
-        None => subject()?.path.with_file_name("quorate-sim"),
-    };
-    ensure!(path.is_file(), "{} is missing: `cargo xtask e2e` builds it", path.display());
-    Ok(path)
 }

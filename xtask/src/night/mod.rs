@@ -47,7 +47,8 @@ const FAULTS_MINUTES: &str = "3";
 const END_TO_END_AT_ONCE: usize = 4;
 
 /// The modules of end-to-end tests that also run against the binary in the packages. They compare it with etcd.
-const FOR_PUBLISHED_BINARY: [&str; 4] = ["differential", "etcdctl", "gateway", "watch"];
+const FOR_PUBLISHED_BINARY: [&str; 4] =
+    ["e2e::differential", "e2e::etcdctl", "e2e::gateway", "e2e::watch"];
 
 /// The name of a job, and a function that does it and returns what it has covered.
 type Job = (&'static str, fn(&Night<'_>) -> Result<String>);
@@ -133,7 +134,7 @@ fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {
     let mut jobs = BTreeMap::<String, Vec<&Test>>::new();
     for test in suite.select(|test| test.tier > Tier::Test && !variants::is_search(test)) {
         let name = if test.is_end_to_end() {
-            format!("e2e::{}", test.module())
+            test.module()
         } else {
             format!("slow tests of {}", test.package())
         };
@@ -370,8 +371,9 @@ impl<'a> Night<'a> {
     fn published_binary(&self) -> Result<String> {
         packaging("build").run()?;
         let runner = e2e::runner(self.suite, &target_dir().join("packages/quorate"))?;
-        let is_wanted =
-            |test: &Test| test.is_end_to_end() && FOR_PUBLISHED_BINARY.contains(&test.module());
+        let is_wanted = |test: &Test| {
+            test.is_end_to_end() && FOR_PUBLISHED_BINARY.contains(&test.module().as_str())
+        };
         let count = runner.check(self.suite.select(is_wanted))?;
         Ok(format!("{count} comparisons with etcd"))
     }

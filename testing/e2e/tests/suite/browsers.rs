@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use e2e::browser::Browser;
+use browser::Browser;
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::server::wait_for;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use e2e::browser::{Browser, ENTER, ESCAPE, TAB};
+use browser::{Browser, ENTER, ESCAPE, TAB};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::server::wait_for;

@@ -1,8 +1,8 @@
 //! How the lab's page describes a run, in a real browser: the list of events, the broken rules, and the board.
 
 use anyhow::{Context as _, Result};
-use e2e::browser::{Browser, ENTER};
-use e2e::lab_page::{Lab, SOON, load_long, number, ready, saved};
+use browser::{Browser, ENTER};
+use lab_page_tests::{Lab, SOON, load_long, number, ready, saved};
 use serde_json::Value;
 
 fn text(browser: &Browser, id: &str) -> Result<String> {
@@ -473,7 +473,7 @@ fn the_command_line_and_the_page_compute_the_same_run() -> Result<()> {
     browser.eval("[...document.querySelectorAll('#examples button')].find(b => b.textContent.startsWith('change-too-soon')).click()")?;
     browser.wait("the example", SOON, "lab.run.script.acts.length > 0")?;
     let line = "run raft --example change-too-soon --broken change-too-soon";
-    let program = e2e::tools::lab()?;
+    let program = lab_page_tests::program()?;
     let output = std::process::Command::new(program).args(line.split(' ')).output()?;
     let digest = text(&browser, "digest")?.replace("Equal runs have the same ", "");
     assert!(String::from_utf8(output.stdout)?.contains(&digest), "{digest}");

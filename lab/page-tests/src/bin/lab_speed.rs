@@ -1,9 +1,9 @@
-//! `cargo xtask lab-speed` measures the speed of the lab's page with `e2e::lab_page::speed`.
+//! `cargo xtask lab-speed` measures the speed of the lab's page with `lab_page_tests::speed`.
 
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
-use e2e::lab_page::speed::{FRAMES_MIN, JUMP_MS_MAX, Plan, measure};
+use lab_page_tests::speed::{FRAMES_MIN, JUMP_MS_MAX, Plan, measure};
 
 const HELP: &str = "\
 Usage: cargo xtask lab-speed [--seconds N] [--speed N] [--events N] [--jumps N] [--seed S]

@@ -2,8 +2,8 @@
 //! `dots.js`.
 
 use anyhow::Result;
-use e2e::browser::Browser;
-use e2e::lab_page::{Lab, SOON, number};
+use browser::Browser;
+use lab_page_tests::{Lab, SOON, number};
 use serde_json::Value;
 
 /// Loads a run of a gossip protocol over slow and lossy links, and jumps to a moment after one second. Returns the

@@ -4,19 +4,35 @@ pub mod speed;
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use browser::Browser;
 use serde_json::{Value, json};
-
-use crate::browser::Browser;
 
 /// The maximum time for actions that the page executes at once.
 pub const SOON: Duration = Duration::from_secs(60);
 /// The maximum time for long actions, such as a search.
 pub const LATER: Duration = Duration::from_secs(600);
+
+/// Returns the lab under test, from `QUORATE_LAB_BIN`.
+pub fn program() -> Result<PathBuf> {
+    program_in("QUORATE_LAB_BIN")
+}
+
+/// Returns the simulator that writes traces for the page, from `QUORATE_SIM_BIN`.
+pub fn simulator() -> Result<PathBuf> {
+    program_in("QUORATE_SIM_BIN")
+}
+
+fn program_in(variable: &str) -> Result<PathBuf> {
+    let path = std::env::var_os(variable).filter(|path| !path.is_empty());
+    path.map(PathBuf::from).with_context(|| {
+        format!("{variable} is not set: `cargo xtask e2e` builds the program and sets it")
+    })
+}
 
 /// A process of `quorate-lab`. Dropping it ends the process.
 #[derive(Debug)]
@@ -38,8 +54,7 @@ impl Lab {
     }
 
     fn with(args: &[&OsStr]) -> Result<Lab> {
-        let program = crate::tools::lab()?;
-        let process = Command::new(program)
+        let process = Command::new(program()?)
             .args(["--listen", "127.0.0.1:0"])
             .args(args)
             .stdout(Stdio::piped())

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use e2e::browser::{Browser, ENTER};
-use e2e::lab_page::speed::{MESSAGES_MIN, Plan, measure};
-use e2e::lab_page::{LATER, Lab, SOON, jumps_match_steps, load_long, number, ready, saved};
+use browser::{Browser, ENTER};
+use lab_page_tests::speed::{MESSAGES_MIN, Plan, measure};
+use lab_page_tests::{LATER, Lab, SOON, jumps_match_steps, load_long, number, ready, saved};
 use serde_json::Value;
 
 /// The code points of special keys in WebDriver.

@@ -1,8 +1,8 @@
 //! The free play at the end of each lesson.
 
 use anyhow::{Result, bail, ensure};
-use e2e::browser::{Browser, ENTER, TAB};
-use e2e::lab_page::{Lab, number};
+use browser::{Browser, ENTER, TAB};
+use lab_page_tests::{Lab, number};
 use serde_json::Value;
 
 use super::{count, is_quiet, reduce_motion, says, screenshot, shows};

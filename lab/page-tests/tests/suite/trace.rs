@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::browser::{Browser, ENTER};
-use e2e::lab_page::{Lab, SOON, jumps_match_steps, number, ready, saved};
-use e2e::tools;
+use browser::{Browser, ENTER};
+use lab_page_tests::{Lab, SOON, jumps_match_steps, number, ready, saved};
 use serde_json::{Value, json};
 
 /// The code points of special keys in WebDriver.
@@ -24,7 +23,7 @@ impl Trace {
     /// Runs the simulator with these arguments.
     fn write(directory: &Path, args: &[&str]) -> Result<Trace> {
         let path = directory.join(format!("{}.json", args.join("-").replace(':', "")));
-        let mut command = Command::new(tools::simulator()?);
+        let mut command = Command::new(lab_page_tests::simulator()?);
         let ran = command.arg("trace").args(args).arg("--out").arg(&path).output()?;
         let said = String::from_utf8_lossy(&ran.stderr);
         ensure!(path.is_file(), "{said}");
@@ -384,7 +383,7 @@ fn the_command_line_rejects_an_invalid_trace() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("plan.json");
     std::fs::write(&path, "{\"seed\": 1}")?;
-    let mut command = Command::new(tools::lab()?);
+    let mut command = Command::new(lab_page_tests::program()?);
     let ran = command.args(["--listen", "127.0.0.1:0", "--trace"]).arg(&path).output()?;
     let why = String::from_utf8_lossy(&ran.stderr);
     assert!(!ran.status.success() && why.contains("quorate-sim trace SEED"), "{why}");

@@ -13,10 +13,10 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
+use browser::Browser;
 use serde_json::{Value, json};
 
 use super::{Lab, jumps_match_steps, load, load_long, script};
-use crate::browser::Browser;
 
 /// The number of processes in both runs.
 const PROCESSES: u64 = 7;

@@ -10,9 +10,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use launch::ports;
 use serde_json::{Value, json};
-
-use crate::ports;
 
 /// The maximum time until a response of the driver.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
@@ -227,7 +227,7 @@ impl Browser {
     /// Writes a screenshot to a PNG file.
     pub fn screenshot(&self, path: &Path) -> Result<()> {
         let shot = self.session_call("GET", "/screenshot", &Value::Null)?;
-        let bytes = from_base64(shot.as_str().context("no picture")?)?;
+        let bytes = BASE64_STANDARD.decode(shot.as_str().context("no picture")?)?;
         Ok(std::fs::write(path, bytes)?)
     }
 
@@ -297,31 +297,4 @@ fn read_body(stream: TcpStream) -> Result<Vec<u8>> {
     let mut body = vec![0; length];
     input.read_exact(&mut body)?;
     Ok(body)
-}
-
-fn from_base64(text: &str) -> Result<Vec<u8>> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut bytes = Vec::with_capacity(text.len() * 3 / 4);
-    let (mut word, mut bits) = (0_u32, 0);
-    for letter in text.bytes().filter(|letter| *letter != b'=') {
-        let six = LETTERS.iter().position(|known| *known == letter).context("not base64")?;
-        word = word << 6 | u32::try_from(six)?;
-        bits += 6;
-        if bits >= 8 {
-            bits -= 8;
-            bytes.push(u8::try_from(word >> bits & 0xff)?);
-        }
-    }
-    Ok(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::from_base64;
-
-    #[test]
-    fn base64_is_decoded() {
-        assert_eq!(from_base64("cXVvcmF0ZQ==").unwrap(), b"quorate");
-        assert!(from_base64("q~").is_err());
-    }
 }

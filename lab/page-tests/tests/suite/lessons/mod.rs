@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::browser::{Browser, ENTER, ESCAPE, TAB};
-use e2e::lab_page::{LATER, Lab, number, ready};
+use browser::{Browser, ENTER, ESCAPE, TAB};
+use lab_page_tests::{LATER, Lab, number, ready};
 use serde_json::{Value, json};
 
 use self::free_play::{Input, tab_to, use_board, use_other_boards};
 
-const GUIDE: &str = include_str!("../../../../docs/lessons.md");
+const GUIDE: &str = include_str!("../../../../../docs/lessons.md");
 const LESSONS: usize = 17;
 
 // The keys of a presenter's remote, as code points of WebDriver.
@@ -123,7 +123,7 @@ fn play_all(
 
 /// Runs `quorate-lab export` with an option that takes a file.
 fn export(option: &str, file: &Path, directory: &Path) -> Result<Output> {
-    let mut command = Command::new(e2e::tools::lab()?);
+    let mut command = Command::new(lab_page_tests::program()?);
     Ok(command.args(["export", option]).arg(file).arg(directory).output()?)
 }
 
