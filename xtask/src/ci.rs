@@ -189,6 +189,10 @@ fn run_changed(checkout: &Checkout, runner: &Runner, tests: Vec<&Test>) -> Resul
 
 /// The name of a slow test's group, and the paths that this group depends on. `None` if the test always runs.
 fn group_of(test: &Test, packages: &[metadata::Package]) -> Result<Option<(String, Vec<String>)>> {
+    // Some quick tests read pages of the documentation, which are no inputs of any group.
+    if test.tier == Tier::Test {
+        return Ok(None);
+    }
     if !test.is_end_to_end() {
         let inputs = metadata::paths_of(packages, &[test.directory()])?;
         return Ok(Some((test.package().to_owned(), inputs)));

@@ -52,6 +52,7 @@ const TOKIO: &[&str] = &[
     "bench",
     "cli",
     "e2e",
+    "measure",
     "features",
 ];
 /// Crates that may use gRPC.

@@ -16,7 +16,7 @@ use crate::suite::{self, Suite};
 const WANTED: &str = "QUORATE_PEERS";
 pub(crate) const SERVER: &str = "QUORATE_BIN";
 const SIMULATOR: &str = "QUORATE_SIM_BIN";
-const LAB: &str = "QUORATE_LAB_BIN";
+pub(crate) const LAB: &str = "QUORATE_LAB_BIN";
 const PORCUPINE: &str = "QUORATE_PORCUPINE_DIR";
 
 /// These tests mostly wait, so many can run together. Each needs one of eight blocks of ports.
@@ -116,7 +116,7 @@ pub(crate) fn failover(args: &[String]) -> Result<()> {
         return Ok(());
     }
     let known = ["rounds", "server", "election-ms", "heartbeat-ms", "interval-ms", "format"];
-    one("failover", "the_leader_is_killed", &options(args, &known)?)
+    one("measure::failover::the_leader_is_killed", &options(args, &known)?)
 }
 
 pub(crate) fn differential(args: &[String]) -> Result<()> {
@@ -139,30 +139,29 @@ pub(crate) fn differential(args: &[String]) -> Result<()> {
         ensure!(keyspace == "default", "--split {keyspace}: use default");
         ensure!(prefix != "random_requests", "--split needs --ranges many or --ranges changing");
     }
-    one("differential", &format!("{prefix}_{test}"), &options)
+    one(&format!("e2e::differential::{prefix}_{test}"), &options)
 }
 
-/// Runs a program that measures or judges instead of testing.
-pub(crate) fn program(name: &str, args: &[String]) -> Result<()> {
-    let path = suite::optimized_program(name)?;
+/// `cargo xtask blackbox`: real processes under real faults.
+pub(crate) fn blackbox(args: &[String]) -> Result<()> {
+    let path = suite::optimized_program("blackbox")?;
     let task = run::program(&path.to_string_lossy(), &[]).args(args);
     match args.first().map(String::as_str) {
         Some("judge" | "help" | "--help" | "-h") => task.run(),
-        _ if name == "lab_speed" => task.env(LAB, suite::optimized_program("quorate-lab")?).run(),
         _ => task.env(SERVER, published_server()?).run(),
     }
 }
 
 /// Runs one test with its output, and passes it options as `QUORATE_<OPTION>`.
-fn one(module: &str, test: &str, options: &[(String, String)]) -> Result<()> {
+fn one(test: &str, options: &[(String, String)]) -> Result<()> {
     let suite = Suite::optimized()?;
-    let mut command = suite.test(&format!("e2e::{module}::{test}"))?.command();
+    let mut command = suite.test(test)?.command();
     command.env(SERVER, published_server()?);
     for (name, value) in options {
         command.env(format!("QUORATE_{}", name.to_uppercase().replace('-', "_")), value);
     }
     let status = command.status()?;
-    ensure!(status.success(), "{module}::{test}: {status}");
+    ensure!(status.success(), "{test}: {status}");
     Ok(())
 }
 

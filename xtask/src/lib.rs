@@ -75,6 +75,7 @@ Measurements:
   failover [--rounds N] [--server ours|etcd]
                                how long clients wait when the leader is killed (--help)
   lab-speed [OPTION VALUE]...  frames per second of the lab's page in a browser (--help)
+  e2e measure::NAME            consensus_costs, consul_targets, follow_targets, instructions or scale
 
 Environment:
   CARGO_TARGET_DIR      the build directory; default: target
@@ -142,13 +143,12 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "licenses" => ci::licenses(),
         "differential" => e2e::differential(rest),
         "failover" => e2e::failover(rest),
-        "blackbox" => e2e::program("blackbox", rest),
-        "lab-speed" => e2e::program("lab_speed", rest),
-        "compare" | "lasting" | "largest" | "stalls" | "footprint" | "auth-cost" | "large"
-        | "ranges" | "shards" | "split" => {
-            let measure = ["run", "--quiet", "--locked", "--package", "quorate-measure", "--"];
-            run::cargo(&measure).args(args).run()
+        "blackbox" => e2e::blackbox(rest),
+        "lab-speed" if !asks_for_help(rest) => {
+            measure(args).env(e2e::LAB, suite::optimized_program("quorate-lab")?).run()
         }
+        "compare" | "lasting" | "largest" | "stalls" | "footprint" | "auth-cost" | "large"
+        | "ranges" | "shards" | "split" | "lab-speed" => measure(args).run(),
         "fuzz" => fuzz::run(rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
@@ -156,6 +156,11 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         }
         other => bail!("there is no task {other:?}\n\n{HELP}"),
     }
+}
+
+/// The command that runs a measurement of the crate `measure`.
+fn measure(args: &[String]) -> run::Task {
+    run::cargo(&["run", "--quiet", "--locked", "--package", "quorate-measure", "--"]).args(args)
 }
 
 fn asks_for_help(args: &[String]) -> bool {

@@ -30,10 +30,11 @@ pub(crate) const QUICK: &[&str] = &[
     "--exclude=quorate-browser",
     "--exclude=quorate-e2e",
     "--exclude=quorate-lab-page-tests",
+    "--exclude=quorate-measure",
 ];
 
 /// The packages with end-to-end tests, without their prefix. Only the optimized build has them.
-const END_TO_END: &[&str] = &["e2e", "lab-page-tests"];
+const END_TO_END: &[&str] = &["e2e", "lab-page-tests", "measure"];
 
 /// The profile and the packages of the optimized build: those with the programs under test, and those whose tests are too slow
 /// without optimization. The slow tests of other packages come from the quick build.
@@ -49,6 +50,7 @@ const OPTIMIZED: &[&str] = &[
     "--package=quorate-lab",
     "--package=quorate-lab-page-tests",
     "--package=quorate-lab-protocols",
+    "--package=quorate-measure",
     "--package=quorate-multiraft",
     "--package=quorate-mvcc",
     "--package=quorate-raft",

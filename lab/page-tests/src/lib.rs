@@ -1,7 +1,5 @@
 //! Runs `quorate-lab` and provides functions for tests and measurements of its page in a browser.
 
-pub mod speed;
-
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -117,7 +115,8 @@ pub fn load_long(browser: &Browser, processes: u64, events: u64) -> Result<f64> 
 
 /// Returns a script without faults and client requests. Messages take a random time within `delay_us`. The run ends
 /// after `events` events or at the time `at_us`.
-fn script(delay_us: (u64, u64), events: u64, at_us: u64) -> Value {
+#[must_use]
+pub fn script(delay_us: (u64, u64), events: u64, at_us: u64) -> Value {
     let network = json!({
         "delay_us_min": delay_us.0, "delay_us_max": delay_us.1, "slow_per_mille": 0, "drop_per_mille": 0,
         "duplicate_per_mille": 0, "in_order": false, "map": "room",
@@ -127,7 +126,7 @@ fn script(delay_us: (u64, u64), events: u64, at_us: u64) -> Value {
 }
 
 /// Lets the server compute a run, and shows it. Returns how long this took, in milliseconds.
-fn load(browser: &Browser, run: &Value) -> Result<f64> {
+pub fn load(browser: &Browser, run: &Value) -> Result<f64> {
     let took = browser.eval(&format!(
         "(async () => {{ const began = performance.now(); await lab.load({run}, {{ push: 'replace' }}); \
          return performance.now() - began; }})()"

@@ -13,7 +13,7 @@
 //! - [`chains`]: unusual certificates, to compare which ones a server or a client accepts.
 //! - [`blackbox`]: injects faults into networks, disks, processes and clocks, and checks what clients observe.
 //! - [`hostile`]: a tenant that tries to stop the nodes and the other tenants.
-//! - [`failover`]: measures how long clients wait for a new leader.
+//! - [`counts`]: workloads whose allocations and instructions can be counted.
 //! - [`follow`]: a keyspace that follows an etcd or another cluster, and a proxy that delays its freeze.
 //! - [`lives`]: one accident after the other, with backups, recoveries and standbys.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
@@ -31,10 +31,10 @@ pub mod blackbox;
 pub mod certificates;
 pub mod chains;
 pub mod consul;
+pub mod counts;
 pub mod ctl;
 pub mod differential;
 pub mod disk;
-pub mod failover;
 pub mod follow;
 pub mod hostile;
 pub mod lives;

@@ -1,8 +1,12 @@
 //! Measures real servers, mostly next to a real etcd. `cargo xtask` lists the measurements, and starts this program.
+//!
+//! Two further places have measurements. Those in `tests/suite` use the clusters and clients of the crate `e2e`. The workspace
+//! `raft-libraries` compares our Raft core with other libraries.
 
 mod compare;
 mod cpu_limit;
 mod given;
+mod lab_speed;
 mod large;
 mod largest;
 mod process;
@@ -30,6 +34,7 @@ fn dispatch(args: &[String]) -> Result<()> {
         "ranges" => ranges::run(rest),
         "shards" => ranges::shards::run(rest),
         "split" => ranges::split::run(rest),
+        "lab-speed" => lab_speed::run(rest),
         other => bail!("there is no measurement {other:?}; `cargo xtask` lists them"),
     }
 }

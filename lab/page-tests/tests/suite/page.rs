@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use browser::{Browser, ENTER};
-use lab_page_tests::speed::{MESSAGES_MIN, Plan, measure};
 use lab_page_tests::{LATER, Lab, SOON, jumps_match_steps, load_long, number, ready, saved};
 use serde_json::Value;
 
@@ -380,20 +379,6 @@ fn jumps_in_a_long_run_are_correct() -> Result<()> {
     let places = [1, 499, 500, 501, 33_333, 77_777, 99_999, 100_000];
     assert!(jumps_match_steps(&browser, &places)?);
     check_console(&browser)
-}
-
-/// Runs `cargo xtask lab-speed` for a second. Only checks that there are results, because the machine may be busy.
-#[test]
-#[ignore = "night: needs Chromium"]
-fn the_speed_can_be_measured() -> Result<()> {
-    let plan = Plan { seconds: 1, events: 5_000, jumps: 20, ..Plan::default() };
-    let figures = measure(&plan)?;
-    assert!(figures.messages.median >= MESSAGES_MIN, "{}", figures.table());
-    assert_eq!((figures.jumps, figures.events), (20, 5_000));
-    assert!(figures.frames > 0 && figures.per_second.max > 0.0, "{}", figures.table());
-    assert!(figures.jump_ms.min > 0.0, "{}", figures.table());
-    assert_eq!(figures.json()["jumps"], 20);
-    Ok(())
 }
 
 /// When the page is loaded again, it shows the same run, moment and texts.

@@ -6,6 +6,7 @@
 mod balanced;
 mod client;
 pub mod compare;
+mod dns;
 mod service;
 
 use std::fs::File;
@@ -19,6 +20,7 @@ use tempfile::TempDir;
 
 pub use self::balanced::{Balanced, start_haproxy};
 pub use self::client::{Answer, Client};
+pub use self::dns::query;
 pub use self::service::Service;
 use crate::certificates::Files;
 use crate::cluster::Cluster;

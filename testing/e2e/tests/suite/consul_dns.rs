@@ -5,32 +5,12 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use e2e::consul::{Client, Reference, Site, free_address};
+use e2e::consul::{Client, Reference, Site, free_address, query};
 use e2e::server::{http_get, wait_for};
 use e2e::shell::TIMEOUT;
 use serde_json::{Value, json};
 use simple_dns::TYPE::{A, AAAA, SRV};
-use simple_dns::rdata::OPT;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE};
-
-/// A query for a name below `consul.`.
-pub(crate) fn query(name: &str, kind: TYPE, edns_bytes: Option<u16>) -> Result<Vec<u8>> {
-    let name = format!("{name}.consul");
-    let mut packet = Packet::new_query(7);
-    packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    packet.questions.push(Question::new(
-        Name::new_unchecked(&name),
-        kind.into(),
-        CLASS::IN.into(),
-        false,
-    ));
-    *packet.opt_mut() = edns_bytes.map(|udp_packet_size| OPT {
-        opt_codes: Vec::new(),
-        udp_packet_size,
-        version: 0,
-    });
-    Ok(packet.build_bytes_vec()?)
-}
+use simple_dns::{Packet, PacketFlag, RCODE, ResourceRecord};
 
 /// The socket is connected, so it ignores a reply from another address.
 fn udp_from(source: &str, server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {

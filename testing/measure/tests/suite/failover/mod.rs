@@ -1,11 +1,14 @@
-//! Measures how long a client waits for a new leader: see `e2e::failover`.
+//! Measures how long a client waits for a new leader: see [`outages`].
+
+mod outages;
 
 use std::time::Duration;
 
 use client::Prefer;
-use e2e::failover::{Plan, report, run};
 use e2e::rpc::block_on;
 use e2e::tools::{Version, etcd, subject};
+
+use self::outages::{Plan, report, run};
 
 fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))

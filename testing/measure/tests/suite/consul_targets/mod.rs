@@ -105,7 +105,7 @@ impl Measurement<'_> {
     }
 
     fn resolve(&self, kind: TYPE) -> Result<usize> {
-        let query = |service| crate::consul_dns::query(&format!("s{service}.service"), kind, None);
+        let query = |service| e2e::consul::query(&format!("s{service}.service"), kind, None);
         let queries = (0..self.services).map(query).collect::<Result<Vec<_>>>()?;
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect(self.servers.listeners[0].dns)?;

@@ -1,9 +1,10 @@
-//! `cargo xtask lab-speed` measures the speed of the lab's page with `lab_page_tests::speed`.
+//! `lab-speed`: the frames per second of the lab's page, and the duration of its jumps.
 
-use std::process::ExitCode;
+mod figures;
 
 use anyhow::{Context as _, Result, bail};
-use lab_page_tests::speed::{FRAMES_MIN, JUMP_MS_MAX, Plan, measure};
+
+use self::figures::{FRAMES_MIN, JUMP_MS_MAX, Plan, measure};
 
 const HELP: &str = "\
 Usage: cargo xtask lab-speed [--seconds N] [--speed N] [--events N] [--jumps N] [--seed S]
@@ -31,22 +32,12 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
+pub(crate) fn run(args: &[String]) -> Result<()> {
     if args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h" | "help")) {
         print!("{HELP}");
-        return ExitCode::SUCCESS;
+        return Ok(());
     }
-    match options(&args).and_then(|options| run(&options)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("lab-speed: FAILED: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn run(options: &Options) -> Result<()> {
+    let options = options(args)?;
     let before = load();
     let figures = measure(&options.plan)?;
     if options.json {

@@ -14,18 +14,17 @@ use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
 use browser::Browser;
+use lab_page_tests::{Lab, jumps_match_steps, load, load_long, script};
 use serde_json::{Value, json};
-
-use super::{Lab, jumps_match_steps, load, load_long, script};
 
 /// The number of processes in both runs.
 const PROCESSES: u64 = 7;
 /// The required median of messages in flight.
-pub const MESSAGES_MIN: f64 = 500.0;
+pub(super) const MESSAGES_MIN: f64 = 500.0;
 /// The required median of frames per second.
-pub const FRAMES_MIN: f64 = 55.0;
+pub(super) const FRAMES_MIN: f64 = 55.0;
 /// The maximum 99th percentile of the duration of a jump.
-pub const JUMP_MS_MAX: f64 = 100.0;
+pub(super) const JUMP_MS_MAX: f64 = 100.0;
 /// The maximum duration of the measurement of frames. It must end before the driver's timeout.
 const SECONDS_MAX: u32 = 25;
 /// The range of message delays in the first run. It determines how many messages are in flight.
@@ -41,17 +40,17 @@ const JUMPS_AT_ONCE: usize = 50;
 
 /// The options of a measurement.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub(super) struct Plan {
     /// How long frames are recorded.
-    pub seconds: u32,
+    pub(super) seconds: u32,
     /// The run is played this many times slower than its own clock. The page must offer this speed.
-    pub slower: u32,
+    pub(super) slower: u32,
     /// The number of events in the long run.
-    pub events: u64,
+    pub(super) events: u64,
     /// The number of jumps on its timeline.
-    pub jumps: usize,
+    pub(super) jumps: usize,
     /// Determines the moments of the jumps.
-    pub seed: u64,
+    pub(super) seed: u64,
 }
 
 impl Default for Plan {
@@ -62,20 +61,20 @@ impl Default for Plan {
 
 /// The distribution of some values.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Spread {
+pub(super) struct Spread {
     /// The median.
-    pub median: f64,
+    pub(super) median: f64,
     /// The 99th percentile by the nearest rank.
-    pub p99: f64,
+    pub(super) p99: f64,
     /// The maximum.
-    pub max: f64,
+    pub(super) max: f64,
     /// The minimum.
-    pub min: f64,
+    pub(super) min: f64,
 }
 
 impl Spread {
     /// Computes the distribution of at least one value.
-    pub fn of(mut figures: Vec<f64>) -> Result<Self> {
+    pub(super) fn of(mut figures: Vec<f64>) -> Result<Self> {
         ensure!(!figures.is_empty(), "there are no values");
         figures.sort_by(f64::total_cmp);
         let at = |percent: usize| figures[(figures.len() * percent).div_ceil(100).max(1) - 1];
@@ -85,36 +84,36 @@ impl Spread {
 
 /// The results of a measurement. All times are in ms.
 #[derive(Debug, Clone)]
-pub struct Figures {
+pub(super) struct Figures {
     /// The number of recorded frames.
-    pub frames: usize,
+    pub(super) frames: usize,
     /// The number of frames per second.
-    pub per_second: Spread,
+    pub(super) per_second: Spread,
     /// The time between two frames.
-    pub between_ms: Spread,
+    pub(super) between_ms: Spread,
     /// How long the page works for a frame.
-    pub frame_ms: Spread,
+    pub(super) frame_ms: Spread,
     /// The part of this time in which the page draws the board.
-    pub draw_ms: Spread,
+    pub(super) draw_ms: Spread,
     /// The mean of the same time. It is more precise than the clock of the browser.
-    pub draw_ms_mean: f64,
+    pub(super) draw_ms_mean: f64,
     /// The number of messages in flight.
-    pub messages: Spread,
+    pub(super) messages: Spread,
     /// The number of events in the long run.
-    pub events: u64,
+    pub(super) events: u64,
     /// The time to compute and load the long run.
-    pub load_ms: f64,
+    pub(super) load_ms: f64,
     /// The time from the change of the timeline until the next frame has been painted.
-    pub jump_ms: Spread,
+    pub(super) jump_ms: Spread,
     /// The part of this time in which the page works.
-    pub jump_script_ms: Spread,
+    pub(super) jump_script_ms: Spread,
     /// The number of jumps.
-    pub jumps: usize,
+    pub(super) jumps: usize,
 }
 
 impl Figures {
     /// Checks that the page is fast enough.
-    pub fn check(&self, frames_min: f64, jump_ms_max: f64) -> Result<()> {
+    pub(super) fn check(&self, frames_min: f64, jump_ms_max: f64) -> Result<()> {
         let (frames, messages, jump) =
             (self.per_second.median, self.messages.median, self.jump_ms.p99);
         ensure!(
@@ -134,7 +133,7 @@ impl Figures {
 
     /// Returns the results as a table.
     #[must_use]
-    pub fn table(&self) -> String {
+    pub(super) fn table(&self) -> String {
         let mut text = format!(
             "{PROCESSES} processes, {} frames\n{:>34} {:>8} {:>8} {:>8} {:>8}\n",
             self.frames, "", "median", "p99", "max", "min"
@@ -164,7 +163,7 @@ impl Figures {
 
     /// Returns the results as JSON.
     #[must_use]
-    pub fn json(&self) -> Value {
+    pub(super) fn json(&self) -> Value {
         // More digits would only be noise of the browser's clock.
         let short = |figure: f64| (figure * 1e3).round() / 1e3;
         let spread = |of: Spread| json!({ "median": short(of.median), "p99": short(of.p99), "max": short(of.max), "min": short(of.min) });
@@ -187,7 +186,7 @@ impl Figures {
 }
 
 /// Measures the speed in a new browser. Fails if a jump shows a wrong state, or if the page writes warnings.
-pub fn measure(plan: &Plan) -> Result<Figures> {
+pub(super) fn measure(plan: &Plan) -> Result<Figures> {
     ensure!((1..=SECONDS_MAX).contains(&plan.seconds), "--seconds must be from 1 to {SECONDS_MAX}");
     ensure!(plan.jumps > 0 && plan.events > 0, "--jumps and --events must not be 0");
     let (lab, browser) = (Lab::open()?, Browser::start(1400, 1000)?);
@@ -369,5 +368,19 @@ mod tests {
         assert!(check(figures(499.0, 60.0, 40.0)).unwrap_err().contains("messages"));
         assert!(check(figures(600.0, 54.0, 40.0)).unwrap_err().contains("frames per second"));
         assert!(check(figures(600.0, 60.0, 101.0)).unwrap_err().contains("jumps"));
+    }
+
+    /// Runs `cargo xtask lab-speed` for a second. Only checks that there are results, because the machine may be busy.
+    #[test]
+    #[ignore = "night: needs Chromium"]
+    fn the_speed_can_be_measured() -> Result<()> {
+        let plan = Plan { seconds: 1, events: 5_000, jumps: 20, ..Plan::default() };
+        let figures = measure(&plan)?;
+        assert!(figures.messages.median >= MESSAGES_MIN, "{}", figures.table());
+        assert_eq!((figures.jumps, figures.events), (20, 5_000));
+        assert!(figures.frames > 0 && figures.per_second.max > 0.0, "{}", figures.table());
+        assert!(figures.jump_ms.min > 0.0, "{}", figures.table());
+        assert_eq!(figures.json()["jumps"], 20);
+        Ok(())
     }
 }

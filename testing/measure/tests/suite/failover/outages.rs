@@ -17,12 +17,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use client::{Config, Get, Prefer, Put};
+use e2e::cluster::Cluster;
+use e2e::rpc::Client;
+use e2e::tools::Program;
 use proto::etcdserverpb as pb;
 use proto::method;
-
-use crate::cluster::Cluster;
-use crate::rpc::Client;
-use crate::tools::Program;
 
 /// The maximum time until the cluster has a new leader, and until a member has caught up.
 const RECOVERY: Duration = Duration::from_secs(30);
@@ -33,30 +32,30 @@ const POLL_RECOVERY: Duration = Duration::from_millis(50);
 
 /// The options of a measurement.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub(super) struct Plan {
     /// How often the leader is killed.
-    pub rounds: u32,
+    pub(super) rounds: u32,
     /// The time between two puts, and between two gets.
-    pub interval: Duration,
+    pub(super) interval: Duration,
     /// Which member the client prefers.
-    pub prefer: Prefer,
+    pub(super) prefer: Prefer,
 }
 
 /// The times of one outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outage {
+pub(super) struct Outage {
     /// From the kill to the response to the first successful put that was sent after the kill.
-    pub put: Duration,
+    pub(super) put: Duration,
     /// From the kill to the response to the first linearizable get that was sent after the kill.
-    pub get: Duration,
+    pub(super) get: Duration,
     /// From the kill until a member has a higher term.
-    pub detected: Duration,
+    pub(super) detected: Duration,
     /// From then until a member reports a new leader.
-    pub elected: Duration,
+    pub(super) elected: Duration,
     /// From then until the response to the put.
-    pub response: Duration,
+    pub(super) response: Duration,
     /// The longest duration of a successful put that was sent during the outage.
-    pub slowest_put: Duration,
+    pub(super) slowest_put: Duration,
 }
 
 /// When a successful request was sent, and when its response arrived.
@@ -131,7 +130,7 @@ fn send(requests: &Arc<Requests>, request: impl Future<Output = bool> + Send + '
 }
 
 /// Executes the measurement. Fails if the cluster does not recover from a kill.
-pub async fn run(program: &Program, plan: &Plan) -> Result<Vec<Outage>> {
+pub(super) async fn run(program: &Program, plan: &Plan) -> Result<Vec<Outage>> {
     let mut cluster = Cluster::start(program, 3)?;
     let endpoints: Vec<String> =
         cluster.servers.iter().map(|server| server.settings.endpoint()).collect();
@@ -266,7 +265,7 @@ async fn leader(members: &[Client]) -> Result<(usize, u64, u64)> {
 
 /// Returns the median, the 99th percentile and the maximum in milliseconds.
 #[must_use]
-pub fn percentiles(mut of: Vec<Duration>) -> [u128; 3] {
+pub(super) fn percentiles(mut of: Vec<Duration>) -> [u128; 3] {
     of.sort();
     let at = |percent: usize| {
         // The nearest rank. With less than 100 values, the 99th percentile is the maximum.
@@ -281,7 +280,7 @@ type Column = (&'static str, fn(&Outage) -> Duration);
 
 /// Returns a table, or a JSON object.
 #[must_use]
-pub fn report(title: &str, outages: &[Outage], json: bool) -> String {
+pub(super) fn report(title: &str, outages: &[Outage], json: bool) -> String {
     let columns: [Column; 6] = [
         ("put", |one| one.put),
         ("get", |one| one.get),
