@@ -24,9 +24,9 @@ const MANIFESTS: [&str; 3] = ["Cargo.toml", "Cargo.lock", ".cargo"];
 /// server, so they always run.
 const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
     (
-        "e2e::console",
+        "e2e::monitoring::console",
         &[
-            "testing/e2e/tests/suite/console.rs",
+            "testing/e2e/tests/suite/monitoring/console.rs",
             "crates/frontend/server/console",
             "crates/frontend/server/src/console.rs",
             "crates/frontend/admin",
@@ -47,9 +47,9 @@ const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
         ],
     ),
     (
-        "e2e::hostile",
+        "e2e::limits::hostile",
         &[
-            "testing/e2e/tests/suite/hostile.rs",
+            "testing/e2e/tests/suite/limits/hostile.rs",
             "crates/frontend/api/src/admission.rs",
             "crates/frontend/api/src/budget",
             "crates/frontend/api/src/pool",

@@ -73,7 +73,10 @@ pub(crate) fn task(words: &[String]) -> Result<()> {
         let is_named = words.is_empty() || words.iter().any(|word| test.name().contains(word));
         test.is_end_to_end() && is_named
     });
-    ensure!(!tests.is_empty(), "no test has such a name; names look like e2e::etcdctl::FUNCTION");
+    ensure!(
+        !tests.is_empty(),
+        "no test has such a name; names look like e2e::etcd_api::etcdctl::FUNCTION"
+    );
     runner(&suite, &server(&suite)?)?.check(tests).map(drop)
 }
 
@@ -139,7 +142,7 @@ pub(crate) fn differential(args: &[String]) -> Result<()> {
         ensure!(keyspace == "default", "--split {keyspace}: use default");
         ensure!(prefix != "random_requests", "--split needs --ranges many or --ranges changing");
     }
-    one(&format!("e2e::differential::{prefix}_{test}"), &options)
+    one(&format!("e2e::etcd_api::differential::{prefix}_{test}"), &options)
 }
 
 /// `cargo xtask blackbox`: real processes under real faults.

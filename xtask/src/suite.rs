@@ -103,9 +103,12 @@ impl Test {
         self.executable.directory.file_name().and_then(|name| name.to_str()).unwrap_or_default()
     }
 
-    /// The package and the module of an end-to-end test: `e2e::disk`. The night has one job for each.
+    /// The package and the file of an end-to-end test: `e2e::faults::disk`, or `measure::scale`. The night has one job for each.
     pub(crate) fn module(&self) -> String {
-        format!("{}::{}", self.package(), self.path.split("::").next().unwrap_or_default())
+        // Only `e2e` has a folder for each feature.
+        let depth = if self.package() == "e2e" { 2 } else { 1 };
+        let modules: Vec<&str> = self.path.split("::").take(depth).collect();
+        format!("{}::{}", self.package(), modules.join("::"))
     }
 
     /// The package, the modules and the function: `raft::paper::leaders_never_overwrite`.
@@ -329,6 +332,18 @@ mod tests {
         assert_eq!(package_of("path+file:///x/lib/raft#quorate-raft@0.1.0"), "raft");
         assert_eq!(package_of("path+file:///x/crates/app/cli#quorate@0.1.0"), "quorate");
         assert_eq!(package_of("path+file:///x/xtask#0.1.0"), "xtask");
+    }
+
+    #[test]
+    fn the_module_of_a_test_is_its_file() {
+        let module = |package: &str, path: &str| {
+            let mut test = Test::of_script(Path::new("/script"), path, false);
+            test.executable.package = package.to_owned();
+            test.module()
+        };
+        assert_eq!(module("e2e", "faults::disk::fills"), "e2e::faults::disk");
+        assert_eq!(module("e2e", "security::tls::chains::differ"), "e2e::security::tls");
+        assert_eq!(module("lab-page-tests", "lessons::free_play::runs"), "lab-page-tests::lessons");
     }
 
     #[test]

@@ -47,8 +47,12 @@ const FAULTS_MINUTES: &str = "3";
 const END_TO_END_AT_ONCE: usize = 4;
 
 /// The modules of end-to-end tests that also run against the binary in the packages. They compare it with etcd.
-const FOR_PUBLISHED_BINARY: [&str; 4] =
-    ["e2e::differential", "e2e::etcdctl", "e2e::gateway", "e2e::watch"];
+const FOR_PUBLISHED_BINARY: [&str; 4] = [
+    "e2e::etcd_api::differential",
+    "e2e::etcd_api::etcdctl",
+    "e2e::etcd_api::gateway",
+    "e2e::etcd_api::watch",
+];
 
 /// The name of a job, and a function that does it and returns what it has covered.
 type Job = (&'static str, fn(&Night<'_>) -> Result<String>);

@@ -1,83 +1,24 @@
 //! End-to-end tests with real processes. `cargo xtask e2e` runs them.
+//!
+//! Each folder is a feature. The name of a test has its folder and its file, `e2e::faults::disk::FUNCTION`, and each file is a job
+//! of the night.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 // The recipes use the published name of the crate.
 extern crate client as quorate_client;
 
-mod access;
-mod alerts;
-mod attribution;
-mod backup_commands;
-mod backup_limits;
-mod backups;
-mod bad_input;
-mod blackbox;
-mod browsers;
-mod catalog;
-mod catch_up;
-mod client_locks;
-mod clients;
-mod cluster;
-mod console;
-mod consul_answers;
-mod consul_checks;
-mod consul_dns;
-mod consul_frontend;
-mod consul_programs;
-mod continuous_backup;
-mod corrupt_check;
-mod counts;
-mod differential;
-mod discovery;
-mod disk;
-mod etcdctl;
-mod follow;
-mod follow_freeze;
-mod follow_history;
-mod follow_kubernetes;
-mod follow_standby;
-mod gateway;
-mod guard_commands;
-mod guards;
-mod health;
-mod helm;
-mod hostile;
-mod identities;
-mod imports;
-mod isolation;
-mod join;
-mod keyspaces;
-mod kubernetes;
-mod leases;
-mod links;
-mod lives;
-mod memory;
+mod backup;
+mod consul;
+mod deployment;
+mod ecosystem;
+mod etcd_api;
+mod faults;
+mod limits;
+mod locks;
+mod membership;
 mod migration;
-mod node_set;
-mod nodes;
-mod object_stores;
-mod partial;
-mod patroni;
-mod paused;
-mod pods;
-mod pools;
-mod proxies;
-mod quarantine;
-mod quorate_commands;
-mod ranges;
-mod recipes;
-mod resizes;
-mod restarts;
-mod service_commands;
-mod shards;
-mod slow_range;
-mod snapshot_files;
-mod split_default;
-mod split_limits;
-mod split_reads;
-mod status;
-mod streams;
-mod tls;
-mod users;
-mod watch;
+mod monitoring;
+mod security;
+mod split;
+mod tenants;

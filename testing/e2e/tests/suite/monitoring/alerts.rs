@@ -34,8 +34,8 @@ const POLL: Duration = Duration::from_millis(500);
 const QUOTA_BYTES: usize = 160 << 20;
 const VALUE_BYTES: usize = 100_000;
 
-const OWN_RULES: &str = include_str!("../../../../packaging/monitoring/alerts.yaml");
-const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
+const OWN_RULES: &str = include_str!("../../../../../packaging/monitoring/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../../../../packaging/monitoring/dashboard.json");
 
 /// The rules by name.
 const RULES: &[(&str, &str)] = &[
@@ -398,11 +398,12 @@ fn cause_problems_of_nodes() -> Result<()> {
     drop(traffic);
     cause_problems_of_space(&first, &cluster.servers[2], &disk, &alerts)?;
 
-    crate::isolation::crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
+    crate::tenants::isolation::crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
     alerts.fire(&["isolated"])?;
     run(&first, "keyspace retry a").and_then(|_| alerts.fire(&[]))?;
 
-    (0..2).try_for_each(|_| crate::quarantine::crash(&mut cluster.servers[1], "mirror 1"))?;
+    (0..2)
+        .try_for_each(|_| crate::tenants::quarantine::crash(&mut cluster.servers[1], "mirror 1"))?;
     alerts.fire(&["quarantined"])?;
     run(&first, "keyspace retry default").and_then(|_| alerts.fire(&[]))?;
 
@@ -477,9 +478,9 @@ fn cause_problems_of_space(
     alerts: &ProblemAlerts,
 ) -> Result<()> {
     run(first, "keyspace create c --replicas 1 --constraint node=m3")?;
-    crate::disk::put_few_long_keys(first, " --keyspace c")?;
+    crate::faults::disk::put_few_long_keys(first, " --keyspace c")?;
     disk.fill(300 << 20)?;
-    crate::disk::wait_for_free_space_below(m3, 350 << 20)?;
+    crate::faults::disk::wait_for_free_space_below(m3, 350 << 20)?;
     e2e::shell::refused(run(first, "del k --prefix --keyspace c"), "compact after each part")?;
     disk.free().and_then(|()| alerts.fire(&["refused_deletion"]))?;
     run(first, "keyspace delete c --yes").and_then(|_| alerts.fire(&[]))?;

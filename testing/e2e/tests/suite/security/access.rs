@@ -12,7 +12,7 @@ use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage};
 use serde_json::{Value, json};
 
-const TABLE: &str = include_str!("../../../../docs/reference/access.md");
+const TABLE: &str = include_str!("../../../../../docs/reference/access.md");
 
 /// The first column of the table. A caller may use the rows up to its own.
 const RANKS: [&str; 6] =

@@ -3,7 +3,7 @@
 //! Each recipe has three actors. The first connects directly, and the others through a relay that loses responses or locks
 //! them out. After each fault, each recipe must make progress. [`properties`] checks what the actors observe.
 
-#[path = "../../../../../lib/client/examples/recipes"]
+#[path = "../../../../../../lib/client/examples/recipes"]
 mod examples {
     pub(super) mod barrier;
     pub(super) mod configuration;

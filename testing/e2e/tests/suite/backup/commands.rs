@@ -1,4 +1,4 @@
-//! Each command of `quorate backup`, on clusters with TLS and users. `continuous_backup` has the tests with load and faults.
+//! Each command of `quorate backup`, on clusters with TLS and users. `continuous` has the tests with load and faults.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use e2e::shell::{TIMEOUT, check, refused};
 use e2e::tools::{Version, etcd, etcd_tool, quorate};
 use serde_json::Value;
 
-use crate::backups::Secure;
+use crate::backup::procedures::Secure;
 
 const SHOP: &str = "--keyspace=shop --user=root:tenant";
 const STORE: &str = "file://@store --encryption-key=@backup.key";

@@ -17,7 +17,7 @@ use e2e::shell::{Running, TIMEOUT, check};
 use e2e::tools::{clients, quorate};
 use proto::{etcdserverpb as pb, method, v3lockpb};
 
-use crate::backups::Secure;
+use crate::backup::procedures::Secure;
 
 const COUNTERS: [&str; 2] = ["open", "guarded"];
 const PAUSE: Duration = Duration::from_millis(20);

@@ -9,7 +9,7 @@ use e2e::ports;
 use e2e::server::Server;
 use e2e::shell::{TIMEOUT, run};
 
-use crate::isolation::status;
+use crate::tenants::isolation::status;
 
 const ROLLED_BACK: &str = "node m1 has returned with an older state";
 

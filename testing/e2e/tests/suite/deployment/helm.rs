@@ -8,7 +8,7 @@ use e2e::shell::{check, json, output, refused};
 use e2e::tools::quorate;
 use serde_json::json;
 
-use crate::kubernetes::ApiServer;
+use crate::ecosystem::kubernetes::ApiServer;
 
 /// The options that need no other software in the cluster, and those that do.
 const OWN_SECRETS: &str = "--set cluster.existingSecret=a,auth.existingSecret=b,tls.serverSecret=c,tls.peerSecret=d \

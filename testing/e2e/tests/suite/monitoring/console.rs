@@ -684,7 +684,7 @@ fn the_pages_show_clients_nodes_and_the_keys_beside_a_failed_range() {
 
 /// Runs nginx with the `location` of the guide, under another path and with a login of its own. Returns the URL of that path.
 fn start_nginx(site: &Site, directory: &std::path::Path) -> Result<(Running, String)> {
-    let guide = include_str!("../../../../docs/guides/console.md");
+    let guide = include_str!("../../../../../docs/guides/console.md");
     let location = guide.split("```nginx").nth(1).and_then(|rest| rest.split("```").next());
     let location = location
         .context("the guide has no configuration")?

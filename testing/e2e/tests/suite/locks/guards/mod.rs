@@ -13,7 +13,7 @@ use e2e::server::{http_get, wait_for};
 use e2e::shell::{TIMEOUT, check, json, output, refused, run};
 use e2e::tools::quorate;
 
-use crate::backups::Secure;
+use crate::backup::procedures::Secure;
 
 const FENCED: &str = r#""jobs/" is guarded by the lock "lock""#;
 

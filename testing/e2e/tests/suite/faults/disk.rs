@@ -609,7 +609,7 @@ fn the_deletion_of_a_source_waits_for_room() -> Result<()> {
                 run(&source.endpoints(), &format!("del k{part} --prefix"))?;
             }
             let problem = "no room for a large deletion in keyspace copy";
-            crate::isolation::status(&endpoint, problem, true)?;
+            crate::tenants::isolation::status(&endpoint, problem, true)?;
             ensure!(has_keys(0).is_err(), "some deletions wait");
             Ok(())
         },
@@ -656,7 +656,7 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
         let ballast = disk.path().join("more ballast");
         std::fs::write(&ballast, vec![1; usize::try_from(disk.free_bytes()? - (90 << 20))?])?;
         let problem = format!("no room for a large deletion in keyspace {name}");
-        crate::isolation::status(&endpoint, &problem, true)?;
+        crate::tenants::isolation::status(&endpoint, &problem, true)?;
         std::fs::remove_file(ballast)?;
         e2e::follow::eventually("room", other_put)?;
         beside(other_put, || {

@@ -14,7 +14,7 @@ use e2e::shell::TIMEOUT;
 use e2e::tools::Version;
 use serde_json::json;
 
-use super::kubernetes::{
+use crate::ecosystem::kubernetes::{
     ApiServer, Event, NAMESPACES, Seen, Watch, judge, new_pod, revision, write_and_list,
 };
 

@@ -98,7 +98,7 @@ fn a_member_refuses_the_cluster_that_two_others_have_founded_again() {
 
         cluster.servers[2].restart()?;
         for endpoint in [&first, &third] {
-            crate::isolation::status(
+            crate::tenants::isolation::status(
                 endpoint,
                 "node m1 has lost its data, and has started again",
                 true,

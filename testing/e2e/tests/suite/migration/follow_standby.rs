@@ -48,7 +48,7 @@ fn a_planned_promotion_fails_no_call_and_freezes_all_ranges() -> Result<()> {
             fails(direct.put(key), FROZEN)?;
         }
         let frozen = direct.keys_and_leases()?;
-        super::follow_freeze::outlive_leases(&migration.target.connect(0, None)?, 15)?;
+        crate::migration::follow_freeze::outlive_leases(&migration.target.connect(0, None)?, 15)?;
         ensure_equal(&frozen, &direct.keys_and_leases()?)?;
         migration.source.administer("put other-keyspaces continue").map(drop)
     })

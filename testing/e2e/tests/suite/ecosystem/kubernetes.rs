@@ -26,7 +26,7 @@ use e2e::tools::{kube_apiserver, quorate};
 use serde_json::{Value, json};
 
 const NODES: usize = 5;
-pub(super) const NAMESPACES: [&str; 4] = ["a", "b", "c", "d"];
+pub(crate) const NAMESPACES: [&str; 4] = ["a", "b", "c", "d"];
 /// The last one divides a namespace.
 const BOUNDARIES: &str = "/registry/leases/,/registry/namespaces/,/registry/pods/,/registry/secrets/,\
                           /registry/pods/b/,/registry/pods/c/,/registry/pods/d/,/registry/pods/d/p2";
@@ -36,7 +36,7 @@ const WRITES_PER_STEP: usize = 60;
 /// The revision of each pod, by namespace and name.
 type Pods = BTreeMap<String, u64>;
 
-pub(super) fn revision(object: &Value) -> Result<u64> {
+pub(crate) fn revision(object: &Value) -> Result<u64> {
     let text = object["metadata"]["resourceVersion"].as_str();
     Ok(text.with_context(|| format!("no resourceVersion: {object}"))?.parse()?)
 }
@@ -45,14 +45,14 @@ fn name(pod: &Value) -> String {
     format!("{}/{}", pod["metadata"]["namespace"], pod["metadata"]["name"])
 }
 
-pub(super) struct ApiServer {
+pub(crate) struct ApiServer {
     _process: Running,
-    pub(super) port: u16,
+    pub(crate) port: u16,
     log: PathBuf,
 }
 
 impl ApiServer {
-    pub(super) fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
+    pub(crate) fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
         let port = ports::free()?;
         let flags = files.flags(&format!(
             "--etcd-servers={endpoints} --etcd-cafile=@ca.crt --etcd-certfile=@apiserver.crt --etcd-keyfile=@apiserver.key \
@@ -75,32 +75,32 @@ impl ApiServer {
         Ok(server)
     }
 
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    pub(super) fn cache_initializations(&self) -> Result<Vec<String>> {
+    pub(crate) fn cache_initializations(&self) -> Result<Vec<String>> {
         let metrics = output(&mut self.curl("/metrics"))?;
         let is_wanted =
             |line: &&str| line.starts_with("apiserver_watch_cache_initializations_total");
         Ok(metrics.lines().filter(is_wanted).map(str::to_owned).collect())
     }
 
-    pub(super) fn create_namespaces(&self) -> Result<()> {
+    pub(crate) fn create_namespaces(&self) -> Result<()> {
         for name in NAMESPACES {
             self.send("POST", "/api/v1/namespaces", &json!({ "metadata": { "name": name } }))?;
         }
         Ok(())
     }
 
-    pub(super) fn caches_rebuilt_since(&self, initializations: &[String]) -> Result<Vec<String>> {
+    pub(crate) fn caches_rebuilt_since(&self, initializations: &[String]) -> Result<Vec<String>> {
         let mut rebuilt = self.cache_initializations()?;
         // A cache may be slow to begin, and service accounts have two.
         rebuilt.retain(|line| !line.ends_with(" 1") && !initializations.contains(line));
         Ok(rebuilt)
     }
 
-    pub(super) fn curl(&self, path: &str) -> Command {
+    pub(crate) fn curl(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
         command.args([
             "--silent",
@@ -115,7 +115,7 @@ impl ApiServer {
         command
     }
 
-    pub(super) fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let header = format!("Content-Type: application/{kind}");
         let arguments = ["--request", method, "--header", &header, "--data", &body.to_string()];
@@ -123,7 +123,7 @@ impl ApiServer {
     }
 
     /// Lists all pods in pages of this size, or with 0 at once.
-    pub(super) fn list(&self, limit: usize) -> Result<(u64, Pods)> {
+    pub(crate) fn list(&self, limit: usize) -> Result<(u64, Pods)> {
         let (mut pods, mut next) = (Pods::new(), String::new());
         loop {
             let path = format!("/api/v1/pods?limit={limit}&continue={next}");
@@ -140,20 +140,20 @@ impl ApiServer {
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) struct Event {
-    pub(super) revision: u64,
+pub(crate) struct Event {
+    pub(crate) revision: u64,
     pod: String,
     is_deletion: bool,
 }
 
 /// One watch of all pods. The test fails if the API server ends it.
-pub(super) struct Watch {
+pub(crate) struct Watch {
     _process: Running,
     file: PathBuf,
 }
 
 impl Watch {
-    pub(super) fn start(server: &ApiServer, after: u64) -> Result<Self> {
+    pub(crate) fn start(server: &ApiServer, after: u64) -> Result<Self> {
         let file = server.log.with_extension("events");
         let mut curl = server.curl(&format!("/api/v1/pods?watch=1&resourceVersion={after}"));
         let process = curl.stdin(Stdio::null()).stdout(File::create(&file)?).spawn()?;
@@ -170,7 +170,7 @@ impl Watch {
         text.split_inclusive('\n').filter(|line| line.ends_with('\n')).map(parse).collect()
     }
 
-    pub(super) fn events_up_to(&self, last: u64) -> Result<Vec<Event>> {
+    pub(crate) fn events_up_to(&self, last: u64) -> Result<Vec<Event>> {
         let is_complete =
             |events: &Vec<Event>| events.last().is_some_and(|event| event.revision >= last);
         wait_for("the last event", TIMEOUT, || self.events().ok().filter(is_complete))
@@ -180,12 +180,12 @@ impl Watch {
 
 /// What the clients have seen.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(crate) struct Seen {
     /// The revisions of the acknowledged writes.
-    pub(super) writes: Vec<u64>,
+    pub(crate) writes: Vec<u64>,
     /// The highest of them at the beginning of each list, its revision, and its pods.
     lists: Vec<(u64, u64, Pods)>,
-    pub(super) failures: Vec<String>,
+    pub(crate) failures: Vec<String>,
 }
 
 fn work(servers: &[ApiServer], namespace: &str, seen: &Mutex<Seen>, is_over: &AtomicBool) {
@@ -195,7 +195,7 @@ fn work(servers: &[ApiServer], namespace: &str, seen: &Mutex<Seen>, is_over: &At
 }
 
 /// Consecutive steps create, change and delete five pods in turn. Each lists all pods after its write.
-pub(super) fn write_and_list(
+pub(crate) fn write_and_list(
     servers: &[ApiServer],
     namespace: &str,
     step: usize,
@@ -223,11 +223,11 @@ pub(super) fn write_and_list(
     }
 }
 
-pub(super) fn new_pod(name: &str) -> Value {
+pub(crate) fn new_pod(name: &str) -> Value {
     json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "c", "image": "i" }] } })
 }
 
-pub(super) fn judge(seen: &Seen, events: &[Event]) -> Result<()> {
+pub(crate) fn judge(seen: &Seen, events: &[Event]) -> Result<()> {
     ensure!(
         events.is_sorted_by(|one, next| one.revision < next.revision),
         "events are out of order"

@@ -181,9 +181,11 @@ fn the_go_client_recognizes_all_its_errors_in_our_table() {
 #[ignore = "night: needs the server's binary and the clients"]
 fn the_interceptors_of_the_guide_keep_a_lease_alive_in_a_keyspace() {
     e2e::shell::check((|| {
-        let guide = include_str!("../../../../docs/guides/keyspaces.md");
+        let guide = include_str!("../../../../../docs/guides/keyspaces.md");
         let shown = guide.split("```go\n").nth(1).and_then(|rest| rest.split("\n\n").next());
-        ensure!(include_str!("../../clients/keyspace.go").contains(shown.context("no example")?));
+        ensure!(
+            include_str!("../../../clients/keyspace.go").contains(shown.context("no example")?)
+        );
         let cluster = Cluster::start(&quorate()?, 1)?;
         let endpoint = cluster.endpoints();
         e2e::shell::run(&endpoint, "keyspace create a")?;

@@ -1,0 +1,8 @@
+//! Backups, restores and recoveries.
+
+mod commands;
+mod continuous;
+mod limits;
+mod lives;
+mod object_stores;
+pub(crate) mod procedures;

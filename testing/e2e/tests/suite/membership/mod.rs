@@ -1,0 +1,8 @@
+//! How nodes form a cluster, join it and leave it.
+
+mod catch_up;
+mod cluster;
+mod discovery;
+mod identities;
+mod join;
+mod nodes;

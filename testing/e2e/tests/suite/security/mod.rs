@@ -1,0 +1,6 @@
+//! TLS, users, permissions, and the pages of other sites.
+
+mod access;
+mod browsers;
+mod tls;
+mod users;

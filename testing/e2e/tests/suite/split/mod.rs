@@ -1,0 +1,7 @@
+//! Keyspaces with several ranges.
+
+mod default_keyspace;
+mod limits;
+mod ranges;
+mod reads;
+mod resizes;
