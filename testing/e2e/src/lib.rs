@@ -19,7 +19,8 @@
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
-//! - [`relay`]: loses the responses to clients, or locks the clients out.
+//! - [`proxy`]: the TCP proxy, which delays, holds or discards bytes.
+//! - [`relay`]: uses it to lose the responses to clients, or to lock the clients out.
 //! - [`pods`]: runs the pods of the Helm chart without Kubernetes.
 //! - [`seaweed`]: a real S3 server.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
@@ -40,6 +41,7 @@ pub mod hostile;
 pub mod lives;
 pub mod network;
 pub mod pods;
+pub mod proxy;
 pub mod random;
 pub mod relay;
 pub mod rpc;

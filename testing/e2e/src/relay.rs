@@ -1,15 +1,15 @@
 //! A TCP relay between clients and a cluster, which can lose responses or lock the clients out. It needs no privileges.
 
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::Result;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
+use crate::proxy::{Filter, Proxy, Route, Verdict};
 use crate::random::Rng;
 
 /// What the relay does. Each change closes all connections.
@@ -23,43 +23,40 @@ pub enum RelayMode {
     Silent,
 }
 
-/// One port for each member. Drop it outside of an asynchronous context.
+/// One port for each member.
 pub struct Relay {
     /// The addresses for clients, separated by commas.
     pub endpoints: String,
     mode: watch::Sender<RelayMode>,
     losses: Arc<AtomicU64>,
-    _runtime: Runtime,
+    proxies: Vec<Proxy>,
 }
 
 impl Relay {
     /// Starts an open relay.
     pub fn start(cluster: &Cluster) -> Result<Self> {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let mode = watch::Sender::new(RelayMode::Open);
-        let losses = Arc::default();
-        let mut endpoints = Vec::new();
+        let losses = Arc::<AtomicU64>::default();
+        let mut proxies = Vec::new();
         for server in &cluster.servers {
-            let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
-            endpoints.push(listener.local_addr()?.to_string());
-            let route = Route {
-                port: server.settings.client_port,
-                mode: mode.subscribe(),
-                losses: Arc::clone(&losses),
-            };
-            runtime.spawn(async move {
-                while let Ok((client, _)) = listener.accept().await {
-                    tokio::spawn(route.clone().forward(client));
-                }
-            });
+            let port = server.settings.client_port;
+            let modes = mode.subscribe();
+            let losses = Arc::clone(&losses);
+            proxies.push(Proxy::start("127.0.0.1:0", move |client| {
+                let mode = *modes.borrow();
+                route(mode, client, port, &losses)
+            })?);
         }
-        Ok(Self { endpoints: endpoints.join(","), mode, losses, _runtime: runtime })
+        let endpoints: Vec<_> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
+        Ok(Self { endpoints: endpoints.join(","), mode, losses, proxies })
     }
 
     /// Changes the mode.
     pub fn set(&self, mode: RelayMode) {
         self.mode.send_replace(mode);
+        for proxy in &self.proxies {
+            proxy.close_connections();
+        }
     }
 
     /// How many connections [`RelayMode::Lossy`] has closed.
@@ -69,40 +66,30 @@ impl Relay {
     }
 }
 
-#[derive(Clone)]
-struct Route {
-    port: u16,
-    mode: watch::Receiver<RelayMode>,
+fn route(mode: RelayMode, client: SocketAddr, port: u16, losses: &Arc<AtomicU64>) -> Result<Route> {
+    let open = || TcpStream::connect(("127.0.0.1", port)).map(Route::to);
+    Ok(match mode {
+        RelayMode::Open => open()?,
+        RelayMode::Lossy => {
+            let rng = Rng::new(client.port().into(), 0);
+            Route { responses: Box::new(Lossy { rng, losses: Arc::clone(losses) }), ..open()? }
+        }
+        RelayMode::Silent => Route::black_hole(),
+    })
+}
+
+/// Closes the connection at one response in six.
+struct Lossy {
+    rng: Rng,
     losses: Arc<AtomicU64>,
 }
 
-impl Route {
-    async fn forward(mut self, mut client: TcpStream) -> Result<()> {
-        let mode = *self.mode.borrow_and_update();
-        if mode == RelayMode::Silent {
-            return Ok(self.mode.changed().await?);
+impl Filter for Lossy {
+    fn judge(&mut self, _: &[u8]) -> Verdict {
+        if self.rng.below(6) == 0 {
+            self.losses.fetch_add(1, Ordering::SeqCst);
+            return Verdict::Close;
         }
-        let mut server = TcpStream::connect(("127.0.0.1", self.port)).await?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        let mut rng = Rng::new(client.peer_addr()?.port().into(), 0);
-        let (mut from_client, mut to_client) = client.split();
-        let (mut from_server, mut to_server) = server.split();
-        let responses = async {
-            let mut buffer = vec![0; 16 << 10];
-            while let length @ 1.. = from_server.read(&mut buffer).await? {
-                if mode == RelayMode::Lossy && rng.below(6) == 0 {
-                    self.losses.fetch_add(1, Ordering::SeqCst);
-                    break;
-                }
-                to_client.write_all(&buffer[..length]).await?;
-            }
-            Ok(())
-        };
-        tokio::select! {
-            outcome = responses => outcome,
-            _ = tokio::io::copy(&mut from_client, &mut to_server) => Ok(()),
-            _ = self.mode.changed() => Ok(()),
-        }
+        Verdict::Forward(Duration::ZERO)
     }
 }

@@ -8,26 +8,18 @@
 //! Caveat: bytes of one connection are never reordered, because TCP prevents this as well. Messages on different
 //! connections are reordered, because each chunk has its own random delay.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::mpsc;
-use tokio::time::Instant;
+use socket2::{Domain, Socket, Type};
 
 use super::net::{PEER_PORT, Slot, address, proxy_address};
+use crate::proxy::{Filter, Lateness, Proxy, Route, Verdict};
 use crate::random::Rng;
 
-const CHUNK_BYTES: usize = 16 << 10;
-/// The maximum number of delayed chunks in one direction of a connection.
-const CHUNKS_MAX: usize = 1_024;
-/// The interval at which an idle connection checks whether it must close.
-const POLL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings and counters for the bytes from one member to another.
@@ -44,175 +36,129 @@ pub struct Link {
     pub delayed: AtomicU64,
     /// The number of discarded chunks.
     pub swallowed: AtomicU64,
-    /// The number of forwarded chunks.
-    pub forwarded: AtomicU64,
-    /// By how many microseconds they have exceeded their delays in total.
-    pub late_us: AtomicU64,
+    /// By how much the forwarded chunks have exceeded their delays.
+    pub lateness: Arc<Lateness>,
+}
+
+/// The links between all members.
+#[derive(Debug)]
+struct Links {
+    members: usize,
+    all: Vec<Link>,
+    seed: u64,
+}
+
+impl Links {
+    fn get(&self, from: Slot, to: Slot) -> &Link {
+        &self.all[(from - 1) * self.members + (to - 1)]
+    }
 }
 
 /// The proxies of all members.
 #[derive(Debug)]
 pub struct Proxies {
-    members: usize,
-    links: Vec<Link>,
-    /// Connections close when this number changes.
-    generation: AtomicU64,
+    links: Arc<Links>,
+    proxies: Vec<Proxy>,
     /// The number of connections that were closed by [`Proxies::cut_all`].
     pub cut: AtomicU64,
-    seed: u64,
 }
 
 impl Proxies {
     /// Starts the proxies of `members` members.
-    pub async fn start(members: usize, seed: u64) -> Result<Arc<Self>> {
-        let links = (0..members * members).map(|_| Link::default()).collect();
-        let (generation, cut) = (AtomicU64::new(0), AtomicU64::new(0));
-        let proxies = Arc::new(Self { members, links, generation, cut, seed });
-        for slot in 1..=members {
-            let at = format!("{}:{PEER_PORT}", proxy_address(slot));
-            let listener = TcpListener::bind(&at).await.with_context(|| at.clone())?;
-            tokio::spawn(listen(Arc::clone(&proxies), listener, slot));
+    pub fn start(members: usize, seed: u64) -> Result<Arc<Self>> {
+        let all = (0..members * members).map(|_| Link::default()).collect();
+        let links = Arc::new(Links { members, all, seed });
+        let mut proxies = Vec::new();
+        for to in 1..=members {
+            let links = Arc::clone(&links);
+            let connections = AtomicU64::new(0);
+            let at = format!("{}:{PEER_PORT}", proxy_address(to));
+            proxies.push(Proxy::start(&at, move |peer| {
+                route(&links, peer.ip(), to, connections.fetch_add(1, Ordering::Relaxed))
+            })?);
         }
-        Ok(proxies)
+        Ok(Arc::new(Self { links, proxies, cut: AtomicU64::new(0) }))
     }
 
     /// Returns the link from one member to another.
     #[must_use]
     pub fn link(&self, from: Slot, to: Slot) -> &Link {
-        &self.links[(from - 1) * self.members + (to - 1)]
+        self.links.get(from, to)
     }
 
     /// Closes all open connections.
     pub fn cut_all(&self) {
-        self.generation.fetch_add(1, Ordering::SeqCst);
+        let closed = self.proxies.iter().map(Proxy::close_connections).sum();
+        self.cut.fetch_add(closed, Ordering::SeqCst);
     }
 
     /// Ends all delays and stops discarding bytes.
     pub fn heal(&self) {
-        for link in &self.links {
+        for link in &self.links.all {
             link.delay_ms.store(0, Ordering::SeqCst);
             link.swallow.store(false, Ordering::SeqCst);
         }
     }
 }
 
-async fn listen(proxies: Arc<Proxies>, listener: TcpListener, to: Slot) {
-    for number in 0_u64.. {
-        let Ok((stream, peer)) = listener.accept().await else {
-            tokio::time::sleep(POLL).await;
-            continue;
-        };
-        let Some(from) = slot_of(peer.ip(), proxies.members) else { continue };
-        tokio::spawn(forward(Arc::clone(&proxies), stream, from, to, number));
-    }
+/// The route of a connection to the member `to`. Its `number` selects its random delays.
+fn route(links: &Arc<Links>, peer: IpAddr, to: Slot, number: u64) -> Result<Route> {
+    let from = (1..=links.members).find(|slot| peer.to_string() == address(*slot));
+    let from = from.context("the peer is no member")?;
+    let direction = |from: Slot, to: Slot| {
+        let rng = Rng::new(links.seed, number ^ ((from as u64) << 40) ^ ((to as u64) << 48));
+        Box::new(Direction { links: Arc::clone(links), from, to, rng, has_lost_bytes: false })
+    };
+    Ok(Route {
+        requests: direction(from, to),
+        responses: direction(to, from),
+        ..Route::to(connect(from, to)?)
+    })
 }
 
-fn slot_of(ip: IpAddr, members: usize) -> Option<Slot> {
-    (1..=members).find(|slot| ip.to_string() == address(*slot))
+fn connect(from: Slot, to: Slot) -> Result<TcpStream> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::new(proxy_address(from).parse()?, 0).into())?;
+    let there = SocketAddr::new(address(to).parse()?, PEER_PORT);
+    socket.connect_timeout(&there.into(), CONNECT_TIMEOUT)?;
+    Ok(socket.into())
 }
 
-async fn connect(from: Slot, to: Slot) -> Result<TcpStream> {
-    let socket = TcpSocket::new_v4()?;
-    let own: IpAddr = proxy_address(from).parse()?;
-    socket.bind(SocketAddr::new(own, 0))?;
-    let there: IpAddr = address(to).parse()?;
-    let there = SocketAddr::new(there, PEER_PORT);
-    Ok(tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(there)).await??)
+/// Applies the settings of a link to one direction of one connection.
+struct Direction {
+    links: Arc<Links>,
+    from: Slot,
+    to: Slot,
+    rng: Rng,
+    has_lost_bytes: bool,
 }
 
-/// Forwards the bytes of one connection in both directions until either side closes it.
-async fn forward(proxies: Arc<Proxies>, near: TcpStream, from: Slot, to: Slot, number: u64) {
-    let Ok(far) = connect(from, to).await else { return };
-    let _best_effort = (near.set_nodelay(true), far.set_nodelay(true));
-    let generation = proxies.generation.load(Ordering::SeqCst);
-    let (near_in, near_out) = near.into_split();
-    let (far_in, far_out) = far.into_split();
-    let there = forward_one_way(&proxies, near_in, far_out, (from, to), (generation, number));
-    let back = forward_one_way(&proxies, far_in, near_out, (to, from), (generation, number));
-    let _closed = tokio::try_join!(there, back);
-}
-
-/// Both directions of the connection must close at once.
-struct Broken;
-
-/// Forwards the bytes in one direction. Forwards the end of the stream after all delayed bytes.
-async fn forward_one_way(
-    proxies: &Proxies,
-    from: OwnedReadHalf,
-    to: OwnedWriteHalf,
-    (source, sink): (Slot, Slot),
-    (generation, number): (u64, u64),
-) -> Result<(), Broken> {
-    let link = proxies.link(source, sink);
-    let stream = number ^ ((source as u64) << 40) ^ ((sink as u64) << 48);
-    let rng = Rng::new(proxies.seed, stream);
-    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
-    let read = read_chunks(proxies, link, from, sender, rng, generation);
-    tokio::try_join!(read, write_chunks(link, to, receiver)).map(|_| ())
-}
-
-/// The time at which a chunk is due, and its bytes.
-type DelayedChunk = (Instant, Vec<u8>);
-
-async fn read_chunks(
-    proxies: &Proxies,
-    link: &Link,
-    mut from: OwnedReadHalf,
-    sender: mpsc::Sender<DelayedChunk>,
-    mut rng: Rng,
-    generation: u64,
-) -> Result<(), Broken> {
-    let mut buffer = vec![0; CHUNK_BYTES];
-    let mut lost_bytes = false;
-    loop {
-        let read = tokio::time::timeout(POLL, from.read(&mut buffer)).await;
-        if proxies.generation.load(Ordering::SeqCst) != generation {
-            proxies.cut.fetch_add(1, Ordering::Relaxed);
-            return Err(Broken);
-        }
-        let swallow = link.swallow.load(Ordering::SeqCst);
-        if lost_bytes && !swallow {
-            return Err(Broken);
-        }
-        let length = match read {
-            Err(_) => continue,
-            Ok(Ok(0)) => return Ok(()),
-            Ok(Ok(length)) => length,
-            Ok(Err(_)) => return Err(Broken),
-        };
-        if swallow {
-            lost_bytes = true;
+impl Filter for Direction {
+    fn judge(&mut self, _: &[u8]) -> Verdict {
+        let link = self.links.get(self.from, self.to);
+        if link.swallow.load(Ordering::SeqCst) {
+            self.has_lost_bytes = true;
             link.swallowed.fetch_add(1, Ordering::Relaxed);
-            continue;
+            return Verdict::Discard;
+        }
+        if self.has_lost_bytes {
+            return Verdict::Close;
         }
         let delay_ms = match link.delay_ms.load(Ordering::SeqCst) {
             0 => 0,
             delay_ms_max => {
                 link.delayed.fetch_add(1, Ordering::Relaxed);
-                delay_ms_max / 4 + rng.below(delay_ms_max - delay_ms_max / 4 + 1)
+                delay_ms_max / 4 + self.rng.below(delay_ms_max - delay_ms_max / 4 + 1)
             }
         };
-        let due = Instant::now()
-            + Duration::from_millis(delay_ms + link.latency_ms.load(Ordering::SeqCst));
-        sender.send((due, buffer[..length].to_vec())).await.map_err(|_| Broken)?;
+        Verdict::Forward(Duration::from_millis(delay_ms + link.latency_ms.load(Ordering::SeqCst)))
     }
-}
 
-async fn write_chunks(
-    link: &Link,
-    mut to: OwnedWriteHalf,
-    mut receiver: mpsc::Receiver<DelayedChunk>,
-) -> Result<(), Broken> {
-    while let Some((due, bytes)) = receiver.recv().await {
-        if due > Instant::now() {
-            // The timers of tokio are late by up to 2 ms, which is too much for a measurement.
-            let sleep = move || std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            tokio::task::spawn_blocking(sleep).await.map_err(|_| Broken)?;
-        }
-        link.forwarded.fetch_add(1, Ordering::Relaxed);
-        link.late_us
-            .fetch_add(due.elapsed().as_micros().try_into().unwrap_or(0), Ordering::Relaxed);
-        to.write_all(&bytes).await.map_err(|_| Broken)?;
+    fn stays_open(&mut self) -> bool {
+        !self.has_lost_bytes || self.links.get(self.from, self.to).swallow.load(Ordering::SeqCst)
     }
-    to.shutdown().await.map_err(|_| Broken)
+
+    fn lateness(&self) -> Option<Arc<Lateness>> {
+        Some(Arc::clone(&self.links.get(self.from, self.to).lateness))
+    }
 }

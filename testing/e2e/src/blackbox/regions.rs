@@ -122,8 +122,8 @@ fn take_lateness(testbed: &Testbed) -> Duration {
     for from in 1..=NODES_PER_REGION {
         for to in 1..=NODES_PER_REGION {
             let link = testbed.proxies.link(from, to);
-            late_us += link.late_us.swap(0, Ordering::Relaxed);
-            chunks += link.forwarded.swap(0, Ordering::Relaxed);
+            late_us += link.lateness.total_us.swap(0, Ordering::Relaxed);
+            chunks += link.lateness.chunks.swap(0, Ordering::Relaxed);
         }
     }
     Duration::from_micros(late_us / chunks.max(1))

@@ -78,7 +78,7 @@ impl Testbed {
         let (members, has_keyspace) = (programs.len(), ranges > 0);
         let helpers = Helpers::build(directory)?;
         net::build(members)?;
-        let proxies = Proxies::start(members, seed).await?;
+        let proxies = Proxies::start(members, seed)?;
         let listener = format!(
             "--listen-keyspace-urls={}=http://0.0.0.0:{}",
             net::KEYSPACE,

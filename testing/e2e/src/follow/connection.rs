@@ -17,7 +17,7 @@ use tonic::Streaming;
 use crate::rpc::Client;
 use crate::shell::TIMEOUT;
 
-/// The runtime of all connections and proxies of a migration.
+/// The runtime of all connections of a migration.
 pub static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Runtime::new().expect("threads can start"));
 

@@ -5,19 +5,17 @@
 //!
 //! Caveat: the proxy looks for the bytes of the request, so the source must not use TLS. Later bytes of that connection wait, too.
 
+use std::net::TcpStream;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::alarm_request::AlarmAction;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
 
-use super::RUNTIME;
 use crate::ports;
+use crate::proxy::{Filter, Proxy, Route, Verdict};
 use crate::server::wait_for;
 use crate::shell::TIMEOUT;
 
@@ -31,95 +29,102 @@ struct State {
     held: Option<pb::AlarmRequest>,
 }
 
-/// The proxies. They stop when this value is dropped.
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// Signals that the held request has changed.
+    changed: Condvar,
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The proxies. They stop when this value is dropped, and a held request is lost.
 #[derive(Debug)]
 pub struct Trap {
-    urls: Vec<String>,
-    state: watch::Sender<State>,
-    listeners: JoinSet<()>,
+    proxies: Vec<Proxy>,
+    shared: Arc<Shared>,
 }
 
 impl Trap {
     pub(super) fn start(members: &[String]) -> Result<Self> {
-        let mut trap =
-            Self { urls: Vec::new(), state: watch::Sender::default(), listeners: JoinSet::new() };
+        let mut trap = Self { proxies: Vec::new(), shared: Arc::default() };
         for member in members {
+            let member = member.clone();
+            let shared = Arc::clone(&trap.shared);
             let address = format!("127.0.0.1:{}", ports::free()?);
-            let listener = RUNTIME.block_on(TcpListener::bind(&address))?;
-            trap.listeners
-                .spawn_on(listen(listener, member.clone(), trap.state.clone()), RUNTIME.handle());
-            trap.urls.push(format!("http://{address}"));
+            trap.proxies.push(Proxy::start(&address, move |_| {
+                Ok(Route {
+                    requests: Box::new(Hold { shared: Arc::clone(&shared), has_released: false }),
+                    // The held request must outlive its sender.
+                    closes_on_error: false,
+                    ..Route::to(TcpStream::connect(&member)?)
+                })
+            })?);
         }
         Ok(trap)
     }
 
     pub(super) fn urls(&self) -> String {
-        self.urls.join(",")
+        let urls = self.proxies.iter().map(|proxy| format!("http://{}", proxy.address()));
+        urls.collect::<Vec<_>>().join(",")
     }
 
     /// Holds the next request of this kind.
     pub fn set(&self, action: AlarmAction) {
-        self.state.send_modify(|state| state.wanted = Some(action));
+        self.shared.state().wanted = Some(action);
     }
 
     /// Waits until a request is held, and returns the member id of its alarm.
     pub fn wait(&self) -> Result<u64> {
-        Ok(wait_for("a request for an alarm", TIMEOUT, || self.state.borrow().held)?.member_id)
+        Ok(wait_for("a request for an alarm", TIMEOUT, || self.shared.state().held)?.member_id)
     }
 
     /// Passes the held request to the source.
     pub fn release(&self) {
-        self.state.send_modify(|state| state.held = None);
+        self.shared.state().held = None;
+        self.shared.changed.notify_all();
     }
 }
 
-async fn listen(listener: TcpListener, member: String, state: watch::Sender<State>) {
-    let mut connections = JoinSet::new();
-    while let Ok((client, _)) = listener.accept().await {
-        connections.spawn(forward(client, member.clone(), state.clone()));
+impl Drop for Trap {
+    fn drop(&mut self) {
+        // The connections close first, so the release only ends the thread that waits.
+        self.proxies.clear();
+        self.release();
     }
 }
 
-async fn forward(mut client: TcpStream, member: String, state: watch::Sender<State>) -> Result<()> {
-    let mut server = TcpStream::connect(member).await?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let (mut from_client, mut to_client) = client.split();
-    let (mut from_server, mut to_server) = server.split();
-    let requests = async {
-        let mut buffer = vec![0; 64 << 10];
-        while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
-            let was_held = hold(&buffer[..length], &state).await?;
-            to_server.write_all(&buffer[..length]).await?;
-            if was_held {
-                tokio::time::sleep(HEAD_START).await;
+/// Blocks at the wanted request until its release.
+struct Hold {
+    shared: Arc<Shared>,
+    /// Whether the previous chunk was held.
+    has_released: bool,
+}
+
+impl Filter for Hold {
+    fn judge(&mut self, bytes: &[u8]) -> Verdict {
+        if let Some(request) = (0..bytes.len()).find_map(|start| alarm_request(&bytes[start..])) {
+            let mut state = self.shared.state();
+            if state.wanted == Some(request.action()) {
+                *state = State { wanted: None, held: Some(request) };
+                self.shared.changed.notify_all();
+                drop(self.shared.changed.wait_while(state, |state| state.held == Some(request)));
+                self.has_released = true;
             }
         }
-        to_server.shutdown().await.context("the member is gone")
-    };
-    let responses = async {
-        let _either_may_be_gone = tokio::io::copy(&mut from_server, &mut to_client).await;
-        to_client.shutdown().await
-    };
-    tokio::join!(requests, responses).0
-}
-
-/// If the bytes contain the wanted request, waits for its release and returns true.
-async fn hold(bytes: &[u8], state: &watch::Sender<State>) -> Result<bool> {
-    let Some(request) = (0..bytes.len()).find_map(|start| alarm_request(&bytes[start..])) else {
-        return Ok(false);
-    };
-    let is_held = state.send_if_modified(|state| {
-        let is_wanted = state.wanted == Some(request.action());
-        if is_wanted {
-            *state = State { wanted: None, held: Some(request) };
-        }
-        is_wanted
-    });
-    if is_held {
-        state.subscribe().wait_for(|state| state.held != Some(request)).await?;
+        Verdict::Forward(Duration::ZERO)
     }
-    Ok(is_held)
+
+    fn stays_open(&mut self) -> bool {
+        if std::mem::take(&mut self.has_released) {
+            std::thread::sleep(HEAD_START);
+        }
+        true
+    }
 }
 
 /// Decodes a gRPC message at the beginning of the bytes, if it concerns the alarm CORRUPT.

@@ -15,8 +15,10 @@ mod pod;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -24,13 +26,13 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use self::chart::{NAMESPACE, Objects, text};
 use self::pod::{Pod, secret};
 use crate::network::call;
+use crate::proxy::{Proxy, Route};
 use crate::server::wait_for;
 use crate::shell::{TIMEOUT, output};
 
@@ -53,7 +55,8 @@ pub struct StatefulSet {
     last_host: u8,
     /// How often a container has ended by itself.
     pub restarts: usize,
-    /// Runs the proxies, and the clients of the test.
+    proxies: Vec<Proxy>,
+    /// Runs the clients of the test.
     pub runtime: Runtime,
     directory: TempDir,
 }
@@ -66,12 +69,13 @@ impl StatefulSet {
         call("ip", "link add hub address 02:00:00:00:00:01 type bridge");
         call("ip", &format!("addr add {GATEWAY}/24 dev hub"));
         call("ip", "link set hub up");
-        let set = Self {
+        let mut set = Self {
             pods: BTreeMap::new(),
             objects: Objects::render(options)?,
             ready: watch::Sender::default(),
             last_host: 0,
             restarts: 0,
+            proxies: Vec::new(),
             runtime: tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
                 .enable_all()
@@ -116,23 +120,13 @@ impl StatefulSet {
     }
 
     /// Passes each connection to `address` on to the next of the `targets`.
-    pub fn forward(&self, address: &str, targets: watch::Receiver<Vec<String>>) -> Result<()> {
-        let listener = self.runtime.block_on(TcpListener::bind(address))?;
-        self.runtime.spawn(async move {
-            let mut turn = 0;
-            while let Ok((mut near, _)) = listener.accept().await {
-                turn += 1;
-                let Some(target) = targets.borrow().iter().cycle().nth(turn).cloned() else {
-                    continue;
-                };
-                tokio::spawn(async move {
-                    let mut far = TcpStream::connect(target).await?;
-                    near.set_nodelay(true)?;
-                    far.set_nodelay(true)?;
-                    tokio::io::copy_bidirectional(&mut near, &mut far).await
-                });
-            }
-        });
+    pub fn forward(&mut self, address: &str, targets: watch::Receiver<Vec<String>>) -> Result<()> {
+        let turns = AtomicUsize::new(1);
+        self.proxies.push(Proxy::start(address, move |_| {
+            let turn = turns.fetch_add(1, Ordering::Relaxed);
+            let target = targets.borrow().iter().cycle().nth(turn).cloned();
+            Ok(Route::to(TcpStream::connect(target.context("no target is ready")?)?))
+        })?);
         Ok(())
     }
 

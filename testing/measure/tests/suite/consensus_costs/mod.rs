@@ -54,7 +54,7 @@ fn start_apart(program: &Program, nodes: usize, options: &Options) -> Result<Clu
         program,
         nodes,
         |node| node.hosts[2] = delay::HOST.to_owned(),
-        |node| Ok(delay::listen(node.peer_port, options.round_trip / 2)?),
+        |node| delay::listen(node.peer_port, options.round_trip / 2),
     )?;
     cluster.wait_ready()?;
     Ok(cluster)
