@@ -19,6 +19,7 @@
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
+//! - [`namespaces`]: runs a test in its own network, and creates hosts there.
 //! - [`proxy`]: the TCP proxy, which delays, holds or discards bytes.
 //! - [`relay`]: uses it to lose the responses to clients, or to lock the clients out.
 //! - [`pods`]: runs the pods of the Helm chart without Kubernetes.
@@ -39,6 +40,7 @@ pub mod disk;
 pub mod follow;
 pub mod hostile;
 pub mod lives;
+pub mod namespaces;
 pub mod network;
 pub mod pods;
 pub mod proxy;

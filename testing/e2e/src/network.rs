@@ -1,40 +1,9 @@
-//! A network of its own for a test, in which it can cut the links between nodes. This needs root, `unshare`, `ip` and `iptables`.
+//! Cuts the links between nodes, in a test with [a network of its own](in_own_network). This needs root and `iptables`.
 
 use std::process::Command;
 
-use anyhow::Result;
-
+pub use crate::namespaces::in_own_network;
 use crate::server::Settings;
-
-/// This variable is set in the process that runs inside of the namespace.
-pub(crate) const INSIDE: &str = "QUORATE_NETWORK_INSIDE";
-
-/// Runs a scenario in a new network namespace. For this, it starts the test program again with only the calling test.
-///
-/// # Panics
-/// If the scenario fails.
-pub fn in_own_network(scenario: impl FnOnce() -> Result<()>) {
-    if std::env::var_os(INSIDE).is_some() {
-        call("ip", "link set lo up");
-        return crate::shell::check(scenario());
-    }
-    // The test harness gives each test a thread with its name.
-    let thread = std::thread::current();
-    let name = thread.name().expect("the thread of a test");
-    let program = std::env::current_exe().expect("the path of this program");
-    let output = Command::new("unshare")
-        .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--"])
-        .arg(program)
-        .args(["--exact", name, "--include-ignored", "--nocapture"])
-        .env(INSIDE, "1")
-        .output()
-        .expect("unshare, from the package util-linux");
-    let (text, errors) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    println!("{text}{errors}");
-    assert!(output.status.success(), "{name}: {}", output.status);
-    assert!(text.contains("1 passed"), "there is no test with the name {name}");
-}
 
 /// Runs a program, such as `tc`.
 ///

@@ -1,9 +1,6 @@
 //! Prepares the machine for a run: namespaces, tools, and helper programs in C.
 //!
-//! Before anything else, a run enters its own network, mount and process namespaces (`unshare`). Several runs can
-//! therefore run at the same time without name conflicts. A run also leaves nothing behind, even if it is killed:
-//! when its first process ends, the kernel ends all members, unmounts the file systems, detaches the loop devices and
-//! removes the networks and their rules.
+//! Before anything else, a run enters its own [namespaces]. So the kernel also detaches its loop devices when it ends.
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
@@ -12,8 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// This variable is set in the process that runs inside of the namespaces.
-const INSIDE: &str = "QUORATE_BLACKBOX_INSIDE";
+use crate::namespaces;
 
 /// The programs that a run calls, and the Debian packages that contain them.
 const TOOLS: &[(&str, &str)] = &[
@@ -31,22 +27,12 @@ const TOOLS: &[(&str, &str)] = &[
 
 /// Enters new namespaces. Replaces this process with one that runs inside of them, where this function returns.
 pub fn enter() -> Result<()> {
-    if std::env::var_os(INSIDE).is_some() {
-        return separate_network_names();
+    if namespaces::is_inside() {
+        return Ok(());
     }
     check_tools()?;
-    let program = std::env::current_exe()?;
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-    command.arg("--").arg(program).args(std::env::args_os().skip(1)).env(INSIDE, "1");
-    Err(command.exec()).context("cannot run unshare")
-}
-
-/// `ip netns` stores the names of network namespaces as files in /run/netns. This run gets a directory of its own.
-fn separate_network_names() -> Result<()> {
-    std::fs::create_dir_all("/run/netns")?;
-    call("mount", ["-t", "tmpfs", "-o", "mode=755", "quorate-netns", "/run/netns"])?;
-    Ok(())
+    let error = namespaces::this_program()?.args(std::env::args_os().skip(1)).exec();
+    Err(error).context("cannot run unshare")
 }
 
 fn check_tools() -> Result<()> {

@@ -65,7 +65,7 @@ impl Member {
         let page = File::options().read(true).write(true).open(&page_path)?;
         let all: Vec<Slot> = (1..=members).collect();
         let volume = Volume::make(directory, &name, helpers)?;
-        let namespace = format!("--net={}", net::namespace(slot));
+        let namespace = net::nsenter_option(slot);
         let shim = format!("LD_PRELOAD={}", helpers.shim.display());
         let shared = format!("QUORATE_SHIM={}", page_path.display());
         let program = program.clone().under(&["nsenter", &namespace, "--", "env", &shim, &shared]);

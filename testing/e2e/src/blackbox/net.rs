@@ -14,6 +14,7 @@
 use anyhow::{Context, Result};
 
 use super::host::call;
+use crate::namespaces::{self, BRIDGE};
 
 /// The port for clients.
 pub const CLIENT_PORT: u16 = 2379;
@@ -51,33 +52,22 @@ pub fn peer_url(slot: Slot) -> String {
     format!("http://{}:{PEER_PORT}", proxy_address(slot))
 }
 
-/// Returns the file that represents the network namespace of a member.
+/// Returns the option with which `nsenter` runs a program in the network namespace of a member.
 #[must_use]
-pub fn namespace(slot: Slot) -> String {
-    format!("/run/netns/{}", name(slot))
+pub fn nsenter_option(slot: Slot) -> String {
+    namespaces::nsenter_option(&host(slot))
 }
 
-fn name(slot: Slot) -> String {
-    format!("quorate-{}-m{slot}", std::process::id())
+fn host(slot: Slot) -> String {
+    format!("member{slot}")
 }
 
 /// Creates the network for `members` members.
 pub fn build(members: usize) -> Result<()> {
-    call("ip", ["link", "set", "lo", "up"])?;
-    call("ip", ["link", "add", "hub", "type", "bridge"])?;
-    call("ip", ["addr", "add", "10.77.0.200/24", "dev", "hub"])?;
-    call("ip", ["link", "set", "hub", "up"])?;
+    namespaces::create_bridge("10.77.0.200")?;
     for slot in 1..=members {
-        let (space, link) = (name(slot), format!("link{slot}"));
-        call("ip", ["addr", "add", &format!("{}/24", proxy_address(slot)), "dev", "hub"])?;
-        call("ip", ["netns", "add", &space])?;
-        let ends = ["type", "veth", "peer", "name", "eth0", "netns", &space];
-        call("ip", ["link", "add", &link].into_iter().chain(ends))?;
-        call("ip", ["link", "set", &link, "master", "hub", "up"])?;
-        call("ip", ["-n", &space, "link", "set", "lo", "up"])?;
-        let own = format!("{}/24", address(slot));
-        call("ip", ["-n", &space, "addr", "add", &own, "dev", "eth0"])?;
-        call("ip", ["-n", &space, "link", "set", "eth0", "up"])?;
+        namespaces::ip(&format!("addr add {}/24 dev {BRIDGE}", proxy_address(slot)))?;
+        namespaces::add_host(&host(slot), &address(slot))?;
     }
     Ok(())
 }
@@ -109,6 +99,6 @@ pub fn heal(slot: Slot) -> Result<()> {
 }
 
 fn iptables(slot: Slot, args: &[&str]) -> Result<String> {
-    let space = format!("--net={}", namespace(slot));
+    let space = nsenter_option(slot);
     call("nsenter", [space.as_str(), "iptables", "-w"].iter().chain(args))
 }

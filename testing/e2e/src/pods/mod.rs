@@ -31,6 +31,7 @@ use tokio::sync::watch;
 
 use self::chart::{NAMESPACE, Objects, text};
 use self::pod::{Pod, secret};
+use crate::namespaces::{self, BRIDGE};
 use crate::network::call;
 use crate::proxy::{Proxy, Route};
 use crate::server::wait_for;
@@ -64,11 +65,7 @@ pub struct StatefulSet {
 impl StatefulSet {
     /// Renders the chart with these options of Helm. No pod runs yet.
     pub fn install(options: &str) -> Result<Self> {
-        ensure!(std::env::var_os(crate::network::INSIDE).is_some(), "use in_own_network");
-        call("mount", "-t tmpfs none /run");
-        call("ip", "link add hub address 02:00:00:00:00:01 type bridge");
-        call("ip", &format!("addr add {GATEWAY}/24 dev hub"));
-        call("ip", "link set hub up");
+        namespaces::create_bridge(GATEWAY)?;
         let mut set = Self {
             pods: BTreeMap::new(),
             objects: Objects::render(options)?,
@@ -211,7 +208,7 @@ impl StatefulSet {
 
     /// Connects a pod to the others, or drops all its packets. Its probes still work.
     pub fn set_connected(&self, number: usize, is_connected: bool) {
-        let master = if is_connected { "master hub" } else { "nomaster" };
+        let master = if is_connected { &format!("master {BRIDGE}") } else { "nomaster" };
         call("ip", &format!("link set {} {master}", self.pods[&number].link));
     }
 

@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::chart::{Objects, items, text};
+use crate::namespaces;
 use crate::network::call;
 use crate::shell::{Running, output};
 
@@ -57,13 +58,7 @@ impl Pod {
             environment: BTreeMap::new(),
             process: None,
         };
-        let Self { link, address, .. } = &pod;
-        call("ip", &format!("netns add {link}"));
-        call("ip", &format!("link add {link} type veth peer name eth0 netns {link}"));
-        call("ip", &format!("link set {link} master hub up"));
-        call("ip", &format!("-n {link} addr add {address}/24 dev eth0"));
-        call("ip", &format!("-n {link} link set eth0 up"));
-        call("ip", &format!("-n {link} link set lo up"));
+        namespaces::add_host(&pod.link, &pod.address)?;
         pod.prepare_files(objects, directory)?;
         pod.prepare_environment(objects)?;
         Ok(pod)
@@ -149,7 +144,7 @@ impl Pod {
 
     fn in_network(&self) -> Command {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/{}", self.link));
+        command.arg(namespaces::nsenter_option(&self.link));
         command
     }
 
