@@ -51,6 +51,7 @@ const TOKIO: &[&str] = &[
     "client",
     "bench",
     "cli",
+    "launch",
     "e2e",
     "measure",
     "features",

@@ -1,17 +1,16 @@
 //! Controls a real browser, headless Chromium, with mouse and keyboard.
 //!
-//! The protocol is WebDriver: JSON over HTTP/1.1 to a `chromedriver` process on loopback. This module contains the
-//! small part of HTTP that this needs. [`Browser::console`] returns the warnings and errors of the browser's console.
+//! The protocol is WebDriver: JSON over HTTP/1.1 to a `chromedriver` process on loopback.
+//! [`Browser::console`] returns the warnings and errors of the browser's console.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use launch::ports;
+use launch::{http, ports};
 use serde_json::{Value, json};
 
 /// The maximum time until a response of the driver.
@@ -247,16 +246,12 @@ impl Browser {
 
     /// Sends a request on a new connection.
     fn call(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
-        stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        write!(
-            stream,
-            "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
-             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )?;
-        let response: Value = serde_json::from_slice(&read_body(stream)?)?;
+        let headers = [("host", "localhost"), ("content-type", "application/json")];
+        let request = http::request(method, path, &headers, body.as_bytes())?;
+        let response =
+            http::call((Ipv4Addr::LOCALHOST, self.port).into(), request, ANSWER_TIMEOUT)?;
+        let response: Value = serde_json::from_slice(&response.body)?;
         if let Some(error) = response["value"]["error"].as_str() {
             bail!(
                 "{method} {path}: {error}: {}",
@@ -275,26 +270,4 @@ impl Drop for Browser {
         let _gone = self.driver.kill();
         let _reaped = self.driver.wait();
     }
-}
-
-/// Reads the body of a response. The headers must contain its length.
-fn read_body(stream: TcpStream) -> Result<Vec<u8>> {
-    let mut input = BufReader::new(stream);
-    let mut length = 0;
-    loop {
-        let mut line = String::new();
-        ensure!(input.read_line(&mut line)? > 0, "no response");
-        let Some((name, value)) = line.split_once(':') else {
-            if line.trim().is_empty() {
-                break;
-            }
-            continue;
-        };
-        if name.eq_ignore_ascii_case("content-length") {
-            length = value.trim().parse()?;
-        }
-    }
-    let mut body = vec![0; length];
-    input.read_exact(&mut body)?;
-    Ok(body)
 }

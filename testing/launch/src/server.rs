@@ -1,14 +1,15 @@
 //! A server process.
 
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+
+use crate::http;
 
 /// The interval at which conditions are checked.
 pub const POLL: Duration = Duration::from_millis(20);
@@ -406,13 +407,8 @@ fn tail(path: &Path, lines: usize) -> String {
 /// Sends an HTTP/1.1 GET request to a port on loopback. Returns the response with its headers.
 pub fn http_get(port: u16, path: &str, timeout: Duration) -> Result<String> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
-    stream.set_read_timeout(Some(timeout))?;
-    stream.set_write_timeout(Some(timeout))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response)?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
+    let request = http::request("GET", path, &[("host", address.to_string().as_str())], b"")?;
+    Ok(http::call(address, request, timeout)?.to_string())
 }
 
 /// The unit of the times in `/proc`.

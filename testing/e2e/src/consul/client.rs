@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use launch::http::{self, Connection, Response};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
+use tokio_rustls::TlsConnector;
 
 use crate::shell::TIMEOUT;
 
@@ -31,16 +32,26 @@ pub struct Answer {
 }
 
 impl Answer {
+    fn new(response: &Response) -> Result<Self> {
+        let mut headers = BTreeMap::new();
+        for (name, value) in &response.headers {
+            headers.insert(name.to_string(), String::from_utf8(value.as_bytes().to_vec())?);
+        }
+        Ok(Self {
+            status: response.status.as_u16(),
+            index: headers.get("x-consul-index").map(|index| index.parse()).transpose()?,
+            headers,
+            text: String::from_utf8_lossy(&response.body).into_owned(),
+            json: serde_json::from_slice(&response.body).unwrap_or_default(),
+        })
+    }
+
     /// Returns the parsed body. Fails unless the status is 200.
     pub fn success(self) -> Result<Value> {
         ensure!(self.status == 200, "status {}: {}", self.status, self.text);
         Ok(self.json)
     }
 }
-
-trait Stream: Read + Write + Send {}
-
-impl<T: Read + Write + Send> Stream for T {}
 
 /// A client of one server. It connects for its first call, and again after an error.
 ///
@@ -49,7 +60,7 @@ pub struct Client {
     address: SocketAddr,
     ca_file: Option<PathBuf>,
     headers: BTreeMap<String, String>,
-    connection: Option<BufReader<Box<dyn Stream>>>,
+    connection: Option<Connection>,
 }
 
 impl Client {
@@ -115,17 +126,12 @@ impl Client {
     pub fn send(&mut self, method: &str, path: &str, body: &[u8]) -> Result<()> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => BufReader::new(self.connect()?),
+            None => self.connect()?,
         };
         let prefix = if path.starts_with('/') { "" } else { "/v1/" };
-        let mut request = format!("{method} {prefix}{path} HTTP/1.1\r\n").into_bytes();
-        for (name, value) in &self.headers {
-            write!(request, "{name}: {value}\r\n")?;
-        }
-        write!(request, "content-length: {}\r\n\r\n", body.len())?;
-        request.extend_from_slice(body);
-        // A server may refuse a long body before it has read it. If there is no such answer, `receive` fails.
-        let _may_be_closed = connection.get_mut().write_all(&request);
+        let headers: Vec<_> =
+            self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        connection.send(http::request(method, &format!("{prefix}{path}"), &headers, body)?)?;
         self.connection = Some(connection);
         Ok(())
     }
@@ -133,7 +139,7 @@ impl Client {
     /// Waits for the answer to the request that was sent last.
     pub fn receive(&mut self) -> Result<Answer> {
         let mut connection = self.connection.take().context("no request was sent")?;
-        let answer = read_answer(&mut connection)?;
+        let answer = Answer::new(&connection.receive()?)?;
         let is_closed = answer.headers.get("connection").is_some_and(|value| value == "close");
         if !is_closed && answer.status != 413 {
             self.connection = Some(connection);
@@ -141,62 +147,17 @@ impl Client {
         Ok(answer)
     }
 
-    fn connect(&self) -> Result<Box<dyn Stream>> {
-        let socket = TcpStream::connect_timeout(&self.address, TIMEOUT)?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.set_write_timeout(Some(TIMEOUT))?;
-        let Some(ca_file) = &self.ca_file else { return Ok(Box::new(socket)) };
+    fn connect(&self) -> Result<Connection> {
+        let socket = http::connect(self.address);
+        let Some(ca_file) = &self.ca_file else { return Connection::open(socket, TIMEOUT) };
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca_file)?)?;
         let config = ClientConfig::builder_with_provider(crate::chains::provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let tls = ClientConnection::new(Arc::new(config), self.address.ip().into())?;
-        Ok(Box::new(StreamOwned::new(tls, socket)))
+        let connector = TlsConnector::from(Arc::new(config));
+        let name = self.address.ip().into();
+        Connection::open(async move { Ok(connector.connect(name, socket.await?).await?) }, TIMEOUT)
     }
-}
-
-fn read_answer(reader: &mut impl BufRead) -> Result<Answer> {
-    let status = read_line(reader)?.split(' ').nth(1).context("no status")?.parse()?;
-    let mut headers = BTreeMap::new();
-    while let Some((name, value)) = read_line(reader)?.split_once(':') {
-        headers.insert(name.to_lowercase(), value.trim().to_owned());
-    }
-    let mut body = Vec::new();
-    if let Some(length) = headers.get("content-length") {
-        body.resize(length.parse()?, 0);
-        reader.read_exact(&mut body)?;
-    } else if headers.contains_key("transfer-encoding") {
-        body = read_chunks(reader)?;
-    } else {
-        reader.read_to_end(&mut body)?;
-    }
-    Ok(Answer {
-        status,
-        index: headers.get("x-consul-index").map(|index| index.parse()).transpose()?,
-        headers,
-        text: String::from_utf8_lossy(&body).into_owned(),
-        json: serde_json::from_slice(&body).unwrap_or_default(),
-    })
-}
-
-fn read_chunks(reader: &mut impl BufRead) -> Result<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        let mut chunk = vec![0; usize::from_str_radix(&read_line(reader)?, 16)?];
-        reader.read_exact(&mut chunk)?;
-        read_line(reader)?;
-        if chunk.is_empty() {
-            return Ok(body);
-        }
-        body.append(&mut chunk);
-    }
-}
-
-fn read_line(reader: &mut impl BufRead) -> Result<String> {
-    let mut line = String::new();
-    ensure!(reader.read_line(&mut line)? > 0, "the server has closed the connection");
-    Ok(line.trim_end().to_owned())
 }

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use http_body_util::BodyExt as _;
+use launch::http::{self, Response, UnreadResponse};
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, method};
 use serde_json::{Value, json};
 use simple_dns::{CLASS, Name, Packet, Question, TYPE};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpStream;
 
 use super::plan::{Action, LARGE_BYTES};
 use super::tenant::Outcomes;
@@ -72,30 +72,27 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// `line` is the method and the path after `/v1/`. Returns the connection after the status 200.
-    async fn send(&self, line: &str, password: &str, body: &str) -> Result<BufReader<TcpStream>> {
+    /// `line` is the method and the path after `/v1/`. Fails unless the status is 200.
+    async fn send(&self, line: &str, password: &str, body: &str) -> Result<UnreadResponse> {
         let (method, path) = line.split_once(' ').context("no path")?;
         let separator = if path.contains('?') { '&' } else { '?' };
         let Self { address, keyspace, .. } = self;
-        let head = format!(
-            "{method} /v1/{path}{separator}dc={keyspace} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
-             X-Consul-Token: root:{password}\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        let mut socket = BufReader::new(TcpStream::connect(address).await?);
-        socket.write_all(head.as_bytes()).await?;
-        socket.write_all(body.as_bytes()).await?;
-        let mut head = String::new();
-        while socket.read_line(&mut head).await? > 2 {}
-        let status = head.split(' ').nth(1).context("no response")?;
-        ensure!(status == "200", "{status} {}", String::from_utf8_lossy(socket.fill_buf().await?));
-        Ok(socket)
+        let path = format!("/v1/{path}{separator}dc={keyspace}");
+        let host = address.to_string();
+        let token = format!("root:{password}");
+        let headers = [("host", host.as_str()), ("x-consul-token", token.as_str())];
+        let request = http::request(method, &path, &headers, body.as_bytes())?;
+        let response = http::send(*address, request).await?;
+        if response.status() != 200 {
+            let Response { status, body, .. } = Response::read(response).await?;
+            bail!("{} {}", status.as_u16(), String::from_utf8_lossy(&body));
+        }
+        Ok(response)
     }
 
     pub(super) async fn call(&self, line: &str, body: &str) -> Result<Value> {
-        let mut text = String::new();
-        self.send(line, PASSWORD, body).await?.read_to_string(&mut text).await?;
-        Ok(serde_json::from_str(&text).unwrap_or_default())
+        let response = Response::read(self.send(line, PASSWORD, body).await?).await?;
+        Ok(serde_json::from_slice(&response.body).unwrap_or_default())
     }
 
     /// What a modest tenant does: it registers an instance, waits until its check has passed, and deregisters it.
@@ -193,8 +190,9 @@ impl Agent {
                 return Ok(root.call(method::kv::TXN, &txn).await?);
             }
         };
-        tokio::io::copy(&mut self.send(&line, PASSWORD, &body).await?, &mut tokio::io::sink())
-            .await?;
+        // The test keeps no large answer in its memory.
+        let mut answer = self.send(&line, PASSWORD, &body).await?.into_body();
+        while answer.frame().await.transpose()?.is_some() {}
         Ok(())
     }
 

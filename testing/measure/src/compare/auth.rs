@@ -3,10 +3,11 @@
 //! The speed of a shared machine varies by more than authentication costs. So both clusters run at the same time on the
 //! same core, and both load generators on another. They get equal shares of it, and each disturbance affects both.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::ToSocketAddrs as _;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use launch::http;
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Shape};
@@ -137,15 +138,17 @@ fn add_users(cluster: &Cluster) -> Result<()> {
     lines.iter().try_for_each(|line| cluster.client(&cluster.endpoints, line).map(drop))
 }
 
+/// The maximum time for a call to the service Auth.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Calls a method of the service Auth with JSON. This is faster than to start a process for each call.
 fn post(cluster: &Cluster, method: &str, request: &Value) -> Result<()> {
     let host = cluster.endpoints.rsplit("//").next().context("no endpoint")?;
-    let (mut stream, body) = (TcpStream::connect(host)?, request.to_string());
-    let head = format!("POST /v3/auth/{method} HTTP/1.1\r\nHost: {host}\r\nConnection: close");
-    stream
-        .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    ensure!(response.starts_with("HTTP/1.1 200"), "{method} {body}: {response}");
+    let address = host.to_socket_addrs()?.next().context("no address")?;
+    let body = request.to_string();
+    let path = format!("/v3/auth/{method}");
+    let request = http::request("POST", &path, &[("host", host)], body.as_bytes())?;
+    let response = http::call(address, request, CALL_TIMEOUT)?;
+    ensure!(response.status == 200, "{method} {body}: {response}");
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! What one tenant sees: the time until a new keyspace accepts a put, and the latency next to a flood of writes.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use launch::http;
 
 use super::{Cluster, Options, Table};
 
@@ -23,18 +23,15 @@ const MARGIN_SECONDS: u64 = 1;
 /// The rate limits with which the neighbour is flooded, too.
 const RATE_LIMITS: [u32; 2] = [100, 1000];
 
+/// The maximum time for a call to the JSON gateway.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Sends a request to the JSON gateway on a new connection.
 fn post(port: u16, keyspace: &str, path: &str, body: &str) -> Result<()> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    let request = format!(
-        "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nquorate-keyspace: {keyspace}\r\n\
-         Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(request.as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    ensure!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+    let headers = [("host", "localhost"), ("quorate-keyspace", keyspace)];
+    let request = http::request("POST", &format!("/v3/{path}"), &headers, body.as_bytes())?;
+    let response = http::call((Ipv4Addr::LOCALHOST, port).into(), request, CALL_TIMEOUT)?;
+    ensure!(response.status == 200, "{path}: {response}");
     Ok(())
 }
 

@@ -1,4 +1,6 @@
 //! An HTTP client that parses no bodies, so that it takes little time from the servers even without optimization.
+//!
+//! With the client of the other tests, 10,000 waiters would measure that client instead of the servers.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
