@@ -21,6 +21,8 @@ pub(crate) async fn step(
     oldest_ms: u64,
     spared: &BTreeSet<String>,
 ) -> Result<(), BackupError> {
+    assert!(!index.is_unsaved(), "B5: the store knows which chains have ended");
+    assert!(oldest_ms <= index.clock.time_ms, "B11: expiry follows the clock of the archive");
     let is_over = |entry: &Entry| entry.ended_ms.is_some_and(|ms| ms < oldest_ms);
     let is_due = |entry: &&Entry| {
         !spared.contains(&entry.tip.keyspace)
@@ -34,6 +36,8 @@ pub(crate) async fn step(
         return Ok(());
     }
     for entry in due {
+        let is_announced = !is_over(&entry) || index.has_expired(&entry);
+        assert!(is_announced, "B5: the index announces that a chain will be erased");
         let directory = Directory::new(archive, &entry.tip.keyspace, entry.tip.chain);
         if !is_over(&entry) {
             let second_base_ms = shorten(io, &directory, oldest_ms).await?;

@@ -232,6 +232,7 @@ pub(crate) struct Writer {
 impl Writer {
     /// The head has no changes yet.
     pub(crate) fn new(directory: &Directory, head: Head, limits: &Limits) -> Self {
+        assert!(head.parts.is_empty() && head.tail.is_empty(), "a new head has no changes");
         Self {
             directory: directory.clone(),
             head,

@@ -169,7 +169,9 @@ impl Indexer {
             round.roster.archives.values().filter(|&&own| own != Some(archive)).count() as u64;
         let has_changed =
             std::mem::replace(&mut index.others, others) != others || index.is_unsaved();
-        index.complete_ms = index.complete_ms.max(complete_ms(index, archive, &round));
+        let confirmed_ms = complete_ms(index, archive, &round);
+        assert!(confirmed_ms <= round.time_ms, "B3: a round confirms no time after its roster");
+        index.complete_ms = index.complete_ms.max(confirmed_ms);
 
         // 2. Save them. The last change needs one more object, which says that all keyspaces have passed it.
         if has_changed {

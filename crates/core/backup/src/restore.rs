@@ -144,6 +144,7 @@ impl StateReader {
 
     /// Collects the changes of the window, and shortens it until they fit.
     async fn collect(&mut self, io: &Io, mut rows: Option<&mut Newest>) -> Result<(), BackupError> {
+        assert!(self.changed.is_empty(), "a window begins after the last one was read");
         let mut keys = Newest::default();
         let mut walk = Walk::new(&self.point, &self.base);
         while let Some(head) = walk.next(io).await? {
@@ -166,6 +167,8 @@ impl StateReader {
                 }
             }
         }
+        let fits = keys.bytes <= self.limits.sort_bytes || keys.values.len() <= 1;
+        assert!(fits, "B8: no backup makes a restore exceed its memory");
         self.changed = keys.values;
         Ok(())
     }

@@ -32,6 +32,7 @@ impl Slots {
         if !has_slot && self.queued.insert(stream) {
             self.queue.push_back(stream);
         }
+        self.assert_invariants();
         has_slot
     }
 
@@ -41,7 +42,15 @@ impl Slots {
         let next = self.queue.pop_front()?;
         self.queued.remove(&next);
         self.holders.insert(next);
+        self.assert_invariants();
         Some(next)
+    }
+
+    fn assert_invariants(&self) {
+        assert!(self.holders.len() <= self.len, "the slots bound the uploads");
+        assert_eq!(self.queue.len(), self.queued.len(), "a stream waits once");
+        let is_full = self.holders.len() == self.len;
+        assert!(is_full || self.queue.is_empty(), "no stream waits while a slot is free");
     }
 }
 

@@ -30,7 +30,7 @@ use crate::routine::backoff;
 use crate::slots::TargetSlots;
 use crate::upload::Keyspace;
 use crate::{
-    ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, presence, summary,
+    ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, Status, presence, summary,
 };
 
 /// A keyspace with changes gets a new base after this time, or after its retention time if that is shorter. So old data expires.
@@ -76,29 +76,6 @@ enum Work {
     Summary(Result<(), BackupError>),
     /// With the time at which the check has begun.
     Check(Result<u64, BackupError>),
-}
-
-/// What operators see of a stream. Times are in milliseconds.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
-    /// The [`Assignment::epoch`] that the stream follows.
-    pub epoch: Option<u64>,
-    /// For how long the backup has lacked a change. It is 0 for an idle keyspace, and about one interval for a busy one.
-    pub age_ms: u64,
-    /// The last revision that the current chain can restore. `None` before its first base.
-    pub revision: Option<i64>,
-    /// Why the last attempt has failed, if it has.
-    pub error: Option<String>,
-    /// Whether several attempts for a base or a summary have failed. Restores then get slower, and nothing expires.
-    pub is_failing: bool,
-    /// For how long the current segment has been waiting for its upload.
-    pub upload_ms: u64,
-    /// When the last gap was noticed, since 1970. Some moments before that cannot be restored.
-    pub gap_ms: Option<u64>,
-    /// When this leader has last found the objects of the newest state in the store, since 1970.
-    pub checked_ms: Option<u64>,
-    /// Whether the chain has reached a time that is far ahead of the clock. It cannot be restored by time until then.
-    pub has_future_times: bool,
 }
 
 /// Runs one routine at a time, with pauses after failures.
@@ -352,6 +329,7 @@ impl Stream {
     }
 
     fn propose(&mut self, now: Duration, protection: Option<Protection>) -> Action {
+        assert!(self.proposal.is_none(), "B1: each step waits for the last proposal");
         let expected_version = self.stored.as_ref().map_or(0, |row| row.version);
         let request = ProtectRequest { expected_version, protection };
         self.proposal = Some((request.clone(), now));
@@ -444,6 +422,7 @@ impl Stream {
 
     /// The store has all changes of the leader's state.
     fn confirm(&mut self, leader: &Leader) {
+        assert!(self.progress.plan.is_none(), "B3: a stream confirms only what the store has");
         if let Some(closed_ms) =
             self.assignment.as_ref().and_then(|wanted| leader.closed_ms(wanted))
         {
@@ -464,6 +443,7 @@ impl Stream {
 
     /// Plans a segment at the beginning of an interval with changes, and as soon as a base may begin.
     fn plan(&mut self, visit: &mut Visit<'_>) -> Result<(), Error> {
+        assert!(self.progress.plan.is_none(), "B1: a plan remains until its segment is stored");
         let begins_base = self.needs_base(visit)
             && self.background.is_ready(visit.now)
             && visit.slots.background.acquire(self.range);
@@ -510,6 +490,8 @@ impl Stream {
     }
 
     fn directory(&self, visit: &Visit<'_>) -> Directory {
+        assert!(self.broken.is_none(), "B1: a chain ends at a gap");
+        assert!(self.has_wanted_chain(), "B1: a chain ends with its epoch and its archive");
         Directory::new(visit.wanted.target.archive, &visit.wanted.keyspace, self.progress.chain)
     }
 
@@ -557,6 +539,7 @@ impl Stream {
         let view = view.clone();
         let end = self.progress.uploaded;
         assert_eq!(view.applied().index, end.index, "a base is the state after its segment");
+        assert!(self.progress.segments > 0, "B1: a base follows a stored segment");
         self.next_base = Some(NextBase::Writing(end.revision));
         let directory = self.directory(visit);
         let number = self.progress.segments - 1;
@@ -607,6 +590,7 @@ impl Stream {
     pub(crate) fn finish(&mut self, now: Duration, Finished(work): Finished) {
         let result = match work {
             Work::Segment(result) => {
+                assert!(self.is_uploading(), "B1: a cancelled upload does not count");
                 let result = result.and_then(|head| self.check_own(head));
                 self.is_shared = matches!(result, Err(BackupError::SharedArchive));
                 self.segment.end(now, result.as_ref().err());
@@ -617,6 +601,8 @@ impl Stream {
                 result.map(|head| self.segment_uploaded(&head))
             }
             Work::Base(result) => {
+                let is_kept = matches!(self.next_base, Some(NextBase::Writing(_)));
+                assert!(is_kept, "B2: a keyspace keeps the revision of a base until its end");
                 self.background.end(now, result.as_ref().err());
                 self.next_base = None;
                 result.map(|head| self.base_uploaded(&head))
@@ -627,6 +613,7 @@ impl Stream {
                 result.map(|time_ms| self.checked_ms = Some(time_ms))
             }
             Work::Summary(result) => {
+                assert!(self.next_summary().is_some(), "B1: a summary covers stored segments");
                 self.background.end(now, result.as_ref().err());
                 result.map(|()| self.progress.summarized += summary::FANOUT)
             }

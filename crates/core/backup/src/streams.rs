@@ -225,7 +225,8 @@ impl Streams {
     fn set_due(&mut self, range: RangeId, due: Option<Duration>) {
         let Some(entry) = self.entries.get_mut(&range) else { return };
         if let Some(old) = std::mem::replace(&mut entry.due, due) {
-            self.schedule.remove(&(old, range));
+            let was_scheduled = self.schedule.remove(&(old, range));
+            assert!(was_scheduled, "the schedule has the time of each stream");
         }
         if let Some(new) = due {
             self.schedule.insert((new, range));

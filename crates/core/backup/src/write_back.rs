@@ -116,7 +116,11 @@ impl WriteBack {
     }
 
     /// Takes the next page of a [`StateReader`](crate::StateReader) for the same span. The last page is empty.
+    ///
+    /// # Panics
+    /// After the last page.
     pub fn add_old(&mut self, page: Vec<Record>) {
+        assert!(!self.has_all_old, "no page follows the last one");
         self.has_all_old = page.is_empty();
         self.old.extend(page);
     }
@@ -126,6 +130,7 @@ impl WriteBack {
     /// # Panics
     /// Unless the step is [`WriteBackStep::ReadCurrent`].
     pub fn compare(&mut self, mut response: RangeResponse) {
+        assert!(self.transactions.is_empty(), "a round begins after the writes of the last one");
         let mut round = self.round().expect("a round has begun");
         if response.more
             && let Some(last) = response.kvs.last()

@@ -420,6 +420,10 @@ impl Backups {
             }
         };
         self.remove_unused(|target| Some(target.id) == old);
+        assert!(
+            new.is_none_or(|id| self.targets.contains_key(&id)),
+            "a target in use has a record"
+        );
     }
 
     fn store_changes(&self, txn: &mut Transaction<'_>, before: &Self) -> Result<(), Error> {

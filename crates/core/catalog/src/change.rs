@@ -207,13 +207,19 @@ pub(crate) struct Editor<'a, 't> {
     pub(crate) txn: &'a mut Transaction<'t>,
     pub(crate) facts: &'a Facts,
     pub(crate) limits: &'a Limits,
-    pub(crate) votes: Option<VoteChange>,
+    votes: Option<VoteChange>,
 }
 
 impl Editor<'_, '_> {
     /// Whether this transaction may still change the replicas of the system range. It can change only one.
     pub(crate) fn may_change_votes(&self) -> bool {
         self.facts.may_change_votes && self.votes.is_none()
+    }
+
+    /// Lets the entry of this transaction change the replicas of the system range.
+    pub(crate) fn change_votes(&mut self, change: VoteChange) {
+        assert!(self.may_change_votes(), "the system range changes one replica at a time");
+        self.votes = Some(change);
     }
 
     /// The current nodes, as the leader observes them.

@@ -128,6 +128,7 @@ fn merge(
     keyspace: &mut Keyspace,
     mut given: KeyspaceSettings,
 ) -> Result<(), Error> {
+    let priority = keyspace.settings.has_high_priority;
     given.has_high_priority = None;
     if let Some(port) = given.port {
         set_port(txn, keyspace, port)?;
@@ -135,6 +136,7 @@ fn merge(
     // Protobuf's merge replaces exactly the fields that are present, so this function need not list them.
     keyspace.settings.merge(given.encode_to_vec().as_slice()).expect("an encoded message is valid");
     let settings = &keyspace.settings;
+    assert_eq!(settings.has_high_priority, priority, "no request changes a priority");
     let has_discovery = settings.publish_dns() || !settings.check_networks().is_empty();
     list_for_discovery(txn, &keyspace.name, has_discovery)
 }

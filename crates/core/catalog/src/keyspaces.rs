@@ -436,6 +436,11 @@ pub(crate) fn update(
         let rules = change.rules.unwrap_or_else(|| keyspace.rules.clone());
         ranges::set_rules(txn, &mut keyspace, rules)?;
     }
+    let follows_members = keyspace.rules.follows_members;
+    assert!(
+        !(asks_for_splits && follows_members),
+        "a keyspace that follows the members has one range"
+    );
     put(txn, &keyspace)
 }
 

@@ -66,8 +66,11 @@ pub(crate) fn add(
     if is_learner {
         members.check_place_for_learner(id)?;
     }
-    editor.votes =
-        Some(if is_learner { VoteChange::AddLearner(id) } else { VoteChange::AddVoter(id) });
+    editor.change_votes(if is_learner {
+        VoteChange::AddLearner(id)
+    } else {
+        VoteChange::AddVoter(id)
+    });
     let row = NodeRecord { id, peer_urls, is_learner, votes: !is_learner, ..NodeRecord::default() };
     nodes::put(editor.txn, &row)?;
     row.record(editor, &format!("is added with the peer URLs {}", row.peer_urls.join(", ")))?;
@@ -87,7 +90,7 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
         if !is_empty || !is_possible || members.check_remove(id).is_err() {
             return Ok(false);
         }
-        editor.votes = Some(VoteChange::Remove(id));
+        editor.change_votes(VoteChange::Remove(id));
         row.record(editor, "is removed")?;
         return nodes::put(editor.txn, &row.removed()).map(|()| true);
     }
@@ -126,7 +129,7 @@ pub(crate) fn promote(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error>
         return Err(Error::LearnerNotReady);
     }
     Members::of(editor)?.check_promote(id)?;
-    editor.votes = Some(VoteChange::AddVoter(id));
+    editor.change_votes(VoteChange::AddVoter(id));
     nodes::put(editor.txn, &NodeRecord { is_learner: false, votes: true, ..row })?;
     following::adapt(editor.txn)
 }

@@ -286,8 +286,11 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
             }
             let members = Members::of(editor)?;
             if votes { members.check_promote(id) } else { members.check_remove(id) }?;
-            editor.votes =
-                Some(if votes { VoteChange::AddVoter(id) } else { VoteChange::AddLearner(id) });
+            editor.change_votes(if votes {
+                VoteChange::AddVoter(id)
+            } else {
+                VoteChange::AddLearner(id)
+            });
             put(editor.txn, &NodeRecord { votes, ..node })
         }
     }
@@ -410,7 +413,7 @@ fn add_without_vote(
     id: u64,
     peer_urls: Vec<String>,
 ) -> Result<(), Error> {
-    editor.votes = Some(VoteChange::AddLearner(id));
+    editor.change_votes(VoteChange::AddLearner(id));
     put(editor.txn, &NodeRecord { id, peer_urls, has_joined: true, ..NodeRecord::default() })
 }
 

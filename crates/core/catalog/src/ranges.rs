@@ -16,7 +16,7 @@ use placement::{Duty, Node, Placement, Replica, ReplicaState, Role, Rules};
 use prost::Message;
 
 use crate::change::Editor;
-use crate::read::{count, store};
+use crate::read::{are_whole, count, store};
 use crate::resizes::{self, ResizeReport};
 use crate::{Catalog as _, Keyspace, KeyspaceId, Refusal, Sample, events, jobs, keys, keyspaces};
 
@@ -394,6 +394,7 @@ pub(crate) fn replace_with(
         range.placement = place(range, keyspace.rules_of(range))?;
     }
     count(txn, |counts| counts.last_range += ranges.len() as u64)?;
+    assert!(are_whole(&ranges), "the ranges cover their keyspace exactly once");
     keyspace.ranges = ranges.iter().flat_map(|range| range.id.to_be_bytes()).collect();
     ranges.iter().try_for_each(|range| put(txn, range))?;
     keyspaces::put(txn, keyspace).map(|()| RangeId(root))

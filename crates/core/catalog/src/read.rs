@@ -58,6 +58,10 @@ impl Counts {
     pub fn deleted_keyspaces(&self) -> u64 {
         self.last_keyspace.saturating_sub(self.keyspaces)
     }
+
+    fn last_ids(&self) -> [u64; 4] {
+        [self.last_keyspace, self.last_range, self.last_job, self.last_event]
+    }
 }
 
 /// Reads the records in a view of the system range, or in a transaction. All methods fail with [`Error::Storage`] if the
@@ -325,7 +329,15 @@ pub(crate) fn count<T>(
     change: impl FnOnce(&mut Counts) -> T,
 ) -> Result<T, Error> {
     let mut counts = txn.counts()?;
+    let before = counts.last_ids();
+    // No cluster reaches such an id. The next ones would overflow.
+    if before.iter().any(|&id| id > u64::MAX / 2) {
+        return Err(invalid("the counts"));
+    }
     let result = change(&mut counts);
+    for (last, earlier) in counts.last_ids().into_iter().zip(before) {
+        assert!(last >= earlier, "L4: no id is used again");
+    }
     store(txn, &keys::COUNTS, &counts).map(|()| result)
 }
 
@@ -374,7 +386,7 @@ pub fn check_records(view: &View) -> Result<(), Error> {
 }
 
 /// Whether the data ranges of a keyspace name its root, and leave no gap.
-fn are_whole(ranges: &[RangeDescriptor]) -> bool {
+pub(crate) fn are_whole(ranges: &[RangeDescriptor]) -> bool {
     let Some((root, data)) = ranges.split_first() else { return true };
     root.root().is_none()
         && root.end.is_empty()

@@ -90,8 +90,9 @@ impl Lineage {
     }
 
     pub(crate) fn write(&self, draft: &mut Draft<'_>) {
-        let bounded = Self::new(self.timelines.clone());
-        draft.set(meta::LINEAGE.into(), Some(bounded.encode_to_vec().into()));
+        let row = Bytes::from(Self::new(self.timelines.clone()).encode_to_vec());
+        assert!(Self::is_valid_row(row.clone()), "L1: each import accepts a stored lineage");
+        draft.set(meta::LINEAGE.into(), Some(row));
     }
 
     pub(crate) fn is_valid_row(row: Bytes) -> bool {
@@ -257,6 +258,8 @@ impl Fork {
         if revision.0 >= mvcc::NUMBER_MAX {
             return Err(Error::Unsafe("the new revision would be too high".to_owned()));
         }
+        let is_above_known = revision > newest && revision.0 > self.known_revision;
+        assert!(is_above_known || self.bump == Some(0), "L2: a bump passes all known revisions");
         lineage.timelines.insert(0, timeline);
         lineage.write(draft);
         if revision > newest {

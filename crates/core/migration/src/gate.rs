@@ -202,6 +202,7 @@ impl<O: Observer> Gate<O> {
         let mut failures: usize = 0;
         loop {
             let credentials = self.credentials(kind, token);
+            assert!(credentials != Credentials::OfNode, "M7: a client never acts as the node");
             let has_no_token = token.is_none() && credentials != Credentials::Anonymous;
             let error = match link.connect(&self.observer, &*self.dialer, &self.record).await {
                 Err(error) => error,

@@ -300,6 +300,7 @@ impl Follow {
     /// [`Error::ReplayDeposed`] if its session has ended. [`Error::Unsafe`] if the stage does not permit it.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn apply(&mut self, change: &Change) -> Result<(), Error> {
+        let before = self.stage();
         let is_current = change.epoch == self.epoch;
         // broken AcceptsDeposedSession: let is_current = true;
         match Action::try_from(change.action).map_err(|_| Error::NotCapable)? {
@@ -320,10 +321,26 @@ impl Follow {
             }
             Action::Promote | Action::Force | Action::Withdraw => {}
             Action::Claim if change.node == self.node => self.end_session(),
-            action if is_current => return self.report(action, change),
+            action if is_current => self.report(action, change)?,
             _ => return Err(Error::ReplayDeposed),
         }
+        self.assert_transition(before, change);
         Ok(())
+    }
+
+    /// A restore can bring any record. So this checks only what a change has done to it.
+    fn assert_transition(&self, before: Stage, change: &Change) {
+        let stage = self.stage();
+        assert!(before < Stage::Promoted || stage >= before, "M2: a takeover is final");
+        if stage == Stage::Freezing && before != stage {
+            let Position { frozen_in, may_be_frozen, .. } = self.position;
+            assert!(may_be_frozen, "M1: the record shows that an alarm may stand");
+            assert_eq!(frozen_in, Some(self.epoch), "M2: a freeze belongs to its epoch");
+        }
+        if stage == Stage::Promoted && before != stage && change.action() != Action::Force {
+            assert_eq!(before, Stage::Freezing, "M4: the job takes over under the alarm");
+            assert!(self.position.last_revision.is_some(), "M4: a takeover has its revision");
+        }
     }
 
     fn report(&mut self, action: Action, change: &Change) -> Result<(), Error> {
@@ -403,6 +420,7 @@ impl Follow {
         if self.stage() == Stage::Freezing {
             self.fail("the node of the job has failed during the freeze".to_owned(), false);
         }
+        assert_ne!(self.stage(), Stage::Freezing, "M2: a new epoch aborts the freeze");
     }
 
     /// Counts a failure of the first copy or of a promotion. In the other stages, the job keeps trying.

@@ -141,6 +141,9 @@ pub(crate) fn resume(
     record.position.set_stage(Stage::Following);
     record.is_restored = true;
     record.inherit(0);
+    assert_eq!(record.stage(), Stage::Following, "M8: a restored copy promotes only on request");
+    assert!(!record.position.may_be_frozen, "M8: a restored copy owns no alarm");
+    assert!(record.position.is_superseded, "M10: a restored copy does not trust its source yet");
     "the copy is from a backup, and has not caught up yet".clone_into(&mut record.trouble);
     let step = Step::Continues(record.status());
     save(editor, job, FollowJob { record, keyspace: keyspace.id, ..FollowJob::default() }, step)

@@ -293,6 +293,7 @@ fn save(editor: &mut Editor<'_, '_>, job: Job, step: Step) -> Result<(), Error> 
 }
 
 fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(), Error> {
+    assert_ne!(state, JobState::Running, "an ended job has a result");
     if let Some(Work::Load(load)) = &mut job.work {
         if load.source != 0
             && editor.txn.keyspace(KeyspaceId(load.source))?.is_none()

@@ -127,7 +127,7 @@ pub(super) fn next_step(
             && editor.may_change_votes()
             && Members::of(editor)?.check_remove(id).is_ok()
         {
-            editor.votes = Some(VoteChange::Remove(id));
+            editor.change_votes(VoteChange::Remove(id));
             let node = nodes::existing(editor.txn, id)?;
             remove(editor, &node)?;
         }

@@ -223,6 +223,10 @@ fn begin(
     request: &ResizeRequest,
     ranges: &[RangeDescriptor],
 ) -> Result<(), Error> {
+    assert!(keyspace.resizes.running.is_none(), "a keyspace runs one split or merge at a time");
+    assert_eq!(keyspace.follow_job, 0, "the copy of a source has one range");
+    let is_moving = ranges.iter().any(|range| range.placement.is_moving());
+    assert!(!is_moving, "a range does not move during its split or merge");
     let (left, number) = (&ranges[0], keyspace.resizes.last_begun + 1);
     let key = if keyspace.is_split() { request.key.clone() } else { Bytes::new() };
     let mut nodes: Vec<_> =

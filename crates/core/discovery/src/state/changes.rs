@@ -83,6 +83,7 @@ impl Changes {
         }
         let mut revisions: Vec<i64> = self.last.values().copied().collect();
         let median = *revisions.select_nth_unstable(self.last.len() / 2).1;
+        assert!(median > self.horizon, "forgetting a change never lowers an index");
         self.last.retain(|_, revision| *revision > median);
         self.bytes = self.last.keys().map(Topic::bytes).sum();
         // broken ForgetsDeletions: return;

@@ -174,6 +174,7 @@ impl Fence {
                 command.fencing_tokens.as_slice().iter().filter(|token| !compared.contains(token));
             claims.extend(sent.chain(&compared).map(|&token| Claim { lock: lock.clone(), token }));
         }
+        assert!(claims.iter().all(|claim| claim.token > 0), "G1: a token is a revision");
         Ok(Some(Self { rules: Arc::clone(rules), claims }))
     }
 

@@ -155,6 +155,8 @@ impl ClearingRounds {
                 && uncleared_locks(&Draft::new(state.view(), None))?.is_empty();
             self.next_round = (!is_done).then_some(now + RECHECK_AFTER);
         }
+        let will_check = self.left.is_empty() || self.next_round.is_some();
+        assert!(will_check, "G4: the rounds continue until all locks are cleared");
         Ok(self.left.pop_first())
     }
 }

@@ -88,6 +88,10 @@ impl Guards {
         for guard in list {
             guards.insert(guard, GUARDS_MAX)?;
         }
+        let precedes = |one: &Guard, next: &Guard| {
+            one.prefix < next.prefix && !prefixes_overlap(&one.prefix, &next.prefix)
+        };
+        assert!(guards.list.is_sorted_by(precedes), "G2: a search finds all guards of a key");
         Ok(guards)
     }
 

@@ -53,6 +53,8 @@ impl<H: Host> Follower<'_, H> {
         member: &Member<'_, H>,
         replica: &H::Replica,
     ) -> Result<(), Stop> {
+        session.assert_may_copy(member);
+        assert!(!session.record.is_restored, "a copy from a backup needs a snapshot first");
         let (requests, mut responses) = member.watch();
         let replayer = &Replayer {
             replica,

@@ -80,6 +80,7 @@ impl Revisions {
                 continue;
             };
             self.complete_up_to(kv.mod_revision - 1)?;
+            assert_eq!(kv.mod_revision, self.open.revision, "M4: an event keeps its revision");
             // One short event must not keep its whole response in memory.
             kv.key = Bytes::copy_from_slice(&kv.key);
             kv.value = Bytes::copy_from_slice(&kv.value);
@@ -100,6 +101,8 @@ impl Revisions {
     fn complete_up_to(&mut self, last: i64) -> Result<(), Stop> {
         while self.open.revision <= last {
             let revision = self.open.revision;
+            let is_next = self.complete.last().is_none_or(|one| one.revision + 1 == revision);
+            assert!(is_next, "M4: the copy gets each revision of the source");
             let may_be_empty = self.may_have_gaps && self.complete.len() < FILLED_MAX;
             if self.open.events.is_empty() && !may_be_empty {
                 return Err(Stop::Outdated(format!(

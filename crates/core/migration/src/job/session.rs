@@ -146,6 +146,14 @@ impl<'a, H: Host> Session<'a, H> {
         }
     }
 
+    /// A session copies from a member only after [`Session::run`] has checked both.
+    pub(super) fn assert_may_copy(&self, member: &Member<'_, H>) {
+        assert!(self.record.stage() < Stage::Promoted, "M2: the copying ends with the takeover");
+        assert!(!self.record.is_halted, "M9: a halted job copies nothing");
+        let identity = member.history.identity;
+        assert_eq!(identity, self.record.identity, "M9: the record names the history of the copy");
+    }
+
     /// The gates of a halted job still pass calls on, so they need the new cluster id. And a forced promotion must know the new revisions.
     async fn visit_other_history(&self) -> Result<(), Stop> {
         let member = self.connect().await?;
@@ -215,6 +223,7 @@ impl<'a, H: Host> Session<'a, H> {
 
     /// Receives a snapshot with all writes before this call.
     pub(super) async fn download(&self, member: &Member<'_, H>) -> Result<H::Download, Stop> {
+        self.assert_may_copy(member);
         let host = self.host;
         self.report(Action::Describe, "waiting for a snapshot").await?;
         let mut download = host.begin_download().await?;
