@@ -3,7 +3,7 @@
 use crate::store::StoreError;
 
 /// Why a backup cannot be written or read.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     /// A request for this object or directory has failed, or the object is not the expected one.
     #[error("backup object {0}: {1}")]

@@ -62,7 +62,7 @@ pub use format::{Description, Limits, Role};
 pub use index::Author;
 pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;
-pub use names::{ArchiveId, BaseName, ChainId};
+pub use names::{ArchiveId, BaseName, ChainId, InvalidId};
 pub use restore::{NewRange, StateReader, build_range};
 pub use routine::{Effect, EffectResult, Io, Routine, RoutineStep, Running};
 pub use status::Status;

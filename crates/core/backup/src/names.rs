@@ -22,6 +22,17 @@ const DIGITS: usize = 12;
 /// A chain with more bases is refused, because their names are kept in memory.
 const BASES_MAX: usize = 1 << 20;
 
+/// A text is not the id that it should be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidId {
+    /// It is no [`ArchiveId`].
+    #[error("an archive has 16 hexadecimal digits")]
+    Archive,
+    /// It is no [`ChainId`].
+    #[error("a chain looks like 0-7-0-1798722000000-9f3c51d07b22e6a4")]
+    Chain,
+}
+
 /// Identifies what one cluster writes to one location. It is random, so clusters can share a URL. Its text has 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ArchiveId(pub u64);
@@ -33,11 +44,11 @@ impl fmt::Display for ArchiveId {
 }
 
 impl FromStr for ArchiveId {
-    type Err = &'static str;
+    type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let id = u64::from_str_radix(text, 16).ok().map(Self);
-        id.filter(|id| id.to_string() == text).ok_or("an archive has 16 hexadecimal digits")
+        id.filter(|id| id.to_string() == text).ok_or(InvalidId::Archive)
     }
 }
 
@@ -71,7 +82,7 @@ impl fmt::Display for ChainId {
 }
 
 impl FromStr for ChainId {
-    type Err = &'static str;
+    type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
@@ -84,9 +95,7 @@ impl FromStr for ChainId {
                 nonce: u64::from_str_radix(fields.next()?, 16).ok()?,
             })
         };
-        parse()
-            .filter(|id| id.to_string() == text)
-            .ok_or("a chain looks like 0-7-0-1798722000000-9f3c51d07b22e6a4")
+        parse().filter(|id| id.to_string() == text).ok_or(InvalidId::Chain)
     }
 }
 

@@ -78,8 +78,8 @@ pub trait Stores: Send + Sync + std::fmt::Debug {
     /// Checks the URL and the files of a location, without a request. Returns it with the `key_id` of its key. Blocks.
     ///
     /// # Errors
-    /// A text that says what to change.
-    fn check(&self, location: Location) -> Result<Location, String>;
+    /// [`StoreError::Failed`], with a text that says what to change.
+    fn check(&self, location: Location) -> Result<Location, StoreError>;
 }
 
 /// Refuses all locations. So a program that needs no backups need not compile the clients of stores.
@@ -95,7 +95,7 @@ impl Stores for NoStores {
         done(Err(StoreError::Failed(Self::REFUSAL.to_owned())));
     }
 
-    fn check(&self, _: Location) -> Result<Location, String> {
-        Err(Self::REFUSAL.to_owned())
+    fn check(&self, _: Location) -> Result<Location, StoreError> {
+        Err(StoreError::Failed(Self::REFUSAL.to_owned()))
     }
 }

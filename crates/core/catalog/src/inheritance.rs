@@ -13,6 +13,17 @@ use prost::Message as _;
 
 use crate::{KeyspaceSettings, SplitMode};
 
+/// A backup proposes privileges that no administrator has granted. The text is the question for the administrator.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the backup is not encrypted, and asks for {options}. Grant that with --accept-privileges, or restore without it with \
+     --accept-privileges=false"
+)]
+pub struct ConsentNeeded {
+    /// The privileges, as options of the command line.
+    options: String,
+}
+
 /// The settings of an original, divided by who may grant them. Each part has only its own fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inheritance {
@@ -128,13 +139,13 @@ impl Inheritance {
     /// `original` still has in this cluster, and for the quota of any new keyspace.
     ///
     /// # Errors
-    /// The question for the administrator.
+    /// If the administrator must answer first.
     pub fn restored(
         self,
         consent: Option<bool>,
         original: Option<KeyspaceSettings>,
         default_quota_bytes: u64,
-    ) -> Result<KeyspaceSettings, String> {
+    ) -> Result<KeyspaceSettings, ConsentNeeded> {
         let mut granted = original.unwrap_or_default();
         if granted.quota_bytes.is_none_or(|bytes| is_larger(default_quota_bytes, bytes)) {
             granted.quota_bytes = Some(default_quota_bytes);
@@ -150,10 +161,7 @@ impl Inheritance {
                 ..self.behaviour
             }),
             (Some(true), _) | (None, None) => Ok(merged(self.behaviour, &self.privileges)),
-            (None, Some(options)) => Err(format!(
-                "the backup is not encrypted, and asks for {options}. Grant that with --accept-privileges, or restore without it with \
-                 --accept-privileges=false"
-            )),
+            (None, Some(options)) => Err(ConsentNeeded { options }),
         }
     }
 
@@ -191,12 +199,12 @@ mod tests {
     #[test]
     fn a_restore_asks_only_for_what_nobody_has_granted() {
         let all = || Inheritance::of(original());
-        let question = all().restored(None, None, 100).unwrap_err();
+        let question = all().restored(None, None, 100).unwrap_err().to_string();
         assert!(
             question.contains("for --quota=500 --publish-dns=true --check-networks=10.0.0.0/8."),
             "{question}"
         );
-        let question = all().renamed().restored(None, None, 0).unwrap_err();
+        let question = all().renamed().restored(None, None, 0).unwrap_err().to_string();
         assert!(question.contains("for --check-networks"), "{question}");
         assert_eq!(all().restored(None, Some(original()), 100), Ok(original()));
         assert_eq!(all().restored(Some(true), None, 100), Ok(original()));

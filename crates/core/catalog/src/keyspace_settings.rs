@@ -13,7 +13,8 @@ use prost::Message as _;
 use crate::change::Editor;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, Keyspace, KeyspaceSettings, Networks, RangeDescriptor, Refusal, keys, ranges,
+    Catalog as _, Keyspace, KeyspaceSettings, Networks, NetworksError, RangeDescriptor, Refusal,
+    keys, ranges,
 };
 
 /// The size from which a range splits, unless its keyspace has another one.
@@ -78,16 +79,30 @@ impl crate::Placed {
     }
 }
 
+/// A setting of a keyspace that is out of its bounds.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettingsError {
+    /// The port is too high.
+    #[error("a port is at most {}", u16::MAX)]
+    Port,
+    /// The size of a range is too small.
+    #[error("the size of a range is at least {} KiB", RANGE_BYTES_MIN >> 10)]
+    RangeBytes,
+    /// The networks for health checks are invalid.
+    #[error(transparent)]
+    Networks(#[from] NetworksError),
+}
+
 /// Checks the bounds of the settings that a client has sent.
 ///
 /// # Errors
-/// A sentence about the first problem.
-pub fn check_keyspace_settings(settings: &KeyspaceSettings) -> Result<(), String> {
+/// The first problem.
+pub fn check_keyspace_settings(settings: &KeyspaceSettings) -> Result<(), SettingsError> {
     if settings.port() > u16::MAX.into() {
-        return Err(format!("a port is at most {}", u16::MAX));
+        return Err(SettingsError::Port);
     }
     if (1..RANGE_BYTES_MIN).contains(&settings.range_bytes()) {
-        return Err(format!("the size of a range is at least {} KiB", RANGE_BYTES_MIN >> 10));
+        return Err(SettingsError::RangeBytes);
     }
     settings.check_networks().parse::<Networks>()?;
     Ok(())

@@ -469,7 +469,7 @@ fn set_boundaries(
     keyspace: &mut Keyspace,
     change: &KeyspaceChange,
 ) -> Result<(), Error> {
-    spans::check_boundaries(&change.split_at).map_err(Error::Unsafe)?;
+    spans::check_boundaries(&change.split_at)?;
     spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules.clone())?;
     let mut automatic: BTreeSet<_> =
         change.automatic.iter().take(spans::KEYSPACE_RANGES_MAX).collect();

@@ -73,20 +73,20 @@ pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use following::rules_like_members;
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
-pub use inheritance::Inheritance;
+pub use inheritance::{ConsentNeeded, Inheritance};
 pub use jobs::{
     FollowJob, ImportQuota, Job, JobAction, JobChange, JobState, Load, LoadedState, OverQuota,
     Recovery, Repair, Replacement, Separation, Work,
 };
 pub use keys::Subject;
-pub use keyspace_settings::{DEFAULT_RANGE_BYTES, check_keyspace_settings};
+pub use keyspace_settings::{DEFAULT_RANGE_BYTES, SettingsError, check_keyspace_settings};
 pub use keyspaces::{
     DEFAULT_KEYSPACE, Keyspace, KeyspaceAction, KeyspaceChange, KeyspaceId, KeyspacePhase,
     SYSTEM_KEYSPACE, check_keyspace_name,
 };
 pub use manual::RangeMove;
 pub use members::{cluster_id, member_id};
-pub use networks::Networks;
+pub use networks::{Networks, NetworksError};
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
 pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
 pub use quarantine::{Incident, Owner, Quarantine};
@@ -100,7 +100,7 @@ pub use resizes::{PIECES_MAX, ResizeReason, ResizeReport, ResizeRequest, Resizes
 pub use safety::{Dependents, Sample};
 pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
 pub use spans::{
-    BOUNDARY_BYTES_MAX, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX, PrefixRules,
-    check_boundaries,
+    BOUNDARY_BYTES_MAX, BoundaryError, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX,
+    PrefixRules, check_boundaries,
 };
 pub use state::{KeyspaceState, Refusal};

@@ -17,6 +17,19 @@ const MAPPED_PREFIX_BITS: u8 = 96;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(Vec<IpNet>);
 
+/// Why a text is no list of [`Networks`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NetworksError {
+    /// The text exceeds its limit.
+    #[error(
+        "a list of networks has at most {TEXT_BYTES_MAX} bytes: name fewer and larger networks"
+    )]
+    TooLong,
+    /// This item is neither a network nor an address.
+    #[error("{0:?} is no network: write it like 10.0.0.0/8, fd00::/8 or 192.0.2.1")]
+    Invalid(String),
+}
+
 impl Networks {
     /// Whether it contains no address.
     #[must_use]
@@ -33,13 +46,11 @@ impl Networks {
 }
 
 impl FromStr for Networks {
-    type Err = String;
+    type Err = NetworksError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, NetworksError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(format!(
-                "a list of networks has at most {TEXT_BYTES_MAX} bytes: name fewer and larger networks"
-            ));
+            return Err(NetworksError::TooLong);
         }
         if text.is_empty() {
             return Ok(Self::default());
@@ -48,11 +59,9 @@ impl FromStr for Networks {
     }
 }
 
-fn parse_network(text: &str) -> Result<IpNet, String> {
+fn parse_network(text: &str) -> Result<IpNet, NetworksError> {
     let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    let network = network.map_err(|_| {
-        format!("{text:?} is no network: write it like 10.0.0.0/8, fd00::/8 or 192.0.2.1")
-    })?;
+    let network = network.map_err(|_| NetworksError::Invalid(text.to_owned()))?;
     if let IpNet::V6(network) = network
         && let Some(address) = network.addr().to_ipv4_mapped()
         && let Some(bits) = network.prefix_len().checked_sub(MAPPED_PREFIX_BITS)

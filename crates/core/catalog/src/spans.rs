@@ -52,23 +52,39 @@ impl PrefixRules {
     }
 }
 
+/// Why a keyspace cannot have a list of boundaries.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BoundaryError {
+    /// The list is too long.
+    #[error("a keyspace can have at most {KEYSPACE_RANGES_MAX} data ranges")]
+    TooMany,
+    /// A boundary is empty or too long.
+    #[error("a boundary or a prefix must have 1 to {BOUNDARY_BYTES_MAX} bytes")]
+    Length,
+    /// The second of these neighbours is not above the first.
+    #[error("the boundaries must ascend, but {} follows {}", shown_key(.1), shown_key(.0))]
+    Order(Bytes, Bytes),
+}
+
+impl From<BoundaryError> for Error {
+    fn from(error: BoundaryError) -> Self {
+        Self::Unsafe(error.to_string())
+    }
+}
+
 /// Checks that boundaries ascend, are not empty, and keep the limits.
 ///
 /// # Errors
-/// A sentence about the first problem.
-pub fn check_boundaries(boundaries: &[Bytes]) -> Result<(), String> {
+/// The first problem.
+pub fn check_boundaries(boundaries: &[Bytes]) -> Result<(), BoundaryError> {
     if boundaries.len() >= KEYSPACE_RANGES_MAX {
-        return Err(format!("a keyspace can have at most {KEYSPACE_RANGES_MAX} data ranges"));
+        return Err(BoundaryError::TooMany);
     }
     if boundaries.iter().any(|key| !(1..=BOUNDARY_BYTES_MAX).contains(&key.len())) {
-        return Err(format!("a boundary or a prefix must have 1 to {BOUNDARY_BYTES_MAX} bytes"));
+        return Err(BoundaryError::Length);
     }
     match boundaries.windows(2).find(|pair| pair[0] >= pair[1]) {
-        Some(pair) => Err(format!(
-            "the boundaries must ascend, but {} follows {}",
-            shown_key(&pair[1]),
-            shown_key(&pair[0])
-        )),
+        Some(pair) => Err(BoundaryError::Order(pair[0].clone(), pair[1].clone())),
         None => Ok(()),
     }
 }

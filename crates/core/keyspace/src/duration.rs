@@ -2,12 +2,17 @@
 
 use std::time::Duration;
 
+/// A text is not a duration.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid duration {0:?}: use a value such as 5s, 250ms or 1m30s")]
+pub struct InvalidDuration(String);
+
 /// Parses a duration in Go's format: `5s`, `1m30s`, `250ms`, `1.5h`.
 ///
 /// # Errors
-/// A sentence that names the text, and gives examples.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("invalid duration {text:?}: use a value such as 5s, 250ms or 1m30s");
+/// If the text has another format, or the duration is too long.
+pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
+    let bad = || InvalidDuration(text.to_owned());
     if text == "0" {
         return Ok(Duration::ZERO);
     }

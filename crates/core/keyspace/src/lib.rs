@@ -110,7 +110,7 @@ mod transaction;
 mod urls;
 pub mod watch;
 
-pub use duration::{parse_age, parse_duration};
+pub use duration::{InvalidDuration, parse_age, parse_duration};
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
 pub use imported::{

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use backup::store::{Location, NAMES_MAX, OBJECT_BYTES_MAX, StoreRequest};
 use reqwest::Url;
 
-const TEXT_BYTES_MAX: usize = 1024;
-const NAME_BYTES_MAX: usize = 512;
+use crate::error::{LocationError, RequestError, SettingError};
 
-const FORMS: &str = "the URL must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
-const NO_CREDENTIALS: &str = "credentials belong into a credentials file, not into the URL";
+pub(crate) const TEXT_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 512;
 
 /// What a URL names.
 #[derive(Clone, Debug)]
@@ -69,21 +68,19 @@ impl Provider {
 }
 
 impl Address {
-    pub(crate) fn of(location: &Location) -> Result<Self, String> {
+    pub(crate) fn of(location: &Location) -> Result<Self, LocationError> {
         for text in [&location.url, &location.key_file, &location.credentials_file] {
             if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
-                return Err(format!(
-                    "a URL or a path must be one line of at most {TEXT_BYTES_MAX} bytes"
-                ));
+                return Err(LocationError::NotOneLine);
             }
         }
-        let url = Url::parse(&location.url).map_err(|_| FORMS)?;
+        let url = Url::parse(&location.url).map_err(|_| LocationError::UnknownForm)?;
         if has_credentials(&url) {
-            return Err(NO_CREDENTIALS.to_owned());
+            return Err(LocationError::CredentialsInUrl);
         }
         let leaves_directory = location.url.split(['/', '?']).any(|part| part == "..");
         if url.fragment().is_some() || url.port().is_some() || leaves_directory {
-            return Err(FORMS.to_owned());
+            return Err(LocationError::UnknownForm);
         }
         let provider = match url.scheme() {
             "s3" => Provider::S3,
@@ -91,40 +88,39 @@ impl Address {
             "az" => Provider::Azure,
             "file" if location.url.starts_with("file:///") => {
                 if url.query().is_some() || !location.credentials_file.is_empty() {
-                    return Err("a directory takes neither options nor credentials".to_owned());
+                    return Err(LocationError::DirectoryWithOptions);
                 }
-                return Ok(Self::Directory(url.to_file_path().map_err(|()| FORMS)?));
+                return Ok(Self::Directory(
+                    url.to_file_path().map_err(|()| LocationError::UnknownForm)?,
+                ));
             }
-            _ => return Err(FORMS.to_owned()),
+            _ => return Err(LocationError::UnknownForm),
         };
         BucketAddress::of(provider, &url).map(Self::Bucket)
     }
 }
 
 impl BucketAddress {
-    fn of(provider: Provider, url: &Url) -> Result<Self, String> {
-        let bucket = url.host_str().ok_or(FORMS)?.to_owned();
+    fn of(provider: Provider, url: &Url) -> Result<Self, LocationError> {
+        let bucket = url.host_str().ok_or(LocationError::UnknownForm)?.to_owned();
         let parts: Vec<&str> = url.path().split_terminator('/').skip(1).collect();
         if !is_word(&bucket) || !parts.iter().all(|part| is_word(part)) {
-            return Err("a bucket and each part of a prefix must consist of letters, digits, '-', '_' and '.'".to_owned());
+            return Err(LocationError::InvalidBucket);
         }
         let prefix = parts.iter().flat_map(|part| [part, "/"]).collect();
         let mut address = Self { provider, bucket, prefix, ca_file: None, settings: Vec::new() };
         for (option, value) in url.query_pairs() {
             if option == "ca_file" {
                 address.ca_file = Some(value.into_owned());
-            } else if let Some((_, name)) =
+            } else if let Some(&(option, name)) =
                 provider.options().iter().find(|(known, _)| *known == option)
             {
                 check_setting(name, &value)
-                    .map_err(|rule| format!("the option {option} {rule}"))?;
-                address.settings.push(((*name).to_owned(), value.into_owned()));
+                    .map_err(|rule| LocationError::InvalidOption { option, rule })?;
+                address.settings.push((name.to_owned(), value.into_owned()));
             } else {
-                let known: Vec<&str> = provider.options().iter().map(|(known, _)| *known).collect();
-                return Err(format!(
-                    "the URL may only have the options {} and ca_file; {NO_CREDENTIALS}",
-                    known.join(", ")
-                ));
+                let known = provider.options().iter().map(|(known, _)| *known).collect();
+                return Err(LocationError::UnknownOption { known });
             }
         }
         Ok(address)
@@ -132,16 +128,16 @@ impl BucketAddress {
 }
 
 /// Returns the rule that a value violates. `object_store` panics if a value does not fit into a URL or a header.
-pub(crate) fn check_setting(name: &str, value: &str) -> Result<(), &'static str> {
+pub(crate) fn check_setting(name: &str, value: &str) -> Result<(), SettingError> {
     if value.is_empty() || !value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-        return Err("must consist of printable ASCII characters");
+        return Err(SettingError::Unprintable);
     }
     if is_endpoint_setting(name) && !is_endpoint(value) {
-        return Err("must be http://HOST[:PORT] or https://HOST[:PORT], without credentials");
+        return Err(SettingError::InvalidEndpoint);
     }
     let is_in_host = name.ends_with("_region") || name.ends_with("_account_name");
     if is_in_host && !(is_word(value) && is_endpoint(&format!("https://{value}.example"))) {
-        return Err("must consist of letters, digits and '-'");
+        return Err(SettingError::InvalidHostLabel);
     }
     Ok(())
 }
@@ -186,14 +182,14 @@ pub(crate) fn prefix_of(directory: &str) -> String {
     if directory.is_empty() { String::new() } else { format!("{directory}/") }
 }
 
-pub(crate) fn check_request(request: &StoreRequest) -> Result<(), String> {
+pub(crate) fn check_request(request: &StoreRequest) -> Result<(), RequestError> {
     let is_directory = |name: &str| name.is_empty() || is_name(name);
     let is_valid = match request {
         StoreRequest::Create(_, content) if content.len() > OBJECT_BYTES_MAX => {
-            return Err(format!("it has more than {OBJECT_BYTES_MAX} bytes"));
+            return Err(RequestError::ObjectTooLarge);
         }
         StoreRequest::Delete(names) if names.len() > NAMES_MAX => {
-            return Err(format!("the request has more than {NAMES_MAX} names"));
+            return Err(RequestError::TooManyNames);
         }
         StoreRequest::Create(name, _) | StoreRequest::Get(name) => is_name(name),
         StoreRequest::List { directory, after } => {
@@ -202,5 +198,5 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), String> {
         StoreRequest::Directories(directory) => is_directory(directory),
         StoreRequest::Delete(names) => names.iter().all(|name| is_name(name)),
     };
-    if is_valid { Ok(()) } else { Err("its name is not valid in a backup".to_owned()) }
+    if is_valid { Ok(()) } else { Err(RequestError::InvalidName) }
 }

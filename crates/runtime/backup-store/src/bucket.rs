@@ -11,6 +11,7 @@ use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, PutMode, RetryConfig};
 
 use crate::address::{BucketAddress, Provider, Setting, is_endpoint_setting, is_name, prefix_of};
+use crate::error::LocationError;
 use crate::http::{
     BODY_BYTES_MAX, Cause, Failure, REPLY_BYTES_MAX, Transport, causes, code_between,
 };
@@ -31,7 +32,10 @@ pub(crate) struct Access {
 
 impl Access {
     /// Blocks.
-    pub(crate) fn read(address: &BucketAddress, location: &Location) -> Result<Self, String> {
+    pub(crate) fn read(
+        address: &BucketAddress,
+        location: &Location,
+    ) -> Result<Self, LocationError> {
         let mut settings = secrets::read_credentials(address.provider, &location.credentials_file)?;
         settings.extend_from_slice(&address.settings);
         let ca_pem = address.ca_file.as_ref().map(|path| secrets::read_file("ca_file", path));
@@ -43,7 +47,7 @@ trait Client: ObjectStore + PaginatedListStore {}
 
 impl<T: ObjectStore + PaginatedListStore> Client for T {}
 
-fn client(address: &BucketAddress, access: &Access) -> Result<Box<dyn Client>, String> {
+fn client(address: &BucketAddress, access: &Access) -> Result<Box<dyn Client>, LocationError> {
     // The builders have the same methods, but no common trait.
     macro_rules! build {
         ($builder:ty, $with_bucket:ident, $needs:literal) => {{
@@ -57,10 +61,7 @@ fn client(address: &BucketAddress, access: &Access) -> Result<Box<dyn Client>, S
             }
             // The text of the error may contain a secret.
             let built = builder.$with_bucket(&address.bucket).build();
-            Ok(Box::new(
-                built
-                    .map_err(|_| concat!("check the values of the URL's options, and ", $needs))?,
-            ))
+            Ok(Box::new(built.map_err(|_| LocationError::NoClient { needs: $needs })?))
         }};
     }
     match address.provider {
@@ -100,7 +101,7 @@ impl fmt::Debug for Bucket {
 
 impl Bucket {
     /// Blocks, but sends no request.
-    pub(crate) fn new(address: &BucketAddress, access: Access) -> Result<Self, String> {
+    pub(crate) fn new(address: &BucketAddress, access: Access) -> Result<Self, LocationError> {
         let has_endpoint = access.settings.iter().any(|(name, _)| is_endpoint_setting(name));
         Ok(Self {
             client: client(address, &access)?,

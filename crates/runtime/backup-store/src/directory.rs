@@ -15,6 +15,7 @@ use backup::store::{NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult
 
 use crate::address::{is_name, prefix_of};
 use crate::envelope;
+use crate::error::LocationError;
 use crate::progress::Progress;
 
 /// The directory for incomplete files. It is not a valid name, so listings skip it.
@@ -25,13 +26,13 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 const CHUNK_BYTES: usize = 2 << 20;
 const LINK_ATTEMPTS_MAX: usize = 16;
 
-pub(crate) fn check_root(root: &Path) -> Result<(), String> {
+pub(crate) fn check_root(root: &Path) -> Result<(), LocationError> {
     let cause = match fs::metadata(root) {
         Ok(metadata) if metadata.is_dir() => return Ok(()),
         Ok(_) => ErrorKind::NotADirectory.into(),
         Err(error) => error,
     };
-    Err(format!("create or mount the directory {root:?} on this machine: {cause}"))
+    Err(LocationError::NoDirectory { root: root.to_owned(), cause })
 }
 
 /// Executes one request.
@@ -46,10 +47,10 @@ impl<'a> Directory<'a> {
     }
 
     pub(crate) fn execute(&self, request: StoreRequest, object_bytes_max: usize) -> StoreResult {
-        check_root(self.root).map_err(StoreError::Failed)?;
+        check_root(self.root)?;
         let result = self.dispatch(request, object_bytes_max);
         // If the share was unmounted meanwhile, files have only seemed to be missing.
-        check_root(self.root).map_err(StoreError::Failed)?;
+        check_root(self.root)?;
         self.progress.record();
         result.map_err(|error| {
             StoreError::Failed(format!("in the directory {:?}: {error}", self.root))

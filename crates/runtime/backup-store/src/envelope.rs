@@ -26,14 +26,36 @@ const LEVEL: i32 = 1;
 /// Limits the memory that a forged object makes zstd allocate.
 const WINDOW_LOG_MAX: u32 = 23;
 
-const FOREIGN: &str = "it is not an object of a Quorate backup";
-const NEWER: &str = "it has an unknown format: use a newer version of Quorate";
-const DAMAGED: &str = "it is damaged";
-const RENAMED: &str = "it was written under another name";
-const NEEDS_KEY: &str = "it is encrypted: give the key file";
-const NEEDS_MEMORY: &str = "it is too large for this node: raise --memory-bytes";
-const OTHER_KEY: &str = "it is encrypted with another key";
-const NOT_ENCRYPTED: &str = "it is not encrypted, although a key file is given";
+/// Why [`open`] refuses an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error("it is not an object of a Quorate backup")]
+    Foreign,
+    #[error("it has an unknown format: use a newer version of Quorate")]
+    Newer,
+    #[error("it is damaged")]
+    Damaged,
+    #[error("it was written under another name")]
+    Renamed,
+    #[error("it is encrypted: give the key file")]
+    NeedsKey,
+    #[error("it is too large for this node: raise --memory-bytes")]
+    NeedsMemory,
+    #[error("it is encrypted with another key")]
+    OtherKey,
+    #[error("it is not encrypted, although a key file is given")]
+    NotEncrypted,
+}
+
+impl From<OpenError> for StoreError {
+    /// A lack of memory says nothing about the object, which another node may be able to read.
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::NeedsMemory => Self::Failed(error.to_string()),
+            _ => Self::Invalid(error.to_string()),
+        }
+    }
+}
 
 /// The content of a key file.
 pub(crate) struct Key([u8; 32]);
@@ -75,17 +97,17 @@ impl Header {
         bytes
     }
 
-    fn decode(object: &[u8]) -> Result<Self, &'static str> {
-        let rest = object.strip_prefix(MAGIC).ok_or(FOREIGN)?;
-        let (&version, rest) = rest.split_first().ok_or(DAMAGED)?;
-        let (&key_id, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
-        let (&name_hash, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
-        let (&salt_or_hash, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
+    fn decode(object: &[u8]) -> Result<Self, OpenError> {
+        let rest = object.strip_prefix(MAGIC).ok_or(OpenError::Foreign)?;
+        let (&version, rest) = rest.split_first().ok_or(OpenError::Damaged)?;
+        let (&key_id, rest) = rest.split_first_chunk().ok_or(OpenError::Damaged)?;
+        let (&name_hash, rest) = rest.split_first_chunk().ok_or(OpenError::Damaged)?;
+        let (&salt_or_hash, rest) = rest.split_first_chunk().ok_or(OpenError::Damaged)?;
         if !rest.starts_with(&hash::<8>(&object[..object.len() - rest.len()])) {
-            return Err(DAMAGED);
+            return Err(OpenError::Damaged);
         }
         if version != VERSION {
-            return Err(NEWER);
+            return Err(OpenError::Newer);
         }
         Ok(Self { key_id: NonZeroU64::new(u64::from_be_bytes(key_id)), name_hash, salt_or_hash })
     }
@@ -107,9 +129,9 @@ pub(crate) fn random<const BYTES: usize>() -> std::io::Result<[u8; BYTES]> {
 /// The error for a stored object with more than this size.
 pub(crate) fn too_large(bytes_max: usize) -> StoreError {
     if bytes_max < stored_bytes_max(OBJECT_BYTES_MAX) {
-        error_of(NEEDS_MEMORY)
+        OpenError::NeedsMemory.into()
     } else {
-        StoreError::Invalid(format!("{FOREIGN}: it is too large"))
+        StoreError::Invalid(format!("{}: it is too large", OpenError::Foreign))
     }
 }
 
@@ -135,39 +157,32 @@ pub(crate) fn open(
     mut object: Vec<u8>,
     key: Option<&Key>,
     bytes_max: usize,
-) -> Result<Bytes, &'static str> {
+) -> Result<Bytes, OpenError> {
     let header = Header::decode(&object)?;
     if header.name_hash != hash(name.as_bytes()) {
-        return Err(RENAMED);
+        return Err(OpenError::Renamed);
     }
     let (encoded_header, body) = object.split_at_mut(HEADER_BYTES);
     let compressed = match (header.key_id, key) {
         (None, None) if hash(body) == header.salt_or_hash => body,
-        (None, None) => return Err(DAMAGED),
+        (None, None) => return Err(OpenError::Damaged),
         // An attacker with access to the store could have written it.
-        (None, Some(_)) => return Err(NOT_ENCRYPTED),
-        (Some(_), None) => return Err(NEEDS_KEY),
-        (Some(id), Some(key)) if id != key.id() => return Err(OTHER_KEY),
+        (None, Some(_)) => return Err(OpenError::NotEncrypted),
+        (Some(_), None) => return Err(OpenError::NeedsKey),
+        (Some(id), Some(key)) if id != key.id() => return Err(OpenError::OtherKey),
         (Some(_), Some(key)) => {
             let (cipher, nonce) = key.for_object(name, &header.salt_or_hash);
-            cipher.open_in_place(nonce, Aad::from(encoded_header), body).map_err(|_| DAMAGED)?
+            cipher
+                .open_in_place(nonce, Aad::from(encoded_header), body)
+                .map_err(|_| OpenError::Damaged)?
         }
     };
     // `seal` declares the size. An object that lies about it is damaged.
     match zstd::zstd_safe::get_frame_content_size(compressed) {
         Ok(Some(bytes)) if bytes > bytes_max as u64 && bytes <= OBJECT_BYTES_MAX as u64 => {
-            Err(NEEDS_MEMORY)
+            Err(OpenError::NeedsMemory)
         }
-        _ => decompress(compressed, bytes_max).ok_or(DAMAGED),
-    }
-}
-
-/// The error for a refusal of [`open`]. A lack of memory says nothing about the object, which another node may be able to read.
-pub(crate) fn error_of(text: &str) -> StoreError {
-    if text == NEEDS_MEMORY {
-        StoreError::Failed(text.to_owned())
-    } else {
-        StoreError::Invalid(text.to_owned())
+        _ => decompress(compressed, bytes_max).ok_or(OpenError::Damaged),
     }
 }
 
@@ -210,7 +225,7 @@ pub mod fuzzing {
 mod tests {
     use super::*;
 
-    fn open(name: &str, object: Vec<u8>, key: Option<&Key>) -> Result<Bytes, &'static str> {
+    fn open(name: &str, object: Vec<u8>, key: Option<&Key>) -> Result<Bytes, OpenError> {
         super::open(name, object, key, OBJECT_BYTES_MAX)
     }
 
@@ -219,7 +234,7 @@ mod tests {
         let within =
             |bytes| super::open("a", seal("a", &[0; 1000], None).unwrap().into(), None, bytes);
         assert!(within(1000).is_ok());
-        assert!(matches!(within(999).map_err(error_of), Err(StoreError::Failed(_))));
+        assert!(matches!(within(999).map_err(StoreError::from), Err(StoreError::Failed(_))));
     }
 
     const KEY: Option<&Key> = Some(&Key([1; 32]));
@@ -233,9 +248,10 @@ mod tests {
         for key in [None, KEY] {
             let object = sealed(key);
             assert_eq!(open("a", object.clone(), key).unwrap(), "content");
-            assert_eq!(open("a", [&object[..], &[0]].concat(), key), Err(DAMAGED));
+            assert_eq!(open("a", [&object[..], &[0]].concat(), key), Err(OpenError::Damaged));
             for index in 0..object.len() {
-                let expected = Err(if index < MAGIC.len() { FOREIGN } else { DAMAGED });
+                let expected =
+                    Err(if index < MAGIC.len() { OpenError::Foreign } else { OpenError::Damaged });
                 let mut changed = object.clone();
                 changed[index] ^= 1;
                 assert_eq!(open("a", changed, key), expected);
@@ -246,11 +262,11 @@ mod tests {
 
     #[test]
     fn each_mistake_has_its_own_text() {
-        assert_eq!(open("b", sealed(None), None), Err(RENAMED));
-        assert_eq!(open("b", sealed(KEY), KEY), Err(RENAMED));
-        assert_eq!(open("a", sealed(KEY), None), Err(NEEDS_KEY));
-        assert_eq!(open("a", sealed(None), KEY), Err(NOT_ENCRYPTED));
-        assert_eq!(open("a", sealed(KEY), Some(&Key([2; 32]))), Err(OTHER_KEY));
+        assert_eq!(open("b", sealed(None), None), Err(OpenError::Renamed));
+        assert_eq!(open("b", sealed(KEY), KEY), Err(OpenError::Renamed));
+        assert_eq!(open("a", sealed(KEY), None), Err(OpenError::NeedsKey));
+        assert_eq!(open("a", sealed(None), KEY), Err(OpenError::NotEncrypted));
+        assert_eq!(open("a", sealed(KEY), Some(&Key([2; 32]))), Err(OpenError::OtherKey));
     }
 
     #[test]
@@ -258,7 +274,7 @@ mod tests {
         let mut object = sealed(KEY);
         let forged = Header { name_hash: hash(b"b"), ..Header::decode(&object).unwrap() };
         object[..HEADER_BYTES].copy_from_slice(&forged.encode());
-        assert_eq!(open("b", object, KEY), Err(DAMAGED));
+        assert_eq!(open("b", object, KEY), Err(OpenError::Damaged));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Certificate, Client, Response, StatusCode};
 use tokio::time::Instant;
 
+use crate::error::LocationError;
 use crate::progress::{CURRENT, Progress};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,17 +119,16 @@ pub(crate) struct Transport(Client);
 
 impl Transport {
     /// Trusts the authorities of the system, and those in `ca_pem`. Blocks.
-    pub(crate) fn new(ca_pem: Option<&[u8]>) -> Result<Self, &'static str> {
-        const INVALID_CA: &str = "the ca_file must contain certificates in the format PEM";
+    pub(crate) fn new(ca_pem: Option<&[u8]>) -> Result<Self, LocationError> {
         #[expect(
             deprecated,
             reason = "the alternative to ring is aws-lc, which compiles much longer"
         )]
         let _installed_before = rustls::crypto::ring::default_provider().install_default();
-        let authorities =
-            Certificate::from_pem_bundle(ca_pem.unwrap_or_default()).map_err(|_| INVALID_CA)?;
+        let authorities = Certificate::from_pem_bundle(ca_pem.unwrap_or_default())
+            .map_err(|_| LocationError::InvalidAuthorities)?;
         if ca_pem.is_some() && authorities.is_empty() {
-            return Err(INVALID_CA);
+            return Err(LocationError::InvalidAuthorities);
         }
         let builder = || {
             Client::builder()
@@ -141,7 +141,7 @@ impl Transport {
         let client = builder().tls_certs_merge(authorities.clone()).build();
         // A minimal container has no authorities, and needs none for `http://`.
         let client = client.or_else(|_| builder().tls_certs_only(authorities).build());
-        client.map(Self).map_err(|_| INVALID_CA)
+        client.map(Self).map_err(|_| LocationError::InvalidAuthorities)
     }
 
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, Cause> {

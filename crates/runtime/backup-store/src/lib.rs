@@ -10,6 +10,7 @@ mod address;
 mod bucket;
 mod directory;
 mod envelope;
+mod error;
 mod http;
 mod progress;
 mod queue;
@@ -28,6 +29,7 @@ use crate::address::Address;
 use crate::bucket::{Access, Bucket};
 #[cfg(feature = "fuzzing")]
 pub use crate::envelope::fuzzing;
+use crate::error::RequestError;
 use crate::queue::{Queues, ReadLimits};
 
 /// Executes requests on its own threads, which start with the first request.
@@ -69,12 +71,12 @@ impl RealStores {
         Self { reads: ReadLimits { object_bytes, at_once }, ..self }
     }
 
-    fn runtime(&self) -> Result<Handle, String> {
+    fn runtime(&self) -> Result<Handle, RequestError> {
         let mut slot = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(worker) = &*slot {
             return Ok(worker.runtime.clone());
         }
-        let worker = Worker::start().map_err(|error| format!("cannot start a thread: {error}"))?;
+        let worker = Worker::start().map_err(RequestError::NoThread)?;
         Ok(slot.insert(worker).runtime.clone())
     }
 }
@@ -95,11 +97,11 @@ impl Stores for RealStores {
                 let mut done = Completion(Some(done));
                 runtime.spawn(async move { done.finish(queue.run(request, silence_max).await) });
             }
-            Err(text) => done(Err(StoreError::Failed(text))),
+            Err(error) => done(Err(error.into())),
         }
     }
 
-    fn check(&self, location: Location) -> Result<Location, String> {
+    fn check(&self, location: Location) -> Result<Location, StoreError> {
         match Address::of(&location)? {
             Address::Directory(root) => directory::check_root(&root)?,
             Address::Bucket(address) => {

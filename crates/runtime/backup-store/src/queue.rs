@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::address::{Address, BucketAddress};
 use crate::bucket::{Access, Bucket};
 use crate::directory::Directory;
+use crate::error::{LocationError, RequestError};
 use crate::progress::{CURRENT, Progress};
 use crate::{canceled, envelope, secrets};
 
@@ -33,7 +34,11 @@ pub(crate) struct Queues(Mutex<Vec<Arc<Queue>>>);
 
 impl Queues {
     /// Returns the queue for one more request.
-    pub(crate) fn of(&self, location: &Location, limits: ReadLimits) -> Result<Arc<Queue>, String> {
+    pub(crate) fn of(
+        &self,
+        location: &Location,
+        limits: ReadLimits,
+    ) -> Result<Arc<Queue>, RequestError> {
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let queue = match queues.iter().rposition(|queue| queue.location == *location) {
             Some(index) => queues.remove(index),
@@ -41,12 +46,12 @@ impl Queues {
         };
         if queues.len() == LOCATIONS_MAX {
             let idle = queues.iter().position(|queue| Arc::strong_count(queue) == 1);
-            queues.remove(idle.ok_or("too many other stores have unfinished requests")?);
+            queues.remove(idle.ok_or(RequestError::TooManyLocations)?);
         }
         let is_full = Arc::strong_count(&queue) > REQUESTS_MAX;
         queues.push(Arc::clone(&queue));
         if is_full {
-            return Err("too many requests wait for the store".to_owned());
+            return Err(RequestError::QueueFull);
         }
         Ok(queue)
     }
@@ -66,7 +71,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    fn new(location: &Location, limits: ReadLimits) -> Result<Self, String> {
+    fn new(location: &Location, limits: ReadLimits) -> Result<Self, LocationError> {
         Ok(Self {
             location: location.clone(),
             address: Address::of(location)?,
@@ -101,7 +106,7 @@ impl Queue {
     }
 
     /// Returns the cached client, or a new one if its files have changed. Blocks.
-    fn bucket(&self, address: &BucketAddress) -> Result<Arc<Bucket>, String> {
+    fn bucket(&self, address: &BucketAddress) -> Result<Arc<Bucket>, LocationError> {
         let access = Access::read(address, &self.location)?;
         let mut cached = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
         match &*cached {
@@ -120,13 +125,12 @@ struct Running {
 
 impl Running {
     async fn execute(self: Arc<Self>, request: StoreRequest) -> StoreResult {
-        let key = self.blocking(|running| secrets::read_key(&running.queue.location)).await?;
-        let key = key.map_err(StoreError::Failed)?;
+        let key = self.blocking(|running| secrets::read_key(&running.queue.location)).await??;
         match request {
             StoreRequest::Create(name, content) => {
                 let sealed = self.blocking(move |_| {
-                    let object = envelope::seal(&name, &content, key.as_ref())?;
-                    Ok(StoreRequest::Create(name, object))
+                    let sealed = envelope::seal(&name, &content, key.as_ref());
+                    sealed.map(|object| StoreRequest::Create(name, object))
                 });
                 self.send(sealed.await??).await
             }
@@ -143,7 +147,7 @@ impl Running {
                         running.queue.object_bytes_max,
                     )
                 });
-                opened.await?.map(StoreReply::Object).map_err(envelope::error_of)
+                opened.await?.map(StoreReply::Object).map_err(StoreError::from)
             }
             other => self.send(other).await,
         }
@@ -161,7 +165,7 @@ impl Running {
             }
             Address::Bucket(address) => {
                 let bucket = self.blocking(move |running| running.queue.bucket(&address)).await?;
-                bucket.map_err(StoreError::Failed)?.execute(request, bytes_max).await
+                bucket?.execute(request, bytes_max).await
             }
         }
     }

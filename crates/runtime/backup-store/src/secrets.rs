@@ -8,15 +8,16 @@ use backup::store::Location;
 
 use crate::address::{Provider, Setting, check_setting};
 use crate::envelope::Key;
+use crate::error::{CredentialsError, LocationError};
 
 /// A bundle of all public certificate authorities fits into it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a small regular file. `what` names its purpose.
-pub(crate) fn read_file(what: &str, path: &str) -> Result<Vec<u8>, String> {
+pub(crate) fn read_file(what: &'static str, path: &str) -> Result<Vec<u8>, LocationError> {
     if !Path::new(path).is_absolute() {
         // It may be the secret itself.
-        return Err(format!("the {what} must be an absolute path"));
+        return Err(LocationError::RelativePath { what });
     }
     let read = || {
         // Opening a pipe would block.
@@ -28,24 +29,20 @@ pub(crate) fn read_file(what: &str, path: &str) -> Result<Vec<u8>, String> {
         File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    read().map_err(|error| format!("cannot read the {what} {}: {error}", path.escape_debug()))
+    read().map_err(|cause| LocationError::Unreadable { what, path: path.to_owned(), cause })
 }
 
-pub(crate) fn read_key(location: &Location) -> Result<Option<Key>, String> {
+pub(crate) fn read_key(location: &Location) -> Result<Option<Key>, LocationError> {
     let path = &location.key_file;
     if path.is_empty() && location.key_id == 0 {
         return Ok(None);
     }
     let Some(secret) = parse_key(&read_file("key file", path)?) else {
-        return Err(format!(
-            "the key file {path} must have 64 hexadecimal digits or 32 bytes: create it with `openssl rand -hex 32`"
-        ));
+        return Err(LocationError::InvalidKey { path: path.clone() });
     };
     let key = Key::new(secret);
     if location.key_id != 0 && location.key_id != key.id().get() {
-        return Err(format!(
-            "the key file {path} has another key than the backup: copy the original file to this machine"
-        ));
+        return Err(LocationError::OtherKey { path: path.clone() });
     }
     Ok(Some(key))
 }
@@ -63,7 +60,10 @@ fn parse_key(bytes: &[u8]) -> Option<[u8; 32]> {
 }
 
 /// Returns the provider's variables from the file at `path`, or from the environment if `path` is empty.
-pub(crate) fn read_credentials(provider: Provider, path: &str) -> Result<Vec<Setting>, String> {
+pub(crate) fn read_credentials(
+    provider: Provider,
+    path: &str,
+) -> Result<Vec<Setting>, LocationError> {
     if path.is_empty() {
         return from_environment(provider);
     }
@@ -73,13 +73,13 @@ pub(crate) fn read_credentials(provider: Provider, path: &str) -> Result<Vec<Set
         return Ok(vec![(GOOGLE_KEY.to_owned(), text.into_owned())]);
     }
     parse_credentials(provider, &text)
-        .map_err(|fault| format!("the credentials file {path}: {fault}"))
+        .map_err(|fault| LocationError::InvalidCredentials { path: path.to_owned(), fault })
 }
 
 /// Its value is JSON, usually with several lines.
 const GOOGLE_KEY: &str = "google_service_account_key";
 
-fn from_environment(provider: Provider) -> Result<Vec<Setting>, String> {
+fn from_environment(provider: Provider) -> Result<Vec<Setting>, LocationError> {
     let mut settings = Vec::new();
     for (variable, value) in std::env::vars_os() {
         let Some((variable, value)) = variable.to_str().zip(value.to_str().map(str::trim)) else {
@@ -93,15 +93,17 @@ fn from_environment(provider: Provider) -> Result<Vec<Setting>, String> {
         }
         let name = variable.to_ascii_lowercase();
         if name != GOOGLE_KEY {
-            check_setting(&name, value)
-                .map_err(|rule| format!("the variable {variable} {rule}"))?;
+            check_setting(&name, value).map_err(|rule| LocationError::InvalidVariable {
+                variable: variable.to_owned(),
+                rule,
+            })?;
         }
         settings.push((name, value.to_owned()));
     }
     Ok(settings)
 }
 
-fn parse_credentials(provider: Provider, text: &str) -> Result<Vec<Setting>, String> {
+fn parse_credentials(provider: Provider, text: &str) -> Result<Vec<Setting>, CredentialsError> {
     let prefix = provider.variable_prefix();
     let mut settings = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
@@ -112,15 +114,16 @@ fn parse_credentials(provider: Provider, text: &str) -> Result<Vec<Setting>, Str
         let Some((name, value)) =
             assignment.filter(|(name, _)| name.to_ascii_uppercase().starts_with(prefix))
         else {
-            return Err(format!("line {number} must have the form {prefix}NAME=VALUE"));
+            return Err(CredentialsError::NoAssignment { line: number, prefix });
         };
         let name = name.trim().to_ascii_lowercase();
         let value = value.trim().trim_matches(['"', '\'']);
-        check_setting(&name, value).map_err(|rule| format!("the value in line {number} {rule}"))?;
+        check_setting(&name, value)
+            .map_err(|rule| CredentialsError::InvalidValue { line: number, rule })?;
         settings.push((name, value.to_owned()));
     }
     if settings.is_empty() {
-        return Err(format!("it needs lines of the form {prefix}NAME=VALUE"));
+        return Err(CredentialsError::Empty { prefix });
     }
     Ok(settings)
 }
@@ -145,7 +148,7 @@ mod tests {
             assert_eq!(parse(text).unwrap(), [("aws_token".to_owned(), "a=".to_owned())]);
         }
         for wrong in ["", "hunter2", "hunter2=", "AWS_TOKEN=hunter2\0", "AWS_TOKEN=a\n[hunter2]"] {
-            assert!(!parse(wrong).unwrap_err().contains("hunter2"));
+            assert!(!parse(wrong).unwrap_err().to_string().contains("hunter2"));
         }
     }
 }

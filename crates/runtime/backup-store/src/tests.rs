@@ -89,7 +89,10 @@ fn invalid_urls_are_refused_and_not_repeated() {
         "file:///tmp?hunter2",
     ] {
         let location = Location { url: url.to_owned(), ..Location::default() };
-        assert!(!RealStores::new().check(location).unwrap_err().contains("hunter2"), "{url}");
+        assert!(
+            !RealStores::new().check(location).unwrap_err().to_string().contains("hunter2"),
+            "{url}"
+        );
     }
 }
 

@@ -37,14 +37,19 @@ impl Versions {
     }
 }
 
-impl FromStr for Version {
-    type Err = String;
+/// A text names no supported [`Version`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unexpected TLS version {0:?}: use TLS1.2 or TLS1.3")]
+pub struct UnknownVersion(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Version {
+    type Err = UnknownVersion;
+
+    fn from_str(text: &str) -> Result<Self, UnknownVersion> {
         match text {
             "TLS1.2" => Ok(Self::Tls12),
             "TLS1.3" => Ok(Self::Tls13),
-            other => Err(format!("unexpected TLS version {other:?}: use TLS1.2 or TLS1.3")),
+            other => Err(UnknownVersion(other.to_owned())),
         }
     }
 }
@@ -106,12 +111,25 @@ const WEAK: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
+/// Why a list of names gives no [`CipherSuites`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CipherSuiteError {
+    /// No suite has this name.
+    #[error("the cipher suite {0:?} is unknown. {advice}", advice = advice())]
+    Unknown(String),
+    /// The list has only suites that are ignored.
+    #[error("all these cipher suites are weak, and not supported. {}", advice())]
+    AllWeak,
+}
+
 impl CipherSuites {
     /// Finds cipher suites by their names. Weak ones are [ignored](CipherSuites::warning).
     ///
     /// # Errors
-    /// Returns a message if a name is unknown, or if all suites are weak.
-    pub fn by_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
+    /// If a name is unknown, or if all suites are weak.
+    pub fn by_names<'a>(
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Self, CipherSuiteError> {
         let mut suites = Self::default();
         for name in names {
             // etcd accepts the names of these two also without their end.
@@ -127,14 +145,11 @@ impl CipherSuites {
             } else if let Some(weak) = WEAK.into_iter().find(|weak| *weak == name) {
                 suites.ignored.push(weak);
             } else {
-                return Err(format!("the cipher suite {name:?} is unknown. {}", advice()));
+                return Err(CipherSuiteError::Unknown(name.to_owned()));
             }
         }
         if suites.accepted.is_empty() && !suites.ignored.is_empty() {
-            return Err(format!(
-                "all these cipher suites are weak, and not supported. {}",
-                advice()
-            ));
+            return Err(CipherSuiteError::AllWeak);
         }
         Ok(suites)
     }

@@ -30,7 +30,7 @@ use reload::Reloaded;
 use repeats::Repeats;
 use verify::{Verifier, explained};
 
-pub use ciphers::{CipherSuites, Version, Versions};
+pub use ciphers::{CipherSuiteError, CipherSuites, UnknownVersion, Version, Versions};
 pub use expiry::{Expiry, ExpiryWarnings};
 pub use issue::{Authority, IssueError, Issued, Purpose, self_signed};
 #[cfg(feature = "fuzzing")]

@@ -116,7 +116,7 @@ impl ResizeRequest {
         let needs_it = |rules: &&PrefixRules| rules.boundaries().any(|key| key == self.key);
         let (ranges, nodes) = (self.ranges(catalog, keyspace)?, catalog.nodes()?);
         Ok(if let Err(problem) = crate::check_boundaries(std::slice::from_ref(&self.key)) {
-            Some(problem)
+            Some(problem.to_string())
         } else if let Some(lost) = ranges.iter().find(|range| range.placement.is_lost(&nodes)) {
             Some(format!("range {} has lost all its replicas", lost.id))
         } else if self.is_merge {

@@ -19,7 +19,7 @@ pub enum LoadError {
     Source(Error),
     /// The store of a backup has failed, or this node cannot use it.
     #[error("{0}")]
-    Store(String),
+    Store(BackupError),
     /// The data is too large for its keyspace.
     #[error("{0}")]
     OverQuota(catalog::OverQuota),
@@ -29,7 +29,7 @@ impl From<BackupError> for LoadError {
     fn from(error: BackupError) -> Self {
         match error {
             BackupError::State(error) => error.into(),
-            error if error.is_temporary() => Self::Store(error.to_string()),
+            error if error.is_temporary() => Self::Store(error),
             error => Self::Invalid(error.to_string()),
         }
     }

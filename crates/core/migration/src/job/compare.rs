@@ -12,8 +12,8 @@ use proto::etcdserverpb as pb;
 use proto::method::kv;
 use proto::mvccpb::KeyValue;
 
-use super::Stop;
 use super::member::Member;
+use super::{Divergence, Staleness, Stop};
 use crate::source::FIRST_KEY;
 use crate::time::Clock;
 
@@ -63,9 +63,7 @@ impl Comparison {
             own.get(equal).into_iter().chain(theirs.get(equal)).map(|kv| &kv.key).min()
         {
             let key = shown_key(key);
-            return Err(Stop::Outdated(format!(
-                "the key {key} differs from the source at revision {revision}"
-            )));
+            return Err(Stop::Outdated(Staleness::KeyDiffers { key, revision }));
         }
         self.keys += equal;
         self.next = end;
@@ -92,7 +90,7 @@ pub(super) async fn last_change(member: &Member<'_, impl Clock>, copy: View) -> 
     if own == theirs {
         return Ok(());
     }
-    Err(Stop::Replaced(format!("the key {} differs at revision {}", shown_key(&key), revision.0)))
+    Err(Stop::Replaced(Divergence::KeyDiffers { key: shown_key(&key), revision: revision.0 }))
 }
 
 /// The keys from `start` on, and the first key after them.

@@ -13,9 +13,8 @@ use super::compare::Comparison;
 use super::leases::Leases;
 use super::member::Member;
 use super::replayer::Replayer;
-use super::revisions::COMPACTED;
 use super::session::{REPORT_INTERVAL, Session, check_revision};
-use super::{Download as _, Host, Replica as _, Stop};
+use super::{Download as _, Host, Refusal, Replica as _, Setback, Staleness, Stop};
 use crate::record::{Action, Change, Stage};
 use crate::time::{Schedule, race, until};
 
@@ -69,7 +68,7 @@ impl<H: Host> Follower<'_, H> {
         // A watch may begin at the compacted revision. But before 3.5.16, etcd omits the deletions of that revision.
         let own = replayer.revision();
         if member.oldest_revision(own, own + 1).await? > own {
-            return Err(Stop::Outdated(COMPACTED.to_owned()));
+            return Err(Stop::Outdated(Staleness::Compacted));
         }
         // Each fork that the job accepts compacts, so the copy is on the current timeline now.
         if Lineage::of(&replica.view())? != member.history.lineage {
@@ -108,7 +107,7 @@ impl<H: Host> Follower<'_, H> {
             if keeps_up || self.replayer.revision() > before || self.replayer.waits_for_rate.get() {
                 advanced = host.now();
             } else if host.now() >= advanced + STALL_MAX {
-                return Err(Stop::Outdated("the watch of the source brings no events".to_owned()));
+                return Err(Stop::Outdated(Staleness::WatchStalled));
             }
             self.session.examine_alarms(self.member).await?;
             self.copy_compaction().await?;
@@ -202,7 +201,7 @@ impl<H: Host> Follower<'_, H> {
         for _ in 0..CATCH_UPS_MAX {
             let began = self.host.now();
             if !self.catch_up().await? {
-                return Err(too_slow());
+                return Err(Stop::Failed(Setback::Lagging));
             }
             self.copy_leases().await?;
             self.copy_compaction().await?;
@@ -214,9 +213,7 @@ impl<H: Host> Follower<'_, H> {
         // 2. After any failure from here on, the next session lifts the alarm (M1, M2).
         self.session.report(Action::Freeze, "").await?;
         let frozen = until(self.host.sleep(FREEZE_MAX), self.freeze()).await;
-        let revision = frozen.ok_or_else(|| {
-            Stop::Refused(format!("the freeze has taken more than {FREEZE_MAX:?}"))
-        })??;
+        let revision = frozen.ok_or(Stop::Refused(Refusal::SlowFreeze(FREEZE_MAX)))??;
         Ok(self.session.change(Change { revision, ..Action::TakeOver.into() }).await?)
     }
 
@@ -230,7 +227,7 @@ impl<H: Host> Follower<'_, H> {
             if comparison.advance(self.member, view).await? {
                 advanced = self.host.now();
             } else if !self.catch_up().await? || self.host.now() >= advanced + STALL_MAX {
-                return Err(too_slow());
+                return Err(Stop::Failed(Setback::Lagging));
             }
             reports.run(self.host, self.session.report(Action::Describe, text)).await?;
         }
@@ -251,24 +248,18 @@ impl<H: Host> Follower<'_, H> {
             self.leases.forget();
         }
         if !self.copy_leases().await? {
-            return Err(Stop::Failed(
-                "the leases of the copy differ from those of the frozen source".to_owned(),
-            ));
+            return Err(Stop::Failed(Setback::LeasesDiffer));
         }
         self.copy_guards().await?;
         let has_changed = self.compare_accounts().await? == Likeness::Different;
         // broken TakesOverWithOldUsers: let has_changed = false;
         if has_changed {
-            return Err(Stop::Failed(
-                "users or roles of the source have changed during the promotion".to_owned(),
-            ));
+            return Err(Stop::Failed(Setback::AccountsChanged));
         }
         // `etcdctl alarm disarm` may have ended the freeze. In etcd 3.4 and 3.5, any change of NOSPACE does so, too.
         self.check_alarms(Some(alarm)).await?;
         if self.source_revision().await? != revision {
-            return Err(Stop::Refused(
-                "the source has accepted writes despite the alarm".to_owned(),
-            ));
+            return Err(Stop::Refused(Refusal::WritesDespiteAlarm));
         }
         Ok(revision)
     }
@@ -277,25 +268,17 @@ impl<H: Host> Follower<'_, H> {
     async fn check_alarms(&self, own: Option<u64>) -> Result<(), Stop> {
         let alarms = self.session.lift_aborted(self.member).await?;
         if let Some(other) = alarms.iter().find(|alarm| Some(alarm.member_id) != own) {
-            return Err(Stop::Refused(format!(
-                "the source has the alarm {} of member {:x}. If another keyspace has taken over from it, follow that one. Otherwise \
-                 remove the cause, and run `etcdctl alarm disarm` there",
-                other.alarm().as_str_name(),
-                other.member_id
-            )));
+            return Err(Stop::Refused(Refusal::OtherAlarm {
+                alarm: other.alarm(),
+                member_id: other.member_id,
+            }));
         }
         if own.is_some() && alarms.is_empty() {
-            return Err(Stop::Refused(
-                "another client has lifted the alarm of the source".to_owned(),
-            ));
+            return Err(Stop::Refused(Refusal::AlarmLifted));
         }
         if is_frozen(&self.replayer.replica.view())? {
-            return Err(Stop::Outdated("the replicas of the copy differ".to_owned()));
+            return Err(Stop::Outdated(Staleness::ReplicasDiffer));
         }
         Ok(())
     }
-}
-
-fn too_slow() -> Stop {
-    Stop::Failed("the copy does not keep up with the source".to_owned())
 }

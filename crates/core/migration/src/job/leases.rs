@@ -9,7 +9,7 @@ use proto::method::lease;
 
 use super::member::Member;
 use super::replayer::Replayer;
-use super::{Replica, Stop};
+use super::{Refusal, Replica, Stop};
 use crate::time::Clock;
 
 /// The number of calls for a TTL in flight, and the number of leases in one write.
@@ -39,9 +39,7 @@ impl Leases {
         let listed: pb::LeaseLeasesResponse =
             member.call(lease::LEASES, &pb::LeaseLeasesRequest {}).await?;
         if listed.leases.len() > leases_max {
-            return Err(Stop::Refused(format!(
-                "the source has more than {leases_max} leases: raise --max-leases"
-            )));
+            return Err(Stop::Refused(Refusal::TooManyLeases(leases_max)));
         }
         let ids: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
         self.0.retain(|id, _| ids.contains(id));

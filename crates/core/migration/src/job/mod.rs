@@ -12,6 +12,7 @@
 //! | `leases`, `accounts`, `compare` | the comparisons of both sides |
 //! | `retirement` | the source after the takeover |
 //! | `member` | typed calls to the source |
+//! | `stop` | why a session ends |
 //! | `probe` | the check of a source before a job begins |
 
 mod accounts;
@@ -24,6 +25,7 @@ mod replayer;
 mod retirement;
 mod revisions;
 mod session;
+mod stop;
 mod turn;
 
 use std::cell::Cell;
@@ -38,39 +40,14 @@ pub use self::probe::{Probed, probe};
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::revisions::Revisions;
 use self::session::Session;
+pub use self::stop::{Divergence, Refusal, Setback, Staleness, Stop};
 use crate::record::{Action, Change, Follow, Stage};
-use crate::source::{ArrivalLimit, CallError, Dialer};
+use crate::source::{ArrivalLimit, Dialer};
 use crate::time::{Clock, until};
 
 /// The pause after a failed session. It triples with each further one.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-
-/// Why a session ends.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Stop {
-    /// Another session may succeed.
-    #[error("{0}")]
-    Failed(String),
-    /// An operator must change something first. A promotion or the first copy gives up.
-    #[error("{0}")]
-    Refused(String),
-    /// Only a new snapshot can bring the copy up to date.
-    #[error("{0}, so the job copies a new snapshot")]
-    Outdated(String),
-    /// The source was restored or rebuilt, so the copy may have the last of its former data.
-    #[error(
-        "the source has another history now ({0}), so the copy stays as it is: keep it with `quorate keyspace promote --force`, or drop \
-         it with `quorate keyspace unfollow --force`"
-    )]
-    Replaced(String),
-}
-
-impl Stop {
-    fn went_back(from: i64, to: i64) -> Self {
-        Self::Replaced(format!("it has gone back from revision {from} to {to}"))
-    }
-}
 
 /// What a session leaves to the next ones on its node. Another node finds it out again.
 #[derive(Default)]
@@ -80,32 +57,6 @@ struct Findings {
     /// The revisions of the copy and of the source at their last contact.
     revision: Cell<i64>,
     source_revision: Cell<i64>,
-}
-
-impl From<CallError> for Stop {
-    fn from(error: CallError) -> Self {
-        let of_user =
-            [Error::AuthFailed, Error::UserEmpty, Error::UserNotFound, Error::PermissionDenied];
-        match error {
-            _ if of_user.iter().any(|known| error.is(known)) => Self::Refused(format!(
-                "the source answers \"{error}\": the copy needs a user with the role root (--from-user and --from-password-file)"
-            )),
-            CallError::Status { .. } => Self::Failed(format!("the source answers \"{error}\"")),
-            _ => Self::Failed(error.to_string()),
-        }
-    }
-}
-
-impl From<Error> for Stop {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::ReplayDiverged => Self::Outdated("an event of the source does not fit the copy".to_owned()),
-            Error::NoSpace => Self::Refused(
-                "the copy has no space: check the disks, or raise its quota with `quorate keyspace update NAME --quota SIZE`".to_owned(),
-            ),
-            _ => Self::Failed(error.to_string()),
-        }
-    }
 }
 
 /// The node that runs a job.

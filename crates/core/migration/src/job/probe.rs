@@ -5,8 +5,8 @@ use proto::etcdserverpb as pb;
 use proto::method::auth;
 use proto::quoratepb::Source;
 
-use super::Stop;
 use super::member::{Member, Share};
+use super::{Refusal, Stop};
 use crate::source::{ArrivalLimit, Credentials, Dialer};
 use crate::time::Clock;
 
@@ -44,15 +44,10 @@ pub async fn probe(
     let mut answers: Vec<Result<Probed, Stop>> = join_all(source.endpoints.iter().map(ask)).await;
     // A refusal says more than a member that is down.
     answers.sort_by_key(|answer| (answer.is_err(), !matches!(answer, Err(Stop::Refused(_)))));
-    let mut found = answers
-        .first()
-        .cloned()
-        .ok_or_else(|| Stop::Refused("the source has no endpoint".to_owned()))??;
+    let mut found = answers.first().cloned().ok_or(Stop::Refused(Refusal::NoEndpoint))??;
     for other in answers.into_iter().flatten() {
         if other.history.identity != found.history.identity {
-            return Err(Stop::Refused(
-                "the endpoints of the source belong to different clusters".to_owned(),
-            ));
+            return Err(Stop::Refused(Refusal::DifferentClusters));
         }
         found.identifies_certificates |= other.identifies_certificates;
     }

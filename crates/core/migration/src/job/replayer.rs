@@ -11,9 +11,9 @@ use keyspace::{Code, Error};
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
-use super::revisions::{Revisions, TOO_LARGE};
+use super::revisions::Revisions;
 use super::turn::Turn;
-use super::{Replica, Stop};
+use super::{Replica, Setback, Staleness, Stop};
 use crate::handover::{encoded, progress_request};
 use crate::source::{self, FIRST_KEY, MODEST_BYTES_MAX, RESPONSE_BYTES_MAX, Requests, Responses};
 use crate::time::Clock;
@@ -105,7 +105,9 @@ impl<R: Replica> Replayer<'_, R> {
                 join_all(some.map(|one| self.write(Replayed::Revision(one.clone())))).await;
             match &outcomes[0] {
                 Ok(()) => {}
-                Err(Error::RequestTooLarge) => return Err(Stop::Outdated(TOO_LARGE.to_owned())),
+                Err(Error::RequestTooLarge) => {
+                    return Err(Stop::Outdated(Staleness::RevisionTooLarge));
+                }
                 Err(error) => return Err(error.clone().into()),
             }
             // A later one may only have exceeded a limit for requests in flight, or overtaken another one.
@@ -161,7 +163,7 @@ impl<C: Clock, R: Replica> Watch<'_, C, R> {
         match source::decode(&response, RESPONSE_BYTES_MAX) {
             // For so many events, a snapshot is faster than fragments.
             Err(error) if error.has_code(Code::ResourceExhausted) => {
-                Err(Stop::Outdated(TOO_LARGE.to_owned()))
+                Err(Stop::Outdated(Staleness::RevisionTooLarge))
             }
             decoded => Ok(decoded?),
         }
@@ -172,11 +174,10 @@ impl<C: Clock, R: Replica> Watch<'_, C, R> {
         let len = self.of_source(len)?;
         if len > RESPONSE_BYTES_MAX {
             if self.has_fragments {
-                return Err(Stop::Outdated(TOO_LARGE.to_owned()));
+                return Err(Stop::Outdated(Staleness::RevisionTooLarge));
             }
             self.needs_fragments.set(true);
-            let text = "the copy is too far behind for one response, so the job asks for fragments";
-            return Err(Stop::Failed(text.to_owned()));
+            return Err(Stop::Failed(Setback::NeedsFragments));
         }
         if len > bytes_max {
             return std::future::pending().await;

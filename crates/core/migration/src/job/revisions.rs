@@ -6,7 +6,7 @@ use prost::Message as _;
 use proto::etcdserverpb::WatchResponse;
 use proto::mvccpb::Event;
 
-use super::Stop;
+use super::{Setback, Staleness, Stop};
 use crate::handover::progress_of;
 
 /// The maximum size of the events of one revision, which must fit into one log entry. Only a snapshot can bring a larger one.
@@ -17,9 +17,6 @@ const REVISION_EVENTS_MAX: usize = 1 << 17;
 
 /// A gap is filled with empty revisions until so many wait for their write.
 const FILLED_MAX: usize = 100_000;
-
-pub(super) const COMPACTED: &str = "the source has compacted events that the copy lacks";
-pub(super) const TOO_LARGE: &str = "a revision of the source is too large for one write";
 
 /// See the [module](self).
 pub(crate) struct Revisions {
@@ -60,13 +57,10 @@ impl Revisions {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn push(&mut self, response: WatchResponse) -> Result<(), Stop> {
         if response.compact_revision > 0 {
-            return Err(Stop::Outdated(COMPACTED.to_owned()));
+            return Err(Stop::Outdated(Staleness::Compacted));
         }
         if response.canceled {
-            return Err(Stop::Failed(format!(
-                "the source has ended the watch: {}",
-                response.cancel_reason
-            )));
+            return Err(Stop::Failed(Setback::WatchEnded(response.cancel_reason)));
         }
         if self.may_have_gaps
             && let Some(revision) = progress_of(&response)
@@ -88,7 +82,7 @@ impl Revisions {
             self.open_bytes += event.encoded_len();
             if self.open_bytes > REVISION_BYTES_MAX || self.open.events.len() == REVISION_EVENTS_MAX
             {
-                return Err(Stop::Outdated(TOO_LARGE.to_owned()));
+                return Err(Stop::Outdated(Staleness::RevisionTooLarge));
             }
             self.open.events.push(event);
         }
@@ -105,9 +99,7 @@ impl Revisions {
             assert!(is_next, "M4: the copy gets each revision of the source");
             let may_be_empty = self.may_have_gaps && self.complete.len() < FILLED_MAX;
             if self.open.events.is_empty() && !may_be_empty {
-                return Err(Stop::Outdated(format!(
-                    "the source has sent no event for revision {revision}"
-                )));
+                return Err(Stop::Outdated(Staleness::MissingRevision(revision)));
             }
             let next = ReplayedRevision { revision: revision + 1, events: Vec::new() };
             self.open.events.shrink_to_fit();

@@ -10,7 +10,9 @@ use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 use super::follower::Follower;
 use super::member::{Member, Share};
-use super::{Download as _, Findings, Host, Replica as _, Stop, compare, retirement};
+use super::{
+    Divergence, Download as _, Findings, Host, Replica as _, Setback, Stop, compare, retirement,
+};
 use crate::Identity;
 use crate::record::{Action, Change, Follow, Stage};
 use crate::source::{CallError, receive};
@@ -39,10 +41,10 @@ pub(super) fn check_revision<C>(
     revision: i64,
 ) -> Result<(), Stop> {
     if revision < known {
-        return Err(Stop::went_back(known, revision));
+        return Err(Stop::Replaced(Divergence::WentBack { from: known, to: revision }));
     }
     if !member.is_quorate && known > 0 && revision.abs_diff(known) > ETCD_ADVANCE_MAX {
-        return Err(Stop::Replaced(format!("its revision was raised from {known} to {revision}")));
+        return Err(Stop::Replaced(Divergence::Bumped { from: known, to: revision }));
     }
     Ok(())
 }
@@ -135,7 +137,7 @@ impl<'a, H: Host> Session<'a, H> {
         // broken FollowsOtherTimeline: let continues = true;
         if !continues {
             let timeline = member.history.identity.timeline;
-            return Err(Stop::Replaced(format!("it has begun the timeline {timeline:016x}")));
+            return Err(Stop::Replaced(Divergence::NewTimeline(timeline)));
         }
         let revision = member.revision().await?;
         check_revision(member, source_revision, revision)?;
@@ -238,9 +240,7 @@ impl<'a, H: Host> Session<'a, H> {
                 next.ok_or_else(|| CallError::Lost("its snapshot has stalled".to_owned()))??;
             let Some(chunk) = next else {
                 if member.current_history().await? != member.history {
-                    return Err(Stop::Failed(
-                        "the source has forked during its snapshot".to_owned(),
-                    ));
+                    return Err(Stop::Failed(Setback::ForkedDuringSnapshot));
                 }
                 return Ok(download);
             };

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Replica, Stop};
+use super::{Replica, Setback, Stop};
 use crate::time::{Clock, until};
 
 /// The time in which a large batch must arrive and be written.
@@ -49,10 +49,8 @@ impl<'a, C: Clock, R: Replica> Turn<'a, C, R> {
     /// Runs `work` until the end of the turn, or for any time without one.
     pub(super) async fn limit<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
         let Some((_, end)) = self.held else { return Ok(work.await) };
-        until(self.clock.sleep(end.saturating_sub(self.clock.now())), work).await.ok_or_else(|| {
-            Stop::Failed(format!(
-                "a large batch of events has taken more than {TURN_MAX:?}: check the link to the source, and the load of this cluster"
-            ))
-        })
+        until(self.clock.sleep(end.saturating_sub(self.clock.now())), work)
+            .await
+            .ok_or(Stop::Failed(Setback::SlowBatch(TURN_MAX)))
     }
 }

@@ -156,7 +156,7 @@ mod tests {
             self.0.notify_one();
         }
 
-        fn check(&self, location: Location) -> Result<Location, String> {
+        fn check(&self, location: Location) -> Result<Location, backup::store::StoreError> {
             Ok(location)
         }
     }

@@ -42,14 +42,14 @@ impl SnapshotSize {
         match self {
             Self::File(bytes) => {
                 quota.check(bytes.saturating_sub(FILE_SLACK_BYTES) / FILE_FACTOR).map_err(|over| {
-                    Stop::Refused(format!(
+                    Stop::refused(format!(
                         "the snapshot of the source has {bytes} bytes. Run `etcdctl defrag` there if most of them are free. Otherwise {over}"
                     ))
                 })
             }
             Self::Data(bytes) => quota
                 .check(bytes)
-                .map_err(|over| Stop::Refused(format!("the source has {bytes} bytes: {over}"))),
+                .map_err(|over| Stop::refused(format!("the source has {bytes} bytes: {over}"))),
         }
     }
 }
@@ -63,7 +63,7 @@ pub(super) struct SnapshotDownload {
 }
 
 fn failed(error: impl Display) -> Stop {
-    Stop::Failed(format!("the snapshot of the source cannot be used: {error}"))
+    Stop::failed(format!("the snapshot of the source cannot be used: {error}"))
 }
 
 impl SnapshotDownload {
@@ -78,7 +78,7 @@ impl SnapshotDownload {
             &config.snapshot_dir,
             config.snapshot_reserve_bytes.saturating_add(bytes),
         )
-        .map_err(|error| Stop::Refused(error.to_string()))
+        .map_err(Stop::refused)
     }
 
     /// Verifies the file, and reads it on another thread, so that the job keeps replaying.
@@ -151,8 +151,7 @@ impl Download for SnapshotDownload {
         });
         let ((view, dir, bytes), permit) = converted.await?;
         runner.admit_snapshot(SnapshotSize::Data(bytes))?;
-        keyspace::check_leases(&view, &runner.config.limits)
-            .map_err(|error| Stop::Refused(error.to_string()))?;
+        keyspace::check_leases(&view, &runner.config.limits).map_err(Stop::refused)?;
         check_former_ranges(&runner).await?;
         check_administrators(&runner, Permissions::default().is_enabled(&view)?)?;
 
@@ -175,7 +174,7 @@ impl Download for SnapshotDownload {
         match catalog.loaded(job).await {
             Ok(_) => Ok(()),
             Err(LoadError::Cluster(error)) => Err(error.into()),
-            Err(invalid) => Err(Stop::Refused(invalid.to_string())),
+            Err(invalid) => Err(Stop::refused(invalid)),
         }
     }
 }
@@ -187,7 +186,7 @@ fn check_administrators(runner: &Runner, has_authentication: bool) -> Result<(),
         && !has_authentication
         && Permissions::default().is_enabled(&runner.catalog.view())?
     {
-        return Err(Stop::Refused(WOULD_OPEN_CLUSTER.to_owned()));
+        return Err(Stop::refused(WOULD_OPEN_CLUSTER));
     }
     Ok(())
 }
@@ -210,6 +209,6 @@ async fn check_former_ranges(runner: &Runner) -> Result<(), Stop> {
         .await?
     {
         Response::Range(found) if found.count == 0 => Ok(()),
-        _ => Err(Stop::Refused(DEFAULT_HAS_KEYS.to_owned())),
+        _ => Err(Stop::refused(DEFAULT_HAS_KEYS)),
     }
 }

@@ -8,14 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use discovery::checker::{Job, Verdict};
 use discovery::records::Status;
-use net::tls::Anonymous;
+use net::tls::{Anonymous, TlsError};
 use net::{Socket, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::lookup::Lookups;
-use super::target::{Allowance, Target, literal};
+use super::lookup::{LookupError, Lookups};
+use super::target::{Allowance, ForbiddenHost, Target, literal};
 
 /// A connection ends after this many bytes, so that a server cannot keep the thread busy until the timeout.
 const RECEIVED_BYTES_MAX: u64 = 128 << 10;
@@ -42,8 +42,8 @@ impl Failure {
         Self { verdict: Verdict::Unreachable, reason }
     }
 
-    fn forbidden(reason: String) -> Self {
-        Self { verdict: Verdict::Forbidden, reason }
+    fn forbidden(host: ForbiddenHost) -> Self {
+        Self { verdict: Verdict::Forbidden, reason: host.to_string() }
     }
 
     fn of_connect(address: SocketAddr, error: &io::Error) -> Self {
@@ -59,15 +59,15 @@ impl Failure {
 /// The configurations of TLS. Each is loaded at its first use.
 #[derive(Default)]
 pub(super) struct TlsClients {
-    verifying: OnceCell<Result<Anonymous, String>>,
-    trusting: OnceCell<Result<Anonymous, String>>,
+    verifying: OnceCell<Result<Anonymous, TlsError>>,
+    trusting: OnceCell<Result<Anonymous, TlsError>>,
 }
 
 impl TlsClients {
     fn get(&self, verifies: bool) -> Result<&Anonymous, Failure> {
         let cell = if verifies { &self.verifying } else { &self.trusting };
-        let load = || Anonymous::new(verifies).map_err(|error| format!("{error} in SSL_CERT_FILE"));
-        cell.get_or_init(load).as_ref().map_err(Failure::critical)
+        let loaded = cell.get_or_init(|| Anonymous::new(verifies)).as_ref();
+        loaded.map_err(|error| Failure::critical(format!("{error} in SSL_CERT_FILE")))
     }
 }
 
@@ -112,7 +112,7 @@ impl Dialer<'_> {
             return Ok(vec![address]);
         }
         let found = timeout_at(deadline, self.lookups.resolve(host)).await;
-        let found = found.unwrap_or_else(|_| Err("i/o timeout".to_owned()));
+        let found = found.unwrap_or(Err(LookupError::TimedOut));
         found.map_err(|reason| Failure::unreachable(format!("dial tcp: lookup {host}: {reason}")))
     }
 

@@ -15,6 +15,19 @@ use super::target::{Target, split_service};
 /// A message begins with a flag for compression, and its length.
 const PREFIX_BYTES: usize = 5;
 
+/// Why a response does not let its check pass.
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum Unhealthy {
+    #[error("the server does not speak gRPC")]
+    NoGrpc,
+    #[error("rpc error: code = {code} desc = {message}")]
+    Rpc { code: String, message: String },
+    #[error("the response of gRPC is malformed")]
+    Malformed,
+    #[error("gRPC serving status: {}", .0.as_str_name())]
+    NotServing(ServingStatus),
+}
+
 /// Returns the output of a check that passes.
 pub(super) async fn check(dialer: &Dialer<'_>) -> Result<String, Failure> {
     let probe = dialer.job.probe();
@@ -67,10 +80,10 @@ async fn call(
     drive(connection, exchange).await
 }
 
-fn judge(body: &[u8], trailers: &HeaderMap) -> Result<(), String> {
+fn judge(body: &[u8], trailers: &HeaderMap) -> Result<(), Unhealthy> {
     let text =
         |name| trailers.get(name).map(|value| percent_decode(value.as_bytes()).decode_utf8_lossy());
-    let code = text("grpc-status").ok_or("the server does not speak gRPC")?;
+    let code = text("grpc-status").ok_or(Unhealthy::NoGrpc)?;
     if code != "0" {
         let name = match &*code {
             "5" => "NotFound",
@@ -81,16 +94,14 @@ fn judge(body: &[u8], trailers: &HeaderMap) -> Result<(), String> {
             "16" => "Unauthenticated",
             number => number,
         };
-        return Err(format!(
-            "rpc error: code = {name} desc = {}",
-            text("grpc-message").unwrap_or_default()
-        ));
+        let message = text("grpc-message").unwrap_or_default().into_owned();
+        return Err(Unhealthy::Rpc { code: name.to_owned(), message });
     }
     let response =
         body.get(PREFIX_BYTES..).and_then(|message| HealthCheckResponse::decode(message).ok());
-    match response.ok_or("the response of gRPC is malformed")?.status() {
+    match response.ok_or(Unhealthy::Malformed)?.status() {
         ServingStatus::Serving => Ok(()),
-        status => Err(format!("gRPC serving status: {}", status.as_str_name())),
+        status => Err(Unhealthy::NotServing(status)),
     }
 }
 
@@ -103,7 +114,7 @@ mod tests {
         let success = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
         let response = |status| [0, 0, 0, 0, 2, 8, status];
         assert_eq!(judge(&response(1), &success), Ok(()));
-        assert!(judge(&response(2), &success).unwrap_err().ends_with("NOT_SERVING"));
+        assert!(judge(&response(2), &success).unwrap_err().to_string().ends_with("NOT_SERVING"));
         assert!(judge(&response(1), &HeaderMap::new()).is_err());
         assert!(judge(&[0], &success).is_err());
     }

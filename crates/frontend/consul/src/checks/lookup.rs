@@ -17,7 +17,24 @@ const KEYSPACE_DIVISOR: usize = 8;
 const ADDRESSES_MAX: usize = 16;
 const STACK_BYTES: usize = 512 << 10;
 
-type Addresses = Result<Vec<IpAddr>, String>;
+/// Why a name has no addresses. All checks that wait for a lookup share its error.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error("{0}")]
+    System(Arc<io::Error>),
+    #[error("{0}")]
+    Abandoned(watch::error::RecvError),
+    #[error("i/o timeout")]
+    TimedOut,
+}
+
+impl From<io::Error> for LookupError {
+    fn from(error: io::Error) -> Self {
+        Self::System(Arc::new(error))
+    }
+}
+
+type Addresses = Result<Vec<IpAddr>, LookupError>;
 type Lookup = watch::Receiver<Option<Addresses>>;
 
 fn ask_system(name: &str) -> io::Result<Vec<IpAddr>> {
@@ -43,9 +60,9 @@ impl Lookups {
     pub(super) async fn resolve(&self, name: &str) -> Addresses {
         let mut lookup = match self.find(name) {
             Some(lookup) => lookup,
-            None => self.start(name).await.map_err(|error| error.to_string())?,
+            None => self.start(name).await?,
         };
-        let result = lookup.wait_for(Option::is_some).await.map_err(|error| error.to_string())?;
+        let result = lookup.wait_for(Option::is_some).await.map_err(LookupError::Abandoned)?;
         result.clone().expect("the lookup has ended")
     }
 
@@ -69,7 +86,7 @@ impl Lookups {
         // A blocking task of tokio would delay the end of the node.
         std::thread::Builder::new().name("lookup".into()).stack_size(STACK_BYTES).spawn(
             move || {
-                sender.send_replace(Some(ask(&own_name).map_err(|error| error.to_string())));
+                sender.send_replace(Some(ask(&own_name).map_err(LookupError::from)));
                 drop(permits);
             },
         )?;
@@ -92,7 +109,7 @@ mod tests {
             std::thread::park()
         };
         for (name, free) in [("a", 15), ("a", 15), ("b", 14), ("c", 14)] {
-            assert_eq!(lookups.resolve(name).now_or_never(), None);
+            assert!(lookups.resolve(name).now_or_never().is_none());
             assert_eq!(of_node.available_permits(), free, "{name}");
         }
     }

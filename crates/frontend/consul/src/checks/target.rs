@@ -9,6 +9,25 @@ use url::Url;
 /// The longest name in DNS (RFC 1035 §2.3.4).
 const HOST_BYTES_MAX: usize = 255;
 
+const URL_BYTES_MAX: usize = 2048;
+
+/// Why a check names no host and port.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TargetError {
+    #[error("the URL of a check has at most {URL_BYTES_MAX} bytes")]
+    UrlTooLong,
+    #[error("the check needs a URL like http://HOST:PORT/PATH: {0}")]
+    InvalidUrl(url::ParseError),
+    #[error("unsupported protocol scheme {0:?}")]
+    UnsupportedScheme(String),
+    #[error("dial tcp: address {0}: missing port in address")]
+    MissingPort(String),
+    #[error("the node of this check has no address: register one")]
+    NoNodeAddress,
+    #[error("a host name has at most {HOST_BYTES_MAX} bytes")]
+    HostTooLong,
+}
+
 /// A host and a port, as a check or a redirect names them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
@@ -18,18 +37,16 @@ pub(super) struct Target {
 }
 
 /// Parsing a host name takes much time for each byte, and a run parses its URL again.
-pub(super) fn check_url_length(text: &[u8]) -> Result<(), String> {
-    const URL_BYTES_MAX: usize = 2048;
+pub(super) fn check_url_length(text: &[u8]) -> Result<(), TargetError> {
     if text.len() > URL_BYTES_MAX {
-        return Err(format!("the URL of a check has at most {URL_BYTES_MAX} bytes"));
+        return Err(TargetError::UrlTooLong);
     }
     Ok(())
 }
 
-pub(super) fn parse_url(text: &str) -> Result<Url, String> {
+pub(super) fn parse_url(text: &str) -> Result<Url, TargetError> {
     check_url_length(text.as_bytes())?;
-    Url::parse(text)
-        .map_err(|error| format!("the check needs a URL like http://HOST:PORT/PATH: {error}"))
+    Url::parse(text).map_err(TargetError::InvalidUrl)
 }
 
 /// The `HOST:PORT` and the service of a check with gRPC.
@@ -48,7 +65,7 @@ impl Target {
         Self { host: host.to_ascii_lowercase(), port }
     }
 
-    pub(super) fn of(probe: &Probe) -> Result<Self, String> {
+    pub(super) fn of(probe: &Probe) -> Result<Self, TargetError> {
         let text = match probe.protocol {
             Protocol::Http => return Self::of_url(&parse_url(&probe.target)?),
             Protocol::Tcp => &probe.target,
@@ -57,18 +74,18 @@ impl Target {
         let target = text
             .rsplit_once(':')
             .and_then(|(host, port)| Some(Self::new(host, port.parse().ok()?)));
-        target.ok_or_else(|| format!("dial tcp: address {text}: missing port in address"))
+        target.ok_or_else(|| TargetError::MissingPort(text.to_owned()))
     }
 
-    pub(super) fn of_url(url: &Url) -> Result<Self, String> {
+    pub(super) fn of_url(url: &Url) -> Result<Self, TargetError> {
         match (url.scheme(), url.host_str(), url.port_or_known_default()) {
             ("http" | "https", Some(host), Some(port)) => Ok(Self::new(host, port)),
-            (scheme, ..) => Err(format!("unsupported protocol scheme {scheme:?}")),
+            (scheme, ..) => Err(TargetError::UnsupportedScheme(scheme.to_owned())),
         }
     }
 
     /// The host to connect to. Consul runs a check on the host of its instance, so the names of the local host mean that one.
-    pub(super) fn host_from<'a>(&'a self, node_address: &'a str) -> Result<&'a str, String> {
+    pub(super) fn host_from<'a>(&'a self, node_address: &'a str) -> Result<&'a str, TargetError> {
         let means_node = match literal(&self.host) {
             // An instance on the host of Quorate may listen on any of its loopback addresses.
             Some(address) if address.is_loopback() => {
@@ -79,9 +96,9 @@ impl Target {
         };
         let host = if means_node { node_address } else { &self.host };
         match host.len() {
-            0 => Err("the node of this check has no address: register one".to_owned()),
+            0 => Err(TargetError::NoNodeAddress),
             1..=HOST_BYTES_MAX => Ok(host),
-            _ => Err(format!("a host name has at most {HOST_BYTES_MAX} bytes")),
+            _ => Err(TargetError::HostTooLong),
         }
     }
 }
@@ -100,20 +117,27 @@ impl Allowance {
     }
 
     /// Fails if it is clear without a lookup that the host is not allowed.
-    pub(super) fn check_host(&self, host: &str) -> Result<(), String> {
+    pub(super) fn check_host(&self, host: &str) -> Result<(), ForbiddenHost> {
         if self.networks.is_empty() || literal(host).is_some_and(|address| !self.allows(address)) {
             return Err(self.refusal(host));
         }
         Ok(())
     }
 
-    /// It does not tell the address of a name, because the tenant may have no access to the name server of this node.
-    pub(super) fn refusal(&self, host: &str) -> String {
-        format!(
-            "the checks of this keyspace may not reach {host}. An administrator lists all allowed networks with: {}",
-            allow_command(&self.keyspace)
-        )
+    pub(super) fn refusal(&self, host: &str) -> ForbiddenHost {
+        ForbiddenHost { host: host.to_owned(), keyspace: self.keyspace.clone() }
     }
+}
+
+/// The text does not tell the address of a name, because the tenant may have no access to the name server of this node.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the checks of this keyspace may not reach {host}. An administrator lists all allowed networks with: {}",
+    allow_command(.keyspace)
+)]
+pub(super) struct ForbiddenHost {
+    host: String,
+    keyspace: String,
 }
 
 pub(super) fn allow_command(keyspace: &str) -> String {
@@ -124,7 +148,7 @@ pub(super) fn allow_command(keyspace: &str) -> String {
 mod tests {
     use super::*;
 
-    fn host(protocol: Protocol, target: &str, node: &str) -> Result<String, String> {
+    fn host(protocol: Protocol, target: &str, node: &str) -> Result<String, TargetError> {
         let probe = Probe { protocol, target: target.into(), ..Probe::default() };
         Target::of(&probe)?.host_from(node).map(str::to_owned)
     }
