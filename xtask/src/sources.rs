@@ -16,6 +16,7 @@ const LINES_MAX: usize = 800;
 
 /// Crates whose behaviour must follow from their inputs alone.
 const DETERMINISTIC: &[&str] = &[
+    "lib/random",
     "lib/vfs",
     "crates/runtime/bolt",
     "lib/proto",

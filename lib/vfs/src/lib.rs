@@ -9,10 +9,8 @@
 //!   returns errors on request. A seed determines all of this.
 //!
 //! The crates below `node` read no clocks and use no unseeded random numbers either. They need no trait for that:
-//! callers pass the time and the seed as parameters. [`SplitMix64`] generates random numbers from a seed.
+//! callers pass the time and the seed as parameters. The crate `random` generates random numbers from a seed.
 
 pub mod disk;
-mod seed;
 
 pub use disk::{Disk, DiskFile, Misread, ReadOnlyDisk, RealDisk, SimDisk};
-pub use seed::SplitMix64;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 use crate::Target;
 use crate::mutate::below;

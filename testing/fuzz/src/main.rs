@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use fuzz::{Target, corpus, mutate};
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 const HELP: &str = "\
 Usage: quorate-fuzz TASK

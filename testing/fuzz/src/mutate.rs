@@ -1,6 +1,6 @@
 //! Random changes of inputs. They follow from a seed.
 
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 /// Numbers that often reveal bugs. They are inserted in both byte orders and as varints.
 const EDGES: [u64; 12] = [

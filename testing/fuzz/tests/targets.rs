@@ -6,7 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use fuzz::{BROKEN, TARGETS, Target, amplify, corpus, mutate};
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 fn variable(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())

@@ -7,8 +7,8 @@
 //!
 //! Requests and watches do not name their keyspace. The run draws it, because keyspaces are created and deleted meanwhile.
 
+use random::SplitMix64;
 use serde::{Deserialize, Serialize};
-use vfs::SplitMix64;
 
 use crate::profile::{
     BackupProfile, CommitWaitProfile, FaultWeights, Profile, RequestWeights, Weight,

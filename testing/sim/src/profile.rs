@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use random::SplitMix64;
 use serde::{Deserialize, Serialize};
-use vfs::SplitMix64;
 
 /// The share of one kind of event among all events of a plan.
 pub type Weight = u32;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use client::{Client, Get, Put, Txn, kv};
 use proto::etcdserverpb as pb;
+use random::SplitMix64;
 
 use crate::RequestError;
 use crate::revisions::{Revisions, mod_revision};
@@ -23,22 +24,19 @@ const POOL_BYTES: usize = 8 << 20;
 /// The exponent of the Zipf distribution, as in YCSB.
 const ZIPF_THETA: f64 = 0.99;
 
-/// A simple random number generator, sufficient for load: SplitMix64 (Steele, Lea, Flood 2014).
+/// The random numbers of a workload.
 #[derive(Debug, Clone)]
-pub struct Random(u64);
+pub struct Random(SplitMix64);
 
 impl Random {
     /// Creates a generator. Each seed yields another sequence.
     pub fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix64::new(seed))
     }
 
     /// Returns the next 64 bits.
     pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.next_u64()
     }
 
     /// Returns a number less than `bound`, which must not be zero.

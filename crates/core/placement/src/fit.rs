@@ -61,8 +61,5 @@ pub(crate) fn exchange<'a>(
 
 /// A hash of two numbers. It uses the finalizer of `SplitMix64`.
 pub(crate) fn mixed(a: u64, b: u64) -> u64 {
-    let mut z = a.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(b);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    random::finalize(a.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(b))
 }

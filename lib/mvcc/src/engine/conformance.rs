@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use random::SplitMix64;
 
 use super::{Engine, Snapshot, Table, Write};
 use crate::engine::mem::MemEngine;
@@ -206,21 +207,8 @@ fn readers_see_whole_batches<E: Engine>(engine: &E) {
     });
 }
 
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
-
 fn random_batches_match_a_map<E: Engine>(engine: E, reopen: &mut impl FnMut(E) -> E) {
-    let mut random = Random(1);
+    let mut random = SplitMix64::new(1);
     let mut engine = engine;
     let mut map: BTreeMap<(Table, Bytes), Bytes> = BTreeMap::new();
     for round in 0..60 {
@@ -280,7 +268,7 @@ fn shrinking_loses_nothing<E: Engine>(engine: E, reopen: &mut impl FnMut(E) -> E
 }
 
 fn a_state_matches_one_in_memory<E: Engine>(engine: E, reopen: &mut impl FnMut(E) -> E) {
-    let mut random = Random(2);
+    let mut random = SplitMix64::new(2);
     let mut reference = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
     let mut engine = Some(engine);
     for _ in 0..5 {
@@ -329,7 +317,7 @@ fn checkpoint<E: Engine>(state: &mut State<E>) {
     }
 }
 
-fn random_batch(random: &mut Random, state: &State<MemEngine>) -> Batch {
+fn random_batch(random: &mut SplitMix64, state: &State<MemEngine>) -> Batch {
     let index = state.applied().index + 1;
     let mut batch = Batch { index, term: 1, ..Batch::default() };
     let revision = state.revision().next();

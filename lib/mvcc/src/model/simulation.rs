@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use random::SplitMix64;
 
 use super::load;
 use super::oracle::Oracle;
@@ -15,20 +16,12 @@ use crate::{
     Limits, OpenError, ReadError, Record, Revision, SpanDeletions, State, View, attached,
 };
 
-/// SplitMix64, the source of all random decisions.
-struct Random(u64);
+/// The source of all random decisions.
+struct Random(SplitMix64);
 
 impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
     fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next() % bound as u64).unwrap()
+        usize::try_from(self.0.below(bound as u64)).unwrap()
     }
 
     fn between(&mut self, low: Revision, high: Revision) -> Revision {
@@ -133,7 +126,7 @@ const KEYS: [&[u8]; 9] =
 
 impl Simulation {
     pub(super) fn new(seed: u64) -> Self {
-        let mut random = Random(seed);
+        let mut random = Random(SplitMix64::new(seed));
         let limits = Limits {
             checkpoint_write_bytes: [1, 400, 2000, 1 << 30][random.below(4)],
             events_row_bytes: [1, 20, 100][random.below(3)],

@@ -102,16 +102,9 @@ fn a_damaged_chunk_is_always_detected() {
     let variable = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().unwrap())
     };
-    let (cases, mut seed) =
-        (variable("QUORATE_FUZZ_CASES", 2_000), variable("QUORATE_FUZZ_SEED", 1));
-    // SplitMix64 (Steele, Lea and Flood 2014).
-    let mut random = move |end: usize| {
-        seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = seed;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((z ^ (z >> 31)) % end as u64).unwrap()
-    };
+    let (cases, seed) = (variable("QUORATE_FUZZ_CASES", 2_000), variable("QUORATE_FUZZ_SEED", 1));
+    let mut generator = random::SplitMix64::new(seed);
+    let mut random = move |end: usize| usize::try_from(generator.below(end as u64)).unwrap();
     let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
     for key in 0..40_i64 {
         let revision = state.revision().next().0;

@@ -201,7 +201,7 @@ impl Packer {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use vfs::SplitMix64;
+    use random::SplitMix64;
 
     use super::*;
 

@@ -5,8 +5,9 @@ use std::fs;
 
 use mvcc::{Batch, Change, Commit, Record};
 use raft::{Entry, HardState, LogPosition, Payload, ReplicaId, Term};
+use random::SplitMix64;
 use tempfile::TempDir;
-use vfs::{RealDisk, SplitMix64};
+use vfs::RealDisk;
 
 use super::*;
 use crate::{DataDir, EngineOptions, GroupWrite, Log};

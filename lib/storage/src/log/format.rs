@@ -488,7 +488,7 @@ mod tests {
     /// Decoding arbitrary bytes never panics and never reads behind their end, even if the checksum is correct.
     #[test]
     fn arbitrary_bytes_are_decoded_safely() {
-        let mut random = vfs::SplitMix64::new(1);
+        let mut random = random::SplitMix64::new(1);
         let (_, body) = record();
         let mut whole = vec![0; FRAME_HEADER_BYTES as usize];
         whole.extend_from_slice(&body);

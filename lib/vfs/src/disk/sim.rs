@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Disk, DiskFile, SECTOR_BYTES};
-use crate::SplitMix64;
 use inode::Inode;
+use random::SplitMix64;
 
 const SECTOR: u64 = SECTOR_BYTES as u64;
 

@@ -49,7 +49,7 @@ impl Cluster {
         if names == 1 {
             return Ok(Catalog::DEFAULT);
         }
-        let busiest = vfs::SplitMix64::new(self.plan.seed ^ 0xb5_1e57).below(names);
+        let busiest = random::SplitMix64::new(self.plan.seed ^ 0xb5_1e57).below(names);
         let busiest = self.split_keyspace_number().unwrap_or(busiest);
         let (first, second) = BUSIEST_SHARES;
         let number = match self.net.draw(16) {

@@ -463,7 +463,7 @@ impl Host {
         if others.is_empty() {
             ShardCount::ONE
         } else {
-            crate::profile::one_of(&mut vfs::SplitMix64::new(seed), &others)
+            crate::profile::one_of(&mut random::SplitMix64::new(seed), &others)
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use multiraft::NodeId;
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 use crate::profile::Profile;
 

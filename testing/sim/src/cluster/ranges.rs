@@ -137,7 +137,7 @@ impl Cluster {
                 return self.change_catalog(id, request);
             }
             11..=18 => {
-                ClientRequest::draw_users(&mut vfs::SplitMix64::new(self.net.draw(u64::MAX)))
+                ClientRequest::draw_users(&mut random::SplitMix64::new(self.net.draw(u64::MAX)))
             }
             19..=38 => ClientRequest::Get { key, serializable: false },
             _ => ClientRequest::Put { key, lease: None, prev: false, bytes: 64 },

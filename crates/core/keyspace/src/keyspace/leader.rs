@@ -210,7 +210,7 @@ impl Leader {
             last_expiry: now,
             lacks_deadlines: false,
             not_before: Duration::ZERO,
-            seed: lease::mix(seed),
+            seed: random::mix(seed),
             grants: 0,
             granting: 0,
             checks: Checks::default(),
@@ -267,7 +267,7 @@ impl Leader {
             Request::LeaseGrant(_) => {
                 self.grants += 1;
                 facts.leases = self.lease_count();
-                facts.id_seed = lease::mix(self.seed ^ self.grants);
+                facts.id_seed = random::mix(self.seed ^ self.grants);
             }
             _ => {}
         }

@@ -178,14 +178,6 @@ pub(crate) fn free_id(draft: &Draft<'_>, mut seed: u64) -> Result<LeaseId, Error
         if find(draft, id)?.is_none() {
             return Ok(id);
         }
-        seed = mix(seed);
+        seed = random::mix(seed);
     }
-}
-
-/// SplitMix64 (Steele, Lea, Flood 2014): a bijection with good avalanche.
-pub(crate) fn mix(mut word: u64) -> u64 {
-    word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
 }

@@ -10,6 +10,7 @@ use mvcc::Revision;
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest};
+use random::mix;
 
 use crate::error::Error;
 
@@ -17,7 +18,6 @@ use super::bookmarks::{Bookmarks, FOR_BOOKMARKS};
 use super::catch_up::Current;
 use super::encode::EventFilter;
 use super::index::{Index, Keys};
-use super::interval::mix;
 use super::message::{Kind, Message, NO_WATCH};
 use super::ranges::Ranges;
 use super::slab::{Key, Slab};

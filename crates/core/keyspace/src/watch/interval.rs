@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use mvcc::KeySpan;
+use random::mix;
 
 pub(super) struct IntervalMap<V> {
     nodes: Vec<Node<V>>,
@@ -214,14 +215,6 @@ impl<V> IntervalMap<V> {
             self.containing_below(node.right, key, found);
         }
     }
-}
-
-/// The finalizer of SplitMix64.
-pub(super) fn mix(seed: u64) -> u64 {
-    let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ fn proposals_are_retracted_and_lost() {
 fn reads_from_a_view_match_those_of_the_leader() {
     let limits = Limits::default();
     for seed in 3000..3040 {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let mut leader = Leader::new();
         for _ in 0..200 {
             let request = random::request(&mut random, leader.revision());

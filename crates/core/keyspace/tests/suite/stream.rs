@@ -28,7 +28,7 @@ fn parts(
 fn the_parts_are_equal_to_a_single_range() {
     let mut split = 0;
     for seed in 0..60 {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let mut leader = Leader::new();
         for _ in 0..40 {
             let _ = leader.put(random::put(&mut random));

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use discovery::{Limits, State};
+use random::SplitMix64;
 use simple_dns::{CLASS, QCLASS, QTYPE, RCODE, TYPE};
-use vfs::SplitMix64;
 
 use super::message::{Query, Records, Reply, Transport};
 use super::names::{self, Subject};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use discovery::records::Status;
 use discovery::{Instance, Topic};
-use vfs::SplitMix64;
+use random::SplitMix64;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::responder::{Zone, ZoneData};

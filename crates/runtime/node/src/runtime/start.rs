@@ -506,11 +506,9 @@ fn process_seed(member_id: u64) -> u64 {
     member_id ^ since.as_secs().rotate_left(32) ^ u64::from(since.subsec_nanos())
 }
 
-/// Derives 31 bits from all bits of `seed`, with the finalizer of SplitMix64.
+/// Derives 31 bits from all bits of `seed`.
 fn process_number(seed: u64) -> u32 {
-    let mixed = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    u32::try_from((mixed ^ (mixed >> 31)) >> 33).unwrap_or(0)
+    u32::try_from(random::finalize(seed) >> 33).unwrap_or(0)
 }
 
 fn shared(

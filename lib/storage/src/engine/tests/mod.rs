@@ -11,7 +11,8 @@ use mvcc::engine::mem::MemEngine;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError, Merging, Replace, Snapshot, Table, Write, conformance};
 use mvcc::{AppliedMark, Batch, Change, Commit, Import, KeySpan, Limits, Record, Revision, State};
-use vfs::{Disk, DiskFile, RealDisk, SimDisk, SplitMix64};
+use random::SplitMix64;
+use vfs::{Disk, DiskFile, RealDisk, SimDisk};
 
 use super::packer::tests::object;
 use super::{EngineOptions, LsmEngine, Result, run};

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft::multi::GroupId;
 use raft::{LogIndex, LogPosition};
-use vfs::{Disk, RealDisk, SimDisk, SplitMix64};
+use random::SplitMix64;
+use vfs::{Disk, RealDisk, SimDisk};
 
 use super::super::{AppendError, GroupWrite, Log, OpenError, Options, ReadError};
 use super::{DIR, Model, data, draw, hard_state, observe, open, small, write};

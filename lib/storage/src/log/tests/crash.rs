@@ -1,6 +1,7 @@
 //! Crashes at every operation of the disk. After each, the log must contain everything that was synced.
 
-use vfs::{SimDisk, SplitMix64};
+use random::SplitMix64;
+use vfs::SimDisk;
 
 use super::super::{GroupWrite, Log, OpenError};
 use super::{Model, draw, observe, open};

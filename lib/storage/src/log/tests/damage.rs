@@ -4,7 +4,8 @@ use std::path::Path;
 
 use raft::multi::GroupId;
 use raft::{HardState, LogIndex, LogPosition};
-use vfs::{Disk, DiskFile, SimDisk, SplitMix64};
+use random::SplitMix64;
+use vfs::{Disk, DiskFile, SimDisk};
 
 use super::super::format::{Frame, Position};
 use super::super::{GroupWrite, Log, OpenError, ReadError};

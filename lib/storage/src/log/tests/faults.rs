@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use raft::LogIndex;
-use vfs::{Misread, SimDisk, SplitMix64};
+use random::SplitMix64;
+use vfs::{Misread, SimDisk};
 
 use super::super::{OpenError, ReadError};
 use super::crash::{Allowed, crash_twice, reopen, work};

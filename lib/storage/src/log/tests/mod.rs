@@ -16,7 +16,8 @@ use raft::{
     Entry, HardState, LogIndex, LogPosition, MembershipChange, MembershipStep, Payload, ReplicaId,
     Term,
 };
-use vfs::{SimDisk, SplitMix64};
+use random::SplitMix64;
+use vfs::SimDisk;
 
 use super::{GroupWrite, Log, OpenError, Options, Recovered};
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use random::SplitMix64;
+
 use super::{FaultCounts, SECTOR, SECTOR_BYTES, index};
-use crate::SplitMix64;
 
 type Sector = [u8; SECTOR_BYTES];
 

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use catalog::{BackupTarget, Catalog as _, KeyspaceBackup, KeyspacePhase};
 use multiraft::{NodeId, RangeId};
 use node::core::ShardId;
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 use self::oracle::{Contents, Oracle};
 use self::samples::Sample;

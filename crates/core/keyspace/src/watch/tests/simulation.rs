@@ -12,8 +12,8 @@ use mvcc::{Batch, Change, Commit, Record, Revision, State};
 use prost::Message as _;
 use proto::etcdserverpb::WatchCreateRequest;
 use proto::mvccpb::{Event, KeyValue};
+use random::mix;
 
-use super::super::interval::mix;
 use super::super::{Hub, Limits, Memory, RequestError, WatchConfig};
 use super::client::{Client, History, HistoryEvent, WatchOptions};
 use super::split::Split;

@@ -81,7 +81,7 @@ pub(crate) fn random_command(random: &mut Random, model: &Model) -> Command {
 #[test]
 fn one_range_answers_like_the_model() {
     for seed in 0..8 {
-        let random = &mut Random(seed);
+        let random = &mut Random::new(seed);
         let mut leader =
             Leader::with(Limits { rows_at_once: random.pick(&[1, 256]), ..Limits::default() });
         let mut model = Model::new();

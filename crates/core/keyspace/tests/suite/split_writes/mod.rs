@@ -61,7 +61,7 @@ fn run(seed: u64, draw: fn(&mut Random, &Model) -> Command, counts: &mut Counts)
         limits.merge_step_bytes = 1;
     }
     let (mut keyspace, mut model, random) =
-        (Keyspace::with(&limits), Model::new(), &mut Random(seed));
+        (Keyspace::with(&limits), Model::new(), &mut Random::new(seed));
     let mut backup = (seed % 3 == 2).then(|| protection::Backup::begin(&mut keyspace));
     for _ in 0..25 {
         let mut sent = Vec::new();

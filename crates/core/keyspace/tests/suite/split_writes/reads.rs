@@ -32,7 +32,7 @@ impl Twins {
             whole: Leader::new(),
             states: Vec::new(),
             root_cache: RefCell::default(),
-            random: Random(seed),
+            random: Random::new(seed),
         }
     }
 
@@ -139,7 +139,7 @@ fn random_read(random: &mut Random, newest: i64) -> Request {
 
 /// Returns the number of compared responses.
 fn run(seed: u64) -> usize {
-    let (mut twins, random, mut compared) = (Twins::new(seed), &mut Random(!seed), 0);
+    let (mut twins, random, mut compared) = (Twins::new(seed), &mut Random::new(!seed), 0);
     for _ in 0..60 {
         if seed % 2 == 1 && random.one_in(3) {
             twins.split.toggle_boundary(random.pick(&super::BOUNDARIES));

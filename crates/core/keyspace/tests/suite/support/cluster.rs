@@ -198,7 +198,7 @@ impl Cluster {
     }
 
     pub fn run(&mut self, seed: u64, requests: usize, profile: &Profile) {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         for _ in 0..requests {
             let request = random::request(&mut random, self.model.revision());
             self.request(request, seed);

@@ -25,7 +25,7 @@ const SMALL_BYTES: usize = 220;
 
 /// Runs one seed. In every second seed, a write batch cannot name the keys of a lease.
 pub fn run(seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let write_batch_bytes_max = if seed % 2 == 1 { SMALL_BYTES } else { usize::MAX };
     // Without an extension, the model can predict the deadlines after a change of the leader.
     let limits =

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use catalog::{BOUNDARY_BYTES_MAX, PIECES_MAX};
 use keyspace::Request;
-use vfs::SplitMix64;
+use random::SplitMix64;
 
 /// A sample keeps between half of this number of writes and all of it. The loads of nine pieces then differ by about a tenth.
 const WRITES_MAX: usize = 2048;

@@ -1,4 +1,21 @@
-//! Random numbers from a seed.
+//! The generator, and the hash functions of which it consists.
+
+/// The state of the generator grows by this odd number in each step.
+const INCREMENT: u64 = 0x9E37_79B9_7F4A_7C15;
+
+/// The finalizer of [`SplitMix64`]: a bijection in which each bit of `word` affects all bits of the result. It maps 0 to 0.
+#[must_use]
+pub const fn finalize(mut word: u64) -> u64 {
+    word = (word ^ (word >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    word = (word ^ (word >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    word ^ (word >> 31)
+}
+
+/// The first number of a [`SplitMix64`] with this seed. It is a bijection like [`finalize`], but does not map 0 to 0.
+#[must_use]
+pub const fn mix(seed: u64) -> u64 {
+    SplitMix64::new(seed).next_u64()
+}
 
 /// The random number generator `SplitMix64` (Steele, Lea, Flood, *Fast splittable pseudorandom number generators*,
 /// 2014).
@@ -17,11 +34,8 @@ impl SplitMix64 {
 
     /// The next random number.
     pub const fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
+        self.0 = self.0.wrapping_add(INCREMENT);
+        finalize(self.0)
     }
 
     /// A random number in `0..bound`. For bounds below 2^32, the probabilities of the results differ by less than
@@ -54,5 +68,6 @@ mod tests {
         assert_eq!(random.next_u64(), 0xE220_A839_7B1D_CDAF);
         assert_eq!(random.next_u64(), 0x6E78_9E6A_A1B9_65F4);
         assert_eq!(random.next_u64(), 0x06C4_5D18_8009_454F);
+        assert_eq!(mix(0), 0xE220_A839_7B1D_CDAF);
     }
 }

@@ -1,0 +1,11 @@
+//! Random numbers from a seed.
+//!
+//! This crate reads no clock and no entropy. Callers pass the seed, so a simulation can repeat each run.
+//!
+//! # Caveats
+//!
+//! Stored seeds and the placement of replicas depend on the exact numbers, so the arithmetic must never change.
+
+mod generator;
+
+pub use generator::{SplitMix64, finalize, mix};
