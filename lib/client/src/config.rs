@@ -1,10 +1,12 @@
 //! The configuration of a client: the endpoints and all limits.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
 use net::Url;
 use net::tls::Connector;
+use random::{Backoff, SplitMix64};
 
 use crate::user::User;
 
@@ -106,7 +108,8 @@ pub struct Config {
     pub read_attempt_timeout: Duration,
     /// The maximum number of attempts for one call, including the first.
     pub attempts_max: u32,
-    /// The pause before the second attempt. It doubles for each further attempt, up to `backoff_max`.
+    /// The pause before the second attempt. It doubles for each further attempt, up to `backoff_max`. Each pause
+    /// varies randomly by up to a quarter, so that the clients of a failed member do not all return at once.
     pub backoff_first: Duration,
     /// The longest pause between two attempts.
     pub backoff_max: Duration,
@@ -165,9 +168,17 @@ impl Config {
 
     /// The pause before an attempt. Attempts are numbered from 0, so the second attempt is 1.
     pub(crate) fn backoff(&self, attempt: u32) -> Duration {
-        let doubled = self.backoff_first.saturating_mul(1 << attempt.saturating_sub(1).min(16));
-        doubled.min(self.backoff_max)
+        jittered(Backoff::doubling(self.backoff_first, self.backoff_max), attempt)
     }
+
+    /// The pause for a loop that is in no hurry, and so counts no attempts.
+    pub(crate) fn longest_backoff(&self) -> Duration {
+        jittered(Backoff::constant(self.backoff_max), 1)
+    }
+}
+
+fn jittered(backoff: Backoff, failures: u32) -> Duration {
+    backoff.jittered(failures, &mut SplitMix64::new(RandomState::new().hash_one(())))
 }
 
 #[cfg(test)]
@@ -194,10 +205,10 @@ mod tests {
     }
 
     #[test]
-    fn backoff_doubles_up_to_its_limit() {
+    fn backoff_doubles_with_jitter_up_to_its_limit() {
         let config = Config::new(["h:1"]).unwrap();
-        let waits: Vec<_> = (1..8).map(|n| config.backoff(n).as_millis()).collect();
-        assert_eq!(waits, [20, 40, 80, 160, 320, 500, 500]);
-        assert_eq!(config.backoff(u32::MAX).as_millis(), 500);
+        let waits = [1, 2, 5, 6, u32::MAX].map(|attempt| config.backoff(attempt).as_millis());
+        assert!(matches!(waits, [15..=25, 30..=50, 240..=400, 375..=500, 375..=500]), "{waits:?}");
+        assert!((0..10).any(|_| config.backoff(6) != config.backoff(6)));
     }
 }

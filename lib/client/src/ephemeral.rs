@@ -153,13 +153,13 @@ struct Monitor {
 
 impl Monitor {
     async fn find_loss(&self, interval: Duration) -> Loss {
-        let pause = self.client.config().backoff_max;
+        let pause = || self.client.config().longest_backoff();
         let mut confirmed_at = self.revision;
         loop {
             let deletions = Watch::key(self.key.clone()).without_puts();
             let deleted = self.client.changed_after(deletions, confirmed_at);
             if let Ok(Err(_refused)) = tokio::time::timeout(interval, deleted).await {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(pause()).await;
             }
             match self.client.get(self.get.clone()).await {
                 Ok(found) => {
@@ -173,7 +173,7 @@ impl Monitor {
                     return Loss::Unconfirmed;
                 }
                 // The deadline of the lease decides how long an outage may last.
-                Err(_) => tokio::time::sleep(pause).await,
+                Err(_) => tokio::time::sleep(pause()).await,
             }
         }
     }

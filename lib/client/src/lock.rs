@@ -173,7 +173,7 @@ impl Contender {
         loop {
             let found = match self.client.get(get.clone()).await {
                 Err(error) if error.is_temporary() => {
-                    tokio::time::sleep(self.client.config().backoff_max).await;
+                    tokio::time::sleep(self.client.config().longest_backoff()).await;
                     continue;
                 }
                 outcome => outcome?,

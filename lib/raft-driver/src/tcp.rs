@@ -1,6 +1,7 @@
 //! The default transport. Each connection carries frames in one direction, each after its length in 4 bytes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, TcpListener, ToSocketAddrs};
 
@@ -9,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use random::Backoff;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
@@ -27,7 +29,7 @@ const CONNECTIONS_MAX: usize = 128;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection is closed after this time without a complete frame.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY: Backoff = Backoff::constant(Duration::from_millis(100));
 
 /// Decides whether the connections are encrypted.
 #[derive(Clone, Default)]
@@ -171,9 +173,10 @@ impl Transport for Tcp {
 
 async fn accept(listener: tokio::net::TcpListener, security: Security, inbox: Inbox) {
     let mut open: VecDeque<(JoinHandle<()>, Arc<AtomicBool>)> = VecDeque::new();
+    let mut pauses = RETRY.pauses(RandomState::new().hash_one(()));
     loop {
         let Ok((socket, from)) = listener.accept().await else {
-            sleep(RETRY_AFTER).await;
+            sleep(pauses.after_failure()).await;
             continue;
         };
         open.retain(|(task, _)| !task.is_finished());
@@ -214,6 +217,7 @@ async fn read_frames(
 
 /// Opens a connection whenever there is a frame. The frames that wait for a failed connection are dropped.
 async fn connect(security: Security, address: String, inbox: Inbox, mut frames: Frames) {
+    let mut pauses = RETRY.pauses(RandomState::new().hash_one(()));
     while let Some((first, _)) = frames.recv().await {
         let Err(error) = security.transmit(&address, first, &mut frames).await else { continue };
         match error.kind() {
@@ -223,7 +227,7 @@ async fn connect(security: Security, address: String, inbox: Inbox, mut frames: 
             _ => inbox.report(&address, error),
         }
         while frames.try_recv().is_ok() {}
-        sleep(RETRY_AFTER).await;
+        sleep(pauses.after_failure()).await;
     }
 }
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::split::{Answer, Query, RangeId};
+use random::Backoff;
 
 use crate::BackupError;
 use crate::store::{NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
 
-/// The pause after the first failure of a request. It doubles with each further one.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The pauses after consecutive failures.
+pub(crate) const BACKOFF: Backoff =
+    Backoff::doubling(Duration::from_millis(200), Duration::from_secs(5));
 
 /// What a routine needs from its driver.
 #[derive(Debug)]
@@ -75,11 +76,6 @@ pub struct Routine<T> {
 
 /// Lets the owner of a routine observe it. Dropping this value cancels the routine.
 pub struct Running(Io);
-
-/// The pause after this number of consecutive failures.
-pub(crate) fn backoff(failures: u32) -> Duration {
-    PAUSE_MIN.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(PAUSE_MAX)
-}
 
 impl<T: 'static> Routine<T> {
     /// A routine that sends each request up to `attempts` times, with pauses that grow from 200 ms to 5 s.
@@ -194,7 +190,7 @@ impl Io {
                         && !self.mailbox().is_impatient =>
                 {
                     self.mailbox().failure = Some(error.to_string());
-                    self.execute(Effect::Sleep(backoff(failures))).await;
+                    self.execute(Effect::Sleep(BACKOFF.after_failures(failures))).await;
                 }
                 result => {
                     self.mailbox().failure = None;

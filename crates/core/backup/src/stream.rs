@@ -26,7 +26,7 @@ use crate::index::Tip;
 use crate::names::Directory;
 use crate::pace::Pace;
 use crate::progress::{Plan, Progress};
-use crate::routine::backoff;
+use crate::routine::BACKOFF;
 use crate::slots::TargetSlots;
 use crate::upload::Keyspace;
 use crate::{
@@ -104,7 +104,7 @@ impl Lane {
             running: None,
             failures,
             error: Some(error.to_string()),
-            paused_until: now + backoff(failures),
+            paused_until: now + BACKOFF.after_failures(failures),
         });
     }
 

@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use keyspace::{Effect, Error};
 use placement::{Health, Node, Placement};
+use random::Backoff;
 
 /// The first and the longest pause before a call is repeated.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(100));
 
 /// The number of election timeouts for which a node tries to get a call served.
 const PATIENCE_TIMEOUTS: u32 = 5;
@@ -82,7 +82,7 @@ pub fn repeat_after(
 }
 
 fn pause(elapsed: Duration, election_timeout: Duration) -> Option<Duration> {
-    (elapsed < PATIENCE_TIMEOUTS * election_timeout).then(|| elapsed.clamp(PAUSE_MIN, PAUSE_MAX))
+    (elapsed < PATIENCE_TIMEOUTS * election_timeout).then(|| BACKOFF.after_waiting(elapsed))
 }
 
 /// What a node does next with a call.
@@ -153,7 +153,7 @@ mod tests {
             search.refused(node, refusal);
         }
         assert_eq!(steps, [(1, false), (2, false), (2, true)]);
-        assert_eq!(search.next(SECOND, &[1, 2]), Step::Pause(PAUSE_MAX));
+        assert_eq!(search.next(SECOND, &[1, 2]), Step::Pause(BACKOFF.max()));
         assert_eq!(search.next(SECOND, &[1, 2]), Step::Ask { node: 1, insists: false });
         assert_eq!(search.next(5 * SECOND, &[]), Step::GiveUp);
     }

@@ -71,7 +71,7 @@ enum Stage {
 }
 
 struct Backoff {
-    timeouts: u32,
+    pause: Duration,
     until: Duration,
     problem: String,
 }
@@ -240,11 +240,12 @@ impl Outgoing {
     }
 
     fn fail(&mut self, now: Duration, config: &Config, to: ReplicaId, problem: &str) {
-        let timeouts = self.backoffs.get(&to).map_or(BACKOFF_TIMEOUTS, |last| 2 * last.timeouts);
-        let timeouts = timeouts.min(BACKOFF_TIMEOUTS_MAX);
-        let pause = config.election_timeout * timeouts;
+        let timeout = config.election_timeout;
+        let policy =
+            random::Backoff::doubling(timeout * BACKOFF_TIMEOUTS, timeout * BACKOFF_TIMEOUTS_MAX);
+        let pause = self.backoffs.get(&to).map_or(policy.first(), |last| policy.after(last.pause));
         let problem = format!("{problem} (the next attempt follows within {pause:?})");
-        self.backoffs.insert(to, Backoff { timeouts, until: now + pause, problem });
+        self.backoffs.insert(to, Backoff { pause, until: now + pause, problem });
         self.waiting.remove(&to);
         self.pins.remove(&to);
         self.steps.push(SendStep::End(to, SnapshotOutcome::Failed));

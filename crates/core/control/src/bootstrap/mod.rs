@@ -36,10 +36,10 @@ use std::time::Duration;
 
 use catalog::{Catalog, KeyspacePhase, Placed};
 use placement::{Duty, Health};
+use random::{Backoff, Pauses};
 
 /// The pause between two rounds doubles while nothing changes.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 
 /// What a node tells an applicant.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -139,8 +139,8 @@ pub struct Applicant {
     /// See [`ApplicantState::seen`].
     seen: Vec<u64>,
     joins: Option<u64>,
-    /// The last [`Decision::Wait`].
-    pause: Duration,
+    pauses: Pauses,
+    /// That of the last [`Decision::Wait`].
     reason: String,
 }
 
@@ -163,7 +163,7 @@ impl Applicant {
             urls,
             seen: Vec::new(),
             joins: None,
-            pause: PAUSE_MIN,
+            pauses: BACKOFF.pauses(id),
             reason: String::new(),
         }
     }
@@ -309,9 +309,11 @@ impl Applicant {
     }
 
     fn wait(&mut self, reason: String) -> Decision {
-        self.pause = if reason == self.reason { PAUSE_MAX.min(2 * self.pause) } else { PAUSE_MIN };
+        if reason != self.reason {
+            self.pauses.reset();
+        }
         self.reason.clone_from(&reason);
-        Decision::Wait { pause: self.pause, reason }
+        Decision::Wait { pause: self.pauses.after_failure(), reason }
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use catalog::Patience;
 use placement::Health;
+use random::Backoff;
 
 /// What is seen of a node at one moment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,7 +55,9 @@ impl History {
         }
         let delay = match self.failures {
             0 | 1 => settle,
-            failures => (settle * (1 << failures.min(16))).min(patience.dead_after),
+            failures => {
+                Backoff::doubling(2 * settle, patience.dead_after).after_failures(failures.min(16))
+            }
         };
         let lasts = now.saturating_sub(self.is_up.1);
         match seen.is_up {

@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mvcc::LeaseId;
+use random::Backoff;
 
 use super::RangeId;
 use super::locks::{LockMode, RangeLocks};
@@ -566,7 +567,8 @@ impl<C> Coordinator<C> {
             && running.silent_range(now, running.patience).is_some()
         {
             // The attempt holds up the writes of its other ranges (T4).
-            running.patience = patience_max.min(2 * running.patience);
+            running.patience =
+                Backoff::doubling(self.patience, patience_max).after(running.patience);
             self.retry(now, id);
         } else if let Stage::Asking = running.stage
             && let Some(range) = running.silent_range(now, patience_max)

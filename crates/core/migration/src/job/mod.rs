@@ -35,6 +35,7 @@ use keyspace::Error;
 use keyspace::replay::{Accounts, Replay};
 use keyspace::timelines::Fork;
 use mvcc::View;
+use random::Backoff;
 
 pub use self::probe::{Probed, probe};
 #[cfg(feature = "fuzzing")]
@@ -46,8 +47,7 @@ use crate::source::{ArrivalLimit, Dialer};
 use crate::time::{Clock, until};
 
 /// The pause after a failed session. It triples with each further one.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(3);
+const BACKOFF: Backoff = Backoff::growing(Duration::from_millis(50), Duration::from_secs(3), 300);
 
 /// What a session leaves to the next ones on its node. Another node finds it out again.
 #[derive(Default)]
@@ -153,7 +153,7 @@ pub trait Download {
 
 /// Runs the job. The host drops this future when the catalog no longer assigns the job to its node.
 pub async fn run(host: &impl Host) -> std::convert::Infallible {
-    let mut pause = PAUSE_MIN;
+    let mut pause = BACKOFF.first();
     let findings = &Findings::default();
     loop {
         let began = host.now();
@@ -161,15 +161,15 @@ pub async fn run(host: &impl Host) -> std::convert::Infallible {
         if run_session(host, findings).await {
             continue;
         }
-        if host.now() >= began + 2 * PAUSE_MAX {
-            pause = PAUSE_MIN;
+        if host.now() >= began + 2 * BACKOFF.max() {
+            pause = BACKOFF.first();
         }
         // Clients wait while the source is frozen, and after the takeover.
         let is_urgent =
             |record: &Follow| record.position.may_be_frozen || record.stage() == Stage::Promoted;
         host.sleep(pause / 8).await;
         until(host.record(is_urgent), host.sleep(pause)).await;
-        pause = PAUSE_MAX.min(3 * pause);
+        pause = BACKOFF.after(pause);
     }
 }
 

@@ -10,6 +10,7 @@ use keyspace::replay::{Replay, Replayed};
 use keyspace::{Code, Error};
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use random::Backoff;
 
 use super::revisions::Revisions;
 use super::turn::Turn;
@@ -25,8 +26,7 @@ const REVISIONS_AT_ONCE: usize = 1024;
 const SMALL_BATCH_BYTES: usize = 1 << 20;
 
 /// How often a wait looks at the copy. It is short at first, because clients wait for the last one.
-const POLL_MIN: Duration = Duration::from_millis(2);
-const POLL_MAX: Duration = Duration::from_millis(50);
+const POLL: Backoff = Backoff::growing(Duration::from_millis(2), Duration::from_millis(50), 150);
 
 /// Writes to the copy for one session.
 pub(super) struct Replayer<'a, R> {
@@ -118,14 +118,14 @@ impl<R: Replica> Replayer<'_, R> {
 
     /// Waits until the copy has this revision. [`Replayer::run`] must run meanwhile.
     pub(super) async fn reach(&self, clock: &impl Clock, revision: i64) {
-        let mut pause = POLL_MIN;
+        let mut pause = POLL.first();
         while self.revision() < revision {
             // Its last revisions may have no events.
-            if self.is_quorate && pause == POLL_MAX {
+            if self.is_quorate && pause == POLL.max() {
                 self.requests.send(progress_request()).await;
             }
             clock.sleep(pause).await;
-            pause = POLL_MAX.min(pause * 3 / 2);
+            pause = POLL.after(pause);
         }
     }
 }

@@ -7,6 +7,7 @@ use multiraft::NodeId;
 use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{MembershipChange, MembershipStep, Payload, ReplicaId, RoleKind};
+use random::Backoff;
 
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
@@ -14,10 +15,8 @@ use crate::core::{Fatal, Origin, Token};
 use crate::wire::pb;
 
 /// A leader with a full disk that is elected again soon after a transfer keeps its leadership for this time, because it
-/// may be the only member that can win an election.
-const KEPT_AT_FIRST: Duration = Duration::from_secs(1);
-/// The time doubles with each transfer, up to this maximum.
-const KEPT_AT_MOST: Duration = Duration::from_secs(30);
+/// may be the only member that can win an election. The time doubles with each transfer.
+const KEPT: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The number of leases whose remaining time a transfer keeps. The others, which end later, get their whole time again.
 const HANDED_LEASES_MAX: usize = 100_000;
@@ -32,8 +31,8 @@ pub(in crate::core) struct HandedOver {
 
 impl HandedOver {
     fn again(before: Option<HandedOver>, now: Duration) -> HandedOver {
-        let lately = before.filter(|before| now < before.at + 2 * KEPT_AT_MOST);
-        let kept = lately.map_or(KEPT_AT_FIRST, |before| KEPT_AT_MOST.min(2 * before.kept));
+        let lately = before.filter(|before| now < before.at + 2 * KEPT.max());
+        let kept = lately.map_or(KEPT.first(), |before| KEPT.after(before.kept));
         HandedOver { at: now, kept }
     }
 }

@@ -15,13 +15,13 @@ use keyspace::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::Revision;
 use raft::Term;
+use random::Backoff;
 
 use crate::core::peers::forwarder::Outcome;
 use crate::core::{SHARDS_MAX, ShardId};
 
 /// The first and the longest pause before a call is sent again.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(50));
 
 /// Identifies a call on its node. Later calls of a router have greater ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -181,7 +181,7 @@ impl<C> Router<C> {
         }
         // The pause is as long as the call has waited so far, so it doubles.
         pending.refused.clear();
-        let pause = now.saturating_sub(pending.began).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause = BACKOFF.after_waiting(now.saturating_sub(pending.began));
         self.set_place(id, Place::Unsent, Some(now + pause));
         None
     }
