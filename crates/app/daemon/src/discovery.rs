@@ -13,6 +13,7 @@ use client::{Client, Config, Get, Put, User};
 use net::dns::Resolver;
 use net::tls::{Connector, Expected, Settings};
 use net::{Host, Url};
+use node::retry::{self, Backoff};
 
 use super::StartConfig;
 use super::config::{parse_cluster, time_or_default};
@@ -21,7 +22,7 @@ use super::tls::{file, identity};
 use crate::error::{DaemonError, Result};
 
 /// The pause between two requests for the list of registered members.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::constant(Duration::from_secs(1));
 
 /// Where the members of a new cluster find each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -203,6 +204,7 @@ impl Registry {
         let key = format!("{prefix}/members/{id:x}");
         let value: Vec<String> =
             urls.iter().map(|url| format!("{}={url}", config.node.name)).collect();
+        let mut pauses = retry::pauses(BACKOFF);
         let mut waiting_with = None;
         loop {
             match self.members(&client, &prefix).await {
@@ -237,7 +239,7 @@ impl Registry {
                     }
                 }
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(pauses.after_failure()).await;
         }
     }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use admin::setup;
+use node::retry::{self, Backoff};
 use node::{Handle, NodeSet, Problem, ProblemKind};
 use proto::quoratepb::{BackupLocation, BackupPolicy};
 use server::{Sockets, WaitingServer};
@@ -13,8 +14,8 @@ use crate::error::{DaemonError, Result};
 use crate::{Flags, StartConfig};
 
 /// The pauses after a failed attempt.
-const AUTHENTICATION_PAUSE: Duration = Duration::from_millis(200);
-const BACKUP_PAUSE: Duration = Duration::from_secs(5);
+const AUTHENTICATION_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
+const BACKUP_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(5));
 
 /// How often the log repeats an unchanged reason for waiting.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
@@ -101,10 +102,11 @@ pub(crate) fn root_hash(config: &StartConfig) -> Result<Option<String>> {
 
 /// Returns when authentication is enabled.
 pub(crate) async fn enable_authentication(handle: &Handle, root_hash: &str, waiting: &Waiting) {
-    while let Err(failure) = setup::enable_authentication(handle, root_hash).await {
+    let enable = || setup::enable_authentication(handle, root_hash);
+    retry::forever(AUTHENTICATION_BACKOFF, enable, |failure| {
         waiting.because(&format!("authentication is not enabled yet: {}", failure.message));
-        tokio::time::sleep(AUTHENTICATION_PAUSE).await;
-    }
+    })
+    .await;
 }
 
 /// The target that the options name for the backups of the cluster.
@@ -164,9 +166,8 @@ impl BackupOptions {
 
     /// Returns when the cluster has this target. Until then, the node reports a problem, but serves its clients.
     pub(crate) async fn enable(self, handle: Handle) {
-        while let Err(failure) =
-            setup::enable_backups(&handle, self.location.clone(), self.policy).await
-        {
+        let enable = || setup::enable_backups(&handle, self.location.clone(), self.policy);
+        retry::forever(BACKUP_BACKOFF, enable, |failure| {
             let name = handle.label();
             let text = format!(
                 "node {name} cannot enable the backups of its --backup-url: {}",
@@ -182,8 +183,7 @@ impl BackupOptions {
                     remedy,
                 )],
             );
-            tokio::time::sleep(BACKUP_PAUSE).await;
-        }
+        }).await;
         handle.set_problems(ProblemKind::Backup, Vec::new());
     }
 }

@@ -8,13 +8,14 @@
 //! After an interruption, the call can be repeated.
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::pool::run_blocking;
 use api::{Call, Context, Failure, audit};
 use catalog::{Catalog as _, JobAction, JobChange, SYSTEM_KEYSPACE, SYSTEM_RANGE};
 use keyspace::{Caller, Code};
 use node::Handle;
+use node::retry::{self, Backoff};
 use placement::Node;
 use proto::quoratepb as pb;
 use serde_json::json;
@@ -24,7 +25,7 @@ use crate::peer::{self, RANGES_AT_ONCE};
 
 /// How long each step may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::constant(Duration::from_millis(100));
 
 pub(crate) async fn recover(
     context: Rc<Context>,
@@ -112,14 +113,8 @@ async fn without_quorum(
 
 /// Begins the job as soon as the system range has a leader.
 async fn begin(handle: &Handle, lost: Vec<u64>) -> Result<u64, Failure> {
-    let began = Instant::now();
     let change = JobChange { lost, ..JobChange::new(JobAction::Recover, 0) };
-    loop {
-        match handle.begin_job(Caller::Node, change.clone()).await {
-            Err(error) if error.code() == Code::Unavailable && began.elapsed() < STEP_TIMEOUT => {
-                tokio::time::sleep(POLL).await;
-            }
-            outcome => return Ok(outcome?),
-        }
-    }
+    let begin = || handle.begin_job(Caller::Node, change.clone());
+    Ok(retry::within(BACKOFF, STEP_TIMEOUT, begin, |error| error.code() == Code::Unavailable)
+        .await?)
 }

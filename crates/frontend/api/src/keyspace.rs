@@ -16,6 +16,7 @@ use catalog::{Catalog as _, KeyspaceId};
 use keyspace::split::RootCache;
 use keyspace::{Error, Permissions};
 use mvcc::Revision;
+use node::retry::{self, Backoff};
 use node::{Batcher, Handle};
 use proto::etcdserverpb::ResponseHeader;
 use tokio::sync::{Notify, oneshot};
@@ -386,6 +387,7 @@ impl Keyspace {
     /// Passes the commits of the keyspace to its watches.
     async fn follow_commits(self: Rc<Self>, first: oneshot::Receiver<Feed>, drain: Drain) {
         let Ok(mut feed) = first.await else { return };
+        let mut pauses = retry::pauses(Backoff::constant(Duration::from_millis(10)));
         loop {
             Watches::publish_all(&self, &mut feed).await;
             if self.node.ended().is_some() {
@@ -396,7 +398,7 @@ impl Keyspace {
             }
             tracing::warn!("the subscription to commits ended; watches read the missed changes");
             // When the member has stopped, every subscription ends immediately. Do not retry in a busy loop.
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(pauses.after_failure()).await;
             feed = self.subscribe();
         }
     }

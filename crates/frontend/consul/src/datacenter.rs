@@ -12,6 +12,7 @@ use catalog::{Keyspace, KeyspaceId, KeyspaceSettings, Owner};
 use discovery::ops::Span;
 use discovery::upkeep::Upkeep;
 use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
+use node::retry::{self, Backoff};
 use node::{Problem, ProblemKind};
 use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::time::Instant;
@@ -31,8 +32,8 @@ const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 const FIRST_UPKEEP_MAX: Duration = Duration::from_secs(1);
 
 /// The pause before a mirror is loaded again: after a failure, and after it has exceeded a limit.
-const RELOAD_DELAY: Duration = Duration::from_millis(250);
-const EXHAUSTED_DELAY: Duration = Duration::from_secs(10);
+const RELOAD_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(250));
+const EXHAUSTED_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(10));
 
 /// How often a mirror confirms that it is current. Stale reads report the time since then.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
@@ -201,16 +202,18 @@ impl Datacenter {
         if self.last_known().is_none() {
             Err(error) = self.run_mirror(consul, 0).await;
         }
+        let mut reload_pauses = retry::pauses(RELOAD_BACKOFF);
+        let mut exhausted_pauses = retry::pauses(EXHAUSTED_BACKOFF);
         loop {
             self.fail(&error);
             consul.metrics.mirror_failures.inc();
-            let (delay, remedy) = match error.kind {
+            let (pauses, remedy) = match error.kind {
                 ErrorKind::Exhausted => (
-                    EXHAUSTED_DELAY,
+                    &mut exhausted_pauses,
                     "raise the limit, or delete such keys with `quorate del --prefix`",
                 ),
                 _ => (
-                    RELOAD_DELAY,
+                    &mut reload_pauses,
                     "make the keyspace available; DNS has the last known data until then",
                 ),
             };
@@ -218,7 +221,7 @@ impl Datacenter {
                 "mirror",
                 Some((format!("cannot load the services: {error}"), remedy.to_owned())),
             );
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(pauses.after_failure()).await;
             Err(error) = self.run_mirror(consul, 0).await;
         }
     }

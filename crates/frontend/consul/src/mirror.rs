@@ -13,6 +13,7 @@ use api::Dispatcher;
 use discovery::ErrorKind::Unavailable;
 use discovery::ops::{self, Span};
 use discovery::{Consistency, Error, State, Topic, layout};
+use node::retry::{self, Backoff};
 use proto::etcdserverpb as pb;
 use proto::mvccpb::Event;
 use tokio::sync::Notify;
@@ -27,8 +28,8 @@ use crate::subscriptions::{Subscription, Subscriptions};
 const PAGE_LEN: i64 = 128;
 
 /// A watch that is behind ignores a request for its progress. The mirror repeats it, and doubles the delay each time.
-const PROGRESS_DELAY_MIN: Duration = Duration::from_millis(2);
-const PROGRESS_DELAY_MAX: Duration = Duration::from_millis(250);
+const PROGRESS_BACKOFF: Backoff =
+    Backoff::doubling(Duration::from_millis(2), Duration::from_millis(250));
 
 pub(crate) struct Mirror {
     state: RefCell<State>,
@@ -165,7 +166,8 @@ impl Mirror {
             start_revision,
             ..Default::default()
         });
-        let mut delay = PROGRESS_DELAY_MIN;
+        let mut pauses = retry::pauses(PROGRESS_BACKOFF);
+        let mut delay = pauses.after_failure();
         let mut lag = node::LagReporter::new(node::Queue::Mirror);
         loop {
             self.check()?;
@@ -181,9 +183,10 @@ impl Mirror {
                     }
                     continue;
                 }
-                () = self.wants_more.notified() => delay = PROGRESS_DELAY_MIN,
-                () = tokio::time::sleep(delay), if is_behind => delay = PROGRESS_DELAY_MAX.min(2 * delay),
+                () = self.wants_more.notified() => pauses.reset(),
+                () = tokio::time::sleep(delay), if is_behind => {}
             }
+            delay = pauses.after_failure();
             if self.wanted.get() > self.revision() {
                 watch.request_progress();
             }

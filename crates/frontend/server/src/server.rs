@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api::budget::Budget;
 use api::{ApiResources, Drain};
-use node::Handle;
+use node::{Handle, retry};
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, watch};
@@ -24,9 +24,6 @@ const ASSIGNED_LEN: usize = 128;
 /// The maximum number of connections that a listener accepts after the server was told to stop. More clients than that
 /// are probably reconnecting again and again.
 const ACCEPTED_LAST_MAX: usize = 1024;
-
-/// How long the acceptor waits after an error, for example when there are no free file descriptors.
-pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The threads of a frontend for the work of administrators, in addition to those that large reads may use.
 const ADMINISTRATION_THREADS: usize = 8;
@@ -310,6 +307,7 @@ async fn accept(port: Port, frontends: Frontends, mut drain: Drain) {
             return;
         }
     };
+    let mut pauses = retry::pauses(retry::ACCEPT);
     let mut last = ACCEPTED_LAST_MAX;
     while last > 0 {
         last -= usize::from(*drain.borrow());
@@ -327,7 +325,7 @@ async fn accept(port: Port, frontends: Frontends, mut drain: Drain) {
             }
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection failed");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                tokio::time::sleep(pauses.after_failure()).await;
             }
         }
     }

@@ -14,6 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use net::{Accepted, Listener};
+use node::retry;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -77,10 +78,7 @@ async fn accept(listener: Listener, reason: watch::Receiver<Option<String>>) {
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;
         }
-        let Ok((socket, _)) = listener.accept().await else {
-            tokio::time::sleep(crate::server::ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
+        let (socket, _) = retry::forever(retry::ACCEPT, || listener.accept(), drop).await;
         let reason = reason.borrow().clone().unwrap_or_default();
         connections.spawn(tokio::time::timeout(CONNECTION_TIME_MAX, serve(socket, reason)));
     }

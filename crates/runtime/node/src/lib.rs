@@ -18,6 +18,7 @@ mod imported;
 mod memory;
 mod metrics;
 mod node_set;
+pub mod retry;
 pub mod routing;
 mod runtime;
 mod state_engine;

@@ -10,11 +10,12 @@
 //! A waiting request does not poll. It has a [`Watch`] in the hub of its frontend.
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::{Caller, Code, Command, Error, Request, Response};
 use mvcc::{KeySpan, Record};
+use node::retry::{self, Backoff};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -225,20 +226,16 @@ pub(crate) async fn run_or_undo<T: 'static, U: Future<Output = Result<(), Failur
 
 /// How long, and at which interval, to retry `undo`. After that, the key disappears with its lease.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
-const UNDO_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const UNDO_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
 
 /// Runs `undo` until it succeeds, the client disconnects, or the timeout is over.
 async fn retry_undo<T, U: Future<Output = Result<(), Failure>>>(
     undo: impl Fn() -> U,
     sender: &oneshot::Sender<T>,
 ) {
-    let until = Instant::now() + UNDO_TIMEOUT;
-    while let Err(failure) = undo().await {
-        if sender.is_closed() || Instant::now() >= until {
-            tracing::warn!(error = %failure.message, "removing an entry from a queue failed");
-            return;
-        }
-        tokio::time::sleep(UNDO_RETRY_INTERVAL).await;
+    let undone = retry::within(UNDO_BACKOFF, UNDO_TIMEOUT, undo, |_| !sender.is_closed());
+    if let Err(failure) = undone.await {
+        tracing::warn!(error = %failure.message, "removing an entry from a queue failed");
     }
 }
 
@@ -333,7 +330,20 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
+    async fn an_undo_is_retried_until_its_timeout_but_only_for_a_connected_client() {
+        let undo = || std::future::ready(Err(Error::NoLeader.into()));
+        let (sender, receiver) = oneshot::channel::<()>();
+        let began = tokio::time::Instant::now();
+        retry_undo(undo, &sender).await;
+        let took = began.elapsed();
+        assert!((UNDO_TIMEOUT..UNDO_TIMEOUT + 2 * UNDO_BACKOFF.max()).contains(&took));
+        drop(receiver);
+        retry_undo(undo, &sender).await;
+        assert_eq!(began.elapsed(), took);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_client_gets_its_error_only_after_it_has_left_the_queue() {
         let attempts = Rc::new(Cell::new(0));
         let counted = Rc::clone(&attempts);

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use discovery::State;
 use net::{Listener, Reserved, Socket};
+use node::retry;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -48,9 +49,6 @@ const EXCHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// After this time, a busy UDP socket lets the other tasks of the thread run.
 const TURN: Duration = Duration::from_millis(1);
-
-/// The pause after a failure to accept, which usually means that the process has too many open files.
-const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
 /// One address for DNS, over UDP and TCP.
 #[derive(Debug)]
@@ -201,10 +199,7 @@ impl DnsServer {
     async fn serve_tcp(self: Rc<Self>, listener: Listener) {
         let mut connections = VecDeque::<JoinHandle<()>>::new();
         loop {
-            let Ok((accepted, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_DELAY).await;
-                continue;
-            };
+            let (accepted, _) = retry::forever(retry::ACCEPT, || listener.accept(), drop).await;
             connections.retain(|task| !task.is_finished());
             let lacks_files = accepted.descriptor() >= node::client_descriptors_max();
             if (lacks_files || connections.len() >= self.consul.config.limits.dns_connections_max)

@@ -1,5 +1,7 @@
 //! Changes the catalog, and waits for the consequences.
 
+use std::time::Duration;
+
 use catalog::{Catalog as _, CopiedAdministrators, KeyspaceId, Publish};
 use keyspace::{Administrators, Caller, Command, Error, Permissions, Request, Response};
 use mvcc::View;
@@ -8,6 +10,7 @@ use proto::etcdserverpb as pb;
 
 use super::Handle;
 use crate::core::NodeInput;
+use crate::retry::{self, Backoff};
 
 impl Handle {
     /// Waits until `find` returns a value for this node's catalog, however long that takes.
@@ -122,12 +125,10 @@ impl Handle {
     /// [`Error::Stopped`], or if the catalog cannot be read.
     pub async fn publish(&self, description: Publish) -> Result<(), Error> {
         self.inbox.node_input(NodeInput::Publish(Box::new(description.clone())));
-        while let Err(error) = self.catalog().read_index().await {
-            if matches!(error, Error::Stopped) {
-                return Err(error);
-            }
-            tokio::time::sleep(self.election_timeout() / 10).await;
-        }
+        let backoff = Backoff::constant(self.election_timeout() / 10);
+        let read_index = || async { self.catalog().read_index().await };
+        retry::within(backoff, Duration::MAX, read_index, |error| !matches!(error, Error::Stopped))
+            .await?;
         let includes = |record: &catalog::NodeRecord| record.includes(&description);
         self.wait_for_catalog(|catalog| Ok(catalog.node_record(description.node)?.filter(includes)))
             .await

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use control::bootstrap::Answer;
 use net::{Accepted, Listener, Stream};
@@ -18,11 +18,10 @@ use super::hello::{self, Hello, Purpose, Welcome};
 use super::inbound::HELLO_TIMEOUT;
 use super::lobby::Lobby;
 use super::{Links, Port, outbound};
+use crate::retry;
 
 /// The context of a question's signature. That of an answer is the signature of its question.
 const QUESTION: &[u8; 32] = b"quorate question of an applicant";
-
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What an applicant sends to each other node.
 #[derive(Clone, PartialEq, Message)]
@@ -120,10 +119,7 @@ impl ApplicantPort {
         let lobby = Arc::new(Lobby::default());
         let mut connections = JoinSet::new();
         loop {
-            let Ok((socket, address)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            };
+            let (socket, address) = retry::forever(retry::ACCEPT, || listener.accept(), drop).await;
             while connections.try_join_next().is_some() {}
             let size = crate::descriptors::handshakes_max(self.links.handshakes_max);
             let Some(mut place) = lobby.enter(address, size, Instant::now()).await else {

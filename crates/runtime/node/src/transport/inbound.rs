@@ -19,7 +19,7 @@ use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
 use super::lobby::{Lobby, Place};
 use super::silence::SilenceLimit;
 use super::{Inbound, Member, SILENCE_MAX, Transport, frame};
-use crate::NodeId;
+use crate::{NodeId, retry};
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member that has just started may take to apply its log before it responds with the member list. The
@@ -44,28 +44,22 @@ impl Door {
     }
 
     pub(super) async fn listen(self: Arc<Self>, listener: Listener, tls: bool) {
+        let report = |error: io::Error| tracing::warn!(%error, "cannot accept peer connections");
         loop {
-            match listener.accept().await {
-                Ok((socket, address)) => {
-                    // An operator can change the limit for open files at any time.
-                    let size = crate::descriptors::handshakes_max(self.own.links.handshakes_max);
-                    let Some(place) = self.lobby.enter(address, size, Instant::now()).await else {
-                        self.dropped(address);
-                        continue;
-                    };
-                    let door = Arc::clone(&self);
-                    tokio::spawn(async move {
-                        if let Err(error) = door.serve((socket, address), tls, place).await {
-                            tracing::debug!(%address, %error, "peer connection ended");
-                        }
-                    });
+            let (socket, address) =
+                retry::forever(retry::ACCEPT, || listener.accept(), report).await;
+            // An operator can change the limit for open files at any time.
+            let size = crate::descriptors::handshakes_max(self.own.links.handshakes_max);
+            let Some(place) = self.lobby.enter(address, size, Instant::now()).await else {
+                self.dropped(address);
+                continue;
+            };
+            let door = Arc::clone(&self);
+            tokio::spawn(async move {
+                if let Err(error) = door.serve((socket, address), tls, place).await {
+                    tracing::debug!(%address, %error, "peer connection ended");
                 }
-                Err(error) => {
-                    // The most likely reason is the limit of open files. Wait until other connections are closed.
-                    tracing::warn!(%error, "cannot accept peer connections");
-                    sleep(Duration::from_millis(100)).await;
-                }
-            }
+            });
         }
     }
 

@@ -30,10 +30,10 @@ use super::{
 use crate::NodeId;
 use crate::core::Lane;
 use crate::metrics::SentTo;
+use crate::retry::{self, Backoff};
 
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 /// Frames are combined into writes of about this size.
 const GATHER_BYTES: usize = 256 << 10;
 /// Longer frames are left to the task, so that their checksums and their encryption do not delay the core.
@@ -236,7 +236,7 @@ impl Connector {
     /// Sends frames until the peer is dropped and all queued frames are sent, or there is no connection any more.
     async fn run(mut self, mut frames: Queue) {
         let peer = self.id.0;
-        let mut backoff = BACKOFF_MIN;
+        let mut pauses = retry::pauses(BACKOFF);
         // The reason for which the peer was unreachable at the last attempt.
         let mut reason = None;
         loop {
@@ -251,7 +251,7 @@ impl Connector {
             match dialed {
                 Ok((stream, welcome)) => {
                     tracing::info!(peer = format_args!("{peer:x}"), "connected to peer");
-                    backoff = BACKOFF_MIN;
+                    pauses.reset();
                     reason = None;
                     let verifier = &self.own.verifier;
                     let synced = Arc::clone(&verifier.synced);
@@ -283,12 +283,11 @@ impl Connector {
                 self.inbound.unreachable(self.id, self.lane, undelivered);
             }
             tokio::select! {
-                () = sleep(backoff) => {}
+                () = sleep(pauses.after_failure()) => {}
                 // Two processes behind one address are new each time, so some pause remains.
-                () = self.own.verifier.new_process.notified() => sleep(BACKOFF_MIN).await,
+                () = self.own.verifier.new_process.notified() => sleep(BACKOFF.first()).await,
                 _ = self.closed.changed() => return,
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 }

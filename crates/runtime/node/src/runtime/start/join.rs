@@ -8,15 +8,17 @@ use storage::Identity;
 
 use super::StartError;
 use crate::config::Config;
+use crate::retry::{self, Backoff};
 use crate::transport::hello::{DescribedMember, HelloError};
 use crate::transport::{self, Links};
 
-/// How long a joining member tries to reach the cluster.
+/// How long, and how often, a joining member tries to reach the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const JOIN_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(500));
 
 /// How long, and how often, a joining member requests the member list until it contains the member.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
-const KNOWN_POLL: Duration = Duration::from_millis(100);
+const KNOWN_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(100));
 
 /// How long each of the other founding members may take to answer whether this member has already served.
 const SECOND_LIFE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,23 +119,18 @@ pub(super) fn ask_members(
                 .to_owned(),
         ));
     }
-    let deadline = Instant::now() + JOIN_TIMEOUT;
-    loop {
-        match runtime.block_on(transport::describe(links, &others)) {
-            Ok(described) => return Ok(described),
-            Err(error) if Instant::now() >= deadline => {
-                return Err(StartError::Join(format!(
-                    "none of {} responds ({error}): check that --join or --initial-cluster has peer URLs, not \
-                     client URLs, and that a member of the cluster is running",
-                    others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-                )));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "waiting for a response of the cluster");
-                std::thread::sleep(Duration::from_millis(500));
-            }
-        }
-    }
+    let describe = || transport::describe(links, &others);
+    let described = retry::within(JOIN_BACKOFF, JOIN_TIMEOUT, describe, |error| {
+        tracing::warn!(%error, "waiting for a response of the cluster");
+        true
+    });
+    runtime.block_on(described).map_err(|error| {
+        StartError::Join(format!(
+            "none of {} responds ({error}): check that --join or --initial-cluster has peer URLs, not \
+             client URLs, and that a member of the cluster is running",
+            others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        ))
+    })
 }
 
 /// Commands find nodes by their names.
@@ -153,6 +150,7 @@ fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
 fn present_token(config: &Config, links: &Links) -> Result<(), StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (urls, deadline) = (others(config), Instant::now() + JOIN_TIMEOUT);
+    let mut pauses = retry::pauses(JOIN_BACKOFF);
     loop {
         let problem = match runtime.block_on(transport::join(links, &urls, &config.join_token)) {
             Ok(true) => return Ok(()),
@@ -167,7 +165,7 @@ fn present_token(config: &Config, links: &Links) -> Result<(), StartError> {
             return Err(StartError::Join(format!("{urls}: {problem}: {advice}")));
         }
         tracing::warn!(problem, "waiting for the cluster to add this node");
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(pauses.after_failure());
     }
 }
 
@@ -181,6 +179,7 @@ pub(super) fn join(config: &Config, links: &Links) -> Result<Identity, StartErro
         present_token(config, links)?;
     }
     let deadline = Instant::now() + KNOWN_TIMEOUT;
+    let mut pauses = retry::pauses(KNOWN_BACKOFF);
     let mut told = false;
     loop {
         let (cluster_id, members) = ask_members(config, links)?;
@@ -194,7 +193,7 @@ pub(super) fn join(config: &Config, links: &Links) -> Result<Identity, StartErro
                 tracing::warn!("waiting until the member list contains this member");
                 told = true;
             }
-            std::thread::sleep(KNOWN_POLL);
+            std::thread::sleep(pauses.after_failure());
             continue;
         };
         if !me.name.is_empty() && me.name != config.name {
@@ -210,7 +209,7 @@ pub(super) fn join(config: &Config, links: &Links) -> Result<Identity, StartErro
         };
         match refused {
             // The member that answers may not have applied the removal and the new addition of this one yet.
-            Err(_) if Instant::now() < deadline => std::thread::sleep(KNOWN_POLL),
+            Err(_) if Instant::now() < deadline => std::thread::sleep(pauses.after_failure()),
             refused => return refused.map(|()| identity),
         }
     }
