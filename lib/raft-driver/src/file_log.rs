@@ -11,13 +11,12 @@ use raft::multi::GroupId;
 use raft::{Entry, HardState, LogIndex, LogPosition};
 use storage::GroupWrite;
 use storage::log::{Options, ReadError};
-use vfs::{Disk, DiskFile as _, RealDisk};
+use vfs::{Disk, DiskFile as _, RealDisk, Replacement};
 
 use crate::{Checkpoint, Log, Stored};
 
 const GROUP: GroupId = GroupId(1);
 const CHECKPOINT: &str = "checkpoint";
-const UNFINISHED: &str = "checkpoint.new";
 const HEADER_BYTES: usize = 20;
 
 /// A log in a directory. It has checksums, and tells a write that a crash has interrupted from one that was damaged later.
@@ -154,18 +153,12 @@ impl<D: Disk> Log for FileLog<D> {
     fn save_checkpoint(&mut self, Checkpoint { position, data }: &Checkpoint) -> io::Result<()> {
         // The checkpoint must not survive a crash without the calls before it.
         self.sync()?;
-        let path = self.directory.join(UNFINISHED);
-        self.disk.remove(&path).or_else(|error| {
-            if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }
-        })?;
         let numbers = [position.index.0, position.term.0].map(u64::to_be_bytes).concat();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&numbers), data);
-        let file = self.disk.create(&path)?;
-        file.write_at(&[&checksum.to_be_bytes()[..], &numbers].concat(), 0)?;
-        file.write_at(data, HEADER_BYTES as u64)?;
-        file.sync()?;
-        self.disk.rename(&path, &self.directory.join(CHECKPOINT))?;
-        self.disk.sync_dir(&self.directory)?;
+        let mut file = Replacement::begin(&self.disk, &self.directory.join(CHECKPOINT))?;
+        file.append(&[&checksum.to_be_bytes()[..], &numbers].concat())?;
+        file.append(data)?;
+        file.commit()?;
         self.begin_after(*position)
     }
 

@@ -31,7 +31,6 @@ pub(crate) const ENGINE: &str = "tables";
 pub(crate) const IDENTITY: &str = "identity";
 /// The entries of the directory in which this crate stores the data of a member.
 pub const CONTENT: [&str; 3] = [LOG, ENGINE, IDENTITY];
-const IDENTITY_NEW: &str = "identity.new";
 const TITLE: &str = "quorate data directory";
 
 /// The maximum size of the identity file, in bytes.
@@ -202,16 +201,7 @@ fn write_identity<D: Disk>(
     identity: Identity,
     format: u32,
 ) -> io::Result<()> {
-    let new = dir.join(IDENTITY_NEW);
-    match disk.remove(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let file = disk.create(&new)?;
-    file.write_at(encode(identity, format).as_bytes(), 0)?;
-    file.sync()?;
-    disk.rename(&new, &dir.join(IDENTITY))?;
-    disk.sync_dir(dir)
+    vfs::replace_file(disk, &dir.join(IDENTITY), encode(identity, format).as_bytes())
 }
 
 fn encode(identity: Identity, format: u32) -> String {

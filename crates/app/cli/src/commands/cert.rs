@@ -147,9 +147,7 @@ impl CertArgs {
         let list = self.authority()?.revoke(&all).map_err(Exit::bad_args)?;
         // A node may read the list at any time.
         for (path, content) in [(&all_file, all.concat().into_bytes()), (&list_file, list)] {
-            let new = path.with_extension("new");
-            fs::write(&new, content)
-                .and_then(|()| fs::rename(&new, path))
+            vfs::replace_file(&vfs::RealDisk, path, &content)
                 .map_err(|error| failed(path, error))?;
         }
         print_text(&format!(

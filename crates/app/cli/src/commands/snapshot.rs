@@ -1,8 +1,6 @@
 //! `snapshot`: saves, inspects and restores a member's database.
 
 use std::fs::File;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use client::maintenance::Snapshot;
@@ -110,33 +108,14 @@ async fn not_in_snapshot(client: &client::Client) -> Vec<String> {
 }
 
 /// Writes a snapshot to `PATH.part`, syncs it and renames it to `PATH`.
-pub(super) async fn write(snapshot: Snapshot, path: &Path) -> Result<()> {
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    let saved = write_part(snapshot, &part, path).await;
-    if saved.is_err() {
-        let _may_not_exist = std::fs::remove_file(&part);
-    }
-    saved
-}
-
-async fn write_part(mut snapshot: Snapshot, part: &Path, path: &Path) -> Result<()> {
-    let part_error = |e: std::io::Error| Exit::io(format!("{}: {e}", part.display()));
-    // Like the data directory, only the owner may read it.
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(part).map_err(part_error)?;
+pub(super) async fn write(mut snapshot: Snapshot, path: &Path) -> Result<()> {
+    let part_error = |e: std::io::Error| Exit::io(format!("{}.part: {e}", path.display()));
+    let mut file = vfs::Replacement::begin_export(path).map_err(part_error)?;
     while let Some(chunk) = snapshot.chunk().await? {
         // Blocking is fine, because no other task needs this thread.
-        file.write_all(&chunk).map_err(part_error)?;
+        file.append(&chunk).map_err(part_error)?;
     }
-    file.sync_all().map_err(part_error)?;
-    std::fs::rename(part, path).map_err(part_error)?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))
-        .and_then(|folder| folder.sync_all())
-        .map_err(part_error)
+    file.commit().map_err(part_error)
 }
 
 /// Verifies the checksum, and then reads the contents.

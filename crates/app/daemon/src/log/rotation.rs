@@ -133,14 +133,12 @@ fn old_files(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Replaces a file by its compressed form.
 fn compress(path: &Path) -> io::Result<()> {
-    let (mut name, mut unfinished) = (path.as_os_str().to_owned(), path.as_os_str().to_owned());
+    let mut name = path.as_os_str().to_owned();
     name.push(".gz");
-    unfinished.push(".gz.tmp");
-    let mut encoder =
-        flate2::write::GzEncoder::new(File::create(&unfinished)?, flate2::Compression::default());
+    let compressed = vfs::Replacement::begin(&vfs::RealDisk, Path::new(&name))?;
+    let mut encoder = flate2::write::GzEncoder::new(compressed, flate2::Compression::default());
     io::copy(&mut File::open(path)?, &mut encoder)?;
-    encoder.finish()?.sync_all()?;
-    fs::rename(unfinished, name)?;
+    encoder.finish()?.commit()?;
     fs::remove_file(path)
 }
 

@@ -1,6 +1,5 @@
 //! Reads one whole state of a backup: to check it, or to write it as a snapshot of etcd.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -130,7 +129,7 @@ fn write_file(
     let write = || {
         let path = std::path::absolute(path)?;
         let dir = path.parent().unwrap_or(&path);
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        let mut file = vfs::Replacement::begin_export(&path)?;
         write_snapshot(
             &rows,
             Box::new(std::iter::from_fn(next_page)),
@@ -138,9 +137,7 @@ fn write_file(
             &mut file,
             dir,
         )?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        File::open(dir)?.sync_all()
+        file.commit()
     };
     write().map_err(|error| refusal(format!("{} was not written: {error}", path.display())))?;
     Ok(Guards::of(&rows)?)

@@ -8,10 +8,9 @@
 //! stores the first one that it sees of each member, and refuses all others.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::{fs, str};
+use std::{fs, io, str};
 
 use crate::NodeId;
 
@@ -80,14 +79,9 @@ fn parse(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
 
 /// Replaces the file atomically.
 fn save(path: &Path, known: &BTreeMap<NodeId, u64>) -> io::Result<()> {
-    let unfinished = path.with_extension("new");
-    let mut file = io::BufWriter::new(fs::File::create(&unfinished)?);
-    for (member, incarnation) in known {
-        writeln!(file, "{:016x} {incarnation:016x}", member.0)?;
-    }
-    file.into_inner()?.sync_all()?;
-    fs::rename(&unfinished, path)?;
-    path.parent().map_or(Ok(()), |directory| fs::File::open(directory)?.sync_all())
+    let lines =
+        known.iter().map(|(member, incarnation)| format!("{:016x} {incarnation:016x}\n", member.0));
+    vfs::replace_file(&vfs::RealDisk, path, lines.collect::<String>().as_bytes())
 }
 
 #[cfg(test)]

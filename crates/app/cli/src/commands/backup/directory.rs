@@ -241,12 +241,10 @@ async fn write_from_pages(
     let dir = dir.to_owned();
     let path = path.to_owned();
     let convert = move || {
-        let mut file = tempfile::NamedTempFile::new_in(&dir)?;
+        let mut file = vfs::Replacement::begin_export(&path)?;
         pages.rewind()?;
         let guards = etcd_snapshot::snapshot_from_pages(pages, &mut file, &dir)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        std::fs::File::open(dir)?.sync_all()?;
+        file.commit()?;
         Ok(guards)
     };
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?.map_err(failed)

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -286,17 +286,8 @@ fn read_ids(dir: &Path, name: &str) -> Result<Vec<u64>, DataDirError> {
 /// Replaces the file atomically and durably.
 fn write_ids(dir: &Path, name: &str, ids: &[u64]) -> Result<(), DataDirError> {
     let path = dir.join(name);
-    let unfinished = path.with_extension("new");
-    let write = || {
-        let mut file = fs::File::create(&unfinished)?;
-        for id in ids {
-            writeln!(file, "{id:016x}")?;
-        }
-        file.sync_all()?;
-        fs::rename(&unfinished, &path)?;
-        RealDisk.sync_dir(dir)
-    };
-    write().map_err(at(&path))
+    let text: String = ids.iter().map(|id| format!("{id:016x}\n")).collect();
+    vfs::replace_file(&RealDisk, &path, text.as_bytes()).map_err(at(&path))
 }
 
 fn remove(dir: &Path, name: &str) -> Result<(), DataDirError> {

@@ -3,13 +3,12 @@
 //! The log and the state remain as they are, because the other replicas must have the same. A file has the [`Relocation`] instead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{self, Write as _};
+use std::{fs, io};
 
 use catalog::{Catalog as _, NodeRecord, Relocation, SYSTEM_RANGE};
 use prost::Message as _;
 use storage::{DataDir, Identity};
-use vfs::{Disk as _, RealDisk};
+use vfs::RealDisk;
 
 use super::{StartError, engine_options, open_log, refuse_unfinished, unreadable};
 use crate::runtime::{force, ranges};
@@ -190,11 +189,5 @@ fn read(data: &DataDir<RealDisk>) -> Result<Relocation, StartError> {
 fn write(data: &DataDir<RealDisk>, relocation: &Relocation) -> io::Result<()> {
     let mut bytes = relocation.encode_to_vec();
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-    let path = data.path().join(FILE);
-    let unfinished = path.with_extension("new");
-    let mut file = fs::File::create(&unfinished)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    fs::rename(unfinished, path)?;
-    RealDisk.sync_dir(data.path())
+    vfs::replace_file(&RealDisk, &data.path().join(FILE), &bytes)
 }

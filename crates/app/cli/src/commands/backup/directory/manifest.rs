@@ -1,6 +1,5 @@
 //! The file `backup.json`, which lists the keyspaces of a backup with their settings.
 
-use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -276,11 +275,9 @@ impl Manifest {
     /// Writes the file. It appears only when it is complete.
     pub(super) fn write(&self, dir: &Path) -> Result<()> {
         let write = || {
-            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            let mut file = vfs::Replacement::begin_export(&dir.join(FILE))?;
             writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
-            file.as_file().sync_all()?;
-            file.persist(dir.join(FILE))?;
-            File::open(dir)?.sync_all()
+            file.commit()
         };
         write().map_err(|error| Exit::io(format!("{}: {error}", dir.join(FILE).display())))
     }
