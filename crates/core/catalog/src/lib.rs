@@ -57,6 +57,7 @@ mod ranges;
 mod read;
 mod relocation;
 mod resizes;
+pub mod restore;
 mod safety;
 mod settings;
 mod spans;

@@ -1,13 +1,7 @@
 //! `BackupRestore`: begins a job for each keyspace, and waits for it.
 //!
-//! The call keeps no record. The *origin* of a restored keyspace identifies its state in the backup, so a repeated call finds its work:
-//!
-//! | the keyspace with the new name | action |
-//! |---|---|
-//! | is absent | begins a job |
-//! | has this origin | waits for its job, if that still runs |
-//! | is `default`, and is unused, lost or given up by the operator | reads the whole state, and then begins a job that replaces it |
-//! | is another one | fails |
+//! The call keeps no record. The *origin* of a restored keyspace identifies its state in the backup, so a repeated call finds its work.
+//! [`catalog::restore`] decides what happens to an existing keyspace.
 //!
 //! The permissions are checked when the call and each job begin. So the call survives the administrators that `default` brings.
 
@@ -18,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use api::audit::short;
 use api::{Context, Dispatcher, Failure, with_name};
 use backup::{BackupError, Resolved, Role};
+use catalog::restore::{self, Action, Condition, Existing, History, Source};
 use catalog::{
     BackupSource, Catalog as _, DEFAULT_KEYSPACE, Keyspace, KeyspaceChange, KeyspacePhase, Load,
     Work,
@@ -309,25 +304,26 @@ impl Restore {
         }
         granted?;
 
-        let replaces_again =
-            name == DEFAULT_KEYSPACE && self.request.replace_default && !self.is_of_all();
-        match self.handle.view().keyspace_named(name)? {
-            None => {}
-            Some(found) if found.job != 0 => return self.attach(&found, &resolved, begun),
-            Some(found)
-                if found.origin == change.origin && self.has_data(&found)? && !replaces_again =>
-            {
+        let found = self.handle.view().keyspace_named(name)?;
+        let history = match &found {
+            Some(found) if found.origin == change.origin => History::Restored,
+            _ => History::Other,
+        };
+        match (self.action(name, found.as_ref(), history)?, found) {
+            (Action::Create, _) | (_, None) => {}
+            (Action::AwaitJob, Some(found)) => return self.attach(&found, &resolved, begun),
+            (Action::Keep, _) => {
                 begun.result.was_present = true;
                 return Ok(begun);
             }
-            Some(found) if name == DEFAULT_KEYSPACE => {
+            (Action::Replace | Action::ReplaceIfUnused, Some(found)) => {
                 self.check_may_replace(&found).await?;
                 self.check_state(open, &resolved).await?;
                 // Reading may have taken long.
                 self.check_may_replace(&found).await?;
                 change.replaces = found.ranges().next().map_or(0, |range| range.0);
             }
-            Some(_) => {
+            (Action::Refuse(_), _) => {
                 return Err(refusal(format!(
                     "keyspace {name} exists. Restore beside it with --as NEW, write old keys into it with --prefix, or delete it and add --reuse-name"
                 )));
@@ -421,15 +417,37 @@ impl Restore {
         )))
     }
 
-    /// False if the keyspace has lost all replicas of its first range, or is the `default` that a failed restore has left.
-    fn has_data(&self, keyspace: &Keyspace) -> Result<bool, Failure> {
-        let first = self.handle.view().first_range(keyspace)?;
-        Ok(keyspace.phase() == KeyspacePhase::Ready
-            && first.is_some_and(|first| !first.placement.is_lost(&self.handle.nodes())))
+    fn action(
+        &self,
+        name: &str,
+        found: Option<&Keyspace>,
+        history: History,
+    ) -> Result<Action, Failure> {
+        let request = restore::Request {
+            source: Source::Continuous,
+            is_default: name == DEFAULT_KEYSPACE,
+            is_named: !self.is_of_all(),
+            may_replace_default: self.request.replace_default,
+        };
+        let existing = found.map(|found| self.existing(found, history)).transpose()?;
+        Ok(restore::decide(request, existing))
     }
 
+    fn existing(&self, keyspace: &Keyspace, history: History) -> Result<Existing, Failure> {
+        let condition = if keyspace.job == 0 {
+            match self.handle.view().first_range(keyspace)? {
+                Some(first) if !first.placement.is_lost(&self.handle.nodes()) => Condition::Sound,
+                _ => Condition::Lost,
+            }
+        } else {
+            Condition::Filling
+        };
+        Ok(Existing { is_ready: keyspace.phase() == KeyspacePhase::Ready, history, condition })
+    }
+
+    /// Fails if `default` has data that the operator has not given up. Its history does not matter any more.
     async fn check_may_replace(&self, default: &Keyspace) -> Result<(), Failure> {
-        if self.request.replace_default || !self.has_data(default)? {
+        if self.action(DEFAULT_KEYSPACE, Some(default), History::Other)? == Action::Replace {
             return Ok(());
         }
         let dispatcher = Dispatcher::of_node(&self.context.api, DEFAULT_KEYSPACE);

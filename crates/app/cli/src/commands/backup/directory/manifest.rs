@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use catalog::restore::History;
 use keyspace::guards::Guards;
 use proto::quoratepb as pb;
 use serde::{Deserialize, Serialize};
@@ -187,12 +188,18 @@ impl Entry {
     }
 
     /// Whether a keyspace is the one that was saved, or was restored from this backup.
-    pub(super) fn is_origin_of(&self, keyspace: &pb::Keyspace) -> bool {
-        [self.origin, self.restored_origin()].contains(&keyspace.origin)
+    pub(super) fn history_of(&self, keyspace: &pb::Keyspace) -> History {
+        if keyspace.origin == self.restored_origin() {
+            History::Restored
+        } else if keyspace.origin == self.origin {
+            History::Original
+        } else {
+            History::Other
+        }
     }
 
     /// A restore begins another history, so each backup has its own origin.
-    pub(super) fn restored_origin(&self) -> u64 {
+    fn restored_origin(&self) -> u64 {
         match self.content {
             Content::Saved { revision } => self.origin.rotate_left(1) ^ revision.cast_unsigned(),
             Content::LeftOut { .. } => self.origin,

@@ -1,19 +1,14 @@
 //! `quorate backup restore --from DIR`: creates the keyspaces of a backup that a cluster lacks.
 //!
 //! The command keeps no record of its progress. It compares each keyspace with the backup, so it can be repeated after any
-//! failure:
-//!
-//! | in the cluster | action |
-//! |---|---|
-//! | absent, or `default` without any replica | restores it |
-//! | incomplete | replaces it. No client has used it; the cluster refuses the replacement if it has become ready meanwhile |
-//! | ready, with the history of the backup | keeps it |
-//! | ready, but with another origin, at an earlier revision, without a replica that responds, or with a lost range | keeps it, and counts it as missing |
+//! failure. [`catalog::restore`] has the decisions. The command keeps a keyspace that this table refuses, and counts it as missing.
+//! If an incomplete keyspace has become ready meanwhile, the cluster refuses its replacement.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use catalog::DEFAULT_KEYSPACE;
+use catalog::restore::{Action, Condition, Existing, Obstacle, Request, Source, decide};
 use client::Client;
 use proto::quoratepb::{self as pb, KeyspaceState, backup_event::Kind};
 
@@ -127,13 +122,7 @@ impl DirectoryRestore<'_> {
         file: PathBuf,
     ) -> Result<Outcome> {
         let is_of_all = self.args.name.is_none();
-        if is_present(client, entry).await? {
-            // An operator who names the running original wants its old state.
-            if !is_of_all && client.keyspace(&entry.name).await?.origin != entry.restored_origin() {
-                return Err(Exit::failed(
-                    "it exists. Restore beside it with --as NEW, or delete it and add --reuse-name",
-                ));
-            }
+        if is_present(client, entry, !is_of_all).await? {
             if is_of_all && entry.name == DEFAULT_KEYSPACE {
                 if self.args.configure_default {
                     adapted?;
@@ -165,7 +154,7 @@ impl DirectoryRestore<'_> {
             match sent.await {
                 Ok(_) => return Ok(Outcome::Restored),
                 // Only the response may have been lost.
-                Err(_) if is_present(client, entry).await? => return Ok(Outcome::Restored),
+                Err(_) if is_present(client, entry, false).await? => return Ok(Outcome::Restored),
                 Err(error) if error.to_string().contains("--reuse-name") => {
                     return Err(Exit::failed(
                         "a deleted keyspace had this name, and its certificates and ports would give access. If they \
@@ -235,69 +224,98 @@ async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::V
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?
 }
 
-/// Whether clients can use the keyspace.
+/// Whether clients can use the keyspace. If the operator has named it, the original of the backup does not count.
 ///
 /// # Errors
-/// If they can, but it does not have the data of the backup.
-async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
+/// If it exists without the data of the backup, and this command may not replace it.
+async fn is_present(client: &Client, entry: &Entry, is_named: bool) -> Result<bool> {
     let Entry { name, content, .. } = entry;
     let saved = match content {
         Content::Saved { revision } => *revision,
         Content::LeftOut { .. } => mvcc::Revision::FIRST.0,
     };
+    let request = Request {
+        source: Source::Directory,
+        is_default: name == DEFAULT_KEYSPACE,
+        is_named,
+        may_replace_default: false,
+    };
     let began = Instant::now();
-    let found = loop {
+    loop {
         let keyspace = match client.keyspace(name).await {
             Err(error) if is_not_found(&error) => return Ok(false),
             found => found?,
         };
-        // `default` cannot be deleted, so a restore replaces it if it is lost. A lost data range needs a refill instead.
-        if name == DEFAULT_KEYSPACE
-            && keyspace.state() == KeyspaceState::Lost
-            && keyspace.failing_ranges.is_empty()
-        {
-            return Ok(false);
-        }
-        if keyspace.is_ready && !entry.is_origin_of(&keyspace) {
-            return Err(Exit::failed(match name == DEFAULT_KEYSPACE {
-                true => "it has another history than the backup. To keep it, add --except default",
-                false => {
-                    "another keyspace has this name. To replace it by the backup, delete it and add --reuse-name"
-                }
-            }));
-        }
-        if keyspace.state() == KeyspaceState::Isolated {
-            return Err(Exit::failed(
-                "its replicas are isolated: see \"A keyspace is isolated\" in docs/guides/runbooks.md",
-            ));
-        }
-        // The revision is that of the root, which may have survived a data range.
-        if keyspace.state() == KeyspaceState::Lost {
-            return Err(Exit::failed(match keyspace.failing_ranges.first() {
-                Some(range) => format!(
-                    "range {range} has lost all its replicas. To keep the other ranges, run `quorate recover --refill {name} --from BACKUP`"
-                ),
-                None => "all its replicas are lost. To replace it by the backup, delete it and add --reuse-name".to_owned(),
-            }));
-        }
-        if !keyspace.is_ready || keyspace.revision >= saved {
-            return Ok(keyspace.is_ready);
-        }
+        let existing = Existing {
+            is_ready: keyspace.is_ready,
+            history: entry.history_of(&keyspace),
+            condition: condition(&keyspace, saved),
+        };
         // Without a leader, the report may come from a replica that is behind.
-        let has_leader = keyspace.leader != 0;
-        if has_leader || began.elapsed() >= client.config().request_timeout {
-            break keyspace.revision;
+        let may_catch_up =
+            keyspace.leader == 0 && began.elapsed() < client.config().request_timeout;
+        match decide(request, Some(existing)) {
+            Action::Keep => return Ok(true),
+            Action::Create | Action::Replace => return Ok(false),
+            Action::Refuse(Obstacle::Behind) if may_catch_up => tokio::time::sleep(POLL).await,
+            Action::Refuse(obstacle) => {
+                return Err(Exit::failed(explain(obstacle, name, &keyspace, saved)));
+            }
+            Action::AwaitJob | Action::ReplaceIfUnused => {
+                unreachable!("only continuous backups have these actions")
+            }
         }
-        tokio::time::sleep(POLL).await;
-    };
-    let problem = match found {
-        0 => "it exists, but none of its replicas responds".to_owned(),
-        _ => format!("it exists at revision {found}, but the backup has revision {saved}"),
-    };
-    Err(Exit::failed(match name == DEFAULT_KEYSPACE {
-        true => {
-            format!("{problem}. Create the cluster with `quorate snapshot restore` from {name}.db")
+    }
+}
+
+fn condition(keyspace: &pb::Keyspace, saved: i64) -> Condition {
+    match keyspace.state() {
+        KeyspaceState::Isolated => Condition::Isolated,
+        KeyspaceState::Lost if keyspace.failing_ranges.is_empty() => Condition::Lost,
+        // The revision is that of the root, which may have survived a data range.
+        KeyspaceState::Lost => Condition::LostDataRange,
+        _ if keyspace.revision < saved => Condition::Behind,
+        _ => Condition::Sound,
+    }
+}
+
+/// Tells the operator why the command leaves a keyspace as it is, and what to do.
+fn explain(obstacle: Obstacle, name: &str, keyspace: &pb::Keyspace, saved: i64) -> String {
+    const REPLACE: &str = "To replace it by the backup, delete it and add --reuse-name";
+    let is_default = name == DEFAULT_KEYSPACE;
+    match obstacle {
+        Obstacle::Exists => {
+            "it exists. Restore beside it with --as NEW, or delete it and add --reuse-name"
+                .to_owned()
         }
-        false => format!("{problem}. To replace it by the backup, delete it and add --reuse-name"),
-    }))
+        Obstacle::OtherHistory if is_default => {
+            "it has another history than the backup. To keep it, add --except default".to_owned()
+        }
+        Obstacle::OtherHistory => format!("another keyspace has this name. {REPLACE}"),
+        Obstacle::Isolated => {
+            "its replicas are isolated: see \"A keyspace is isolated\" in docs/guides/runbooks.md"
+                .to_owned()
+        }
+        Obstacle::Lost => match keyspace.failing_ranges.first() {
+            Some(range) => format!(
+                "range {range} has lost all its replicas. To keep the other ranges, run `quorate recover --refill {name} --from BACKUP`"
+            ),
+            None => format!("all its replicas are lost. {REPLACE}"),
+        },
+        Obstacle::Behind => {
+            let problem = match keyspace.revision {
+                0 => "it exists, but none of its replicas responds".to_owned(),
+                found => {
+                    format!("it exists at revision {found}, but the backup has revision {saved}")
+                }
+            };
+            if is_default {
+                format!(
+                    "{problem}. Create the cluster with `quorate snapshot restore` from {name}.db"
+                )
+            } else {
+                format!("{problem}. {REPLACE}")
+            }
+        }
+    }
 }
