@@ -183,7 +183,8 @@ impl BackupOptions {
                     remedy,
                 )],
             );
-        }).await;
+        })
+        .await;
         handle.set_problems(ProblemKind::Backup, Vec::new());
     }
 }
