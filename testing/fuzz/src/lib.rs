@@ -110,8 +110,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "peer_frame",
         reads: "consensus messages, forwarded requests and responses",
-        check: node::fuzzing::peer_frame,
-        samples: node::fuzzing::peer_frame_samples,
+        check: node_core::fuzzing::peer_frame,
+        samples: node_core::fuzzing::peer_frame_samples,
         has_checksums: false,
         memory: DECODED,
         bytes_max: 2_000,

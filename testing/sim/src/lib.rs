@@ -22,8 +22,8 @@
 //!
 //! # What is simulated
 //!
-//! These parts are real: `node::core` and everything below it (raft, multiraft, etcd, mvcc), the log with its files and
-//! its recovery, the start of a member (`node::boot`), the encoding of messages between members, the hub that serves
+//! These parts are real: `node_core` and everything below it (raft, multiraft, etcd, mvcc), the log with its files and
+//! its recovery, the start of a member (`node_core::boot`), the encoding of messages between members, the hub that serves
 //! watches, and the state engine. These are simulated: the disks, with single sectors ([`vfs::SimDisk`]);
 //! connections, clocks and processes. gRPC is
 //! missing. Instead of the runtime's threads, the simulator passes events to the cores in any order that could occur.
@@ -31,7 +31,7 @@
 //! # Caveats
 //!
 //! - Only one member at a time is permanently lost, because of corruption or with its disk. Another one replaces it.
-//! - Members of a future version run this version, but with translated messages (`node::versions`).
+//! - Members of a future version run this version, but with translated messages (`node_core::versions`).
 //! - Messages that are hours late only arrive at the end of a simulation, after an idle period.
 //!
 //! Sources: the simulators of FoundationDB and TigerBeetle; Groce et al., "Swarm Testing" (ISSTA 2012); Zeller and

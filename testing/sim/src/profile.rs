@@ -516,10 +516,10 @@ impl FaultWeights {
 
 impl Profile {
     /// A quarter of the profiles compact on their own. The other settings select them.
-    pub(crate) fn auto_compaction(&self) -> node::AutoCompaction {
+    pub(crate) fn auto_compaction(&self) -> node_core::AutoCompaction {
         match (self.keys + self.members) % 4 {
-            0 => node::AutoCompaction::Periodic(Duration::from_secs(5)),
-            _ => node::AutoCompaction::Off,
+            0 => node_core::AutoCompaction::Periodic(Duration::from_secs(5)),
+            _ => node_core::AutoCompaction::Off,
         }
     }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::core::{CoreSettings, ShardCount};
+use node_core::{CoreSettings, ShardCount};
+
 use crate::memory::Memory;
 use crate::runtime::ClockErrorSource;
 

@@ -21,6 +21,9 @@ use keyspace::{Caller, Command, Error, Request, Response, Route};
 use multiraft::NodeId;
 use mvcc::engine::Engine as _;
 use mvcc::{Commit, View};
+use node_core::wire::encoded_len;
+use node_core::{Input, MemberStatus, RangeStatus, Token};
+use node_core::{NodeInput, ShardId};
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,12 +36,9 @@ pub use rate::{Cost, Lane, Rate, ReadTurn};
 pub(crate) use served::Served;
 
 use crate::Engine;
-use crate::core::{Input, MemberStatus, RangeStatus, Token};
-use crate::core::{NodeInput, ShardId};
 use crate::metrics::Metrics;
 use crate::runtime::{Event, Inbox, Limit, Permit, Reply};
 use crate::transport::Member;
-use crate::wire::request::encoded_len;
 
 /// The maximum number of commits that wait for one subscriber. The feed of a slower subscriber ends.
 pub const FEED_COMMITS_MAX: usize = 8192;
@@ -52,7 +52,7 @@ pub(crate) struct NodeResources {
     pub(crate) crash_file: Arc<crate::runtime::CrashFile>,
     pub(crate) watchdog: Arc<crate::Watchdog>,
     pub(crate) node: NodeId,
-    /// See [`CoreConfig::process`](crate::core::CoreConfig::process).
+    /// See [`CoreConfig::process`](node_core::CoreConfig::process).
     pub(crate) process: u32,
     pub(crate) limits: keyspace::Limits,
     pub(crate) election_timeout: Duration,
@@ -73,7 +73,7 @@ pub(crate) struct NodeResources {
     pub(crate) request_unit_bytes: usize,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) nodes: ArcSwap<Vec<placement::Node>>,
-    pub(crate) problems: ArcSwap<Vec<crate::core::Problem>>,
+    pub(crate) problems: ArcSwap<Vec<node_core::Problem>>,
     /// See [`control::Settings::dead_after`].
     pub(crate) dead_after: Duration,
     /// What a frontend needs to connect to another one, and where such connections arrive.
@@ -194,7 +194,7 @@ impl Handle {
     /// The shard whose data range has all keys of a request, unless it is stuck or has the root. An old layout only costs a detour.
     fn inbox_for(&self, request: &Request) -> Option<Inbox> {
         let shards = self.inbox.shards();
-        if shards == crate::core::ShardCount::ONE || self.has_lagging_queue() {
+        if shards == node_core::ShardCount::ONE || self.has_lagging_queue() {
             return None;
         }
         let shard = shards.of_data_range(self.served.layout.load().as_ref()?.only_range(request)?);

@@ -3,43 +3,35 @@
 //! [`Node::start`] starts a member with a [`Config`]. Its frontend uses the [`Handle`]. [`restore`] creates a data
 //! directory from a backup.
 //!
-//! The deterministic [`core`] makes the decisions about replicas, requests and jobs. The threads in `runtime` wait for disks,
+//! The deterministic crate [`node_core`] makes the decisions about replicas, requests and jobs. The threads in `runtime` wait for disks,
 //! peers and clocks. A [`Handle`] only submits requests, and waits for their results.
 
-pub mod boot;
 mod config;
-pub mod core;
 mod descriptors;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod handle;
-mod imported;
 mod memory;
 mod metrics;
 mod node_set;
 pub mod retry;
-pub mod routing;
 mod runtime;
 mod state_engine;
 mod transport;
-#[cfg(any(test, feature = "versions"))]
-pub mod versions;
-mod wire;
 
 pub use config::{Config, InitialState};
-pub use core::{
-    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, Queue, RangeReport,
-    RangeStatus, Reads, SHARDS_MAX, ShardCount, ShardId,
-};
 pub use descriptors::{
     client_descriptors_max, connections_to_displace, running_checks_max, scratch_descriptors_max,
 };
 pub use handle::{Access, Batcher, Chunks, FEED_COMMITS_MAX, Handle, end_of_burst};
 pub use handle::{Cost, LagReporter, Lane, Rate, ReadTurn};
-pub use imported::check_imported;
 pub use memory::{ImportMemory, Memory};
 pub use multiraft::{NodeId, RangeId};
+pub use node_core::{
+    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, Queue, RangeReport,
+    RangeStatus, Reads, SHARDS_MAX, ShardCount, ShardId, routing,
+};
 pub use node_set::NodeSet;
 pub use runtime::{
     ClockErrorSource, Node, Outcome, Priority, Relocated, Restore, RestoreError, RestoredRevisions,
@@ -49,6 +41,11 @@ pub use runtime::{
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};
 pub use vfs::DiskFile;
+
+/// The settings of the deterministic core.
+pub mod core {
+    pub use node_core::{CLOCK_ERROR_MAX, CoreSettings};
+}
 
 /// The free space of the file system that contains `dir`, in bytes.
 ///

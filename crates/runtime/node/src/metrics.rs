@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use node_core::{FullDisk, MemberStatus, Problem, ProblemKind};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -16,7 +17,6 @@ use prometheus_client::registry::Registry;
 
 use self::queues::Queues;
 use crate::NodeId;
-use crate::core::{FullDisk, MemberStatus, Problem, ProblemKind};
 
 /// An apply that takes longer than this is slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);

@@ -38,7 +38,7 @@ impl Catalog {
     }
 
     /// The records that one shard knows. They may be older than those of its node.
-    pub(crate) fn of_shard(shard: &node::core::Shard<super::host::Engine>) -> Self {
+    pub(crate) fn of_shard(shard: &node_core::Shard<super::host::Engine>) -> Self {
         Self(shard.catalog())
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use history::record::{ClientId, Incarnation, Operation};
 use keyspace::{Error, Request, Response, Route};
 use multiraft::{NodeId, RangeId};
-use node::core::{Input, Token};
+use node_core::{Input, Token};
 use proto::{authpb, etcdserverpb as pb};
 
 use super::catalog::{Catalog, Keyspace};

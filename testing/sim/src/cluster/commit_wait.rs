@@ -17,7 +17,7 @@ use keyspace::times::{self, CommitWaitSetting};
 use keyspace::{Error, Request};
 use multiraft::{NodeId, RangeId};
 use mvcc::Revision;
-use node::core::{Input, NodeInput, Output, Token};
+use node_core::{Input, NodeInput, Output, Token};
 
 use super::catalog::{Catalog, Keyspace};
 use super::host::{Engine, true_time};
@@ -187,7 +187,7 @@ impl Cluster {
             }
         }
         // The thread of the first shard reads the clock itself, so a reading never waits for the end of a stall.
-        if self.actor(id, node::core::ShardId::FIRST).is_some_and(|actor| actor.stalled.is_some()) {
+        if self.actor(id, node_core::ShardId::FIRST).is_some_and(|actor| actor.stalled.is_some()) {
             return Ok(());
         }
         let clock = self.hosts[&id].clock;

@@ -12,7 +12,7 @@ use catalog::{
 };
 use keyspace::timelines::{CLOCK_ORIGIN_MS, Lineage, TimelineCause};
 use multiraft::{NodeId, RangeId};
-use node::core::NodeInput;
+use node_core::NodeInput;
 
 use super::ranges::{placed_replicas, view_of};
 use super::{Action, CONVERGE_WITHIN, Cluster, PROBES, ProcessAction};

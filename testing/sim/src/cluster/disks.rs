@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
-use node::core::NodeInput;
-use node::core::ShardId;
-use node::core::{Input, Task, TaskKind};
+use node_core::NodeInput;
+use node_core::ShardId;
+use node_core::{Input, Task, TaskKind};
 use raft::FetchRequest;
 use storage::log::{GroupWrite, ReadError};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use catalog::{KeyspaceAction, KeyspaceChange};
 use keyspace::Request;
 use multiraft::{NodeId, RangeId};
-use node::core::{Crashes, DEATHS_MAX, Input};
+use node_core::{Crashes, DEATHS_MAX, Input};
 use proto::etcdserverpb as pb;
 use vfs::Misread;
 
@@ -210,7 +210,7 @@ impl Cluster {
         then: Duration,
     ) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
-        let is_busy = process.core.shards().any(node::core::Shard::has_proposals_in_flight)
+        let is_busy = process.core.shards().any(node_core::Shard::has_proposals_in_flight)
             || !process.waiting.is_empty();
         if is_busy && self.now < by {
             let at = self.now + us(1_000) + self.draw_us(10_000);

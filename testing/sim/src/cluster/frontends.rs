@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use keyspace::Error;
 use multiraft::{NodeId, RangeId};
-use node::core::Token;
+use node_core::Token;
 
 use super::Cluster;
 use super::catalog::{Catalog, Keyspace};

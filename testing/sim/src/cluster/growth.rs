@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, Placed, SplitMode};
 use multiraft::{NodeId, RangeId};
-use node::core::{Input, ProblemKind, READING_INTERVAL};
+use node_core::{Input, ProblemKind, READING_INTERVAL};
 
 use super::Cluster;
 use super::catalog::{Catalog, Keyspace};

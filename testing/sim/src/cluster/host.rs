@@ -8,12 +8,12 @@ use std::time::Duration;
 use multiraft::liveness::Record;
 use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::partition::Partition;
-use node::boot::{self, LivenessLog};
-use node::core::{
+use node_core::boot::{self, LivenessLog};
+use node_core::{
     CheckpointConfig, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Shard, Task,
     Token,
 };
-use node::core::{ShardCount, ShardId, ShardMessage};
+use node_core::{ShardCount, ShardId, ShardMessage};
 use raft::multi::GroupId;
 use raft::{Raft, ReplicaId};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
@@ -158,7 +158,7 @@ pub(crate) struct Host {
     /// Whether a process has ended after that disk had refused a write for lack of space.
     pub(crate) has_crashed_after_full_state: bool,
     /// The ranges that have crashed earlier processes.
-    pub(crate) crashes: BTreeMap<RangeId, node::core::Crashes>,
+    pub(crate) crashes: BTreeMap<RangeId, node_core::Crashes>,
     engine: Arc<Engine>,
     pub(crate) clock: Clock,
     /// The version that the next process will run.
@@ -481,12 +481,12 @@ impl Host {
         CoreConfig {
             relocation: self.relocation.clone(),
             node: self.id,
-            settings: node::core::CoreSettings {
+            settings: node_core::CoreSettings {
                 shards: self.shards,
                 request_timeout: Duration::from_micros(profile.request_timeout_us),
                 reads: match profile.support {
-                    Support::Leased => node::Reads::Lease,
-                    Support::Timers | Support::Fortified => node::Reads::Quorum,
+                    Support::Leased => node_core::Reads::Lease,
+                    Support::Timers | Support::Fortified => node_core::Reads::Quorum,
                 },
                 catalog_limits: catalog::Limits {
                     healthy_after: profile.election(),
@@ -494,7 +494,7 @@ impl Host {
                     ..Default::default()
                 },
                 auto_compaction: profile.auto_compaction(),
-                checks: node::CheckSchedule {
+                checks: node_core::CheckSchedule {
                     interval: profile.check_interval(),
                     after_compaction: None,
                 },

@@ -13,9 +13,9 @@ use keyspace::{Check, Error, HashReport, Origin, Request, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use mvcc::engine::mem::MemEngine;
-use node::core::NodeInput;
-use node::core::ShardId;
-use node::core::{Input, Loader, Token};
+use node_core::NodeInput;
+use node_core::ShardId;
+use node_core::{Input, Loader, Token};
 use raft::{RoleKind, Term};
 
 use super::catalog::{Catalog, Keyspace};
@@ -207,7 +207,7 @@ impl Cluster {
         }
         let layout = planned_layout(&catalog.records().boundaries(&placed.keyspace).ok()?).ok()?;
         let part = |span| {
-            Builder::divide::<node::LoadError>(MemEngine::new().into(), &view, &layout, span)
+            Builder::divide::<node_core::LoadError>(MemEngine::new().into(), &view, &layout, span)
                 .ok()
                 .map(|state| state.view())
         };
@@ -434,7 +434,7 @@ impl Cluster {
 
     /// Tells the judge of the compactions that may have been automatic.
     pub(super) fn imply_compactions(&mut self, keyspace: Keyspace) {
-        if self.plan.profile.auto_compaction() == node::AutoCompaction::Off {
+        if self.plan.profile.auto_compaction() == node_core::AutoCompaction::Off {
             return;
         }
         let commits = self.commits_of(keyspace.range);

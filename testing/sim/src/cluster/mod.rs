@@ -40,9 +40,9 @@ use bytes::Bytes;
 use history::record::{Commits, History};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
-use node::core::NodeInput;
-use node::core::ShardId;
-use node::core::SnapshotOut;
+use node_core::NodeInput;
+use node_core::ShardId;
+use node_core::SnapshotOut;
 use raft::{FetchRequest, RoleKind, SnapshotOutcome};
 
 use self::catalog::{Catalog, Keyspace};
@@ -140,14 +140,14 @@ pub(crate) enum ProcessAction {
     JobEnds,
     Frontend(RangeId),
     /// The answer of another frontend arrives.
-    DirectAnswer(node::core::Token, Box<keyspace::split::Answer>),
+    DirectAnswer(node_core::Token, Box<keyspace::split::Answer>),
     TargetedFault(&'static str),
     Fetched(ShardId, RangeId, FetchRequest),
-    TaskDone(ShardId, Box<node::core::Task<host::Engine>>),
-    StoreAnswered(ShardId, node::core::Token, backup::store::StoreResult),
-    LoadEnded(RangeId, Result<(), node::LoadError>),
+    TaskDone(ShardId, Box<node_core::Task<host::Engine>>),
+    StoreAnswered(ShardId, node_core::Token, backup::store::StoreResult),
+    LoadEnded(RangeId, Result<(), node_core::LoadError>),
     /// The client of a restore begins to send the next range for this job.
-    LoadBegins(u64, node::core::Token),
+    LoadBegins(u64, node_core::Token),
     SnapshotSent(SnapshotOut, SnapshotOutcome),
     Unreachable(NodeId),
     /// There is no connection to a member, so the transport returns a frame.
@@ -178,7 +178,7 @@ pub(crate) struct SnapshotTransfer {
     out: SnapshotOut,
     view: View,
     /// The process of the receiver to which the snapshot was offered, and the token of the offer.
-    offer: Option<(u64, node::core::Token)>,
+    offer: Option<(u64, node_core::Token)>,
 }
 
 /// A simulated cluster with its clients, network and disks.
@@ -683,7 +683,7 @@ impl Cluster {
             }
             let Some(process) = &host.process else { return Ok(false) };
             // All disks have space again, and every member must notice this.
-            if process.core.first().status().full_disk.is_some_and(node::core::FullDisk::is_own) {
+            if process.core.first().status().full_disk.is_some_and(node_core::FullDisk::is_own) {
                 return Ok(false);
             }
             states.push((host.id, Catalog::of(&process.core).applied()));

@@ -11,8 +11,8 @@ use std::time::Duration;
 use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, RangeMove};
 use keyspace::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
-use node::core::ShardId;
-use node::core::Token;
+use node_core::ShardId;
+use node_core::Token;
 use placement::{Placement, ReplicaState, Rules};
 use raft::{LogIndex, Membership, ReplicaId};
 

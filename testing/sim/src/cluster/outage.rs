@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspaceId};
 use multiraft::NodeId;
-use node::core::ProblemKind;
+use node_core::ProblemKind;
 
 use super::catalog::Keyspace;
 use super::{CONVERGE_WITHIN, Cluster, PROBES};

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
-use node::core::ShardId;
+use node_core::ShardId;
 
 use super::catalog::Keyspace;
 use super::{CONVERGE_WITHIN, Cluster};

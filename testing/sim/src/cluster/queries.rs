@@ -6,7 +6,7 @@ use std::time::Duration;
 use keyspace::Error;
 use keyspace::split::{Answer, Query};
 use multiraft::{NodeId, RangeId};
-use node::core::{Input, Token};
+use node_core::{Input, Token};
 
 use super::{Cluster, ProcessAction};
 use crate::check::Finding;

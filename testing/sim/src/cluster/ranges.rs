@@ -11,8 +11,8 @@ use keyspace::Request;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::View;
 use mvcc::engine::partition::Partition;
-use node::core::Input;
-use node::core::ShardId;
+use node_core::Input;
+use node_core::ShardId;
 use placement::{Duty, ReplicaState};
 
 use super::catalog::Catalog;
@@ -48,7 +48,7 @@ pub(super) fn view_of(core: &Core, range: RangeId) -> Result<View, Finding> {
         return Ok(machine.view());
     }
     let limits = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
-    node::boot::open_range(core.first().engine(), range, limits)
+    node_core::boot::open_range(core.first().engine(), range, limits)
         .map(|state| state.view())
         .map_err(unreadable)
 }

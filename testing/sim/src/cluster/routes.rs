@@ -1,4 +1,4 @@
-//! Carries the requests of clients to the node that serves them, as [`node::routing`] decides.
+//! Carries the requests of clients to the node that serves them, as [`node_core::routing`] decides.
 //!
 //! A forwarded call and its response each take the time of a message. They need a link that works in both directions, or a relay.
 
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keyspace::{Error, Response, Route};
 use multiraft::{NodeId, RangeId};
-use node::routing::{self, Refusal, Search, Step};
+use node_core::routing::{self, Refusal, Search, Step};
 
 use super::frontends::Opener;
 use super::{Action, Cluster};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ::catalog::Catalog as _;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::partition::Partition;
-use node::core::{Input, Shard, ShardCount, ShardId, ShardMessage, TaskKind, Token};
+use node_core::{Input, Shard, ShardCount, ShardId, ShardMessage, TaskKind, Token};
 
 use super::host::Engine;
 use super::{Cluster, ProcessAction};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use keyspace::split::{Read, ReadKind, ReadStep};
 use multiraft::NodeId;
-use node::core::Input;
+use node_core::Input;
 
 use super::Cluster;
 use super::catalog::Catalog;

@@ -5,9 +5,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
-use node::core::NodeInput;
-use node::core::ShardId;
-use node::core::{
+use node_core::NodeInput;
+use node_core::ShardId;
+use node_core::{
     Fatal, FrameContents, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut,
     snapshot_message,
 };
@@ -480,7 +480,7 @@ impl Cluster {
         for FrameOut { to, bytes: frame, .. } in frames {
             let frame = match version {
                 Version::Ours => frame,
-                Version::Later => node::versions::later(frame),
+                Version::Later => node_core::versions::later(frame),
             };
             let number = self.next_frame_number();
             let outer = FrameContents::of(&frame);
@@ -693,7 +693,7 @@ impl Cluster {
         if out.range == Catalog::RANGE {
             catalog::check_records(&state.view()).map_err(|error| broken(error.to_string()))?;
         }
-        node::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {})
+        node_core::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {})
             .map_err(|error| broken(error.to_string()))?;
         self.tally.count("snapshot received");
         self.trace.story(

@@ -21,7 +21,7 @@ use history::record::{
 use keyspace::split::{Answer, EventsQuery};
 use keyspace::watch::{Bookmarks, Hub, QueryId, StreamId};
 use multiraft::{NodeId, RangeId};
-use node::core::{Input, Lag, Queue};
+use node_core::{Input, Lag, Queue};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::watch_request::RequestUnion;

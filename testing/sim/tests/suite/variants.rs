@@ -268,7 +268,7 @@ fn the_list_contains_all_variants_of_the_sources() {
         "crates/core/placement",
         "crates/core/catalog",
         "crates/core/control",
-        "crates/runtime/node",
+        "crates/core/node-core",
     ] {
         collect_names(&root.join(path).join("src"), &mut names);
     }

@@ -18,11 +18,11 @@ use std::rc::Rc;
 use keyspace::split::{Answer, Query};
 use keyspace::{Command, Error, Response};
 use multiraft::RangeId;
+use node_core::{Input, ShardId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{spawn_local, yield_now};
 
 use super::Handle;
-use crate::core::{Input, ShardId};
 use crate::runtime::{Event, Reply};
 
 /// A batch waits for further requests as long as this many arrive at a time. A connection starts only some of its calls in each turn.

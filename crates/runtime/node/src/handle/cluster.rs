@@ -5,11 +5,11 @@ use std::time::Duration;
 use catalog::{Catalog as _, CopiedAdministrators, KeyspaceId, Publish};
 use keyspace::{Administrators, Caller, Command, Error, Permissions, Request, Response};
 use mvcc::View;
+use node_core::NodeInput;
 use placement::ReplicaState;
 use proto::etcdserverpb as pb;
 
 use super::Handle;
-use crate::core::NodeInput;
 use crate::retry::{self, Backoff};
 
 impl Handle {

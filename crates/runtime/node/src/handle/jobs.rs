@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use catalog::{Catalog as _, Job, JobState, KeyspaceChange, KeyspaceId, Load, Owner, Placed, Work};
 use keyspace::{Caller, Command, Error, Origin, Request, Response};
+use node_core::LoadError;
+use node_core::{NodeInput, ShardId};
 
 use super::Handle;
-use crate::core::LoadError;
-use crate::core::{NodeInput, ShardId};
 use crate::runtime::{Reply, guard};
 
 /// The chunks of an [exported](mvcc::View::export) state.

@@ -10,9 +10,9 @@ use catalog::{
 use keyspace::{Caller, Command, Error};
 use multiraft::RangeId;
 use mvcc::View;
+use node_core::Input;
 
 use super::Handle;
-use crate::core::Input;
 use crate::runtime::Reply;
 
 /// The longest time between two checks whether a new keyspace has a leader.
@@ -106,9 +106,9 @@ impl Handle {
 
     /// While the result exists, a crash of the calling thread counts against the range of this handle. Never hold it across an `await`.
     #[must_use]
-    pub fn blame(&self) -> crate::core::Blame {
+    pub fn blame(&self) -> node_core::Blame {
         self.shared.crash_file.watch_this_thread();
-        crate::core::Blame::on(self.range())
+        node_core::Blame::on(self.range())
     }
 
     /// Changes or deletes a keyspace, if the caller is an administrator of the cluster.

@@ -1,11 +1,12 @@
-//! Tells the core how far a reader of new commits is behind, so that it can [slow the writers](crate::core::Lag).
+//! Tells the core how far a reader of new commits is behind, so that it can [slow the writers](node_core::Lag).
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use node_core::{Input, Lag, LagMeter, Queue};
+
 use super::Handle;
-use crate::core::{Input, Lag, LagMeter, Queue};
 
 /// The time between two reports, and so the precision of a lag.
 const INTERVAL: Duration = Duration::from_millis(100);

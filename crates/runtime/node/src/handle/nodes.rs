@@ -7,13 +7,13 @@ use std::sync::{Arc, PoisonError};
 use catalog::Catalog as _;
 use keyspace::Error;
 use multiraft::NodeId;
+use node_core::NodeInput;
+use node_core::{Problem, ProblemKind};
 use placement::{Node, Placement};
 use tokio::sync::mpsc;
 use vfs::RealDisk;
 
 use super::Handle;
-use crate::core::NodeInput;
-use crate::core::{Problem, ProblemKind};
 use crate::runtime::Reply;
 
 /// The maximum number of forwarded connections that wait for the frontend.

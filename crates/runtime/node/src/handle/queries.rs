@@ -78,7 +78,7 @@ impl Attached {
             .insert(served.range, (served, 0.into()));
     }
 
-    /// See [`Output::answerers`](crate::core::Output::answerers).
+    /// See [`Output::answerers`](node_core::Output::answerers).
     pub(crate) fn set_answerers(&self, new: &BTreeMap<RangeId, NodeId>) {
         for (&range, &node) in new {
             self.answerers.write().unwrap_or_else(PoisonError::into_inner).choose(range, node);

@@ -7,12 +7,12 @@ use arc_swap::ArcSwap;
 use keyspace::Error;
 use multiraft::{NodeId, RangeId};
 use mvcc::{Commit, Reader, View};
+use node_core::RangeStatus;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::FEED_COMMITS_MAX;
 use super::rate::Rate;
-use crate::core::RangeStatus;
 use crate::runtime::Limit;
 
 /// A keyspace can have this many pending requests even while others use up their share of the node.
@@ -32,7 +32,7 @@ pub(crate) struct Served {
     applied: AtomicU64,
     generation: AtomicU64,
     timeline: AtomicU64,
-    /// Until when the first range [delays](crate::core::Lag) the writes of this node, in milliseconds on its clock; 0 if it never has.
+    /// Until when the first range [delays](node_core::Lag) the writes of this node, in milliseconds on its clock; 0 if it never has.
     pub(super) lags_until_ms: AtomicU64,
     /// How much of the rate limit the clients have used.
     pub(super) rate: Rate,

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use keyspace::Error;
 use multiraft::RangeId;
+use node_core::{RangeReport, ShardId};
 use tokio::sync::oneshot;
 
 use super::Handle;
-use crate::core::{RangeReport, ShardId};
 use crate::runtime::Event;
 
 /// How often a waiting call checks whether its shard has become stuck.

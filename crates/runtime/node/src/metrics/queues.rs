@@ -2,12 +2,12 @@
 
 use std::sync::atomic::AtomicU64;
 
+use node_core::{Queue, QueueCounts};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::signed;
-use crate::core::{Queue, QueueCounts};
 
 type ByQueue = Family<[(&'static str, &'static str); 1], Gauge<f64, AtomicU64>>;
 

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use keyspace::Error;
 use multiraft::RangeId;
+use node_core::{Fatal, Input, Output, RangeReport, Shard, Token};
+use node_core::{NodeInput, READING_INTERVAL, ShardId};
 
 use super::gauges::Gauges;
 use super::load::{LoadWindow, STOP_PROBE};
@@ -16,8 +18,6 @@ use super::snapshots::Snapshots;
 use super::workers::Workers;
 use super::{Asked, Event, Inbox, Reply, guard};
 use crate::Engine;
-use crate::core::{Fatal, Input, Output, RangeReport, Shard, Token};
-use crate::core::{NodeInput, READING_INTERVAL, ShardId};
 use crate::handle::{Calls, NodeResources, Results, Served};
 use crate::transport::Transport;
 
@@ -341,7 +341,7 @@ impl CoreThread {
         for task in output.tasks {
             self.services.workers.send(self.inbox.shard, task);
         }
-        for crate::core::StoreCall { token, location, request } in output.store_calls {
+        for node_core::StoreCall { token, location, request } in output.store_calls {
             let inbox = self.inbox.clone();
             let done = move |result| inbox.input(Input::StoreAnswered(token, result));
             self.shared.stores.begin(&location, request, Box::new(done));

@@ -37,9 +37,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use catalog::{Incident, Owner, SYSTEM_RANGE};
 use multiraft::RangeId;
+use node_core::{Blame, Crashes, DEATHS_MAX};
 
 use super::{guard, watchdog};
-use crate::core::{Blame, Crashes, DEATHS_MAX};
 
 pub(super) const FILE: &str = "crashes";
 

@@ -30,6 +30,8 @@ use keyspace::timelines::{Fork, TimelineCause};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
+use node_core::boot::{self, Recovered};
+use node_core::{SKIPPED_TERMS, founders, heir_state, membership_row};
 use raft::multi::GroupId;
 use raft::{LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
 use storage::Log;
@@ -37,8 +39,6 @@ use vfs::RealDisk;
 
 use super::start::StartError;
 use crate::Engine;
-use crate::boot::{self, Recovered};
-use crate::core::{SKIPPED_TERMS, founders, heir_state, membership_row};
 
 /// The amount of log that is read at once.
 const READ_BYTES: usize = 4 << 20;

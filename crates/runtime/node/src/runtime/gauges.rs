@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mvcc::engine::Engine as _;
+use node_core::{DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, MemberStatus, NodeInput, Shard};
 use proto::quoratepb::NodeClock;
 use vfs::{Disk as _, RealDisk};
 
@@ -12,9 +13,6 @@ use super::Inbox;
 use super::load::{LoadWindow, WINDOW};
 use super::wall_clock::{ClockErrorSource, WallReading};
 use crate::Engine;
-use crate::core::{
-    DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, MemberStatus, NodeInput, Shard,
-};
 use crate::handle::NodeResources;
 use crate::metrics::signed;
 use crate::state_engine::WHAT_TO_DO;

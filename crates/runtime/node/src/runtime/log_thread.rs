@@ -6,15 +6,15 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver as FetchReceiver, Sender as FetchSender};
 use multiraft::RangeId;
+use node_core::boot::LivenessLog;
+use node_core::{DurableWrite, Input, LogQueue};
+use node_core::{NodeInput, ShardId};
 use raft::{FetchRequest, LogPosition};
 use storage::log::{Log, LogReader, ReadError};
 use vfs::RealDisk;
 
 use super::queue::{Nothing, Receiver, Sender};
 use super::{Event, Inbox, guard};
-use crate::boot::LivenessLog;
-use crate::core::{DurableWrite, Input, LogQueue};
-use crate::core::{NodeInput, ShardId};
 use crate::metrics::{Metrics, signed, timed};
 use crate::transport::Transport;
 

@@ -1,4 +1,4 @@
-//! The threads, files and sockets around the [core](crate::core). They make no decisions.
+//! The threads, files and sockets around the [core](node_core). They make no decisions.
 //!
 //! | thread | task |
 //! |---|---|
@@ -44,6 +44,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use keyspace::{Error, Request, Response};
 use multiraft::{NodeId, RangeId};
+use node_core::{ImportTarget, Input, Loader, RangeReport, Token};
+use node_core::{NodeInput, ShardCount, ShardId};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -62,8 +64,6 @@ pub use wall_clock::ClockErrorSource;
 pub use watchdog::Watchdog;
 
 use crate::Engine;
-use crate::core::{ImportTarget, Input, Loader, RangeReport, Token};
-use crate::core::{NodeInput, ShardCount, ShardId};
 use crate::handle::{Recipient, Served};
 use clock::Clock;
 use queue::{Receiver, Sender, queue};

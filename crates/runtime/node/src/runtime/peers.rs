@@ -9,14 +9,14 @@ use catalog::{Catalog as _, NodeChange, SYSTEM_RANGE};
 use control::bootstrap::MemberState;
 use keyspace::{Caller, Command, Error, Response};
 use multiraft::NodeId;
+use node_core::NodeInput;
+use node_core::{Input, Lane};
 use prometheus_client::metrics::counter::Counter;
 use raft::LogIndex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::snapshots::Receiving;
 use super::{Inbox, Reply};
-use crate::core::NodeInput;
-use crate::core::{Input, Lane};
 use crate::handle::{Handle, NodeResources};
 use crate::transport::Inbound;
 use crate::transport::bootstrap::Question;

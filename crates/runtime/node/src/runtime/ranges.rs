@@ -1,7 +1,8 @@
 //! The limits of ranges.
 
+use node_core::RangeLimits;
+
 use crate::config::Config;
-use crate::core::RangeLimits;
 
 /// The maximum size of a range's entries that stay in memory. It is low because there may be many ranges.
 const RECENT_BYTES_MAX: usize = 256 << 10;

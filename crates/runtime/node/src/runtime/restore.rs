@@ -29,15 +29,15 @@ use keyspace::split::history::Builder;
 use keyspace::split::{DataSpan, Layout};
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, ImportError, LeaseId, Load, Revision};
+use node_core::boot;
+use node_core::{founders, membership_row};
 use raft::{LogIndex, LogPosition, Restored};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use vfs::{Disk as _, RealDisk};
 
 use super::start::{self, StartError};
 use crate::Engine;
-use crate::boot;
 use crate::config::Config;
-use crate::core::{founders, membership_row};
 use crate::state_engine::{self, StateEngineError};
 
 /// The marker file of a restore in progress.
@@ -160,7 +160,7 @@ impl Restore {
     fn finish(self) -> Result<mvcc::View, RestoreError> {
         let applied = AppliedMark { index: POSITION.index.0, term: POSITION.term.0 };
         let view = self.load.finish(applied)?.view();
-        crate::check_imported(&view, keyspace::Origin::Outside, &|| {})?;
+        node_core::check_imported(&view, keyspace::Origin::Outside, &|| {})?;
         Ok(view)
     }
 

@@ -5,7 +5,7 @@
 //! the connection. So a snapshot uses little memory and does not delay the readers of the log. The receiver writes into
 //! the staging partition of the range. It becomes the state when consensus accepts the snapshot.
 //!
-//! The core decides which snapshot is sent next (`core/peers/outgoing.rs`), and which one is received (`core/peers/incoming.rs`).
+//! The core decides which snapshot is sent next (`node_core::peers::outgoing`), and which one is received (`node_core::peers::incoming`).
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use bytes::Bytes;
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::partition::Partition;
 use net::Stream;
-use prost::Message as _;
+use node_core::wire;
+use node_core::{ImportTarget, Input, SnapshotOut, snapshot_message};
 use raft::{Body, LogPosition, SnapshotOutcome};
 use storage::Pacer;
 use tokio::io::AsyncWriteExt;
@@ -25,10 +26,8 @@ use tokio::time::timeout;
 
 use super::{Inbox, Limit, Reply, guard};
 use crate::Engine;
-use crate::core::{ImportTarget, Input, SnapshotOut, snapshot_message};
 use crate::handle::NodeResources;
 use crate::transport::{STALL_MAX, Transport, frame};
-use crate::wire;
 
 /// The maximum number of incoming snapshots, including waiting ones. Each peer sends at most two.
 const STREAMS_MAX: usize = 32;
@@ -92,7 +91,7 @@ async fn stream(
 ) -> Result<LogPosition, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let (position, head) = snapshot_message(out, view)?;
-    let head = wire::message::encode(head).encode_to_vec();
+    let head = wire::encode_snapshot_head(head);
     let mut socket = transport.dial_snapshot(out.node).await.map_err(|error| text(&error))?;
     let sent = timeout(STALL_MAX, frame::write(&mut socket, &head)).await;
     sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
@@ -165,8 +164,7 @@ impl Receiving {
 
     fn take(&self, from: NodeId, mut socket: Stream) -> Result<(), String> {
         let head = self.runtime.block_on(next(&mut socket)).map_err(text)?;
-        let head = wire::pb::GroupMessage::decode(head).map_err(text)?;
-        let envelope = wire::message::decode(head).map_err(text)?;
+        let envelope = wire::decode_snapshot_head(head).map_err(text)?;
         let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else {
             return Err("the stream does not begin with a snapshot message".to_owned());
         };
@@ -214,7 +212,7 @@ async fn import(
     if LogPosition::new(applied.index, applied.term) != position {
         return Err(format!("the message has the position {position}, the state {applied:?}"));
     }
-    crate::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {}).map_err(text)?;
+    node_core::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {}).map_err(text)?;
     if range == catalog::SYSTEM_RANGE {
         catalog::check_records(&state.view()).map_err(text)?;
     }

@@ -18,6 +18,8 @@ use catalog::{Catalog as _, FoundingMember, PeerAddress, Relocation, SYSTEM_RANG
 use keyspace::Machine;
 use multiraft::{NodeId, Store};
 use mvcc::engine::partition::Partition;
+use node_core::boot::{self, BootError, LivenessLog};
+use node_core::{CheckpointConfig, CoreConfig, MemberStatus, RangeStatus, Shard};
 use raft::{Raft, ReplicaId};
 use storage::log::{Log, OpenError, Recovered};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
@@ -38,9 +40,7 @@ use super::snapshots::{Receiving, Snapshots};
 use super::workers::Workers;
 use super::{Event, Inbox, Limit, force};
 use crate::Engine;
-use crate::boot::{self, BootError, LivenessLog};
 use crate::config::Config;
-use crate::core::{CheckpointConfig, CoreConfig, MemberStatus, RangeStatus, Shard};
 use crate::handle::{Handle, NodeResources, Served};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -73,7 +73,7 @@ pub enum StartError {
     #[error("the disk is full: {0}. Free some space, and start the member again")]
     DiskFull(String),
     /// A peer has found that the disk was rolled back.
-    #[error("{}", crate::core::Fatal::RolledBack)]
+    #[error("{}", node_core::Fatal::RolledBack)]
     RolledBack,
     /// The data belongs to another program.
     #[error("{0}")]
@@ -671,7 +671,7 @@ fn known_peers(
     own: NodeId,
     machine: &Machine<Partition<Engine>>,
 ) -> Result<Vec<PeerAddress>, StartError> {
-    let stored = crate::core::addresses(&machine.view()).map_err(unreadable)?;
+    let stored = node_core::addresses(&machine.view()).map_err(unreadable)?;
     if !stored.is_empty() {
         return Ok(stored);
     }

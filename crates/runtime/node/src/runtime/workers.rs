@@ -11,14 +11,14 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::Sender;
 use multiraft::RangeId;
 use mvcc::engine::EngineError;
+use node_core::ShardId;
+use node_core::{Input, Task, TaskKind};
 use storage::Pacer as _;
 
 use super::guard::Priority;
 use super::pacer::SleepingPacer;
 use super::{Event, Inbox, Watchdog, guard};
 use crate::Engine;
-use crate::core::ShardId;
-use crate::core::{Input, Task, TaskKind};
 use crate::handle::NodeResources;
 use crate::metrics::{Metrics, timed};
 

@@ -69,7 +69,7 @@ fn key(links: &Links) -> Result<&hmac::Key, String> {
 pub(crate) async fn ask(links: &Links, url: &str, question: &Question) -> Result<Answer, String> {
     let question = Signed::new(key(links)?, QUESTION, question);
     let hello = Hello { question: Some(question.clone()), ..links.hello(Purpose::Bootstrap) };
-    let urls = crate::core::parse_urls(&[url.to_owned()]);
+    let urls = crate::transport::parse_urls(&[url.to_owned()]);
     let (_, welcome) = outbound::dial_for_welcome(links, &urls, &hello)
         .await
         .map_err(|error| error.to_string())?;

@@ -8,13 +8,11 @@
 use std::io;
 
 use bytes::Bytes;
+use node_core::wire::PAYLOAD_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The size of the header, which precedes the payload.
 pub(crate) const HEADER_BYTES: usize = 8;
-
-/// The longest payload that is accepted from a peer. It has space for several entries of the maximum size.
-pub(crate) const PAYLOAD_BYTES_MAX: usize = 256 << 20;
 
 /// The minimum buffer that is allocated for a payload before its bytes arrive.
 const ROOM_BYTES_MIN: usize = 64 << 10;

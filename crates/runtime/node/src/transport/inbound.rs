@@ -229,7 +229,7 @@ impl Door {
         }
         let from = NodeId(hello.from.member);
         // This member may not know a new member yet. A certificate without any host, like that of a client, fails here.
-        let announced = || crate::core::parse_urls(&hello.peer_urls);
+        let announced = || crate::transport::parse_urls(&hello.peer_urls);
         let urls = self.own.verifier.urls(from).unwrap_or_else(announced);
         let is_valid = urls.iter().filter_map(Url::name).any(|host| certificate.is_valid_for(host));
         (!is_valid).then(|| {
@@ -360,7 +360,7 @@ mod tests {
             let from = control::Process { member: 77, ..Default::default() };
             let hello = Hello { cluster_id, from, to: to.0, ..links.hello(Purpose::Snapshot) };
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let urls = crate::core::parse_urls(&urls);
+            let urls = crate::transport::parse_urls(&urls);
             runtime
                 .unwrap()
                 .block_on(crate::transport::outbound::dial_for_welcome(&links, &urls, &hello))
@@ -373,7 +373,7 @@ mod tests {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(crate::transport::describe(
                 &Links::new(config).unwrap(),
-                &crate::core::parse_urls(&urls),
+                &crate::transport::parse_urls(&urls),
             ))
         };
         assert!(members(&config("alice", &[], tls::Purpose::Client)).is_err());

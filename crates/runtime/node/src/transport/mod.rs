@@ -7,7 +7,7 @@
 //!
 //! Consensus tolerates message loss, so the transport never retries. If a peer is unreachable, the transport returns
 //! its queued frames to the core ([`Inbound::unreachable`]). Queues are bounded ([`OUTBOUND_FRAMES_MAX`],
-//! [`OUTBOUND_BYTES_MAX`]). If a queue is full, new frames are dropped.
+//! [`OUTBOUND_BYTES_MAX`](node_core::wire::OUTBOUND_BYTES_MAX)). If a queue is full, new frames are dropped.
 //!
 //! Connections whose peers are not identified yet are limited in number (`lobby`), time and size.
 //!
@@ -43,6 +43,7 @@ use control::Objection;
 use control::bootstrap::MemberState;
 use net::tls::{Acceptor, Connector, TlsError};
 use net::{Reserved, Stream, Url};
+use node_core::{FrameOut, Lane};
 use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -50,15 +51,11 @@ use tokio::sync::{mpsc, oneshot};
 pub(crate) use self::incarnations::FILE as INCARNATIONS_FILE;
 pub(crate) use self::member::Member;
 pub(crate) use self::verifier::{ROLLED_BACK_FILE, Verifier};
-use crate::core::{FrameOut, Lane};
 use crate::metrics::Sent;
 use crate::{NodeId, RangeId};
 
 /// The maximum number of frames in one queue of a peer.
 pub(crate) const OUTBOUND_FRAMES_MAX: usize = 4096;
-
-/// The maximum size of these frames. Consensus sends dropped entries again when the peer reports what it has.
-pub(crate) const OUTBOUND_BYTES_MAX: usize = 64 << 20;
 
 /// The interval at which an idle connection sends an empty frame. Each node has two connections to each other one.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -348,4 +345,9 @@ pub(crate) fn bind(urls: &[String]) -> Result<Vec<Port>, String> {
         ports.extend(reserved.into_iter().map(|reserved| Port { reserved, tls: parsed.tls }));
     }
     Ok(ports)
+}
+
+/// Parses the URLs of peers, and skips invalid ones.
+pub(crate) fn parse_urls(urls: &[String]) -> Vec<net::Url> {
+    urls.iter().filter_map(|url| url.parse().ok()).collect()
 }

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use net::{Stream, Url};
+use node_core::Lane;
+use node_core::wire::OUTBOUND_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, WriteHalf};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -23,12 +25,8 @@ use tokio::time::{sleep, timeout};
 
 use super::hello::{self, Hello, HelloError, Purpose, Welcome};
 use super::ping::Pings;
-use super::{
-    Inbound, KEEPALIVE_INTERVAL, Links, Member, OUTBOUND_BYTES_MAX, OUTBOUND_FRAMES_MAX, Transport,
-    frame,
-};
+use super::{Inbound, KEEPALIVE_INTERVAL, Links, Member, OUTBOUND_FRAMES_MAX, Transport, frame};
 use crate::NodeId;
-use crate::core::Lane;
 use crate::metrics::SentTo;
 use crate::retry::{self, Backoff};
 

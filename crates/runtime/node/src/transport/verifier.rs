@@ -62,7 +62,7 @@ impl Verifier {
 
     /// The listed URLs of a member, or `None` if it is unknown.
     pub(super) fn urls(&self, member: NodeId) -> Option<Vec<Url>> {
-        self.identities().address(member).map(|address| crate::core::parse_urls(&address.urls))
+        self.identities().address(member).map(|address| crate::transport::parse_urls(&address.urls))
     }
 
     /// Waits until no other task verifies this listed member.

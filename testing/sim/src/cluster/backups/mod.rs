@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{BackupTarget, Catalog as _, KeyspaceBackup, KeyspacePhase};
 use multiraft::{NodeId, RangeId};
-use node::core::ShardId;
+use node_core::ShardId;
 use random::SplitMix64;
 
 use self::oracle::{Contents, Oracle};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use backup::{Archive, Moment};
 use keyspace::protection::Protection;
 use multiraft::{RangeId, RangePriority};
-use node::core::ProblemKind;
+use node_core::ProblemKind;
 
 use super::oracle::Contents;
 use super::samples::Place;

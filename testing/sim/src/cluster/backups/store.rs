@@ -7,7 +7,7 @@ use std::time::Duration;
 use backup::store::{StoreError, StoreRequest, StoreResult};
 use backup::{ChainId, MemoryStore};
 use multiraft::{NodeId, RangeId};
-use node::core::{ShardId, StoreCall};
+use node_core::{ShardId, StoreCall};
 
 use crate::check::Finding;
 use crate::cluster::{Action, Cluster, ProcessAction};

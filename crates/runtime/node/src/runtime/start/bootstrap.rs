@@ -169,7 +169,7 @@ pub(super) fn ask_members(
 ) -> Result<Vec<DescribedMember>, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut found = None;
-    for url in crate::core::parse_urls(&set.urls()) {
+    for url in crate::transport::parse_urls(&set.urls()) {
         match runtime.block_on(transport::describe(links, &[url])) {
             Ok((_, members)) if members.iter().any(|member| member.id == own) => {
                 return Ok(members);

@@ -26,13 +26,13 @@ const SECOND_LIFE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The URLs of the other members in `--join` or `--initial-cluster`.
 fn others(config: &Config) -> Vec<Url> {
     if !config.join_urls.is_empty() {
-        return crate::core::parse_urls(&config.join_urls);
+        return crate::transport::parse_urls(&config.join_urls);
     }
     config
         .initial_cluster
         .iter()
         .filter(|(name, _)| **name != config.name)
-        .flat_map(|(_, urls)| crate::core::parse_urls(urls))
+        .flat_map(|(_, urls)| crate::transport::parse_urls(urls))
         .collect()
 }
 

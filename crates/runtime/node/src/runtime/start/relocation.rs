@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 
 use catalog::{Catalog as _, NodeRecord, Relocation, SYSTEM_RANGE};
+use node_core::boot;
 use prost::Message as _;
 use storage::{DataDir, Identity};
 use vfs::RealDisk;
 
 use super::{StartError, engine_options, open_log, refuse_unfinished, unreadable};
 use crate::runtime::{force, ranges};
-use crate::{Config, boot, state_engine};
+use crate::{Config, state_engine};
 
 /// The encoded relocation, and then its CRC-32C.
 pub(crate) const FILE: &str = "relocation";

@@ -1,0 +1,67 @@
+//! The side of a shard that faces the first one: its copy of the catalog, and when it reports.
+
+use std::time::Duration;
+
+use super::{Body, CatalogCopy, Report};
+use crate::CoreConfig;
+
+/// See the [module](self).
+pub(crate) struct Uplink {
+    catalog: CatalogCopy,
+    tolerance_bytes: usize,
+    /// After this time without a bulletin, the shard sends nothing that it can send later. That bounds the queue of a stuck first shard.
+    patience: Duration,
+    heard_at: Duration,
+    /// The number of bulletins since the last report.
+    unanswered: usize,
+    last: Report,
+}
+
+impl Uplink {
+    pub(crate) fn new(config: &CoreConfig, catalog: CatalogCopy) -> Self {
+        Self {
+            catalog,
+            tolerance_bytes: config.memtable_tolerance_bytes(),
+            patience: config.settings.request_timeout,
+            heard_at: Duration::ZERO,
+            unanswered: 0,
+            last: Report::default(),
+        }
+    }
+
+    pub(super) fn catalog(&self) -> &CatalogCopy {
+        &self.catalog
+    }
+
+    /// A bulletin has arrived. Returns the previous catalog.
+    pub(super) fn follow(&mut self, now: Duration, catalog: CatalogCopy) -> CatalogCopy {
+        assert!(
+            catalog.view.applied() >= self.catalog.view.applied(),
+            "bulletins keep their order"
+        );
+        self.heard_at = now;
+        self.unanswered += 1;
+        std::mem::replace(&mut self.catalog, catalog)
+    }
+
+    pub(super) fn is_alive(&self, now: Duration) -> bool {
+        now < self.heard_at + self.patience
+    }
+
+    /// The message with the current report, if the first shard needs it now.
+    pub(super) fn report(&mut self, now: Duration, report: Report) -> Option<Body> {
+        let last = &self.last;
+        let is_news = report.usage.is_news(&last.usage, self.tolerance_bytes)
+            || report.progress != last.progress
+            || report.counts.ranges != last.counts.ranges
+            || report.counts.ranges_led != last.counts.ranges_led;
+        if self.unanswered == 0 && !(is_news && self.is_alive(now)) {
+            return None;
+        }
+        self.last = report.clone();
+        Some(Body::Report {
+            report: report.into(),
+            bulletins: std::mem::take(&mut self.unanswered),
+        })
+    }
+}

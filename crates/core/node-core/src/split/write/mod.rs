@@ -1,0 +1,444 @@
+//! Writes to split keyspaces. The protocol is in [`keyspace::split`]; this module connects its parts with the ranges of a node.
+//!
+//! ```text
+//!     client --> root on this node --one range--> router --> leader of the data range --report--> leader of the root
+//!                     |                             ^                                                    |
+//!                     `--several--> coordinator ----'          each replica applies <-- its local root <-'
+//! ```
+//!
+//! | part | work |
+//! |---|---|
+//! | `calls`, `router` | take the writes of clients, and find the leader of their data range |
+//! | `news` | shows a root to the shards with its data ranges |
+//! | `data` | applies decided writes; on the leader, sends reports and proposes notes |
+//! | `root` | on the leader, proposes decisions and coordinates transactions |
+//!
+//! A root and its data ranges never call each other, because they can be in different shards. They exchange [`SplitMessage`]s.
+
+mod calls;
+mod data;
+mod news;
+mod root;
+mod router;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catalog::{Catalog as _, Placed};
+use keyspace::split::{DataRange, Report, SubrequestId};
+use multiraft::{NodeId, RangeId};
+use mvcc::View;
+use mvcc::engine::Engine;
+use prost::Message as _;
+
+pub use self::calls::Redirect;
+pub(crate) use self::data::DataReplica;
+pub(crate) use self::news::RootNews;
+use self::news::{Audiences, Followed};
+pub(crate) use self::root::RootReplica;
+pub(crate) use self::router::CallId;
+use self::router::{Call, Router};
+use super::{RangeRole, SplitMessage};
+use crate::peers::subscriptions::Waiter;
+use crate::range::table::state_error;
+use crate::range::{Group, ShardState, Turn};
+use crate::shards::exchange::Exchange;
+use crate::wire::pb;
+use crate::{
+    Address, CoreConfig, Fatal, Origin, Problem, ProblemKind, Shard, ShardCount, ShardId, Token,
+};
+
+/// A range is stalled if a write has waited for this many election timeouts. An election takes up to two.
+const STALLED_AFTER_TIMEOUTS: u32 = 3;
+
+/// For how long an attempt or a hold survives the silence of the other side (T4).
+fn patience(config: &CoreConfig) -> Duration {
+    config.replica.election_timeout / 2
+}
+
+/// The recipient of the answer to a call of the router.
+pub(crate) enum Recipient {
+    Client(Token),
+    Coordinator(SubrequestId),
+}
+
+/// What the data ranges of one keyspace have used of the current turn. They share it, so that splitting gains no larger share of the core.
+#[derive(Default)]
+pub(crate) struct TurnUsage {
+    pub(crate) requests: u64,
+    pub(crate) work_bytes: u64,
+}
+
+/// What a shard keeps for all split keyspaces.
+pub(crate) struct Writes {
+    shard: ShardId,
+    shards: ShardCount,
+    pub(crate) router: Router<Recipient>,
+    pub(crate) exchange: Exchange<SplitMessage>,
+    pub(crate) audiences: Audiences,
+    /// The roots that this shard follows.
+    roots: BTreeMap<RangeId, Followed>,
+    /// Their old views, for another thread to free.
+    retired: Vec<View>,
+    /// The ranges of split keyspaces that are awake, each after its root.
+    awake: BTreeSet<(RangeId, RangeId)>,
+    /// The data ranges and the roots that had an event.
+    due_data: BTreeSet<RangeId>,
+    due_roots: BTreeSet<RangeId>,
+    /// By root.
+    pub(crate) shares: BTreeMap<RangeId, TurnUsage>,
+}
+
+impl Writes {
+    pub(crate) fn new(shard: ShardId, config: &CoreConfig) -> Self {
+        Self {
+            shard,
+            shards: config.settings.shards,
+            router: Router::new(shard, config.settings.request_timeout),
+            exchange: Exchange::new(shard, config.settings.shards, config.replica.election_timeout),
+            audiences: Audiences::default(),
+            retired: Vec::new(),
+            roots: BTreeMap::new(),
+            awake: BTreeSet::new(),
+            due_data: BTreeSet::new(),
+            due_roots: BTreeSet::new(),
+            shares: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        self.exchange.has_arrived()
+            || !(self.due_data.is_empty() && self.due_roots.is_empty())
+            || self.router.has_work()
+            || self.must_free_views()
+    }
+
+    /// A view pins files of all ranges, so it cannot wait for the next write.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn must_free_views(&self) -> bool {
+        // broken KeepsViewOfIdleRoot: return false;
+        !self.retired.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_views(&self) -> bool {
+        !(self.retired.is_empty() && self.roots.is_empty())
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        if self.has_work() {
+            return Some(Duration::ZERO);
+        }
+        self.router.next_deadline().into_iter().chain(self.exchange.next_deadline()).min()
+    }
+
+    fn data_ranges_of(&self, root: RangeId) -> impl Iterator<Item = RangeId> {
+        let all = self.awake.range((root, RangeId(0))..=(root, RangeId(u64::MAX)));
+        all.map(|&(_, range)| range).filter(move |&range| range != root)
+    }
+
+    /// Whether the protocol needs nothing more from a range, so that it may sleep.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn is_settled<E: Engine>(&self, group: &Group<E>) -> bool {
+        let is_settled = match &group.range_role {
+            RangeRole::Whole => true,
+            RangeRole::Root(root) => !root.is_unsettled,
+            // The root keeps a decision until the range reports its note (W8).
+            RangeRole::Data(data) => {
+                data.report_at.is_none()
+                    && group.machine.data_range().is_none_or(DataRange::is_noted)
+            }
+        };
+        // broken FollowedRootSleeps: return is_settled;
+        is_settled && !self.audiences.contains(group.range)
+    }
+}
+
+impl<E: Engine> Shard<E> {
+    /// Connects a state that was just opened or installed with the other ranges of its keyspace. A data range has a `root`.
+    pub(crate) fn connect_range(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        root: Option<RangeId>,
+    ) -> Result<(), Fatal> {
+        let group = self.groups.get_mut(range).expect("the range is awake");
+        group.machine.read_role().map_err(state_error)?;
+        if let Some(root) = root {
+            // A snapshot replaces the state, but the replica keeps its role.
+            if !group.is_data_range() {
+                group.range_role = RangeRole::Data(Box::new(DataReplica::new(root)));
+            }
+            self.shared.writes.awake.insert((root, range));
+            self.shared.writes.follow(now, root, group.keyspace_id);
+            self.show_root(root, range);
+        } else if group.machine.layout().is_some() {
+            match group.range_role.root_mut() {
+                // The snapshot may contain a compaction.
+                Some(root) => root.is_unsettled = true,
+                None => {
+                    group.range_role =
+                        RangeRole::Root(Box::new(RootReplica::new(&self.shared.config)))
+                }
+            }
+            self.shared.writes.awake.insert((range, range));
+            self.shared.writes.audiences.concern_all(range);
+        }
+        Ok(())
+    }
+
+    /// The state of a range was closed.
+    pub(crate) fn disconnect_range(&mut self, group: &Group<E>) {
+        self.shared.writes.awake.remove(&(group.first_range(), group.range));
+        self.shared.writes.announce_absence(group.range);
+    }
+
+    /// Processes the events of all split keyspaces. Their consequences are output of the store, or mark other ranges.
+    pub(crate) fn advance_writes(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.shared.writes.router.tick(now);
+        if !self.shared.writes.has_work() {
+            return Ok(());
+        }
+        // Each step produces the input of the next one. So a report reaches a local root in the turn in which its write is committed.
+        //
+        // 1. Data ranges apply decided writes, answer them, and report new ones.
+        self.deliver_split_messages(now)?;
+        while let Some(range) = self.shared.writes.due_data.pop_first() {
+            self.advance_data(now, range)?;
+        }
+        // 2. Their reports reach the roots, and their answers reach clients and coordinators.
+        self.deliver_split_messages(now)?;
+        self.take_answers(now)?;
+        // 3. Roots decide, and their coordinators begin the next rounds.
+        while let Some(root) = self.shared.writes.due_roots.pop_first() {
+            for (id, command) in self.complete_turn(now, root, |turn| turn.advance_root(now))? {
+                let call =
+                    Call { client: Recipient::Coordinator(id), root, range: id.range, command };
+                self.shared.begin_call(now, self.groups[root].keyspace_id, call);
+            }
+        }
+        // 4. The router sends the new calls, and those that a node has refused. It needs the latest layouts.
+        self.deliver_split_messages(now)?;
+        for call in self.shared.writes.router.take_unsent() {
+            self.send_call(now, call);
+        }
+        if !self.shared.writes.retired.is_empty() {
+            let views = std::mem::take(&mut self.shared.writes.retired);
+            self.free_with_files(views);
+        }
+        self.deliver_split_messages(now)
+    }
+
+    /// Works on a range, if it is awake, and leaves no mark that would cause the same work again.
+    fn complete_turn<T: Default>(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        work: impl FnOnce(&mut Turn<'_, E>) -> Result<T, Fatal>,
+    ) -> Result<T, Fatal> {
+        let Some(mut turn) = self.turn(range) else { return Ok(T::default()) };
+        let result = work(&mut turn)?;
+        turn.begin_reads(now)?;
+        turn.begin_transfer(now)?;
+        turn.shared.announce(turn.group);
+        self.touched.remove(range);
+        Ok(result)
+    }
+
+    fn advance_data(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
+        let Some(root) = self.groups.get(range).map(Group::first_range) else { return Ok(()) };
+        let own = self.shared.config.node;
+        let local = self.shared.writes.roots[&root].replica;
+        let (reports, needs_checkpoint) = self.complete_turn(now, range, |turn| {
+            let reports = turn.advance_data(now, local)?;
+            let needs_checkpoint = match local {
+                Some(local) => turn.void_lost_writes(now, local),
+                None => false,
+            };
+            Ok((reports, needs_checkpoint))
+        })?;
+        let waits = |group: &Group<E>| group.range_role.data().is_some_and(|data| data.has_waiting);
+        if self.groups.get(range).is_some_and(waits) {
+            self.shared.writes.await_root(root, own);
+        }
+        if needs_checkpoint {
+            self.shared.writes.tell_root(root, SplitMessage::Checkpoint(root));
+        }
+        // Without a leader the reports are lost. The range repeats them for the next one.
+        let Some(leader) = local.and_then(|local| Some(local.leader?.node)) else { return Ok(()) };
+        for report in reports {
+            if leader == own {
+                self.shared.writes.tell_root(root, SplitMessage::Report(root, own, report));
+            } else {
+                let report = pb::WriteReport { root: root.0, report };
+                let address = Address::of(self.groups[range].keyspace_id);
+                self.shared
+                    .frames
+                    .first(leader, address, report.encoded_len())
+                    .write_reports
+                    .push(report);
+            }
+        }
+        Ok(())
+    }
+
+    /// A request waits until the local replica of a range has applied more.
+    pub(crate) fn subscribe(&mut self, now: Duration, range: RangeId) {
+        if let Some(group) = self.groups.get_mut(range) {
+            self.shared.subscribe(now, group, Waiter::Request);
+        }
+    }
+
+    /// Takes the report of a data range, if this node leads its root.
+    pub(super) fn receive_report(
+        &mut self,
+        now: Duration,
+        root: RangeId,
+        from: NodeId,
+        report: Report,
+    ) -> Result<(), Fatal> {
+        self.wake(now, root)?;
+        let Some(Group { range_role, machine, .. }) = self.groups.get_mut(root) else {
+            return Ok(());
+        };
+        let Some(layout) = machine.layout() else { return Ok(()) };
+        let Some(RootReplica { reports: Some(reports), reporters, coordinator, .. }) =
+            range_role.root_mut()
+        else {
+            return Ok(());
+        };
+        if from == self.shared.config.node {
+            reporters.remove(&report.range());
+        } else if reporters.insert(report.range(), from) != Some(from) {
+            // The range may have been merged. A new leader may wait for decisions that only the previous one was told.
+            reporters.retain(|&range, _| layout.range(range).is_some());
+            self.shared.outbox.hurry(from);
+        }
+        reports.receive(now, report, coordinator);
+        self.shared.writes.due_roots.insert(root);
+        Ok(())
+    }
+
+    /// Lets leaders report new sizes, and follow compactions. The core calls this regularly.
+    pub(crate) fn settle_writes(&mut self, now: Duration) -> Result<(), Fatal> {
+        for (root, range) in self.shared.writes.awake.clone() {
+            if range == root {
+                self.wake_uncompacted(root)?;
+            } else if self.ranges.led.contains(&range) {
+                self.shared.writes.due_data.insert(range);
+                self.yield_if_stuck(now, range, self.shared.writes.roots[&root].shard)?;
+            }
+        }
+        for range in self.shared.resizing.applying.clone() {
+            if let Some(heir) = self.heir_of(range) {
+                self.yield_if_stuck(now, range, self.shared.writes.shards.of_data_range(heir))?;
+            }
+        }
+        self.shared
+            .writes
+            .unfollow_idle(now.saturating_sub(self.shared.config.settings.range_sleep_after));
+        Ok(())
+    }
+
+    /// Transfers the leadership of a range that needs a silent shard. It could serve no write, but its followers still hear from it.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn yield_if_stuck(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        needed: ShardId,
+    ) -> Result<(), Fatal> {
+        // broken LeadsBesideStuckRoot: return Ok(());
+        self.shared.writes.exchange.watch(needed);
+        if self.shared.writes.exchange.is_silent(needed)
+            && let Some(mut turn) = self.turn(range).filter(|turn| turn.group.transfers.is_empty())
+            // Before that, a leader does not know which follower has its log.
+            && turn.raft().is_term_committed()
+        {
+            turn.step_down(now, Origin::None)?;
+        }
+        Ok(())
+    }
+
+    /// Wakes the data ranges that this node leads, and that have not followed the compaction of their root.
+    fn wake_uncompacted(&mut self, root: RangeId) -> Result<(), Fatal> {
+        let group = self.groups.get_mut(root).expect("the root is awake");
+        if group.range_role.root().is_none_or(|root| !root.is_unsettled) {
+            return Ok(());
+        }
+        let ranges = group.uncompacted().map_err(state_error)?;
+        group.range_role.root_mut().expect("this is a root").is_unsettled = !ranges.is_empty();
+        let Writes { exchange, shards, .. } = &mut self.shared.writes;
+        for range in ranges {
+            exchange.offer(shards.of_data_range(range), SplitMessage::Uncompacted(range));
+        }
+        Ok(())
+    }
+
+    /// The data ranges that hold up the writes or the watches of this node.
+    pub(crate) fn stalled_ranges(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
+        let patience = STALLED_AFTER_TIMEOUTS * self.shared.config.replica.election_timeout;
+        let writes = self.shared.writes.router.stalled(now, patience);
+        let watches = self.outgoing_queries.holding_up_watches(now, patience);
+        let mut found = self.describe_stalled(writes, "writes")?;
+        found.extend(self.describe_stalled(watches, "watches")?);
+        Ok(found)
+    }
+
+    /// One problem for each keyspace whose data ranges hold up `what`. There is none if the root has no leader, which stops
+    /// all its ranges, or for a range that was lost.
+    fn describe_stalled(&self, ranges: Vec<RangeId>, what: &str) -> Result<Vec<Problem>, Fatal> {
+        let has_leader = |root| match self.shared.store.replica(root) {
+            Some(own) => own.raft().leader().is_some(),
+            None => {
+                self.shared.writes.roots.get(&root).and_then(|root| root.replica?.leader).is_some()
+            }
+        };
+        let catalog = self.catalog();
+        let mut by_root = BTreeMap::<_, Vec<_>>::new();
+        for range in ranges {
+            if let Some(range) = catalog.descriptor(range).map_err(state_error)?
+                && let Some(root) = range.root().filter(|&root| has_leader(root))
+                && !range.placement.is_lost(&self.shared.node.nodes.all)
+            {
+                by_root.entry(root).or_default().push(range);
+            }
+        }
+        let bound = |key: &Bytes| if key.is_empty() { String::new() } else { mvcc::shown_key(key) };
+        let mut found = Vec::new();
+        for (root, ranges) in by_root {
+            let Some(Placed { keyspace, .. }) = self.placed(root)? else { continue };
+            let name = &keyspace.name;
+            let first = &ranges[0];
+            let id = first.id().0;
+            let start = bound(&first.start);
+            let end = bound(&first.end);
+            let others = match ranges.len() - 1 {
+                0 => String::new(),
+                count => format!(", like {count} more"),
+            };
+            let text = format!(
+                "range {id} of keyspace {name}, with the keys {start}..{end}, holds up {what}{others}"
+            );
+            let remedy = "`quorate range list` shows its nodes: start those that are down, and check their disks and load";
+            found.push(
+                Problem::new(ProblemKind::StalledRange, &format!("{name}/{what}"), text, remedy)
+                    .of([name]),
+            );
+        }
+        Ok(found)
+    }
+}
+
+impl<E: Engine> ShardState<E> {
+    /// A range has had an event.
+    pub(crate) fn mark_split(&mut self, group: &Group<E>) {
+        if group.is_data_range() {
+            self.writes.due_data.insert(group.range);
+        } else if group.is_root() {
+            self.writes.due_roots.insert(group.range);
+        }
+        self.announce(group);
+    }
+}
