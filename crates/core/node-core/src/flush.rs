@@ -38,9 +38,7 @@ impl<E: Engine> Shard<E> {
         self.check_catch_up(now);
         self.follow_checkpoints(now);
         self.follow_catalog(now)?;
-        if self.is_first() {
-            self.run_control(now)?;
-        }
+        self.run_control(now)?;
         self.move_replicas(now)?;
         self.tend_loans(now)?;
         self.run_queries(now)?;
@@ -56,11 +54,9 @@ impl<E: Engine> Shard<E> {
         self.schedule_imports(now);
         self.plan_writes(now)?;
 
-        if self.is_first() {
-            self.report_node(now);
-        }
+        self.report_node(now);
         self.shared.output.crashes = self.isolation.flush();
-        if self.is_first() {
+        if self.shared.node.is_first() {
             self.shared.output.replayed_alone =
                 self.isolation.replayed_alone(now, self.shared.others.replay);
         }
@@ -141,8 +137,8 @@ impl<E: Engine> Shard<E> {
 
     pub(super) fn take(&mut self, now: Duration, output: multiraft::Output) -> Result<(), Fatal> {
         if let Some(write) = output.write {
-            if self.is_first() {
-                self.shared.node.control_mut().write_begins(now, write.id);
+            if let Some(first) = self.shared.node.first_mut() {
+                first.control.write_begins(now, write.id);
             }
             self.take_write(now, write)?;
         }

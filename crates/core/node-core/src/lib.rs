@@ -75,10 +75,9 @@ use std::time::Duration;
 
 use catalog::{RangeRef, SYSTEM_RANGE};
 use control::{Control, Marks, Relay, Usage};
-use keyspace::{Command, Error, Machine};
+use keyspace::{Command, Error};
 use multiraft::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store};
 use mvcc::engine::Engine;
-use mvcc::engine::partition::Partition;
 use raft::Stopped;
 
 use boot::Recovered;
@@ -101,10 +100,8 @@ use problems::Sizes;
 use range::share::Contention;
 use range::table::{Ranges, state_error};
 use range::{Group, ShardState, Turn};
-use shards::NodeAccess;
-use shards::siblings::Siblings;
-use shards::slots::{Arbiter, Slots};
-use shards::uplink::Uplink;
+use shards::role::{First, ShardRole};
+use shards::slots::Slots;
 use timers::{Timer, Timers};
 
 pub use backpressure::{Lag, LagMeter, Queue, QueueCounts};
@@ -134,6 +131,7 @@ pub use range::snapshot::snapshot_message;
 pub use range::table::RangeLimits;
 pub(crate) use shards::address::Address;
 pub use shards::address::{SHARDS_MAX, ShardCount, ShardId};
+pub use shards::status::FirstShard;
 pub use shards::{Counts, ShardMessage};
 pub use split::resize::{READING_INTERVAL, heir_state};
 pub use split::write::Redirect;
@@ -160,6 +158,9 @@ pub enum Fatal {
          a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
     )]
     RolledBack,
+    /// The driver has passed an input for the first shard to another one, or a bulletin to the first shard.
+    #[error("a shard has received an input that is meant for another shard")]
+    WrongShard,
 }
 
 /// The recipient of a response.
@@ -224,13 +225,6 @@ pub struct Shard<E: Engine> {
     slots: Slots,
     /// See [`Input::After`]. The driver limits the number of its requests.
     postponed: Vec<(u64, Box<Input<E>>)>,
-    /// `None` in the first shard.
-    uplink: Option<Uplink>,
-    /// The remaining fields are only used by the first shard.
-    siblings: Siblings,
-    arbiter: Arbiter,
-    /// When this member was removed from the cluster: the time at which it stops waiting for responses.
-    removed_until: Option<Duration>,
 }
 
 impl<E: Engine> Shard<E> {
@@ -268,12 +262,11 @@ impl<E: Engine> Shard<E> {
         // watches no peer until `begin`, because opening the ranges can take long.
         control.read_nodes(now, &[]).map_err(state_error)?;
         // broken StartsWithoutNodes: let control = Control::new(config.for_control(), catalog.reader());
-        let control = NodeAccess::Control(control.into());
+        let role = ShardRole::new_first(control, config.settings.shards);
         let mut first =
-            Self::new(now, ShardState::new(ShardId::FIRST, config, store, control), engine);
-        first.siblings = Siblings::new(config.settings.shards);
+            Self::new(now, ShardState::new(ShardId::FIRST, config, store, role), engine);
         first.timers.set(Timer::MeasureDisks, now);
-        if !first.siblings.is_empty() {
+        if config.settings.shards != ShardCount::ONE {
             first.timers.set(Timer::WatchShards, now);
         }
         first.lifecycle.recovered = keyspaces;
@@ -281,14 +274,14 @@ impl<E: Engine> Shard<E> {
 
         // 2. Each other shard begins with a bulletin.
         let mut all = Vec::new();
-        for (id, bulletin) in first.due_bulletins(now) {
-            let node = NodeAccess::Copy(Arc::clone(&bulletin.common.node));
+        let report = first.report(now);
+        for (id, bulletin) in first.due_bulletins(&report) {
+            let role = ShardRole::new_other(config, &bulletin.common);
             let mut shard = Self::new(
                 now,
-                ShardState::new(id, config, first.shared.store.sibling(), node),
+                ShardState::new(id, config, first.shared.store.sibling(), role),
                 engine,
             );
-            shard.uplink = Some(Uplink::new(config, bulletin.common.catalog.clone()));
             shard.follow_bulletin(now, bulletin)?;
             first.follow_report(now, id, shard.report(now), 0)?;
             all.push(shard);
@@ -342,10 +335,6 @@ impl<E: Engine> Shard<E> {
             marks: Marks::default(),
             relays: BTreeMap::new(),
             postponed: Vec::new(),
-            uplink: None,
-            siblings: Siblings::default(),
-            arbiter: Arbiter::default(),
-            removed_until: None,
         }
     }
 
@@ -409,15 +398,6 @@ impl<E: Engine> Shard<E> {
         Ok(Err(refusal))
     }
 
-    /// The state machine of the system range.
-    ///
-    /// # Panics
-    /// Unless this is the first shard.
-    #[must_use]
-    pub fn machine(&self) -> &Machine<Partition<E>> {
-        &self.groups[SYSTEM_RANGE].machine
-    }
-
     /// See [`CoreConfig::process`].
     #[must_use]
     pub fn process(&self) -> u32 {
@@ -442,9 +422,7 @@ impl<E: Engine> Shard<E> {
     /// Returns [`Fatal`] if a replica has stopped.
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
         self.has_begun = true;
-        if self.is_first() {
-            self.follow_nodes(now)?;
-        }
+        self.follow_nodes(now)?;
         let membership = stored_membership(&self.catalog()).map_err(Fatal::State)?;
         let voters = membership.voters.iter().map(|voter| NodeId(voter.get()));
         if voters.eq([self.shared.config.node]) && !membership.is_joint() {
@@ -489,8 +467,7 @@ impl<E: Engine> Shard<E> {
             self.moves.next_deadline(),
             self.backups.next_deadline(),
             self.lifecycle.next_deadline(),
-            self.removed_until,
-            if self.is_first() { self.control().next_deadline() } else { None },
+            self.shared.node.first().and_then(First::next_deadline),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -541,8 +518,8 @@ impl<E: Engine> Shard<E> {
             }
             Input::LogWritten(id) => {
                 self.erasures.unsynced.take_if(|last| *last == id);
-                if self.is_first() {
-                    self.shared.node.control_mut().write_ends(now, id);
+                if let Some(first) = self.shared.node.first_mut() {
+                    first.control.write_ends(now, id);
                 }
                 self.shared.store.log_written(now, id)?;
             }
@@ -669,14 +646,11 @@ impl<E: Engine> Shard<E> {
                 self.notify(now, shards::Notice::Partners(partners));
             }
             Timer::TendCatalog => {
-                self.informed_control(now).tend_catalog(now).map_err(state_error)?
+                if let Some(control) = self.informed_control(now) {
+                    control.tend_catalog(now).map_err(state_error)?;
+                }
             }
-            Timer::TendJobs => {
-                self.informed_control(now).tend_jobs(now).map_err(state_error)?;
-                let ShardState { node, config, .. } = &mut self.shared;
-                node.control_mut().tend_relocation(&config.relocation).map_err(state_error)?;
-                self.copy_administrators(now)?;
-            }
+            Timer::TendJobs => self.tend_jobs(now)?,
             Timer::MeasureLoad => self.measure_load(now)?,
             Timer::VisitRanges => self.visit_ranges(now)?,
             Timer::SettleWrites => self.settle_writes(now)?,
@@ -685,7 +659,11 @@ impl<E: Engine> Shard<E> {
             Timer::TendIndexes => self.tend_indexes(now),
             Timer::MeasureQueues => self.measure_queues(now)?,
             Timer::ReportProblems => self.report_problems(now)?,
-            Timer::FindProblems => self.informed_control(now).find_problems(now),
+            Timer::FindProblems => {
+                if let Some(control) = self.informed_control(now) {
+                    control.find_problems(now);
+                }
+            }
             Timer::Sleep => {
                 self.put_idle_ranges_to_sleep(now)?;
                 self.shared.flight.forget_idle();
@@ -696,7 +674,7 @@ impl<E: Engine> Shard<E> {
 }
 
 impl<E: Engine> ShardState<E> {
-    fn new(shard: ShardId, config: &CoreConfig, store: Store, node: NodeAccess) -> Self {
+    fn new(shard: ShardId, config: &CoreConfig, store: Store, node: ShardRole) -> Self {
         Self {
             shard,
             config: config.clone(),

@@ -213,6 +213,12 @@ impl Shard<MemEngine> {
     }
 }
 
+impl<E: mvcc::engine::Engine> Shard<E> {
+    fn status(&self) -> crate::MemberStatus {
+        self.as_first().expect("each node of these tests has one shard").status()
+    }
+}
+
 impl Cluster {
     fn new() -> Cluster {
         Cluster::with(NODES.map(|node| (node, core(node))).into())

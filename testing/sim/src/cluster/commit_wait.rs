@@ -180,7 +180,7 @@ impl Cluster {
 
     /// Lets a node read its wall clock.
     pub(super) fn report_time(&mut self, id: NodeId) -> Result<(), Finding> {
-        if self.core(id).is_some_and(|core| core.first().control().view().clock.is_refuted()) {
+        if self.core(id).is_some_and(|core| core.as_first().control().view().clock.is_refuted()) {
             self.tally.count("commit-wait: clock refuted");
             if self.has_true_bounds() {
                 return Err(("a correct clock is never refuted", format!("n{:x}", id.0)));

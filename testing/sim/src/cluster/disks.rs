@@ -131,7 +131,9 @@ impl Cluster {
         let space = host.disk_space();
         self.report_time(id)?;
         self.step(id, NodeInput::DiskSpace(space))?;
-        if self.process(id).is_some_and(|process| process.core.first().status().full_disk.is_some())
+        if self
+            .process(id)
+            .is_some_and(|process| process.core.as_first().status().full_disk.is_some())
         {
             self.tally.count("full disk noticed");
         }
@@ -211,7 +213,7 @@ impl Cluster {
         let Some(process) = self.process(id).filter(|process| !process.jobs.is_empty()) else {
             return;
         };
-        let percent = process.core.first().control().background_percent();
+        let percent = process.core.as_first().control().background_percent();
         // The shards divide the data, so their tasks together take as long as that of a single one.
         let shards = process.core.count().get() as u64;
         let takes = self.draw_us(self.plan.profile.checkpoint_takes_us / shards) * 50 / percent;
@@ -230,13 +232,13 @@ impl Cluster {
         let Some(process) = self.process(id) else { return Ok(()) };
         let (bytes, percent) = (
             process.core.first().memtable_bytes(),
-            process.core.first().control().background_percent(),
+            process.core.as_first().control().background_percent(),
         );
         if bytes > slows_down_at && percent < 100 {
             let what = format!("n{:x}: {percent} % with {bytes} bytes in memtables", id.0);
             return Err(("writes do not wait for paced checkpoints", what));
         }
-        let shown = process.core.machine_of(process.core.first().shown_range());
+        let shown = process.core.machine_of(process.core.as_first().shown_range());
         let state = shown.expect("the range is awake").state();
         let written = state.durable();
         let (last, flushes, since) = process.last_written;

@@ -201,7 +201,7 @@ impl Growth {
     #[must_use]
     pub fn saturation(&self) -> String {
         let cores = self.cluster.hosts.keys().filter_map(|&id| self.cluster.core(id));
-        let problems = cores.flat_map(|core| core.first().control().problems());
+        let problems = cores.flat_map(|core| core.as_first().control().problems());
         let saturated = problems.filter(|problem| problem.kind == ProblemKind::Saturated);
         saturated.map(|problem| problem.text.as_str()).collect()
     }

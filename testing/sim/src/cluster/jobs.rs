@@ -356,7 +356,7 @@ impl Cluster {
         let raft = host.raft_of(Catalog::RANGE).filter(|raft| raft.role() == RoleKind::Leader);
         let Some(raft) = raft else { return Ok(()) };
         let is_hindered = raft.last().index.0 > catalog.applied()
-            || self.core(id).is_some_and(|core| !core.first().full_disks().is_empty());
+            || self.core(id).is_some_and(|core| !core.as_first().full_disks().is_empty());
         let patience = NOTICE_TIMEOUTS * self.plan.profile.election() + STEP_TAKES;
         let before = std::mem::take(&mut self.jobs.orphaned);
         if self.jobs.running.0 != Some((id, catalog.applied())) {

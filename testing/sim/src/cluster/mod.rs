@@ -655,7 +655,7 @@ impl Cluster {
 
     fn statuses(&self) -> String {
         let of = |host: &Host| match &host.process {
-            Some(process) => format!("n{:x}: {:?}", host.id.0, process.core.first().status()),
+            Some(process) => format!("n{:x}: {:?}", host.id.0, process.core.as_first().status()),
             None => format!("n{:x}: down", host.id.0),
         };
         let all: Vec<String> = self.hosts.values().map(of).collect();
@@ -683,7 +683,7 @@ impl Cluster {
             }
             let Some(process) = &host.process else { return Ok(false) };
             // All disks have space again, and every member must notice this.
-            if process.core.first().status().full_disk.is_some_and(node_core::FullDisk::is_own) {
+            if process.core.as_first().status().full_disk.is_some_and(node_core::FullDisk::is_own) {
                 return Ok(false);
             }
             states.push((host.id, Catalog::of(&process.core).applied()));

@@ -165,7 +165,7 @@ impl Cluster {
                 if round >= PATIENCE_ROUNDS && self.now >= violated_at {
                     let problems = self
                         .core(node)
-                        .map(|core| Vec::from_iter(core.first().control().problems()));
+                        .map(|core| Vec::from_iter(core.as_first().control().problems()));
                     return Err((
                         rule,
                         format!("{keyspace:?} at {node:?} (#{ops:?}): {problems:?}"),
@@ -197,7 +197,7 @@ impl Cluster {
         (keyspace, name): (Keyspace, &str),
         fails: bool,
     ) -> Option<&'static str> {
-        let mut problems = self.core(node)?.first().control().problems();
+        let mut problems = self.core(node)?.as_first().control().problems();
         let named = problems.find(|one| one.kind.is_critical() && one.keyspaces.contains(name));
         let is_split = self.ranges_of(keyspace.range).nth(1).is_some();
         let lacks_quorum = |range| {

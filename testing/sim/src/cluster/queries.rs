@@ -48,7 +48,7 @@ impl Cluster {
         let core = self.core(peer)?;
         query.answer_directly(
             &core.with(range).sound_view(range)?,
-            &core.first().machine().config().limits,
+            &core.as_first().machine().config().limits,
         )
     }
 

@@ -59,7 +59,12 @@ impl Cluster {
             return Ok(Vec::new());
         };
         let find = |placement| {
-            routing::candidates(&placement, &core.first().control().view().nodes.all, at.0, false)
+            routing::candidates(
+                &placement,
+                &core.as_first().control().view().nodes.all,
+                at.0,
+                false,
+            )
         };
         Ok(catalog.placement(range)?.map(find).unwrap_or_default())
     }

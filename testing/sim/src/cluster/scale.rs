@@ -216,7 +216,9 @@ impl CalmCluster {
         let others: Vec<NodeId> =
             self.nodes.iter().copied().filter(|&node| node != failed).collect();
         let sees_it = |cluster: &Cluster, node| {
-            cluster.core(node).is_some_and(|core| core.first().control().view().nodes.is_up(failed))
+            cluster
+                .core(node)
+                .is_some_and(|core| core.as_first().control().view().nodes.is_up(failed))
         };
         if !others.iter().all(|&node| sees_it(&self.cluster, node)) {
             return Err(("a running node is up", format!("n{:x}", failed.0)));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ::catalog::Catalog as _;
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::partition::Partition;
-use node_core::{Input, Shard, ShardCount, ShardId, ShardMessage, TaskKind, Token};
+use node_core::{FirstShard, Input, Shard, ShardCount, ShardId, ShardMessage, TaskKind, Token};
 
 use super::host::Engine;
 use super::{Cluster, ProcessAction};
@@ -74,6 +74,11 @@ impl Core {
 
     pub(super) fn first(&self) -> &Shard<Engine> {
         self.shard(ShardId::FIRST)
+    }
+
+    /// What the first shard knows about the whole node.
+    pub(super) fn as_first(&self) -> FirstShard<'_, Engine> {
+        self.first().as_first().expect("the shards are in order")
     }
 
     pub(super) fn is_stalled_for(&self, keyspace: ::catalog::KeyspaceId) -> bool {

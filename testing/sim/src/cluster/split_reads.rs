@@ -48,7 +48,9 @@ impl Cluster {
         let Some(root) = self.clients.range_of(number) else { return Ok(()) };
         let Some(process) = self.process(at) else { return Ok(()) };
         let local = |range| process.core.with(range).sound_view(range).filter(|_| has_views);
-        match read.advance(&local, &process.core.first().machine().config().limits, &mut |_| true) {
+        match read
+            .advance(&local, &process.core.as_first().machine().config().limits, &mut |_| true)
+        {
             Ok(ReadStep::Ask(queries)) => {
                 process.split_reads.insert(number, read);
                 for (range, query) in queries {

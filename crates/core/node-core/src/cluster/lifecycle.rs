@@ -230,9 +230,7 @@ impl<E: Engine> Shard<E> {
         if !self.has_begun || self.shared.config.settings.shards == ShardCount::ONE {
             self.lifecycle.deleted_by_others = counts.deleted_keyspaces();
         }
-        if self.is_first() {
-            self.distribute(now, &view, &mut changes)?;
-        }
+        self.distribute(now, &view, &mut changes)?;
         let mut ranges = std::mem::take(&mut changes.ranges);
         if changes.is_replaced {
             let known = self.ranges_here().into_iter().chain(self.ranges.on_disk());
@@ -433,7 +431,7 @@ impl<E: Engine> Shard<E> {
         if self.lifecycle.checkpoint_at().is_some_and(|at| at <= now) {
             self.lifecycle.requested = (self.lifecycle.needs_durable, now + CHECKPOINT_PAUSE);
             // The other shards ask with their reports.
-            if self.is_first() {
+            if self.shared.node.is_first() {
                 self.write_soon(SYSTEM_RANGE);
             }
         }

@@ -355,8 +355,10 @@ impl<E: Engine> Shard<E> {
     fn next_round(&mut self, now: Duration) {
         self.backlog.rounds_done = self.backlog.rounds_begun;
         // Until all shards have written their memtables, the size of those would make another round due.
-        if self.is_first() && self.siblings.have_written(self.backlog.rounds_done) {
-            self.shared.node.control_mut().begin_round_if_due(now);
+        if let Some(first) = self.shared.node.first_mut()
+            && first.siblings.have_written(self.backlog.rounds_done)
+        {
+            first.control.begin_round_if_due(now);
         }
         let backlog = &mut self.backlog;
         if backlog.rounds_begun < self.shared.node.marks.rounds {

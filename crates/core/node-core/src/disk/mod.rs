@@ -143,8 +143,8 @@ impl<E: Engine> Shard<E> {
             self.backlog.debt.applied(commits.map(|(_, commit)| commit.change_count()).sum());
         }
         let total = self.total_usage(now);
-        if self.is_first() {
-            self.shared.node.control_mut().set_usage(now, &total);
+        if let Some(first) = self.shared.node.first_mut() {
+            first.control.set_usage(now, &total);
         }
         self.schedule_writes(now)?;
         let bytes_max = self.shared.config.checkpoints.memtable_bytes_max;
@@ -177,7 +177,7 @@ impl<E: Engine> Shard<E> {
         self.observe_engine();
         self.hasten_compactions();
         self.count_growth().map_err(state_error)?;
-        self.refusals_change(now)
+        self.collect_refusals(now)
     }
 
     /// Writes the compactions for which refused deletions wait. Garbage collection begins only after their checkpoint.
@@ -195,11 +195,6 @@ impl<E: Engine> Shard<E> {
         for range in waiting {
             self.write_soon(range);
         }
-    }
-
-    /// Control learns this at once in the first shard, and otherwise with the next report.
-    fn refusals_change(&mut self, now: Duration) -> Result<(), Fatal> {
-        if self.is_first() { self.collect_refusals(now) } else { Ok(()) }
     }
 
     /// Decides which keyspaces this node refuses. The only keyspace of a cluster has no others to leave room for.
@@ -244,7 +239,7 @@ impl<E: Engine> Shard<E> {
     /// values, so it may need much more space than the size of its memtable suggests.
     pub(super) fn state_refuses(&mut self, now: Duration, refuses: bool) -> Result<(), Fatal> {
         self.backlog.lacks_space = refuses;
-        self.refusals_change(now)
+        self.collect_refusals(now)
     }
 
     /// A disk of this node has become full.

@@ -248,7 +248,10 @@ impl<E: Engine> Shard<E> {
         let [partition, _] = partitions_of(permit.range);
         match self.shared.config.settings.shards.of_range(&self.catalog(), permit.range) {
             ShardId::FIRST => self.ranges.partitions.insert(partition),
-            owner => self.siblings.assign(permit.range, owner).partitions.insert(partition),
+            owner => {
+                let siblings = &mut self.shared.node.first_mut()?.siblings;
+                siblings.assign(permit.range, owner).partitions.insert(partition)
+            }
         };
         let target = self.import_target(permit.range, partition);
         Some(Loader {
@@ -267,18 +270,16 @@ impl<E: Engine> Shard<E> {
         token: Token,
     ) -> Result<(), Fatal> {
         self.follow_catalog(now)?;
-        let loader = self
-            .shared
-            .node
-            .control_mut()
-            .permit_restore(job)
-            .and_then(|permit| self.loader(now, permit));
+        let first = self.shared.node.first_mut().ok_or(Fatal::WrongShard)?;
+        let loader = first.control.permit_restore(job).and_then(|permit| self.loader(now, permit));
         self.shared.output.loaders.push((token, loader));
         Ok(())
     }
 
     pub(super) fn load_ended(&mut self, range: RangeId, result: Result<(), LoadError>) {
-        self.shared.node.control_mut().load_ended(range, result);
+        if let Some(first) = self.shared.node.first_mut() {
+            first.control.load_ended(range, result);
+        }
         self.engine_was_written();
     }
 

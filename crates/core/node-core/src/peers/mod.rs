@@ -52,7 +52,7 @@ impl<E: Engine> Shard<E> {
             let origin = NodeId(relayed.from);
             let to = NodeId(relayed.to);
             if relayed.to != 0 {
-                if self.is_first() && self.shared.node.links.has_peer(to) {
+                if self.shared.node.is_first() && self.shared.node.links.has_peer(to) {
                     let passed = frames::wrap(
                         self.process(),
                         to,
@@ -155,9 +155,7 @@ impl<E: Engine> Shard<E> {
     ) -> Result<(), Fatal> {
         let process = frame.process;
         self.heard(now, Heard { peer: from, process, at: now });
-        if self.is_first() {
-            self.take_head(now, from, relay, &mut frame);
-        }
+        self.take_head(now, from, relay, &mut frame);
         if let Some(fence) = frame.fence {
             self.take_fence(now, from, process, fence);
         }
@@ -174,7 +172,7 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Processes what a frame says to the whole node.
+    /// Processes what a frame says to the whole node. Only the first shard does that.
     fn take_head(
         &mut self,
         now: Duration,
@@ -182,7 +180,8 @@ impl<E: Engine> Shard<E> {
         relay: Option<NodeId>,
         frame: &mut pb::Frame,
     ) {
-        let control = self.shared.node.control_mut();
+        let Some(first) = self.shared.node.first_mut() else { return };
+        let control = &mut first.control;
         control.heard(now, from, relay);
         if let Some(links) = frame.links.take() {
             control.links_reported(from, links);
@@ -192,15 +191,19 @@ impl<E: Engine> Shard<E> {
         }
         control.loads_reported(now, take(&mut frame.loads));
         self.backups.receive(take(&mut frame.backups));
+        let mut malformed = None;
         for &message in &frame.liveness {
             match wire::liveness::decode(message) {
                 Ok(message) => {
                     // An unknown message of a later version does not show that the peer's disk and first shard work.
-                    self.shared.node.control_mut().peer_is_alive(now, from);
+                    control.peer_is_alive(now, from);
                     self.shared.store.receive_liveness(now, from, message);
                 }
-                Err(error) => self.not_understood(from, &error),
+                Err(error) => malformed = malformed.or(Some(error)),
             }
+        }
+        if let Some(error) = malformed {
+            self.not_understood(from, &error);
         }
     }
 
@@ -398,8 +401,8 @@ impl<E: Engine> Shard<E> {
 
     /// Transfers the leadership of all ranges. Answers the request when one of them has another leader: `default`, if this shard leads it.
     pub(super) fn step_down(&mut self, now: Duration, token: Token) -> Result<(), Fatal> {
-        if self.is_first() {
-            self.shared.node.control_mut().begin_stop();
+        if let Some(first) = self.shared.node.first_mut() {
+            first.control.begin_stop();
         }
         let is_shared = |range: &RangeId| {
             self.ranges.led.contains(range) && self.raft_of(*range).membership().voters.len() > 1

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catalog::{Facts, Outcome, VoteChange};
-use keyspace::{Caller, Command, Route};
+use keyspace::{Caller, Command, Error, Route};
 use mvcc::engine::Engine;
 use raft::{MembershipChange, MembershipStep, Payload, ReplicaId};
 
@@ -27,7 +27,10 @@ impl<E: Engine> Turn<'_, E> {
         command: Command,
         deadline: Duration,
     ) {
-        let (facts, limits) = (self.facts(now), self.shared.config.settings.catalog_limits);
+        let Some(facts) = self.facts(now) else {
+            return self.answer(origin, Err(Error::NoReplica));
+        };
+        let limits = self.shared.config.settings.catalog_limits;
         let evaluate = |txn: &mut keyspace::Transaction<'_>| {
             catalog::evaluate(txn, &command.request, &facts, &limits)
         };
@@ -71,14 +74,15 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    fn facts(&mut self, now: Duration) -> Facts {
+    /// `None` unless this is the first shard, which alone has a replica of the catalog.
+    fn facts(&mut self, now: Duration) -> Option<Facts> {
         // Requests that have waited for this leader are evaluated before the end of the turn.
         let leadership = control::Leadership {
             leader: self.group.leader,
             is_serving: true,
             may_propose: self.group.may_propose(),
         };
-        self.shared.node.control_mut().set_leadership(now, leadership);
+        self.shared.node.first_mut()?.control.set_leadership(now, leadership);
         self.shared.observe_nodes(now);
         // Consensus refuses a change while a lease under an earlier membership may last. A lease under the current one
         // usually lasts as long, and then permits the change immediately.
@@ -87,7 +91,8 @@ impl<E: Engine> Turn<'_, E> {
         let (raft, shared) = (self.raft(), &self.shared);
         let membership =
             Some(raft.membership()).filter(|own| possible_at.is_some() && !own.is_joint());
-        Facts {
+        let control = &shared.node.first()?.control;
+        Some(Facts {
             leader: shared.config.node.0,
             unix_time_s: shared.node.unix_time_s,
             connected_for: shared
@@ -105,9 +110,7 @@ impl<E: Engine> Turn<'_, E> {
                 .filter(|node| !node.unheard.is_empty())
                 .map(|node| (node.id, node.unheard.clone()))
                 .collect(),
-            conditions: shared
-                .node
-                .control()
+            conditions: control
                 .trusted_nodes(now)
                 .iter()
                 .map(|one| (one.id, (one.health, one.disk)))
@@ -116,8 +119,8 @@ impl<E: Engine> Turn<'_, E> {
                 .map(|own| own.members().iter().map(|&id| (id.get(), own.is_voter(id))).collect()),
             may_change_votes: membership.is_some() && possible_at.is_some_and(|at| at <= now),
             smallest_disk_bytes: shared.node.nodes.smallest_disk_bytes,
-            survey: shared.node.control().survey().clone(),
-        }
+            survey: control.survey().clone(),
+        })
     }
 }
 

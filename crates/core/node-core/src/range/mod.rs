@@ -47,7 +47,7 @@ use crate::peers::frames::{FramesOut, Sender};
 use crate::peers::outbox::Outbox;
 use crate::peers::pins::Pins;
 use crate::peers::subscriptions::{Subscribed, Subscriptions};
-use crate::shards::NodeAccess;
+use crate::shards::role::ShardRole;
 use crate::split::RangeRole;
 use crate::split::resize::{PlannedSpan, Resizing, SplitPolicy, WritesAhead};
 use crate::split::write::Writes;
@@ -284,7 +284,8 @@ pub(super) struct ShardState<E: Engine> {
     pub(super) shard: ShardId,
     pub(super) config: CoreConfig,
     pub(super) store: Store,
-    pub(super) node: NodeAccess,
+    /// The view of the node, and what the role of this shard owns.
+    pub(super) node: ShardRole,
     /// What the other shards use together.
     pub(super) others: control::Usage,
     /// The last id for messages to peers and for requests to the consensus core.
@@ -353,7 +354,7 @@ impl<E: Engine> ShardState<E> {
 
     /// What the frames of this shard report about it.
     pub(super) fn sender(&self, now: Duration) -> Sender<'_> {
-        let control = (self.shard == ShardId::FIRST).then(|| self.node.control());
+        let control = self.node.first().map(|first| &first.control);
         Sender {
             process: self.config.process,
             links: &self.node.links,

@@ -13,11 +13,13 @@
 //! | part | work |
 //! |---|---|
 //! | `address` | which shard has a range, and which gets a reply |
+//! | `role` | the state that only the first shard has, and the state that only the others have |
 //! | `siblings` | in the first shard: what each other shard knows, and whether it is stuck |
 //! | `uplink` | in each other shard: the last bulletin, and when to report |
 //! | `exchange` | carries the messages between the ranges of a split keyspace |
 //! | `slots` | lets the shards take turns where a node does one thing at a time |
 //! | `first` | connects the first shard with control |
+//! | `status` | what the driver reads from the first shard |
 //!
 //! A shard sees the catalog later than the first one, like a node that lags. `docs/internals/shards.md` lists the rules that order the shards.
 //!
@@ -27,23 +29,25 @@
 pub(super) mod address;
 pub(super) mod exchange;
 mod first;
-pub(super) mod siblings;
+pub(super) mod role;
+mod siblings;
 pub(super) mod slots;
-pub(super) mod uplink;
+pub(super) mod status;
+mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::RangeRef;
-use control::{Control, NodeView, Problem, RangeLoad, Usage};
+use catalog::{RangeRef, SYSTEM_RANGE};
+use control::{NodeView, Problem, RangeLoad, Usage};
 use keyspace::{Error, Request};
 use multiraft::{NodeId, RangeId, SupportView};
 use mvcc::View;
 use mvcc::engine::Engine;
 
+use self::role::ShardRole;
 use self::slots::{Slot, SlotRequest};
 use super::cluster::lifecycle::CatalogChanges;
 use super::peers::contacts::Heard;
@@ -126,7 +130,7 @@ pub(super) struct CatalogCopy {
     durable: u64,
     /// Changes when the view reads from a new snapshot of the engine.
     snapshot: u64,
-    /// See [`Control::loading`].
+    /// See [`control::Control::loading`].
     loading: BTreeSet<RangeId>,
 }
 
@@ -212,63 +216,29 @@ impl Counts {
     }
 }
 
-/// Where a shard reads the view of its node. No shard can change that view.
-pub(super) enum NodeAccess {
-    Control(Box<Control>),
-    Copy(Arc<NodeView>),
-}
-
-impl Deref for NodeAccess {
-    type Target = NodeView;
-
-    #[inline]
-    fn deref(&self) -> &NodeView {
-        match self {
-            Self::Control(control) => control.view(),
-            Self::Copy(view) => view,
-        }
-    }
-}
-
-impl NodeAccess {
-    pub(super) fn control(&self) -> &Control {
-        let Self::Control(control) = self else { panic!("only the first shard runs control") };
-        control
-    }
-
-    pub(super) fn control_mut(&mut self) -> &mut Control {
-        let Self::Control(control) = self else { panic!("only the first shard runs control") };
-        control
-    }
-}
-
 impl<E: Engine> Shard<E> {
-    pub(super) fn is_first(&self) -> bool {
-        self.uplink.is_none()
-    }
-
     /// The catalog, as far as this shard knows it.
     #[must_use]
     pub fn catalog(&self) -> View {
-        match &self.uplink {
-            Some(uplink) => uplink.catalog().view.clone(),
-            None => self.machine().view(),
+        match &self.shared.node {
+            ShardRole::First(_) => self.groups[SYSTEM_RANGE].machine.view(),
+            ShardRole::Other { uplink, .. } => uplink.catalog().view.clone(),
         }
     }
 
     /// The index up to which the catalog is in the state engine.
     pub(super) fn catalog_durable(&self) -> u64 {
-        match &self.uplink {
-            Some(uplink) => uplink.catalog().durable,
-            None => self.machine().state().durable().index,
+        match &self.shared.node {
+            ShardRole::First(_) => self.groups[SYSTEM_RANGE].machine.state().durable().index,
+            ShardRole::Other { uplink, .. } => uplink.catalog().durable,
         }
     }
 
     /// Whether a thread writes the data of a new keyspace into this range.
     pub(super) fn is_loading(&self, range: RangeId) -> bool {
-        match &self.uplink {
-            Some(uplink) => uplink.catalog().loading.contains(&range),
-            None => self.shared.node.control().loading().contains(&range),
+        match &self.shared.node {
+            ShardRole::First(first) => first.control.loading().contains(&range),
+            ShardRole::Other { uplink, .. } => uplink.catalog().loading.contains(&range),
         }
     }
 
@@ -341,15 +311,15 @@ impl<E: Engine> Shard<E> {
 
     /// Passes a notice to the first shard, unless that has been silent for long.
     pub(super) fn notify(&mut self, now: Duration, notice: Notice) {
-        match &self.uplink {
-            None => self.receive_notice(now, ShardId::FIRST, notice),
-            Some(uplink) if uplink.is_alive(now) => {
+        match &self.shared.node {
+            ShardRole::First(_) => self.receive_notice(now, ShardId::FIRST, notice),
+            ShardRole::Other { uplink, .. } if uplink.is_alive(now) => {
                 self.shared
                     .output
                     .messages
                     .push((ShardId::FIRST, ShardMessage(Body::Notice(notice))));
             }
-            Some(_) => {}
+            ShardRole::Other { .. } => {}
         }
     }
 
@@ -366,14 +336,18 @@ impl<E: Engine> Shard<E> {
             }
             Body::Notice(notice) => self.receive_notice(now, from, notice),
             Body::Slot(request) => {
-                if let Some((to, slot)) = self.arbiter.handle(from, request) {
+                let first = self.shared.node.first_mut().ok_or(Fatal::WrongShard)?;
+                if let Some((to, slot)) = first.arbiter.handle(from, request) {
                     self.tell(now, to, Body::Granted(slot))?;
                 }
             }
             Body::Granted(slot) => self.slots.granted(slot),
             Body::Parcel(parcel) => self.receive_parcel(from, parcel),
             Body::ReadSource { job, range } => self.read_source(now, job, range)?,
-            Body::Source { job, result } => self.shared.node.control_mut().source_read(job, result),
+            Body::Source { job, result } => {
+                let first = self.shared.node.first_mut().ok_or(Fatal::WrongShard)?;
+                first.control.source_read(job, result);
+            }
             Body::Section(section) => {
                 self.take_section(now, self.shared.config.node, self.process(), *section)?
             }
@@ -390,12 +364,14 @@ impl<E: Engine> Shard<E> {
 
         // 1. The catalog. The old view may be the last user of some files of the engine.
         let snapshot = common.catalog.snapshot;
-        let uplink = self.uplink.as_mut().expect("the first shard receives no bulletins");
+        let ShardRole::Other { view, uplink } = &mut self.shared.node else {
+            return Err(Fatal::WrongShard);
+        };
+        *view = common.node;
         let old = uplink.follow(now, common.catalog);
         if old.snapshot != snapshot {
             self.free_with_files(old);
         }
-        self.shared.node = NodeAccess::Copy(common.node);
         self.lifecycle.recovered.append(&mut handover.recovered);
         self.ranges.partitions.append(&mut handover.partitions);
         self.shared.catalog_changes.merge(handover.changes);
@@ -458,7 +434,7 @@ impl<E: Engine> Shard<E> {
         if new.measurements != old.measurements {
             // The regular duties need the wall-clock time and the size of the disk.
             if old.measurements == 0 {
-                self.timers.start_duties(now, self.is_first());
+                self.timers.start_duties(now, self.shared.node.is_first());
             }
             self.disks_measured(now)?;
         }
@@ -467,18 +443,19 @@ impl<E: Engine> Shard<E> {
 
     /// Adds the messages for other shards to the output. This ends a turn.
     pub(super) fn send_messages(&mut self, now: Duration) {
-        if self.is_first() {
-            // The other messages of this turn may depend on the catalog.
-            for (to, bulletin) in self.due_bulletins(now) {
-                self.shared
-                    .output
-                    .messages
-                    .insert(0, (to, ShardMessage(Body::Bulletin(bulletin.into()))));
+        let report = self.report(now);
+        match &mut self.shared.node {
+            ShardRole::First(_) => {
+                // The other messages of this turn may depend on the catalog.
+                for (to, bulletin) in self.due_bulletins(&report) {
+                    let message = ShardMessage(Body::Bulletin(bulletin.into()));
+                    self.shared.output.messages.insert(0, (to, message));
+                }
             }
-        } else {
-            let report = self.report(now);
-            if let Some(body) = self.uplink.as_mut().and_then(|uplink| uplink.report(now, report)) {
-                self.shared.output.messages.push((ShardId::FIRST, ShardMessage(body)));
+            ShardRole::Other { uplink, .. } => {
+                if let Some(body) = uplink.report(now, report) {
+                    self.shared.output.messages.push((ShardId::FIRST, ShardMessage(body)));
+                }
             }
         }
         // The driver takes the snapshots to send after the flush. All other slots have had their chance.

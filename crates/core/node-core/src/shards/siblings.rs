@@ -39,7 +39,7 @@ struct Sibling {
     stuck_since: Option<Duration>,
 }
 
-/// See the [module](self). In the other shards it is empty.
+/// See the [module](self).
 #[derive(Default)]
 pub(crate) struct Siblings {
     all: BTreeMap<ShardId, Sibling>,

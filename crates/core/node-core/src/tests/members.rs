@@ -94,7 +94,7 @@ fn a_change_of_a_member_causes_a_checkpoint() {
     run(&mut cluster, &NODES, 1);
     for node in NODES {
         assert_eq!(cluster.run_jobs(node), [TaskKind::Checkpoint]);
-        let state = cluster.cores[&node].machine().state();
+        let state = cluster.cores[&node].as_first().unwrap().machine().state();
         assert_eq!(state.durable(), state.applied());
     }
 }

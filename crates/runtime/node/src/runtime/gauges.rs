@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mvcc::engine::Engine as _;
-use node_core::{DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, MemberStatus, NodeInput, Shard};
+use node_core::{
+    DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FirstShard, FullDisk, MemberStatus, NodeInput, Shard,
+};
 use proto::quoratepb::NodeClock;
 use vfs::{Disk as _, RealDisk};
 
@@ -50,8 +52,8 @@ impl Gauges {
 
     /// Publishes the status after a turn that began at `began`.
     pub(super) fn show_status(&mut self, shard: &Shard<Engine>, began: Duration) {
-        self.shared.pacer.set_percent(shard.control().background_percent());
-        let status: MemberStatus = shard.status();
+        self.shared.pacer.set_percent(first(shard).control().background_percent());
+        let status: MemberStatus = first(shard).status();
         let before = self.shared.status.load();
         if status.applied > before.applied {
             // Usually this is the duration of one turn. A long entry takes several.
@@ -61,7 +63,7 @@ impl Gauges {
         if status.committed > status.applied {
             self.unapplied_since.get_or_insert(began);
         }
-        let full_disks = shard.full_disks();
+        let full_disks = first(shard).full_disks();
         if full_disks != **self.shared.full_disks.load() {
             self.shared.full_disks.store(Arc::new(full_disks));
         }
@@ -79,7 +81,7 @@ impl Gauges {
         let error_s = reading.bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
         self.shared.metrics.clock_error_seconds.set(error_s);
         // Idle peers report rarely, so their proofs expire. Their median still keeps a wrong clock unusable.
-        let clock = shard.control().view().clock;
+        let clock = first(shard).control().view().clock;
         let is_small = reading.error().is_some_and(|error| error <= control::CLOCK_ERROR_MAX);
         self.shared.wall_clock.store(Arc::new(NodeClock {
             error_us: reading.bound.and_then(|bound| bound.as_micros().try_into().ok()),
@@ -96,7 +98,7 @@ impl Gauges {
         now: Duration,
     ) -> Result<(), Fatal> {
         for one in self.inbox.all() {
-            one.queue().meter.set_stuck_since(shard.control().stuck_since(one.shard.0));
+            one.queue().meter.set_stuck_since(first(shard).control().stuck_since(one.shard.0));
         }
         if let Some(loads) =
             self.loads.advance(now, WINDOW, self.inbox.all().map(|one| one.load(now)).collect())
@@ -111,7 +113,8 @@ impl Gauges {
         }
         // The metrics compare this size with the quota of the keyspace `default`. The engine also contains other keyspaces,
         // and snapshots that are being received.
-        let state = shard.machine_of(shard.shown_range()).expect("the range is awake").state();
+        let state =
+            shard.machine_of(first(shard).shown_range()).expect("the range is awake").state();
         let in_use = state.row_bytes();
         let in_use = in_use.map_err(|error| self.damaged(&error.to_string()))?;
         let in_data_ranges = keyspace::split::Totals::of(&state.view());
@@ -122,7 +125,7 @@ impl Gauges {
             engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
         shard.step(now, NodeInput::StateBytes(all_ranges).into())?;
         let queues = &self.shared.metrics.queues;
-        let counts = shard.status().counts;
+        let counts = first(shard).status().counts;
         queues.observe(&counts.queues);
         queues.checks_pinned_bytes.set(signed(counts.checks_pinned_bytes as u64));
         queues.memtable_bytes.set(signed(shard.memtable_bytes() as u64));
@@ -134,8 +137,9 @@ impl Gauges {
         let found = self.disk_space();
         size.disk_free.set(signed(found.state_bytes.min(found.log_bytes)));
         shard.step(now, NodeInput::DiskSpace(found).into())?;
-        let left = found.state_bytes.saturating_sub(shard.control().needed_bytes(FullDisk::State));
-        self.show_size_max(shard, if shard.status().full_disk.is_some() { 0 } else { left });
+        let left =
+            found.state_bytes.saturating_sub(first(shard).control().needed_bytes(FullDisk::State));
+        self.show_size_max(shard, if first(shard).status().full_disk.is_some() { 0 } else { left });
         Ok(())
     }
 
@@ -178,7 +182,7 @@ impl Gauges {
             Some(disk) => tracing::error!(
                 %path,
                 free_bytes,
-                needed_bytes = shard.control().needed_bytes(disk),
+                needed_bytes = first(shard).control().needed_bytes(disk),
                 "the disk is full: this member refuses writes while it leads"
             ),
             None => tracing::info!(%path, free_bytes, "there is free disk space again"),
@@ -190,8 +194,13 @@ impl Gauges {
         let size = &self.shared.metrics.size;
         let room = signed(free_bytes / ENGINE_BYTES_A_BYTE);
         let disk = size.total.get().saturating_add(room);
-        let quota_bytes =
-            shard.machine_of(shard.shown_range()).and_then(|own| own.config().limits.quota_bytes);
+        let quota_bytes = shard
+            .machine_of(first(shard).shown_range())
+            .and_then(|own| own.config().limits.quota_bytes);
         size.total_max.set(quota_bytes.map_or(disk, signed));
     }
+}
+
+fn first(shard: &Shard<Engine>) -> FirstShard<'_, Engine> {
+    shard.as_first().expect("only the thread of the first shard has gauges")
 }

@@ -519,7 +519,7 @@ fn shared(
     metrics: &Arc<Metrics>,
     (pacer, crash_file): (&Arc<SleepingPacer>, Arc<super::CrashFile>),
 ) -> NodeResources {
-    let state = core.machine().state();
+    let state = catalog_of(core).state();
     NodeResources {
         process: core.process(),
         stores: Arc::clone(&config.stores),
@@ -589,7 +589,7 @@ fn run(
         committed_at_start,
     });
     bootstrap::await_replicas(config, data.path(), &shared, &runtime);
-    let known_peers = known_peers(config, &links, node, first.machine())?;
+    let known_peers = known_peers(config, &links, node, catalog_of(first))?;
     let transport =
         Transport::start(own, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
     metrics.know_peers(node, known_peers.iter().map(|peer| NodeId(peer.node)));
@@ -661,6 +661,12 @@ fn peer_runtime()
         let _ = runtime.block_on(stopped);
     })?;
     Ok((handle, stop, thread))
+}
+
+fn catalog_of(
+    first: &Shard<Engine>,
+) -> &keyspace::Machine<mvcc::engine::partition::Partition<Engine>> {
+    first.as_first().expect("the shards are in order").machine()
 }
 
 /// The peer URLs of the members. A new member has no state yet, so it requests them from the cluster. Otherwise it

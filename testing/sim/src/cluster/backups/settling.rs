@@ -130,7 +130,7 @@ impl Cluster {
         };
         write(self)?;
         self.eventually(PROBLEM_WITHIN, |cluster| {
-            let mut problems = cluster.leading_core(range)?.first().control().problems();
+            let mut problems = cluster.leading_core(range)?.as_first().control().problems();
             let is_named = problems.any(|one| {
                 one.kind == ProblemKind::Backup
                     && one.keyspaces.contains(&record.name)
