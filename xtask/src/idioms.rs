@@ -21,15 +21,21 @@ pub(crate) fn find(code: &str) -> Vec<(usize, &'static str)> {
     let mut found = Vec::new();
     for (idiom, advice) in IDIOMS {
         for (at, _) in dense.match_indices(idiom) {
-            // `let (Some(a), Some(b)) = (x, y) else` tests two values, and is no such idiom.
-            let is_refutable = idiom == ")=(" && dense[..at].ends_with(')');
-            if !is_refutable {
+            if idiom != ")=(" || ends_in_plain_tuple(&dense[..at]) {
                 found.push((line_starts.partition_point(|&start| start <= at), advice));
             }
         }
     }
     found.sort_unstable();
     found
+}
+
+/// Whether code ends with a tuple of variables, before its closing parenthesis. `Some(a` and `(Some(a), Some(b)` are patterns that
+/// can fail, so they test their values.
+fn ends_in_plain_tuple(code: &str) -> bool {
+    let Some((before, _)) = code.rsplit_once('(') else { return false };
+    let follows_name = before.ends_with(char::is_alphanumeric) && !before.ends_with("let");
+    !follows_name && !code.ends_with(')')
 }
 
 #[cfg(test)]
@@ -40,5 +46,6 @@ mod tests {
     fn finds_idioms_across_lines_but_no_pattern_that_can_fail() {
         let code = "let (Some(a), Some(b)) = (x, y) else { return };\n\nlet (a, b) =\n (x, y);\nx.filter(|_| flag)";
         assert_eq!(find(code), [(3, "one statement for each variable"), (5, "`if`")]);
+        assert!(find("while let Some(a) = (0..n).next() {}").is_empty());
     }
 }

@@ -6,6 +6,7 @@
 
 mod ci;
 mod crates;
+mod determinism;
 pub mod e2e;
 mod features;
 mod fuzz;

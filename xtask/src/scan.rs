@@ -1,111 +1,11 @@
-//! Searches Rust sources for code that makes a run depend on more than its seed.
+//! Separates the production code in Rust sources from comments, literals and tests.
 //!
-//! The code below the node must be deterministic: it may not read a clock, start a thread, use unseeded random numbers,
-//! or iterate over a hash collection. This module does not parse Rust. It blanks comments, literals and test items, and
-//! then searches the remaining text for names.
+//! This module does not parse Rust. It replaces those parts with spaces, so that a check can search the remaining text.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-
-/// Names of clocks, threads and unseeded random numbers.
-const FORBIDDEN: &[&str] = &[
-    "Instant::now",
-    "SystemTime",
-    "thread::",
-    "thread_rng",
-    "rand::rng(",
-    "rand::random",
-    "from_os_rng",
-    "from_entropy",
-    "getrandom",
-    "RandomState",
-];
-
-/// Collections whose iteration order is random.
-const HASH_COLLECTIONS: &[&str] = &["HashMap", "HashSet"];
-
-/// Methods that visit the elements of a collection in its iteration order.
-const ITERATING_METHODS: &[&str] = &[
-    "iter()",
-    "iter_mut()",
-    "keys()",
-    "values()",
-    "values_mut()",
-    "into_iter()",
-    "into_keys()",
-    "into_values()",
-    "drain()",
-    "retain(",
-];
-
-/// Returns the forbidden uses in the output of [`production_code`]: the line number, starting at 1, and a description.
-pub(crate) fn forbidden(code: &str) -> Vec<(usize, String)> {
-    let hashed = hashed_names(code);
-    let mut found = Vec::new();
-    for (index, line) in code.lines().enumerate() {
-        for token in FORBIDDEN {
-            if line.contains(token) {
-                found.push((index + 1, (*token).to_owned()));
-            }
-        }
-        for name in &hashed {
-            if iterates_over(line, name) {
-                found.push((index + 1, format!("iteration over the hash collection `{name}`")));
-            }
-        }
-    }
-    found
-}
-
-/// Returns the names of all fields and variables whose declared type or initial value is a hash collection.
-fn hashed_names(code: &str) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for line in code.lines() {
-        for kind in HASH_COLLECTIONS {
-            for (at, _) in line.match_indices(kind) {
-                let before = line[..at]
-                    .trim_end_matches(|c: char| c.is_alphanumeric() || c == ':' || c == '_');
-                let before = before
-                    .trim_end()
-                    .trim_end_matches("mut")
-                    .trim_end()
-                    .trim_end_matches('&')
-                    .trim_end();
-                let before = before.strip_suffix([':', '=']).unwrap_or(before).trim_end();
-                let name: String =
-                    before.chars().rev().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-                let name: String = name.chars().rev().collect();
-                if !name.is_empty()
-                    && name != "use"
-                    && name.starts_with(|c: char| c.is_lowercase() || c == '_')
-                {
-                    names.insert(name);
-                }
-            }
-        }
-    }
-    names
-}
-
-/// Returns whether the line iterates over the collection `name`, with a method or a `for` loop.
-fn iterates_over(line: &str, name: &str) -> bool {
-    let is_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
-    line.match_indices(name).any(|(at, _)| {
-        let (before, after) = (&line[..at], &line[at + name.len()..]);
-        if is_word(before.chars().next_back()) || is_word(after.chars().next()) {
-            return false;
-        }
-        let called = after
-            .strip_prefix('.')
-            .is_some_and(|rest| ITERATING_METHODS.iter().any(|method| rest.starts_with(method)));
-        let before =
-            before.trim_end_matches("self.").trim_end_matches("mut ").trim_end_matches('&');
-        let looped = before.ends_with(" in ") && after.trim_start().starts_with('{');
-        called || looped
-    })
-}
 
 /// Replaces comments, literals and `#[cfg(test)]` items with spaces. Line numbers do not change.
 pub(crate) fn production_code(text: &str) -> String {
@@ -257,43 +157,25 @@ pub(crate) fn test_files<'a>(files: &[&'a str], root: &Path) -> Result<BTreeSet<
 mod tests {
     use super::*;
 
-    fn found(text: &str) -> Vec<(usize, String)> {
-        forbidden(&production_code(text))
+    fn lines_with_x(text: &str) -> Vec<usize> {
+        let code = production_code(text);
+        (1..).zip(code.lines()).filter(|(_, line)| line.contains('X')).map(|(at, _)| at).collect()
     }
 
     #[test]
-    fn reports_a_clock_with_its_line() {
-        let found = found("fn a() {}\nfn b() { let t = std::time::Instant::now(); }\n");
-        assert_eq!(found, [(2, "Instant::now".to_owned())]);
+    fn blanks_comments_literals_and_tests() {
+        let text = "// X\n/* X /* X */ */ const A: &str = \"X\"; const R: &str = r#\"X\"#;\n\
+                    const C: char = '\"';\n#[cfg(test)]\nmod tests {\n fn f() { X }\n}\n";
+        assert!(lines_with_x(text).is_empty());
     }
 
     #[test]
-    fn ignores_comments_literals_and_tests() {
-        let text = "// Instant::now\n/* SystemTime /* x */ */ const A: &str = \"thread::\"; const R: &str = \
-                    r#\"thread::\"#;\nconst C: char = '\"';\n#[cfg(test)]\nmod tests {\n fn f() { \
-                    std::thread::spawn(|| {}); }\n}\n";
-        assert_eq!(found(text), []);
-    }
-
-    #[test]
-    fn searches_code_after_a_test_module() {
-        let text = "#[cfg(test)]\nmod tests { fn f() {} }\nfn g() { SystemTime::now(); }\n";
-        assert_eq!(found(text).len(), 1);
+    fn keeps_code_after_a_test_module_in_its_line() {
+        assert_eq!(lines_with_x("#[cfg(test)]\nmod tests { fn f() {} }\nfn g() { X }\n"), [3]);
     }
 
     #[test]
     fn a_lifetime_does_not_start_a_literal() {
-        assert_eq!(found("fn f<'a>(x: &'a str) { Instant::now(); }").len(), 1);
-    }
-
-    #[test]
-    fn reports_iteration_over_hash_collections_but_not_lookups() {
-        let text = "struct S { by_id: HashMap<u64, u64>, tree: BTreeMap<u64, u64> }\n\
-                    fn f(s: &S) { s.by_id.get(&1); for x in s.tree.keys() {} }\n\
-                    fn g(&self) { for (k, v) in &self.by_id {} }\n\
-                    fn h(&self) { self.by_id.values().sum() }\n\
-                    fn i() { let mut seen = HashSet::new(); seen.insert(1); seen.retain(|x| true); }\n";
-        let lines: Vec<usize> = found(text).into_iter().map(|(line, _)| line).collect();
-        assert_eq!(lines, [3, 4, 5]);
+        assert_eq!(lines_with_x("fn f<'a>(y: &'a str) { X }"), [1]);
     }
 }

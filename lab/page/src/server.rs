@@ -1,5 +1,7 @@
 //! The HTTP server of the page.
 
+#![expect(clippy::disallowed_methods, reason = "the server uses all processors")]
+
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;

@@ -111,6 +111,7 @@ impl Search {
     ///
     /// # Panics
     /// If `check` also fails without the variant for the seed that revealed it: then the finding proves nothing.
+    #[expect(clippy::disallowed_methods, reason = "the report shows how long a search took")]
     pub fn variant(
         &mut self,
         name: &'static str,
@@ -155,7 +156,9 @@ impl Search {
     ) -> String {
         let mistake = mistake.map_or_else(|| "-".to_owned(), |number| number.to_string());
         let verdict = if finding.is_some() { "caught" } else { "missed" };
-        let (harness, ms, finding) = (self.harness, took.as_millis(), finding.unwrap_or("-"));
+        let harness = self.harness;
+        let ms = took.as_millis();
+        let finding = finding.unwrap_or("-");
         format!("variant\t{harness}\t{name}\t{mistake}\t{verdict}\t{tried}\t{ms}\t{finding}")
     }
 

@@ -4,6 +4,8 @@
 //!
 //! `cargo run --release -p quorate-multiraft --example idle -- 100000`
 
+#![expect(clippy::disallowed_methods, reason = "this program measures real time")]
+
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -4,6 +4,8 @@
 //! change of this crate. It measures reads from the memtable, then from the engine, and finally from both, after
 //! overwriting half of the keys.
 
+#![expect(clippy::disallowed_methods, reason = "this program measures real time")]
+
 use std::hint::black_box;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

@@ -196,6 +196,7 @@ fn height(id: Id) -> usize {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "some tests use the index from several threads")]
 mod tests {
     use super::*;
 

@@ -37,6 +37,10 @@ mod generated {
         include!("gen/v3electionpb.rs");
     }
     /// Requests and responses of Quorate's own services.
+    #[expect(
+        clippy::disallowed_types,
+        reason = "prost generates hash maps for the maps of status messages"
+    )]
     pub mod quoratepb {
         include!("gen/quoratepb.rs");
     }

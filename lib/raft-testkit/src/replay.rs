@@ -14,6 +14,10 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "real time passes, to find a machine that reads it"
+    )]
     pub(crate) fn check<M: Workload>(&self, pause: Duration) -> Result<(), Failure> {
         std::thread::sleep(pause);
         let mut steps = Vec::new();

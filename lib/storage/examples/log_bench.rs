@@ -6,6 +6,8 @@
 //! follows after 64 writes. Most groups are regularly truncated to their last 64 entries. One group in a hundred lags
 //! behind and is only truncated after 1,000 entries.
 
+#![expect(clippy::disallowed_methods, reason = "this program measures real time")]
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,7 @@
 //! Runs many seeds on several threads. The seeds are independent, so their order does not matter.
 
+#![expect(clippy::disallowed_methods, reason = "many seeds run in parallel, for a given time")]
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;

@@ -1,5 +1,7 @@
 //! `quorate-sim`: runs the simulator for many seeds, or shows, traces or shrinks the simulation of a single one.
 
+#![expect(clippy::disallowed_methods, reason = "a batch uses all processors")]
+
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::process::ExitCode;

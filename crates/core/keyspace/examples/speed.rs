@@ -1,5 +1,6 @@
 //! Measures the state machine without a log, a disk or a network: `cargo run --release -p quorate-keyspace --example speed`
 
+#![expect(clippy::disallowed_methods, reason = "this program measures real time")]
 #![expect(clippy::unwrap_used, reason = "an example stops at the first error")]
 
 use std::hint::black_box;

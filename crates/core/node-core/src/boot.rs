@@ -91,7 +91,8 @@ impl LivenessLog {
     pub fn write(&mut self, record: Bytes) -> GroupWrite {
         let before = LogPosition::new(self.last.0, LIVENESS_TERM);
         self.last = self.last.next();
-        let (index, term) = (self.last, Term(LIVENESS_TERM));
+        let index = self.last;
+        let term = Term(LIVENESS_TERM);
         GroupWrite {
             entries: vec![Entry { index, term, payload: Payload::Data(record) }],
             truncate_to: Some(before).filter(|before| before.index.0 > 0),

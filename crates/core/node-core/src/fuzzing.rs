@@ -126,7 +126,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
     for (id, asked) in (1..).zip(samples::requests()) {
         let (kind, request) = request::encode_request(&asked);
         let range = 2 - id % 2;
-        let caller = request::encode_caller(&keyspace::Caller::Node).filter(|_| range == 2);
+        let caller =
+            if range == 2 { request::encode_caller(&keyspace::Caller::Node) } else { None };
         let forward =
             pb::Forward { id, kind, request, range, caller, term: u64::MAX, ..Default::default() };
         all.forwards.push(forward.clone());

@@ -386,15 +386,15 @@ impl<E: Engine> Shard<E> {
         self.follow_catalog(now)?;
         self.wake(now, range.id)?;
         let is_local = matches!(origin, Origin::Local(_) | Origin::Router(_));
-        let refusal =
-            match self.groups.get(range.id).filter(|_| !self.erasures.is_running(range.id)) {
-                None => self.absent(range.id, origin),
-                Some(group) if group.is_damaged && is_local => Error::NoReplica,
-                Some(group) if range.is_older_than(group.generation) => Error::RangeChanged,
-                Some(_) => {
-                    return Ok(self.turn_for_request(now, range.id)?.ok_or(Error::NoReplica));
-                }
-            };
+        let refusal = match self.groups.get(range.id) {
+            None => self.absent(range.id, origin),
+            Some(_) if self.erasures.is_running(range.id) => self.absent(range.id, origin),
+            Some(group) if group.is_damaged && is_local => Error::NoReplica,
+            Some(group) if range.is_older_than(group.generation) => Error::RangeChanged,
+            Some(_) => {
+                return Ok(self.turn_for_request(now, range.id)?.ok_or(Error::NoReplica));
+            }
+        };
         Ok(Err(refusal))
     }
 

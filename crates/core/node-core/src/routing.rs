@@ -78,7 +78,7 @@ pub fn repeat_after(
 ) -> Option<Duration> {
     let is_safe = *error == Error::LeaderChanged && error.effect() == Effect::NotApplied;
     // broken RepeatsAfterLostConnection: let is_safe = is_safe || *error == Error::TimeoutDueToConnectionLost;
-    pause(elapsed, election_timeout).filter(|_| is_safe)
+    if is_safe { pause(elapsed, election_timeout) } else { None }
 }
 
 fn pause(elapsed: Duration, election_timeout: Duration) -> Option<Duration> {

@@ -159,7 +159,8 @@ impl<E: Engine> Turn<'_, E> {
         work: impl FnOnce() -> T + Send + 'static,
         then: impl FnOnce(&mut Turn<'_, E>, Duration, T) -> Result<(), Fatal> + Send + 'static,
     ) {
-        let (range, replica) = (self.group.range, self.raft().id());
+        let range = self.group.range;
+        let replica = self.raft().id();
         let task = Task::once(kind, move || {
             let result = work();
             Box::new(move |core: &mut Shard<E>, now| {

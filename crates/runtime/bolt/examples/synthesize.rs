@@ -7,6 +7,8 @@
 //! Each key has one version, and each version its own revision, from 2 on. At the end, the program prints the duration
 //! and its peak memory usage (`VmHWM` of Linux).
 
+#![expect(clippy::disallowed_methods, reason = "this program measures real time")]
+
 use std::error::Error;
 use std::fs::File;
 use std::io::Write;

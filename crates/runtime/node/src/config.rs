@@ -150,9 +150,11 @@ impl Config {
     /// Returns the first problem as a message for the operator.
     pub fn validate(&self) -> Result<(), String> {
         let own = self.listen_peer_urls.iter().chain(&self.advertise_peer_urls);
-        let founders =
-            self.initial_cluster.values().flatten().filter(|_| self.join_urls.is_empty());
-        for url in own.chain(&self.join_urls).chain(founders) {
+        let mut urls: Vec<_> = own.chain(&self.join_urls).collect();
+        if self.join_urls.is_empty() {
+            urls.extend(self.initial_cluster.values().flatten());
+        }
+        for url in urls {
             if parse_url(url)?.tls && self.peer_tls.is_none() {
                 return Err(format!(
                     "{url} needs certificates for TLS between members (--peer-cert-file, --peer-key-file)"

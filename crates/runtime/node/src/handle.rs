@@ -102,7 +102,8 @@ pub struct Handle {
 impl Handle {
     /// A handle for the catalog.
     pub(crate) fn new(shared: Arc<NodeResources>, inbox: &Inbox) -> Handle {
-        let (served, name) = (Arc::clone(&shared.catalog), catalog::SYSTEM_KEYSPACE.into());
+        let served = Arc::clone(&shared.catalog);
+        let name = catalog::SYSTEM_KEYSPACE.into();
         Handle { shared, inbox: inbox.of(ShardId::FIRST), served, name, id: KeyspaceId::SYSTEM }
     }
 

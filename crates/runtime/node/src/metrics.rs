@@ -316,7 +316,9 @@ impl Metrics {
 
     /// Counts applied commits by the changes that they contain.
     pub(crate) fn applied<'a>(&self, commits: impl Iterator<Item = &'a mvcc::Commit>) {
-        let (mut puts, mut deletions, mut txns) = (0, 0, 0);
+        let mut puts = 0;
+        let mut deletions = 0;
+        let mut txns = 0;
         for commit in commits {
             let written = commit.changes.iter().filter(|change| change.record.is_some()).count();
             puts += written as u64;

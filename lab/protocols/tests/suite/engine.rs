@@ -1,5 +1,7 @@
 //! What the engine guarantees, tested with Paxos.
 
+#![expect(clippy::disallowed_methods, reason = "a test measures real time")]
+
 use lab::check::{check, setup_of};
 use lab::compare::compare;
 use lab::facade::{Detail, Run, RunError};

@@ -1,5 +1,7 @@
 //! A correct protocol keeps its rules with all legal settings, also with the most extreme ones.
 
+#![expect(clippy::disallowed_methods, reason = "a test searches on several threads")]
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use lab::check::check;

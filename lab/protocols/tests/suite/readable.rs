@@ -1,6 +1,8 @@
 //! For every broken variant, a search finds a run that breaks a promise, if there is one. After shrinking, this run is
 //! short enough to be read as a story.
 
+#![expect(clippy::disallowed_methods, reason = "a test measures real time")]
+
 use std::time::Instant;
 
 use lab::check::{check, search, setup_of};

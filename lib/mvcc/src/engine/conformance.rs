@@ -3,6 +3,8 @@
 //! Call [`run`] from a test of the engine. Each part starts with a fresh engine and panics if the engine does not
 //! behave as [`Engine`] specifies.
 
+#![expect(clippy::disallowed_methods, reason = "readers run in parallel with a writer")]
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Readers on other threads while the writer applies batches, checkpoints and collects.
 
+#![expect(clippy::disallowed_methods, reason = "readers run in parallel with a writer")]
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 

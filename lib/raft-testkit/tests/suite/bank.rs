@@ -1,5 +1,7 @@
 //! The mistakes that a user of the kit makes, and what the kit then tells them.
 
+#![expect(clippy::disallowed_methods, reason = "the kit must find a machine that reads the clock")]
+
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::time::UNIX_EPOCH;

@@ -1,5 +1,10 @@
 //! Tests the driver with a state machine in memory and one on disk, and with its known mistakes.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "the kit must find a machine that depends on a random order"
+)]
+
 use std::collections::{BTreeSet, HashSet};
 use std::io::{self, Read};
 use std::time::Duration;

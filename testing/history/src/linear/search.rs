@@ -5,6 +5,8 @@
 //! next operation, it walks from the head of the list. Every invocation that it reaches may be next. The return of an
 //! operation that is not linearized is a dead end.
 
+#![expect(clippy::disallowed_types, reason = "the maps are only used for lookups")]
+
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher};
 

@@ -4,6 +4,8 @@
 //! `github.com/anishathalye/porcupine` into the user's cache. `QUORATE_PORCUPINE_DIR` must name its directory there,
 //! otherwise these tests fail. The labels come from the tests of the module.
 
+#![expect(clippy::disallowed_methods, reason = "a test measures real time")]
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,7 @@
 //! Checks that correct histories are accepted, and that each inserted error violates the expected rule.
 
+#![expect(clippy::disallowed_methods, reason = "a test measures real time")]
+
 use crate::support::mutate::ALL;
 use crate::support::{SMALL, Size, TestRng, run};
 use history::record::{

@@ -17,6 +17,8 @@
 //! from before S, membership changes, compaction, epochs, notes, void writes and time. The heir has
 //! at most one undecided write. The model shares no code with the implementation.
 
+#![expect(clippy::disallowed_types, reason = "the search visits all states, in any order")]
+
 use std::collections::HashSet;
 
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -10,6 +10,8 @@
 //! Each range is one state, and a decision takes effect in both at once: W1 to W8 and T1 to T4 are assumed. Not modelled: Raft, leases,
 //! L's own keys, recoveries and time. The model shares no code with the implementation.
 
+#![expect(clippy::disallowed_types, reason = "the search visits all states, in any order")]
+
 use std::collections::HashSet;
 
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -284,7 +284,8 @@ impl<E: Engine> Shard<E> {
 
     fn range_exists(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
         assert!(self.owns(placed), "a range lives in one shard");
-        let (range, placement) = (placed.range.id(), &placed.range.placement);
+        let range = placed.range.id();
+        let placement = &placed.range.placement;
         self.moves.placement_changed(range);
         let serves = self.serves(placement);
         let revision = self.catalog().revision();
@@ -353,7 +354,8 @@ impl<E: Engine> Shard<E> {
         }
         let verdict = self.isolation.verdict(range, &causes);
         if verdict == Verdict::Isolate && !own.is_isolated {
-            let (keyspace, generation) = (&placed.keyspace.name, placed.range.placement.generation);
+            let keyspace = &placed.keyspace.name;
+            let generation = placed.range.placement.generation;
             tracing::error!(
                 keyspace,
                 range = range.0,
@@ -439,14 +441,15 @@ impl<E: Engine> Shard<E> {
 
     #[cfg_attr(feature = "broken", broken::variants)]
     fn add_replica(&mut self, now: Duration, placed: &Placed, id: ReplicaId) -> Result<(), Fatal> {
-        let (range, placement, priority) =
-            (placed.range.id(), &placed.range.placement, placed.priority());
+        let range = placed.range.id();
+        let placement = &placed.range.placement;
+        let priority = placed.priority();
         self.shared.store.set_priority(range, priority);
         if placed.keyspace.id() == KeyspaceId::DEFAULT && placed.range.root().is_none() {
             self.lifecycle.default_range = Some(range);
         }
-        let (nodes, founders) =
-            (replicas::nodes_of(placement, None), replicas::founders(placement));
+        let nodes = replicas::nodes_of(placement, None);
+        let founders = replicas::founders(placement);
         let recovered = self.lifecycle.recovered.remove(&range);
         // broken FoundsReplicaAgain: let recovered = None;
         let is_founded = recovered.is_none() && founders.contains(id);
@@ -567,7 +570,9 @@ impl<E: Engine> Shard<E> {
             (None, _) if has_data || removed.is_some() => {
                 self.lifecycle.needs_durable = self.catalog().applied().index;
                 self.erasures.begin(range, self.lifecycle.needs_durable);
-                self.turn(range).into_iter().for_each(|mut turn| turn.hand_back_clients());
+                if let Some(mut turn) = self.turn(range) {
+                    turn.hand_back_clients();
+                }
             }
             _ => {}
         }
@@ -593,7 +598,9 @@ impl<E: Engine> Shard<E> {
                 self.shared.catalog_changes.ranges.insert(range);
                 continue;
             }
-            self.turn(range).into_iter().for_each(|mut turn| turn.hand_back_clients());
+            if let Some(mut turn) = self.turn(range) {
+                turn.hand_back_clients();
+            }
             self.drop_replica(range, &Error::Timeout);
             self.change_log(range, LogChange::Forget);
             self.clear_partitions(range);
@@ -663,12 +670,13 @@ impl<E: Engine> Shard<E> {
         envelope: Envelope,
     ) -> Result<(), Fatal> {
         let is_splitting = self.is_inheriting(envelope.range);
-        let (heirs, timeout) =
-            (&mut self.shared.resizing.heirs, self.shared.config.replica.election_timeout);
+        let heirs = &mut self.shared.resizing.heirs;
+        let timeout = self.shared.config.replica.election_timeout;
         let Some(envelope) = heirs.intercept(now, (from, envelope), is_splitting, timeout) else {
             return Ok(());
         };
-        let (range, store) = (envelope.range, &mut self.shared.store);
+        let range = envelope.range;
+        let store = &mut self.shared.store;
         let committed =
             |store: &multiraft::Store| store.replica(range).map(|own| own.raft().committed());
         let before = committed(store);

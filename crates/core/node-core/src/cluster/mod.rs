@@ -85,7 +85,9 @@ impl<E: Engine> Shard<E> {
         };
         let observe = |range, id| {
             let raft = self.shared.store.replica(range)?.raft();
-            joining(range, id).filter(|_| raft.is_leader())?;
+            if !raft.is_leader() || joining(range, id).is_none() {
+                return None;
+            }
             let peer = raft.peers().find(|peer| peer.id == id);
             let matched = peer.as_ref().map(|peer| peer.matched.0).filter(|&index| index > 0);
             Some(Progress {
@@ -102,7 +104,8 @@ impl<E: Engine> Shard<E> {
                 self.moves.report(range, generation, RangeStep::Stalled(id.get()));
             }
             let node = self.shared.node.nodes.get(NodeId(replica.node)).map(placement::Node::label);
-            let (name, node) = (&keyspace.name, node.unwrap_or_default());
+            let name = &keyspace.name;
+            let node = node.unwrap_or_default();
             let text =
                 format!("the new replica of keyspace {name} on node {node} makes no progress");
             let remedy = format!(
@@ -176,16 +179,17 @@ impl<E: Engine> Shard<E> {
     fn take_move_step(&mut self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {
         let range = placed.range.id();
         let replica = self.shared.store.replica(range).filter(|own| own.raft().is_leader());
-        let (Some(replica), placement) = (replica, &placed.range.placement) else {
-            return Ok(true);
-        };
+        let Some(replica) = replica else { return Ok(true) };
+        let placement = &placed.range.placement;
         // As in etcd, a new member may take as long as it likes.
         if !placed.keyspace.rules.follows_members {
             let joining = placement
                 .wanted()
                 .filter(|one| one.is_joining())
                 .filter_map(|one| ReplicaId::new(one.id));
-            joining.for_each(|id| self.moves.stalls.joins(now, range, id));
+            for id in joining {
+                self.moves.stalls.joins(now, range, id);
+            }
         }
         let damaged = self.groups.get(range).map_or(&[][..], |group| &group.check.damaged);
         let root = placed.range.root().map(|root| self.placed(root)).transpose()?.flatten();
@@ -334,8 +338,10 @@ impl<E: Engine> Shard<E> {
     }
 
     fn replica_with_data(&self, range: RangeId) -> Option<&Replica> {
-        let replica = self.shared.store.replica(range).filter(|_| !self.erasures.is_running(range));
-        replica.filter(|own| !own.raft().membership().voters.is_empty())
+        if self.erasures.is_running(range) {
+            return None;
+        }
+        self.shared.store.replica(range).filter(|own| !own.raft().membership().voters.is_empty())
     }
 
     fn remove_by_force(

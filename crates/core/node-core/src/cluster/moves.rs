@@ -131,8 +131,8 @@ impl Moves {
         damaged: &[u64],
         nodes: &Nodes,
     ) -> Step {
-        let (placement, follows_members) =
-            (&placed.range.placement, placed.keyspace.rules.follows_members);
+        let placement = &placed.range.placement;
+        let follows_members = placed.keyspace.rules.follows_members;
         let with_role = |is_learner| {
             let replicas = placement
                 .wanted()
@@ -225,7 +225,8 @@ impl Leader<'_> {
 
     #[cfg_attr(feature = "broken", broken::variants)]
     fn next_step(&self) -> Step {
-        let (raft, membership) = (self.replica.raft(), self.replica.raft().membership());
+        let raft = self.replica.raft();
+        let membership = self.replica.raft().membership();
         if membership.is_joint() || raft.transfer_target().is_some() {
             return Step::Wait;
         }
@@ -251,7 +252,7 @@ impl Leader<'_> {
         let new = joining.find(|&id| has_caught_up(raft, id) && self.has_root(id));
         let is_surplus = membership.voters.len() > self.wanted.len() || self.follows_members;
         // broken RemovesVoterFirst: let is_surplus = true;
-        let old = self.removable(new).filter(|_| new.is_some() || is_surplus);
+        let old = if new.is_some() || is_surplus { self.removable(new) } else { None };
         let promoted = new.map(MembershipStep::AddVoter);
         let steps: Vec<_> =
             promoted.into_iter().chain(old.map(MembershipStep::AddLearner)).collect();
@@ -286,7 +287,8 @@ impl Leader<'_> {
     /// A damaged leader sends no snapshots, so the wanted voters may never catch up under it. It then gives the leadership
     /// to any healthy replica that has caught up, even to one that is leaving. Such a learner needs its vote back first.
     fn leave_if_damaged(&self) -> Option<Step> {
-        let (raft, membership) = (self.replica.raft(), self.replica.raft().membership());
+        let raft = self.replica.raft();
+        let membership = self.replica.raft().membership();
         let own = self.placement.replicas.iter().find(|one| one.id == raft.id().get())?;
         let is_changing = membership.is_joint() || raft.transfer_target().is_some();
         if !own.is_damaged || is_changing || matches!(self.transfer(), Step::Transfer(_)) {

@@ -46,7 +46,8 @@ pub(crate) fn next_step(
     delivered: Option<raft::LogIndex>,
     nodes: &Nodes,
 ) -> RecoveryStep {
-    let (mut log, mut lost) = (LogEnd { node: own.0, ..LogEnd::default() }, None);
+    let mut log = LogEnd { node: own.0, ..LogEnd::default() };
+    let mut lost = None;
     if let Some(replica) = replica {
         let raft = replica.raft();
         let applied = delivered.unwrap_or(raft.applied());

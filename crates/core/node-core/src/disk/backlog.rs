@@ -337,7 +337,8 @@ impl<E: Engine> Shard<E> {
         if self.backlog.is_round_over() {
             self.next_round(now);
         }
-        let (mut jobs, mut inserting) = (Vec::new(), Vec::new());
+        let mut jobs = Vec::new();
+        let mut inserting = Vec::new();
         while jobs.len() < RANGES_AT_ONCE
             && let Some(range) = self.backlog.round.pop_first()
         {
@@ -494,7 +495,8 @@ impl<E: Engine> Shard<E> {
         self.backlog.open = ranges.iter().map(|&range| (range, Arc::default())).collect();
         let open = self.backlog.open.iter().map(|(&range, token)| (range, Arc::downgrade(token)));
         let open = open.collect();
-        let (engine, merging) = (Arc::clone(&self.engine), self.backlog.merging);
+        let engine = Arc::clone(&self.engine);
+        let merging = self.backlog.merging;
         let mut task = Task::new(kind, move || {
             let result = run(kind, merging, &engine, &clears, &ranges, &mut jobs);
             result.inspect_err(|_| drop_closed(&open, &mut ranges, &mut jobs))
@@ -709,7 +711,8 @@ fn run<E: Engine>(
     ranges: &[RangeId],
     jobs: &mut [Job<Partition<E>>],
 ) -> Result<Then<E>, EngineError> {
-    let (mut cleared, mut full) = (Vec::new(), None);
+    let mut cleared = Vec::new();
+    let mut full = None;
     for &number in clears {
         match mvcc::clear(&Partition::new(Arc::clone(engine), number)) {
             Err(error @ EngineError::Full { .. }) => full = Some(error),
@@ -725,7 +728,9 @@ fn run<E: Engine>(
     let done = match mvcc::run_together(jobs) {
         Err(error @ EngineError::Full { .. }) if kind == TaskKind::Collect => {
             full = Some(error);
-            jobs.iter_mut().for_each(Job::skip);
+            for job in jobs.iter_mut() {
+                job.skip();
+            }
             mvcc::run_together(jobs)?
         }
         Err(error @ EngineError::Full { .. }) => {

@@ -134,7 +134,8 @@ impl LogQueue {
 
     /// Lets the next sync make the log as small as possible.
     pub fn shrink(&mut self) {
-        (self.shrinks, self.needs_sync) = (true, true);
+        self.shrinks = true;
+        self.needs_sync = true;
     }
 
     /// Whether all writes and truncations are appended.

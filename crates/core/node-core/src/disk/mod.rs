@@ -157,7 +157,9 @@ impl<E: Engine> Shard<E> {
     /// Continues the waiting requests if the pause for checkpoints has ended.
     pub(super) fn end_pause(&mut self, now: Duration) {
         while let Some(range) = self.shared.throttle.next_resumed(now) {
-            self.turn(range).into_iter().for_each(|mut turn| turn.route_waiting(now));
+            if let Some(mut turn) = self.turn(range) {
+                turn.route_waiting(now);
+            }
         }
     }
 
@@ -263,7 +265,8 @@ impl<E: Engine> Shard<E> {
         let awake = self.groups.iter_after(self.ranges.looked_at).map(|(range, _)| range);
         let next: Vec<RangeId> =
             self.shared.store.high_priority().chain(awake).take(RANGES_AT_ONCE).collect();
-        self.ranges.looked_at = next.last().copied().filter(|_| next.len() == RANGES_AT_ONCE);
+        self.ranges.looked_at =
+            if next.len() == RANGES_AT_ONCE { next.last().copied() } else { None };
         let mut handed_over = 0;
         for range in next {
             let Some(mut turn) = self.turn(range) else { continue };

@@ -183,7 +183,8 @@ impl Checks {
         self.reports.retain(|&range, (report, at, sent)| {
             if *at <= now {
                 due.push((range, report.clone()));
-                (*at, *sent) = (now + pause, *sent + 1);
+                *at = now + pause;
+                *sent += 1;
             }
             *sent < REPORT_ATTEMPTS
         });

@@ -82,7 +82,8 @@ impl Compactor {
             return self.forget(range);
         }
         let history = self.histories.entry(range).or_default();
-        (history.revision, history.compacted) = (revision, compacted);
+        history.revision = revision;
+        history.compacted = compacted;
     }
 
     /// Adds samples from before this process has observed a keyspace, once. `revision_of_age` returns its revision that long ago.
@@ -120,7 +121,8 @@ impl Compactor {
             AutoCompaction::Off | AutoCompaction::Revision(_) => REVISION_INTERVAL,
         };
         if self.next.is_none() && now >= self.began + interval {
-            (self.began, self.next) = (now, Some(RangeId::FIRST));
+            self.began = now;
+            self.next = Some(RangeId::FIRST);
         }
         let Some(first) = self.next.take() else { return Vec::new() };
         let mut due = Vec::new();

@@ -92,7 +92,8 @@ impl<E: Engine> Shard<E> {
     pub(super) fn begin_copy(&mut self, loader: Loader<E>, first: Option<View>) {
         let spans = key_ranges(&self.catalog(), loader.permit.load.source);
         self.copy_task(loader.task_kind(), loader.range(), move |pause| {
-            let (Load { state, .. }, spans) = (&loader.permit.load, spans?);
+            let Load { state, .. } = &loader.permit.load;
+            let spans = spans?;
             let state = loader.permit.progress.state.get().or(state.as_ref());
             let state = state.filter(|state| state.needs.len() == spans.len()).cloned();
             RangeCopy::begin(loader, first, state.ok_or(Error::KeyspaceNotFound)?, spans)?

@@ -146,8 +146,9 @@ impl<E: Engine> Loader<E> {
         origin: Origin,
         pause: &dyn Fn(),
     ) -> Result<(), LoadError> {
-        let (applied, load, cost_max) =
-            (state.applied(), &self.permit.load, self.limits.bcrypt_cost_max);
+        let applied = state.applied();
+        let load = &self.permit.load;
+        let cost_max = self.limits.bcrypt_cost_max;
         if origin == Origin::Outside {
             keyspace::check_leases(&state.view(), &self.limits)?;
         }
@@ -155,11 +156,13 @@ impl<E: Engine> Loader<E> {
             return Err(LoadError::Invalid(format!("its position in the log is {applied:?}")));
         }
         let mut role_rows = self.role_rows(&state)?;
-        let (applied, has_users) = (state.applied(), !matches!(self.role, NewRange::Data(_)));
+        let applied = state.applied();
+        let has_users = !matches!(self.role, NewRange::Data(_));
         let mut machine =
             Machine::open(state, keyspace::Config { member_id: 0, limits: self.limits, seed: 0 });
         // Other replicas must not take the state for that of an empty keyspace.
-        let (index, term) = (applied.index.max(Restored::FOUNDED_AT.index.0) + 1, applied.term + 1);
+        let index = applied.index.max(Restored::FOUNDED_AT.index.0) + 1;
+        let term = applied.term + 1;
         let row =
             membership_row(&Membership::of_voters(ReplicaId::new(placement::FIRST_REPLICA_ID)));
         let root = Some(load.root_hash.as_str()).filter(|hash| !hash.is_empty());

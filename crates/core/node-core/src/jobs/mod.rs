@@ -87,7 +87,10 @@ fn held_by(
 ) -> Result<Option<(Cut, Vec<RangeId>)>, Error> {
     let running = job.filter(|job| job.state() == JobState::Running);
     let Some(Work::Load(load)) = running.and_then(|job| job.work.as_ref()) else { return Ok(None) };
-    let Some(state) = load.state.as_ref().filter(|_| !load.is_loaded) else { return Ok(None) };
+    if load.is_loaded {
+        return Ok(None);
+    }
+    let Some(state) = &load.state else { return Ok(None) };
     let source = catalog.keyspace(KeyspaceId(load.source))?;
     Ok(source.map(|source| (state.cut, source.ranges().skip(source.is_split().into()).collect())))
 }

@@ -290,11 +290,13 @@ impl<E: Engine> Turn<'_, E> {
     /// Reads the latest corruption check, and acts on its result. If it `may_begin` with the last applied entry, this is the
     /// state to hash.
     pub(crate) fn read_check(&mut self, may_begin: bool) -> Result<(), Fatal> {
-        let (range, own, view) =
-            (self.group.range, self.raft().id().get(), self.group.machine.view());
+        let range = self.group.range;
+        let own = self.raft().id().get();
+        let view = self.group.machine.view();
         let mut check = keyspace::Check::of(&view).map_err(state_error)?;
         self.shared.checks.observe(range, own, &check, may_begin.then_some(view));
-        let (before, hashes) = (&self.group.check, std::mem::take(&mut check.hashes));
+        let before = &self.group.check;
+        let hashes = std::mem::take(&mut check.hashes);
         let shown = || {
             let node = |id| raft::ReplicaId::new(id).map_or(0, |id| self.node_of(id).0);
             hashes

@@ -88,7 +88,8 @@ impl<E: Engine> Turn<'_, E> {
         // usually lasts as long, and then permits the change immediately.
         let _lease = self.shared.store.lease(self.group.range, now);
         let possible_at = self.raft_mut().membership_change_possible_at(now);
-        let (raft, shared) = (self.raft(), &self.shared);
+        let raft = self.raft();
+        let shared = &self.shared;
         let membership =
             Some(raft.membership()).filter(|own| possible_at.is_some() && !own.is_joint());
         let control = &shared.node.first()?.control;

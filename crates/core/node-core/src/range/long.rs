@@ -116,7 +116,8 @@ impl Applying {
 
     /// Applies nothing more in this turn of the core.
     fn rest(&mut self, turn: u64) {
-        (self.turn, self.left) = (turn, 0);
+        self.turn = turn;
+        self.left = 0;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -168,7 +169,8 @@ impl<E: Engine> Turn<'_, E> {
     /// Continues the long evaluation if no proposal is in flight any more.
     pub(crate) fn continue_long(&mut self, now: Duration) {
         let alone = self.group.machine.in_flight() == 0;
-        match self.group.busy.as_ref().filter(|_| alone).map(|busy| &busy.stage) {
+        let busy = if alone { self.group.busy.as_ref() } else { None };
+        match busy.map(|busy| &busy.stage) {
             Some(Stage::Waits(long)) => {
                 let long = long.clone();
                 if let Long::Request(command) = &long

@@ -187,17 +187,20 @@ impl<E: Engine> Group<E> {
     }
 
     pub(super) fn status(&self, replica: &multiraft::Replica) -> RangeStatus {
-        let (committed, applied) = (replica.raft().committed().0, self.machine.applied().index);
+        let committed = replica.raft().committed().0;
+        let applied = self.machine.applied().index;
         let Self { term, leader, rate_limit, generation, .. } = *self;
         // The catalog is no keyspace of clients, so it keeps the id of the cluster.
-        let stored = self.machine.timeline().filter(|_| self.range != catalog::SYSTEM_RANGE);
+        let stored =
+            if self.range == catalog::SYSTEM_RANGE { None } else { self.machine.timeline() };
         let timeline = stored.unwrap_or(self.origin);
         RangeStatus { term: term.0, leader, committed, applied, rate_limit, generation, timeline }
     }
 
     /// What holds after each turn, when the group has processed all output of its replica.
     pub(super) fn assert_invariants(&self, replica: &multiraft::Replica) {
-        let (raft, state) = (replica.raft(), self.machine.state());
+        let raft = replica.raft();
+        let state = self.machine.state();
         assert_eq!((self.role, self.term), (raft.role(), raft.term()), "the group knows its role");
         let leader = raft.leader().map(|id| self::replicas::node_of(replica, id));
         assert_eq!(self.leader, leader, "the group knows its leader");

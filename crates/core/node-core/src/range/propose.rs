@@ -148,7 +148,7 @@ impl<E: Engine> Turn<'_, E> {
         let evaluated = self.group.machine.in_flight();
         self.propose(now, vec![payload], Some(waiting));
         let is_write = self.group.is_data_range() && self.group.machine.in_flight() == evaluated;
-        if let Some(proposal) = self.group.routes.in_flight.back_mut().filter(|_| is_write) {
+        if is_write && let Some(proposal) = self.group.routes.in_flight.back_mut() {
             proposal.again =
                 again.filter(|(_, command)| command.request.concerns_keys()).map(Box::new);
         }
@@ -157,7 +157,8 @@ impl<E: Engine> Turn<'_, E> {
     /// Whether a payload exceeds what the log accepts. Evaluation has much lower limits. This is a second check,
     /// because a longer entry would stop every member that has to write it.
     fn is_too_long(&self, payload: &Payload) -> bool {
-        let (bytes, bytes_max) = (payload.size_bytes(), self.shared.config.entry_bytes_max);
+        let bytes = payload.size_bytes();
+        let bytes_max = self.shared.config.entry_bytes_max;
         if bytes > bytes_max {
             tracing::error!(
                 bytes,

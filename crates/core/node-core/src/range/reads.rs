@@ -302,7 +302,8 @@ impl<E: Engine> Turn<'_, E> {
             Some(leader) if leader != self.shared.config.node => {
                 self.group.reads.asked.insert(ctx, leader);
                 self.waits_for(leader);
-                let (term, range) = (Some(self.raft().term().0), self.group.range.0);
+                let term = Some(self.raft().term().0);
+                let range = self.group.range.0;
                 let point = pb::ReadIndex { id: ctx, term, range };
                 let bytes = point.encoded_len();
                 self.shared

@@ -335,7 +335,8 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Sends a response.
     pub(crate) fn answer(&mut self, origin: Origin, answer: Result<Response, Error>) {
-        let (range, applied) = (self.group.range, self.group.machine.applied().index);
+        let range = self.group.range;
+        let applied = self.group.machine.applied().index;
         self.shared.answer(range, applied, origin, answer);
     }
 

@@ -182,7 +182,9 @@ impl<E: Engine> Turn<'_, E> {
         let work_bytes = self.share_of_keyspace().map_or(0, |all| all.work_bytes);
         let share = &mut self.group.share;
         if share.turn != self.shared.turn {
-            (share.turn, share.used, share.work_bytes) = (self.shared.turn, 0, 0);
+            share.turn = self.shared.turn;
+            share.used = 0;
+            share.work_bytes = 0;
         }
         share.work_bytes.max(work_bytes) <= self.group.machine.config().limits.bytes_at_once as u64
             && !share.holds_too_much()

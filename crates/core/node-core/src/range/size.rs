@@ -121,10 +121,13 @@ impl<E: Engine> Shard<E> {
     /// first data ranges have freed their part. The core calls this regularly for each awake range.
     pub(crate) fn free_compacted_space(&mut self, range: RangeId) -> Result<(), Error> {
         let group = &self.groups[range];
-        let (state, quota_bytes) =
-            (group.machine.state(), group.machine.config().limits.quota_bytes);
+        let state = group.machine.state();
+        let quota_bytes = group.machine.config().limits.quota_bytes;
         let is_unwritten = state.collected() < state.compacted() && !state.has_garbage();
-        let Some(quota_bytes) = quota_bytes.filter(|_| is_unwritten) else { return Ok(()) };
+        if !is_unwritten {
+            return Ok(());
+        }
+        let Some(quota_bytes) = quota_bytes else { return Ok(()) };
         let first = group.first_view(&self.shared.writes).unwrap_or_else(|| state.view());
         let has_alarm = !group.alarms_in(&first, AlarmType::Nospace)?.is_empty();
         let is_large = |bytes| bytes >= quota_bytes / 2;

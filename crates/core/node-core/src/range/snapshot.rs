@@ -72,7 +72,8 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Ends the pins that are no longer needed, and truncates the log.
     pub(crate) fn unpin(&mut self, now: Duration) -> Result<(), Fatal> {
-        let (range, upto) = (self.group.range, self.truncation_limit());
+        let range = self.group.range;
+        let upto = self.truncation_limit();
         let raft = self.shared.store.replica(range).expect("a group has its replica").raft();
         if self.shared.pins.release(range, raft, upto) { self.truncate_log(now) } else { Ok(()) }
     }
@@ -82,9 +83,10 @@ impl<E: Engine> Turn<'_, E> {
     pub(crate) fn truncate_log(&mut self, now: Duration) -> Result<(), Fatal> {
         let raft = self.raft();
         let upto = self.shared.pins.limit(self.group.range, raft, self.truncation_limit());
-        let Some(term) = raft.term_at(upto).filter(|_| upto > raft.truncated().index) else {
+        if upto <= raft.truncated().index {
             return Ok(());
-        };
+        }
+        let Some(term) = raft.term_at(upto) else { return Ok(()) };
         assert!(
             upto.0 <= self.group.machine.state().durable().index,
             "the engine contains what is truncated"

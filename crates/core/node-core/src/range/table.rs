@@ -79,7 +79,8 @@ impl Contents {
     const EMPTY: Self = Self { size_bytes: 0, revision: mvcc::Revision::FIRST, keys: 0 };
 
     fn of<E: Engine>(group: &mut Group<E>) -> Result<Self, Error> {
-        let (own_bytes, state) = (group.size_bytes()?, group.machine.state());
+        let own_bytes = group.size_bytes()?;
+        let state = group.machine.state();
         let totals = group.range_role.root().map(|_| keyspace::split::Totals::of(&state.view()));
         let totals = totals.transpose()?.unwrap_or_default();
         Ok(Self {
@@ -180,20 +181,23 @@ impl<E: Engine> Shard<E> {
     /// # Errors
     /// If the state cannot be read.
     pub fn describe(&mut self, range: RangeId) -> Result<RangeReport, Error> {
-        let replica = self.shared.store.replica(range).filter(|_| !self.erasures.is_running(range));
-        let Some(replica) = replica else {
+        if self.erasures.is_running(range) {
+            return Ok(RangeReport::default());
+        }
+        let Some(replica) = self.shared.store.replica(range) else {
             return Ok(RangeReport::default());
         };
         let Contents { size_bytes, revision, keys } = match self.groups.get_mut(range) {
             Some(group) => Contents::of(group)?,
             None => self.ranges.contents.get(&range).copied().unwrap_or(Contents::EMPTY),
         };
-        let (raft, node) = (replica.raft(), |&id| node_of(replica, id));
+        let raft = replica.raft();
+        let node = |&id| node_of(replica, id);
         let lag = |peer: raft::PeerStatus| {
             (node_of(replica, peer.id), raft.committed().0.saturating_sub(peer.matched.0))
         };
         Ok(RangeReport {
-            last: Some(raft.last()).filter(|_| !raft.membership().voters.is_empty()),
+            last: (!raft.membership().voters.is_empty()).then(|| raft.last()),
             has_quorum: raft.is_quorum(|id| self.shared.node.nodes.is_up(node_of(replica, id))),
             lags: raft.peers().map(lag).filter(|&(_, lag)| lag > 0).collect(),
             leader: raft.leader().as_ref().map(node),
@@ -227,7 +231,9 @@ impl<E: Engine> Shard<E> {
             if !has_expiries {
                 self.ranges.contents.insert(range, Contents::of(group).map_err(state_error)?);
                 self.drop_group(range);
-                self.shared.store.raft_mut(range).into_iter().for_each(raft::Raft::free_memory);
+                if let Some(raft) = self.shared.store.raft_mut(range) {
+                    raft.free_memory();
+                }
             }
         }
         Ok(())
@@ -235,7 +241,8 @@ impl<E: Engine> Shard<E> {
 
     #[cfg_attr(feature = "broken", broken::variants)]
     fn is_idle(&self, now: Duration, group: &Group<E>) -> bool {
-        let (range, state) = (group.range, group.machine.state());
+        let range = group.range;
+        let state = group.machine.state();
         let is_unused =
             !group.is_open && now >= group.used_at + self.shared.config.settings.range_sleep_after;
         let is_uploaded = self.backups.streams.is_settled(range, state.applied().index);
@@ -337,10 +344,12 @@ impl<E: Engine> Shard<E> {
             .map_err(state_error)?;
         let mut machine = Machine::open(state, config);
         let replica = self.shared.replica(range);
-        let (raft, founded) = (replica.raft(), Restored::FOUNDED_AT);
+        let raft = replica.raft();
+        let founded = Restored::FOUNDED_AT;
         // A replica that was added later has applied nothing, and receives its state as a snapshot.
         if machine.applied().index == 0 && raft.applied() >= founded.index {
-            let (index, term) = (founded.index.0, founded.term.0);
+            let index = founded.index.0;
+            let term = founded.term.0;
             let row = founded_with.as_ref().map(membership_row);
             let role = placed.as_ref().map(|placed| self.catalog().founding_row(placed));
             let role = role

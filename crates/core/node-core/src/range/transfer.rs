@@ -81,7 +81,9 @@ impl<E: Engine> Turn<'_, E> {
         };
         let (ids, left_ms): (Vec<_>, _) = deadlines.map(left).unzip();
         let node = self.shared.replica(self.group.range).node_of(to);
-        if let Some(node) = node.filter(|_| !ids.is_empty()) {
+        if let Some(node) = node
+            && !ids.is_empty()
+        {
             let times =
                 pb::LeaseTimes { range: self.group.range.0, term: self.group.term.0, ids, left_ms };
             self.shared
@@ -122,15 +124,17 @@ impl<E: Engine> Turn<'_, E> {
         let is_better = |&to: &ReplicaId| {
             let is_leaving =
                 |node| nodes.get(node).is_none_or(|node| node.duty == placement::Duty::Leaving);
-            let (own, to) = (self.shared.config.node, self.node_of(to));
+            let own = self.shared.config.node;
+            let to = self.node_of(to);
             let is_steady = nodes.get(to).is_some_and(|to| to.health == placement::Health::Steady);
             (nodes.is_serving(to) || is_leaving(own) && !is_leaving(to))
                 && (is_steady || !nodes.is_serving(own))
                 && (is_leaving(own) || !nodes.is_worse(to, own))
                 && nodes.accepts_leadership(to)
         };
-        if let Some(to) =
-            self.successor().filter(is_better).filter(|_| !recently && self.group.may_propose())
+        if let Some(to) = self.successor().filter(is_better)
+            && !recently
+            && self.group.may_propose()
         {
             self.group.handed_over = Some(HandedOver::again(self.group.handed_over, now));
             self.group.transfer_soon(to);

@@ -69,7 +69,8 @@ fn bodies() -> Vec<Body> {
 }
 
 pub(crate) fn envelopes() -> Vec<Envelope> {
-    let (from, to) = (replica(1), replica(2));
+    let from = replica(1);
+    let to = replica(2);
     let message = |body| Message { from, to, term: Term(3), body };
     bodies()
         .into_iter()
@@ -78,7 +79,8 @@ pub(crate) fn envelopes() -> Vec<Envelope> {
 }
 
 pub(crate) fn between_stores() -> [liveness::Message; 3] {
-    let (epoch, stamp) = (Epoch(7), Duration::from_nanos(u64::MAX - 1));
+    let epoch = Epoch(7);
+    let stamp = Duration::from_nanos(u64::MAX - 1);
     [
         liveness::Message::Heartbeat {
             epoch,

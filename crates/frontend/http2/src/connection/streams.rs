@@ -3,6 +3,11 @@
 //! Streams are stored in a slab, and a map finds their slot by the stream identifier. Most frames belong to the same
 //! stream as the frame before, so the last slot is cached.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "the map has a fixed hasher, and is only used for lookups"
+)]
+
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 

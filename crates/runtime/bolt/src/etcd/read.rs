@@ -1,5 +1,7 @@
 //! Reads snapshots, which may come from any version of etcd or from Quorate.
 
+#![expect(clippy::disallowed_types, reason = "the set is only used for lookups")]
+
 use std::collections::HashSet;
 
 use bytes::Bytes;

@@ -34,7 +34,9 @@ impl Calls {
         let elapsed = now.saturating_sub(self.recent.1);
         if elapsed >= RATE_INTERVAL {
             (self.per_s, _) = std::mem::replace(&mut self.recent, (BTreeMap::new(), now));
-            self.per_s.values_mut().for_each(|count| *count = per_second(*count, elapsed));
+            for count in self.per_s.values_mut() {
+                *count = per_second(*count, elapsed);
+            }
         }
     }
 

@@ -70,7 +70,8 @@ impl Handle {
             Request::MemberList(pb::MemberListRequest { linearizable }) => {
                 let view = if linearizable { catalog.read_index().await? } else { catalog.view() };
                 Permissions::default().authorize(&view, &command, self.limits())?;
-                let (header, members) = (Some(pb::ResponseHeader::default()), view.members()?);
+                let header = Some(pb::ResponseHeader::default());
+                let members = view.members()?;
                 Ok(Response::MemberList(pb::MemberListResponse { header, members }))
             }
             Request::MemberPromote(pb::MemberPromoteRequest { id }) => {
@@ -107,7 +108,8 @@ impl Handle {
     /// Gives the controller some time to choose voters for the catalog that survive the loss of this tier.
     pub(super) async fn wait_for_voters(&self, tier: &str) {
         let are_chosen = |catalog: &View| {
-            let (observed, mut nodes) = (self.nodes(), catalog.nodes()?);
+            let observed = self.nodes();
+            let mut nodes = catalog.nodes()?;
             for node in &mut nodes {
                 let is_up = observed.iter().any(|other| other.id == node.id && other.is_up());
                 node.health =

@@ -189,7 +189,8 @@ impl Handle {
         .await?;
         // A node with a full disk receives the response without applying the entry.
         let keyspace = self.created(&name).await?.ok_or(Error::Timeout)?;
-        let (began, range) = (Instant::now(), keyspace.range.id());
+        let began = Instant::now();
+        let range = keyspace.range.id();
         // The controller may move the replica away at any time. This member never hears of a leader after that.
         while self.has_replica(range)? {
             // A read would wake the range.

@@ -82,9 +82,10 @@ impl Handle {
     pub fn placement(&self, keyspace: &str) -> Result<Placement, Error> {
         let catalog = self.shared.catalog.view();
         let found = catalog.keyspace_named(keyspace)?.ok_or(Error::KeyspaceNotFound)?;
-        let ready =
-            catalog.first_range(&found)?.filter(|_| found.phase() == catalog::KeyspacePhase::Ready);
-        Ok(ready.ok_or(Error::KeyspaceNotReady)?.placement)
+        match catalog.first_range(&found)? {
+            Some(range) if found.phase() == catalog::KeyspacePhase::Ready => Ok(range.placement),
+            _ => Err(Error::KeyspaceNotReady),
+        }
     }
 
     /// Opens a connection to the frontend of another node, which trusts this node to identify its clients.

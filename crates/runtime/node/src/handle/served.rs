@@ -122,7 +122,9 @@ impl Served {
         let (sender, receiver) = mpsc::channel(FEED_COMMITS_MAX);
         let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
         feeds.retain(|feed| !feed.is_closed());
-        feeds.extend(Some(sender).filter(|_| self.end.get().is_none()));
+        if self.end.get().is_none() {
+            feeds.push(sender);
+        }
         receiver
     }
 

@@ -424,11 +424,15 @@ impl CoreThread {
     /// Passes the changes of ranges to the frontends that use them.
     fn publish(&mut self, output: &mut Output<Engine>) {
         for range in &output.deleted {
-            self.served.remove(range).inspect(|served| served.end(Error::KeyspaceNotFound));
+            if let Some(served) = self.served.remove(range) {
+                served.end(Error::KeyspaceNotFound);
+            }
             self.calls().forget(*range);
         }
         for range in &output.moved {
-            self.served.remove(range).inspect(|served| served.end(Error::NoReplica));
+            if let Some(served) = self.served.remove(range) {
+                served.end(Error::NoReplica);
+            }
         }
         if let Some(nodes) = output.nodes.take() {
             self.shared.member.links.set_relays(&nodes);
@@ -459,7 +463,9 @@ impl CoreThread {
             output.published.iter().filter(|(range, _)| *range != catalog::SYSTEM_RANGE);
         self.shared.metrics.applied(of_clients.map(|(_, commit)| &**commit));
         for commits in output.published.chunk_by(|one, next| one.0 == next.0) {
-            self.served.get(&commits[0].0).inspect(|served| served.publish(commits));
+            if let Some(served) = self.served.get(&commits[0].0) {
+                served.publish(commits);
+            }
         }
     }
 

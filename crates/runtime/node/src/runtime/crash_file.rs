@@ -60,7 +60,9 @@ pub fn record_crash() {
         return;
     };
     let _thread_may_be_ending = OF_THREAD.try_with(|file| {
-        file.get().inspect(|file| file.set_cause(cause));
+        if let Some(file) = file.get() {
+            file.set_cause(cause);
+        }
     });
 }
 

@@ -112,11 +112,13 @@ pub(super) fn keyspaces_alone(
         );
     }
     for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
-        let (mut unwritten, mut roots) = (Vec::new(), BTreeMap::new());
+        let mut unwritten = Vec::new();
+        let mut roots = BTreeMap::new();
         for placed @ Placed { keyspace, range } in keyspaces.iter().filter(|one| !one.is_loading())
         {
             let own = range.placement.wanted().find(|own| own.node == node.0);
-            let (range, founders) = (range.id(), founders(&range.placement));
+            let founders = founders(&range.placement);
+            let range = range.id();
             let own = own.and_then(|own| ReplicaId::new(own.id));
             let restored = match recovered.get(&range) {
                 Some(Recovered::Replica(found)) => boot::with_founders((**found).clone(), founders),
@@ -125,7 +127,8 @@ pub(super) fn keyspaces_alone(
                 }
                 _ => Restored::blank(),
             };
-            let Some(own) = own.filter(|_| restored.applied > LogIndex(0)) else {
+            let with_data = if restored.applied > LogIndex(0) { own } else { None };
+            let Some(own) = with_data else {
                 let consequence = if placed.range.root().is_some() {
                     "a data range, whose keys remain unavailable; if the keyspace still has its root, replace the range with \
                      `quorate recover --refill`"

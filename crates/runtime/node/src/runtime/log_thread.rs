@@ -70,7 +70,10 @@ impl Writer {
             let first = self.wait();
             let mut has_written = self.append(first)?;
             for _ in 1..GROUP_MAX {
-                let Some(next) = self.commands.try_recv().filter(|_| !self.stop) else { break };
+                let Some(next) = self.commands.try_recv() else { break };
+                if self.stop {
+                    break;
+                }
                 has_written |= self.append(Some(next))?;
             }
             self.report();

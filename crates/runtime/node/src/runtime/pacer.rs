@@ -39,7 +39,8 @@ impl SleepingPacer {
 
     /// Accounts for a piece of work. Returns how long it takes after `now` until the budget is free.
     fn occupy(&self, now: Instant, piece: Duration) -> Duration {
-        let (percent, piece) = (self.percent.load(Ordering::Relaxed), piece.min(PIECE_MAX));
+        let percent = self.percent.load(Ordering::Relaxed);
+        let piece = piece.min(PIECE_MAX);
         if percent == 100 {
             return Duration::ZERO;
         }

@@ -63,7 +63,8 @@ impl Snapshots {
             let sent = guard::caught(|| {
                 runtime.block_on(stream(&out, &view, &transport, (&*pacer, rate)))
             });
-            let (peer, range) = (format_args!("{:x}", out.node.0), out.range.0);
+            let peer = format_args!("{:x}", out.node.0);
+            let range = out.range.0;
             let outcome = match sent.and_then(|sent| sent) {
                 Ok(position) => {
                     tracing::info!(peer, range, index = position.index.0, "sent a snapshot");
@@ -168,7 +169,8 @@ impl Receiving {
         let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else {
             return Err("the stream does not begin with a snapshot message".to_owned());
         };
-        let (range, position) = (envelope.range, snapshot.position);
+        let range = envelope.range;
+        let position = snapshot.position;
         let inbox = self.inbox.of(self.inbox.shards().of_range(&self.shared.catalog.view(), range));
         // The sender has one snapshot at a time for this node, so a wait would delay those of all shards.
         if inbox.stuck_since().is_some() {

@@ -413,7 +413,8 @@ fn restore(
     let group = SYSTEM_RANGE.group();
     let found = recovered.groups.remove(&group).unwrap_or_default();
     let mut restored = boot::reconcile(&mut log, group, found, &state)?;
-    let (own, node) = (replica(identity.member_id)?, NodeId(identity.member_id));
+    let own = replica(identity.member_id)?;
+    let node = NodeId(identity.member_id);
     let seed = process_seed(identity.member_id);
     let machine_config =
         keyspace::Config { member_id: identity.member_id, limits: config.limits.clone(), seed };
@@ -663,9 +664,7 @@ fn peer_runtime()
     Ok((handle, stop, thread))
 }
 
-fn catalog_of(
-    first: &Shard<Engine>,
-) -> &keyspace::Machine<mvcc::engine::partition::Partition<Engine>> {
+fn catalog_of(first: &Shard<Engine>) -> &Machine<Partition<Engine>> {
     first.as_first().expect("the shards are in order").machine()
 }
 

@@ -125,8 +125,12 @@ struct Turns<T> {
 
 impl<T> Turns<T> {
     fn new(threads: usize) -> Turns<T> {
-        let (waiting, order, running) = Default::default();
-        Turns { waiting, order, running, running_max: (threads - 1).max(1) }
+        Turns {
+            waiting: BTreeMap::new(),
+            order: VecDeque::new(),
+            running: Vec::new(),
+            running_max: (threads - 1).max(1),
+        }
     }
 
     fn push(&mut self, range: Option<RangeId>, item: T) {
@@ -180,9 +184,12 @@ impl Queue {
         let (tickets, taken) = crossbeam_channel::bounded(count);
         let turns = Arc::new(Mutex::new(Turns::<ShardTask>::new(count)));
         for _ in 0..count {
-            let (inbox, taken) = (inbox.clone(), taken.clone());
-            let (turns, metrics) = (Arc::clone(&turns), Arc::clone(&shared.metrics));
-            let (pacer, crash_file) = (Arc::clone(&shared.pacer), Arc::clone(&shared.crash_file));
+            let inbox = inbox.clone();
+            let taken = taken.clone();
+            let turns = Arc::clone(&turns);
+            let metrics = Arc::clone(&shared.metrics);
+            let pacer = Arc::clone(&shared.pacer);
+            let crash_file = Arc::clone(&shared.crash_file);
             threads.push(guard::spawn(name, inbox.clone(), move || {
                 crash_file.watch_this_thread();
                 if let Some(priority) = priority {

@@ -143,7 +143,8 @@ impl Peer {
             let task = runtime.spawn(connector.run(frames));
             Way { queue, shared, sent: counted, task }
         };
-        let (first, bulk) = (way(Lane::First), way(Lane::Bulk));
+        let first = way(Lane::First);
+        let bulk = way(Lane::Bulk);
         Peer { first, bulk, _open: open }
     }
 
@@ -173,7 +174,8 @@ impl Way {
             }
             writer.is_idle = false;
         }
-        let (length, bytes) = (payload.len(), &self.shared.bytes);
+        let length = payload.len();
+        let bytes = &self.shared.bytes;
         let before = bytes.fetch_add(length, Ordering::Relaxed);
         // An empty queue accepts a frame of any size.
         let has_room = before == 0 || before + length <= OUTBOUND_BYTES_MAX;
@@ -204,9 +206,9 @@ impl Queue {
     }
 
     fn taken(&self, frame: Option<Bytes>) -> Option<Bytes> {
-        frame.inspect(|frame| {
-            self.shared.bytes.fetch_sub(frame.len(), Ordering::Relaxed);
-        })
+        let frame = frame?;
+        self.shared.bytes.fetch_sub(frame.len(), Ordering::Relaxed);
+        Some(frame)
     }
 
     async fn recv(&mut self) -> Option<Bytes> {

@@ -304,6 +304,7 @@ fn files_of_another_log_are_refused() {
 
 /// Two threads read while the writer overwrites, truncates, cleans and reuses segments.
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a reader runs in parallel with the writer")]
 fn readers_follow_entries_that_move() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { segment_bytes: 16 << 10, ..small() };

@@ -149,7 +149,8 @@ fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
 /// Asks the cluster to add this node.
 fn present_token(config: &Config, links: &Links) -> Result<(), StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (urls, deadline) = (others(config), Instant::now() + JOIN_TIMEOUT);
+    let urls = others(config);
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut pauses = retry::pauses(JOIN_BACKOFF);
     loop {
         let problem = match runtime.block_on(transport::join(links, &urls, &config.join_token)) {

@@ -227,7 +227,8 @@ impl Watchdog {
                 self.crash_file.add_incident(owner, true);
             }
             if step.owner.is_some() && step.owner_growth_bytes >= suspect_bytes {
-                (suspect, suspect_bytes) = (step.owner, step.owner_growth_bytes);
+                suspect = step.owner;
+                suspect_bytes = step.owner_growth_bytes;
             }
             if probe.role != ThreadRole::Job {
                 let longest = self.longest_steps.get_or_create(&[("thread", probe.name.clone())]);
