@@ -1,6 +1,6 @@
 //! A deterministic simulator of whole clusters.
 //!
-//! Three to seven members run in one thread. Each consists of its real core, log and state (all of `node` except for
+//! Three to seven members run in one thread. Each consists of its real core, log and state (all of a node except for
 //! its threads and sockets), on simulated disks, networks, clocks and processes. Clients send requests while faults
 //! occur, and the simulator checks a set of rules after every event. Everything depends only on the seed.
 //!

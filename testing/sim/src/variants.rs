@@ -1,7 +1,7 @@
 //! Known mistakes in the members' code, which the simulator can activate to test its checks.
 //!
 //! The crate [`broken`] describes how they are compiled. This list contains those of `raft`, `storage`, `multiraft`,
-//! `placement`, `catalog` and `node`, and of the simulated frontends.
+//! `placement`, `catalog` and `node-core`, and of the simulated frontends.
 //! Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
 //! reveal them than the simulator.
 

@@ -1,6 +1,6 @@
 //! What a node decides apart from its ranges: the health of all nodes, placement, jobs, problems, and the use of its disks.
 //!
-//! [`Control`] is a deterministic state machine. It has no access to a range, because this crate does not depend on `node`.
+//! [`Control`] is a deterministic state machine. It has no access to a range, because this crate does not depend on `node-core`.
 //!
 //! ```text
 //!     views of the catalog  --.                  .--> NodeView: what all ranges may rely on
