@@ -174,8 +174,7 @@ fn indirect_dependencies(
     let manifest = format!("{}/Cargo.toml", package.path);
     let options = ["--edges=normal,build", "--all-features", "--prefix=none", "--locked"];
     let tree = cargo(&[&["tree", "--manifest-path", &manifest], &options[..]].concat());
-    // Otherwise the package would have the features that the whole workspace needs.
-    let tree = tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected").output()?;
+    let tree = tree.output()?;
     let names = tree.lines().filter_map(|line| line.split_whitespace().next());
     let is_wanted = |name: &&str| families.iter().any(|family| is_family(name, family));
     Ok(names.filter(is_wanted).map(str::to_owned).collect())
