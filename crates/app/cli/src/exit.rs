@@ -46,6 +46,11 @@ exits! {
 }
 
 impl Exit {
+    /// Whether a server has answered with `error`. Over gRPC, the text identifies an error.
+    pub(crate) fn is(&self, error: &keyspace::Error) -> bool {
+        self.to_string().ends_with(&error.to_string())
+    }
+
     /// A child process failed. The command ends with the same exit code.
     pub(crate) fn child(code: u8) -> Self {
         Self { code, error: anyhow::anyhow!("exit status {code}"), is_printed: false }

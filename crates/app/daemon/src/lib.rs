@@ -4,6 +4,7 @@
 //! checked configuration. All checks are complete before [`run`] opens a file or a port.
 
 mod advertise;
+mod advice;
 pub mod as_etcd;
 mod auth;
 mod config;

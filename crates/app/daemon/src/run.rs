@@ -95,20 +95,17 @@ impl Process<'_> {
     fn run_node(&mut self, node_config: &node::Config, server_config: &ServerConfig) -> Result<()> {
         let config = self.config;
         let root_hash = unattended::root_hash(config)?;
-        let sockets = Sockets::bind(server_config).map_err(|error| with_advice(&error))?;
+        let sockets = Sockets::bind(server_config)?;
         let waiting = Waiting::start(config, &sockets)?;
         let before = node_config.has_data().then(|| node_config.clone());
         self.runtime.spawn(self.repeats.clone().report_regularly());
         if node_config.set.is_some() {
             let bootstrap = Node::bootstrap(node_config, |reason| waiting.because(reason));
             let Some(result) = self.unless_stopped(bootstrap)? else { return Ok(()) };
-            result.map_err(|error| with_advice(&error))?;
+            result?;
             waiting.because(unattended::STARTING);
         }
-        let node = Node::start(node_config).map_err(|error| match error {
-            node::StartError::RolledBack => DaemonError::damaged(error.to_string()),
-            error => with_advice(&error),
-        })?;
+        let node = Node::start(node_config)?;
         let was_member = Cell::new(false);
         let mut server = None;
         let outcome = {
@@ -116,7 +113,7 @@ impl Process<'_> {
             let ready = wait_until_ready(config, &node, root_hash, waiting, &mut end);
             self.runtime.block_on(ready).unwrap_or_else(|| {
                 let started = Server::serve(sockets, server_config.clone(), node.handle().clone());
-                server = Some(started.map_err(|error| with_advice(&error))?);
+                server = Some(started?);
                 self.runtime.block_on(serve(config, &node, before, end, &was_member))
             })
         };
@@ -142,7 +139,7 @@ impl Process<'_> {
                 "this node was removed while it was down. Start it again, and it joins as a new member",
             ));
         }
-        let sockets = Sockets::bind(server_config).map_err(|error| with_advice(&error))?;
+        let sockets = Sockets::bind(server_config)?;
         let waiting = Waiting::start(self.config, &sockets)?;
         waiting.because("this node was removed from the cluster, and can be stopped. After a restart it joins as a new member");
         self.runtime.block_on(self.signals.stop()).map_err(DaemonError::io)
@@ -232,24 +229,6 @@ fn warn_about_open_directories(config: &StartConfig) {
             );
         }
     }
-}
-
-/// Adds advice to frequent errors.
-fn with_advice(error: &dyn std::fmt::Display) -> DaemonError {
-    let text = error.to_string();
-    let advice = if text.contains("Address already in use") {
-        ". Another process, perhaps another member, already uses this address: stop it, or select \
-         other addresses with --listen-client-urls and --listen-peer-urls. Each URL needs its own port"
-    } else if text.contains("Cannot assign requested address") {
-        ". This machine does not have this address: listen on one of its addresses or on 0.0.0.0, and \
-         set the addresses that others use with --advertise-client-urls and \
-         --initial-advertise-peer-urls"
-    } else if text.contains("in use by another process") {
-        ". Another member already uses this directory: stop it, or select another --data-dir"
-    } else {
-        ""
-    };
-    DaemonError::failed(format!("{text}{advice}"))
 }
 
 async fn serve(

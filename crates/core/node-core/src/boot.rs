@@ -39,6 +39,12 @@ pub enum BootError {
     DiskFull(String),
 }
 
+impl From<crate::MembershipError> for BootError {
+    fn from(error: crate::MembershipError) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}
+
 fn damaged(error: impl std::fmt::Display) -> BootError {
     BootError::Damaged(error.to_string())
 }
@@ -221,7 +227,7 @@ fn last_applied<E: Engine>(
     if applied.index == LogIndex(0) {
         return Ok(None);
     }
-    let membership = stored_membership(&state.view()).map_err(BootError::Damaged)?;
+    let membership = stored_membership(&state.view())?;
     Ok(Some((applied, membership)))
 }
 
@@ -309,7 +315,7 @@ pub fn reconcile<D: Disk, E: Engine>(
     state: &mvcc::State<E>,
 ) -> Result<Restored, BootError> {
     let applied = LogPosition::new(state.applied().index, state.applied().term);
-    let membership = stored_membership(&state.view()).map_err(BootError::Damaged)?;
+    let membership = stored_membership(&state.view())?;
     fit(log, group, found, applied, membership)
 }
 

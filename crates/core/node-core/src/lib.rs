@@ -125,9 +125,9 @@ pub use output::{
 pub use peers::incoming::ImportTarget;
 pub use peers::inspect::FrameContents;
 pub use peers::urls::addresses;
-pub use range::apply::{membership_row, stored_membership};
+pub use range::apply::{MembershipError, membership_row, stored_membership};
 pub use range::replicas::founders;
-pub use range::snapshot::snapshot_message;
+pub use range::snapshot::{SnapshotViewError, snapshot_message};
 pub use range::table::RangeLimits;
 pub(crate) use shards::address::Address;
 pub use shards::address::{SHARDS_MAX, ShardCount, ShardId};
@@ -423,7 +423,7 @@ impl<E: Engine> Shard<E> {
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
         self.has_begun = true;
         self.follow_nodes(now)?;
-        let membership = stored_membership(&self.catalog()).map_err(Fatal::State)?;
+        let membership = stored_membership(&self.catalog())?;
         let voters = membership.voters.iter().map(|voter| NodeId(voter.get()));
         if voters.eq([self.shared.config.node]) && !membership.is_joint() {
             for range in self.ranges_here() {

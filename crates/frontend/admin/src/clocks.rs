@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::{Call, Context, Failure};
 use keyspace::Code;
-use node::core::CLOCK_ERROR_MAX;
+use node::CLOCK_ERROR_MAX;
 use placement::Duty;
 use proto::quoratepb as pb;
 

@@ -29,8 +29,8 @@ pub use handle::{Cost, LagReporter, Lane, Rate, ReadTurn};
 pub use memory::{ImportMemory, Memory};
 pub use multiraft::{NodeId, RangeId};
 pub use node_core::{
-    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, Queue, RangeReport,
-    RangeStatus, Reads, SHARDS_MAX, ShardCount, ShardId, routing,
+    AutoCompaction, CLOCK_ERROR_MAX, CheckSchedule, CoreSettings, LoadError, Problem, ProblemKind,
+    Queue, RangeReport, RangeStatus, Reads, SHARDS_MAX, ShardCount, ShardId, routing,
 };
 pub use node_set::NodeSet;
 pub use runtime::{
@@ -39,13 +39,8 @@ pub use runtime::{
     relocate, restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
-pub use storage::{Pacer, Unpaced, free_gradually};
+pub use storage::{DataDirError, Pacer, Unpaced, free_gradually};
 pub use vfs::DiskFile;
-
-/// The settings of the deterministic core.
-pub mod core {
-    pub use node_core::{CLOCK_ERROR_MAX, CoreSettings};
-}
 
 /// The free space of the file system that contains `dir`, in bytes.
 ///

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use keyspace::parse_duration;
 use net::Url;
-use node::core::CLOCK_ERROR_MAX;
+use node::CLOCK_ERROR_MAX;
 use node::{AutoCompaction, ClockErrorSource, InitialState};
 
 use super::{limits, set};

@@ -195,7 +195,10 @@ impl Applicant {
     /// # Panics
     /// If the number of results is not that of the peers.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub fn round_ended(&mut self, results: Vec<Result<Answer, String>>) -> Decision {
+    pub fn round_ended(
+        &mut self,
+        results: Vec<Result<Answer, impl std::fmt::Display>>,
+    ) -> Decision {
         assert_eq!(results.len(), self.peers().count(), "a round asks all peers");
         self.seen.clear();
         self.joins = None;
@@ -211,7 +214,7 @@ impl Applicant {
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn sort(&self, results: Vec<Result<Answer, String>>) -> Round {
+    fn sort(&self, results: Vec<Result<Answer, impl std::fmt::Display>>) -> Round {
         let mut round = Round::default();
         for (url, result) in self.peers().cloned().zip(results) {
             let is_other_node = result.as_ref().is_ok_and(|answer| answer.url != url);

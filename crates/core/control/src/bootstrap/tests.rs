@@ -305,7 +305,7 @@ fn every_variant_is_caught() {
 }
 
 fn reason(asking: &mut Applicant, answers: Vec<Answer>) -> String {
-    match asking.round_ended(answers.into_iter().map(Ok).collect()) {
+    match asking.round_ended(answers.into_iter().map(Ok::<_, String>).collect()) {
         Decision::Wait { reason, .. } => reason,
         other => panic!("{other:?}"),
     }

@@ -19,14 +19,30 @@ use keyspace::split::WriteId;
 /// The row of the state that contains the group's membership as of the applied index.
 pub(crate) const MEMBERSHIP_ROW: &[u8] = b"raft/membership";
 
+/// Why the membership of a state is not known.
+#[derive(Debug, thiserror::Error)]
+pub enum MembershipError {
+    /// The state engine cannot read the row.
+    #[error(transparent)]
+    Read(#[from] mvcc::ReadError),
+    /// The row does not contain a valid membership.
+    #[error(transparent)]
+    Malformed(#[from] raft::encoding::Malformed),
+}
+
+impl From<MembershipError> for Fatal {
+    fn from(error: MembershipError) -> Self {
+        Self::State(error.to_string())
+    }
+}
+
 /// The membership that a state contains, or an empty one if the state is new.
 ///
 /// # Errors
-/// Returns an error message if the row cannot be read or decoded.
-pub fn stored_membership(view: &mvcc::View) -> Result<Membership, String> {
-    let row = view.meta_get(MEMBERSHIP_ROW).map_err(|error| error.to_string())?;
-    let Some(row) = row else { return Ok(Membership::default()) };
-    Membership::decode(row).map_err(|error| error.to_string())
+/// If the row cannot be read or decoded.
+pub fn stored_membership(view: &mvcc::View) -> Result<Membership, MembershipError> {
+    let Some(row) = view.meta_get(MEMBERSHIP_ROW)? else { return Ok(Membership::default()) };
+    Ok(Membership::decode(row)?)
 }
 
 /// The row that stores a membership.

@@ -12,7 +12,7 @@ use raft::{Body, LogIndex, LogPosition, Message, SnapshotMeta};
 use crate::range::Turn;
 use crate::range::long::Applying;
 use crate::range::size::RowBytes;
-use crate::{Fatal, SnapshotOut, Task, stored_membership};
+use crate::{Fatal, MembershipError, SnapshotOut, Task, stored_membership};
 
 /// A received snapshot that consensus has not accepted yet.
 pub(crate) struct Staged<E: Engine> {
@@ -20,20 +20,36 @@ pub(crate) struct Staged<E: Engine> {
     state: Box<mvcc::State<Partition<E>>>,
 }
 
+/// Why a view cannot be sent as a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotViewError {
+    /// The view is from before the recipient became a member. A later view can be sent.
+    #[error("the state is at {position}, but {needed} is needed")]
+    TooOld {
+        /// The last entry that the view contains.
+        position: LogPosition,
+        /// The index that the recipient needs.
+        needed: LogIndex,
+    },
+    /// The view has no valid membership.
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+}
+
 /// Returns the position of a snapshot of `view`, and the message that precedes its data.
 ///
 /// # Errors
-/// Returns an error message if the view is from before the recipient became a member, or cannot be read.
+/// See [`SnapshotViewError`].
 pub fn snapshot_message(
     out: &SnapshotOut,
     view: &mvcc::View,
-) -> Result<(LogPosition, Envelope), String> {
+) -> Result<(LogPosition, Envelope), SnapshotViewError> {
     let applied = view.applied();
     let position = LogPosition::new(applied.index, applied.term);
     let membership = stored_membership(view)?;
     // Consensus asks for the latest membership. But an undecided write before it may wait for a quorum that includes the recipient.
     if position.index < out.send.at_least && !membership.contains(out.send.to) {
-        return Err(format!("the state is at {position}, but {} is needed", out.send.at_least));
+        return Err(SnapshotViewError::TooOld { position, needed: out.send.at_least });
     }
     let snapshot = Box::new(SnapshotMeta { position, membership });
     let message = Message {

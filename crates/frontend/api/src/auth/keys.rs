@@ -66,6 +66,13 @@ pub enum JwtError {
     Mismatch,
 }
 
+impl JwtError {
+    /// Three libraries parse private keys, each with its own type of error.
+    fn private(error: impl fmt::Display) -> Self {
+        Self::Private(error.to_string())
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Family {
     Hmac,
@@ -117,8 +124,7 @@ impl Keys {
             let secret = private.filter(|secret| !secret.is_empty()).ok_or(JwtError::NoKey)?;
             return Ok(Self::of_secret(method, secret));
         }
-        let pair =
-            private.map(|pem| key_pair(method, pem).map_err(JwtError::Private)).transpose()?;
+        let pair = private.map(|pem| key_pair(method, pem)).transpose()?;
         let (private, derived) = pair.unzip();
         let read = |pem| public_key(pem).filter(|key| fits(method, key)).ok_or(JwtError::Public);
         let public = public.map(read).transpose()?.or(derived).ok_or(JwtError::NoKey)?;
@@ -132,12 +138,12 @@ impl Keys {
 
     fn es512(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, JwtError> {
         let read_private = |pem| {
-            let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| error.to_string())?;
+            let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::private)?;
             let key = p521::SecretKey::from_der(key.secret_der());
-            key.map(|key| Box::new(SigningKey::from(key))).map_err(|error| error.to_string())
+            key.map(|key| Box::new(SigningKey::from(key))).map_err(JwtError::private)
         };
         let read_public = |pem| VerifyingKey::from_sec1_bytes(&public_key(pem)?).ok();
-        let private = private.map(read_private).transpose().map_err(JwtError::Private)?;
+        let private = private.map(read_private).transpose()?;
         let given = public.map(|pem| read_public(pem).ok_or(JwtError::Public)).transpose()?;
         let derived = private.as_ref().map(|key| *key.verifying_key());
         Ok(Self::Es512 { private, public: Box::new(given.or(derived).ok_or(JwtError::NoKey)?) })
@@ -164,10 +170,9 @@ fn family(method: Algorithm) -> Family {
 }
 
 /// Returns the private key, and its public key without a description of the algorithm.
-fn key_pair(method: Algorithm, pem: &[u8]) -> Result<(EncodingKey, Vec<u8>), String> {
-    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| error.to_string())?;
+fn key_pair(method: Algorithm, pem: &[u8]) -> Result<(EncodingKey, Vec<u8>), JwtError> {
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::private)?;
     let der = key.secret_der();
-    let rejected = |error: ring::error::KeyRejected| error.to_string();
     match family(method) {
         Family::Ec => {
             let (curve, algorithm) = match method {
@@ -179,16 +184,17 @@ fn key_pair(method: Algorithm, pem: &[u8]) -> Result<(EncodingKey, Vec<u8>), Str
             let pair = EcdsaKeyPair::from_pkcs8(algorithm, &der, &SystemRandom::new());
             Ok((
                 EncodingKey::from_ec_der(&der),
-                pair.map_err(rejected)?.public_key().as_ref().into(),
+                pair.map_err(JwtError::private)?.public_key().as_ref().into(),
             ))
         }
         Family::Ed => {
-            let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(rejected)?;
+            let pair =
+                Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(JwtError::private)?;
             Ok((EncodingKey::from_ed_der(der), pair.public_key().as_ref().into()))
         }
         Family::Rsa | Family::Hmac => {
             let der = out_of_pkcs8(der).unwrap_or_else(|| der.to_vec());
-            let pair = RsaKeyPair::from_der(&der).map_err(rejected)?;
+            let pair = RsaKeyPair::from_der(&der).map_err(JwtError::private)?;
             Ok((EncodingKey::from_rsa_der(&der), pair.public_key().as_ref().into()))
         }
     }

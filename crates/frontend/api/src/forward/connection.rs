@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -38,8 +39,23 @@ const REDIAL_AFTER: Duration = Duration::from_millis(20);
 const PATIENCE_PER_TIMEOUT: u32 = 5;
 const PATIENCE_ROUND_TRIPS: u32 = 5;
 
+/// Why there is no connection to a node. No call was sent, so each may be tried at another node.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("it is down")]
+    Down,
+    /// The node went down or got another relay during the attempt.
+    #[error("it cannot be reached")]
+    RouteChanged,
+    #[error("it does not accept a new connection")]
+    Unanswered,
+    /// All calls that wait for one attempt share its error.
+    #[error("{0}")]
+    Io(Arc<io::Error>),
+}
+
 /// A connection, or when and why the attempt to open it has failed.
-type Dialed = Result<Rc<Pipes>, (Instant, String)>;
+type Dialed = Result<Rc<Pipes>, (Instant, ConnectError)>;
 
 /// The connection to one node. A task of its own opens it, so that a call can give up without ending the attempt.
 #[derive(Default)]
@@ -63,7 +79,7 @@ impl Api {
         own: &Handle,
         node: u64,
         insists: bool,
-    ) -> Result<Rc<Pipes>, String> {
+    ) -> Result<Rc<Pipes>, ConnectError> {
         let way = Rc::clone(self.forwarder.connections.0.borrow_mut().entry(node).or_default());
         match &*way.last.borrow() {
             Some(Ok(pipes)) if !pipes.is_closing() => return Ok(Rc::clone(pipes)),
@@ -91,15 +107,15 @@ impl Api {
         } else if way.is_unanswered.get()
             || Box::pin(tokio::time::timeout_at((began + patience).into(), ended)).await.is_err()
         {
-            return Err("it does not accept a new connection".to_owned());
+            return Err(ConnectError::Unanswered);
         }
         let last = way.last.borrow().clone();
         last.expect("an attempt has ended").map_err(|(_, reason)| reason)
     }
 
-    async fn connect(self: &Rc<Self>, own: &Handle, node: u64) -> Result<Rc<Pipes>, String> {
+    async fn connect(self: &Rc<Self>, own: &Handle, node: u64) -> Result<Rc<Pipes>, ConnectError> {
         let pipes = Pipes::new(false);
-        let relay = relay_to(own, node).ok_or("it is down")?;
+        let relay = relay_to(own, node).ok_or(ConnectError::Down)?;
         if node == own.member_id() {
             let (near, far) = tokio::io::duplex(READ_BYTES);
             (self.loopback)(Rc::clone(self), far);
@@ -112,8 +128,8 @@ impl Api {
             }
         };
         let stream = tokio::select! {
-            stream = own.connect(node) => stream.map_err(|error| error.to_string())?,
-            () = way_changes => return Err("it cannot be reached".to_owned()),
+            stream = own.connect(node) => stream.map_err(|error| ConnectError::Io(Arc::new(error)))?,
+            () = way_changes => return Err(ConnectError::RouteChanged),
         };
         spawn_local(forward_on(stream, Rc::clone(&pipes), own.clone(), (node, relay)));
         Ok(pipes)

@@ -288,8 +288,12 @@ impl<'a> Route<'a> {
         Failure { is_without_effect: true, ..Failure::new(Code::Unavailable, text) }
     }
 
-    /// Begins the call at a node. The error says why that cannot be reached.
-    pub(crate) async fn open(&self, node: u64, attempt: Attempt) -> Result<RemoteCall, String> {
+    /// Begins the call at a node.
+    pub(crate) async fn open(
+        &self,
+        node: u64,
+        attempt: Attempt,
+    ) -> Result<RemoteCall, connection::ConnectError> {
         let pipes = self.api.connection(self.own, node, attempt.insists).await?;
         let outgoing = self.outgoing;
         let account = Arc::clone(&outgoing.client.account);
@@ -312,7 +316,7 @@ impl<'a> Route<'a> {
                     call.send(request.clone());
                     return Ok((node, call));
                 }
-                Err(reason) => self.refused_or_fail(node, Refusal::Absent, &reason)?,
+                Err(reason) => self.refused_or_fail(node, Refusal::Absent, reason)?,
             }
         }
     }
@@ -322,7 +326,7 @@ impl<'a> Route<'a> {
         &mut self,
         node: u64,
         refusal: Refusal,
-        reason: &str,
+        reason: impl std::fmt::Display,
     ) -> Result<(), Failure> {
         if let Target::Node(_) = self.outgoing.target {
             return Err(Failure::new(

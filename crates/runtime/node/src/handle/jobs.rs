@@ -155,7 +155,7 @@ impl Handle {
             let result = guard::caught(|| watchdog.work_for(owner, load));
             inbox.node_input(NodeInput::LoadEnded(
                 range,
-                result.unwrap_or_else(|panic| Err(LoadError::Invalid(panic))),
+                result.unwrap_or_else(|panic| Err(LoadError::Invalid(panic.to_string()))),
             ));
         };
         let thread = std::thread::Builder::new().name("load".to_owned());

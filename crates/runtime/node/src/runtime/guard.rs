@@ -40,16 +40,21 @@ impl Priority {
     }
 }
 
-/// Returns the result of `work`, or the message of its panic. After a panic the caller must not use what `work` has
+/// The message of a panic.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Panic(String);
+
+/// Returns the result of `work`, or its panic. After a panic the caller must not use what `work` has
 /// borrowed.
-pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         record_crash();
-        words(&*panic)
+        Panic(message_of(&*panic))
     })
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
+fn message_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }

@@ -10,7 +10,7 @@ use node_core::boot::LivenessLog;
 use node_core::{DurableWrite, Input, LogQueue};
 use node_core::{NodeInput, ShardId};
 use raft::{FetchRequest, LogPosition};
-use storage::log::{Log, LogReader, ReadError};
+use storage::log::{AppendError, Failed, Log, LogReader, ReadError};
 use vfs::RealDisk;
 
 use super::queue::{Nothing, Receiver, Sender};
@@ -53,6 +53,15 @@ pub(super) fn spawn_writer(
     })
 }
 
+/// Why the log cannot be written. The node must stop.
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error(transparent)]
+    Append(#[from] AppendError),
+    #[error(transparent)]
+    Sync(#[from] Failed),
+}
+
 /// Executes what a [`LogQueue`] decides.
 struct Writer {
     log: Log<RealDisk>,
@@ -65,7 +74,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(&mut self) -> Result<(), String> {
+    fn run(&mut self) -> Result<(), WriteError> {
         while !self.stop {
             let first = self.wait();
             let mut has_written = self.append(first)?;
@@ -97,7 +106,7 @@ impl Writer {
     }
 
     /// Adds a command to the queue, and appends all that fits. Returns whether the log has changed.
-    fn append(&mut self, command: Option<LogCommand>) -> Result<bool, String> {
+    fn append(&mut self, command: Option<LogCommand>) -> Result<bool, WriteError> {
         match command {
             Some(LogCommand::Write(write)) => self.queue.write(write),
             Some(LogCommand::Truncate(positions)) => self.queue.truncate(positions),
@@ -107,7 +116,7 @@ impl Writer {
         }
         let mut has_written = false;
         while let Some(appended) = self.queue.append_next(&mut self.log) {
-            appended.result.map_err(|error| error.to_string())?;
+            appended.result?;
             let entries: usize = appended.groups.iter().map(|group| group.entries.len()).sum();
             self.metrics.log_entries.inc_by(entries as u64);
             has_written |= !appended.groups.is_empty();
@@ -127,7 +136,7 @@ impl Writer {
     }
 
     /// Makes all appended writes durable, and sends the frames that waited for them.
-    fn sync(&mut self, has_written: bool) -> Result<(), String> {
+    fn sync(&mut self, has_written: bool) -> Result<(), WriteError> {
         let mut sync = || self.queue.sync(&mut self.log);
         // Without new data the disk is not used, and the duration would distort the metric.
         let synced =
@@ -136,7 +145,7 @@ impl Writer {
         self.metrics.log_bytes.inner().store(stats.written_bytes, Ordering::Relaxed);
         self.metrics.queues.log_file_bytes.set(signed(stats.file_bytes));
         self.metrics.queues.log_live_bytes.set(signed(stats.live_bytes));
-        let (frames, written) = synced.map_err(|error| error.to_string())?;
+        let (frames, written) = synced?;
         self.transport.set_synced(self.log.synced_position());
         for frame in frames {
             self.transport.send(frame);

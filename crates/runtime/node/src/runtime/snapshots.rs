@@ -17,16 +17,19 @@ use multiraft::{NodeId, RangeId};
 use mvcc::engine::partition::Partition;
 use net::Stream;
 use node_core::wire;
-use node_core::{ImportTarget, Input, SnapshotOut, snapshot_message};
+use node_core::{ImportTarget, Input, SnapshotOut, SnapshotViewError, snapshot_message};
 use raft::{Body, LogPosition, SnapshotOutcome};
 use storage::Pacer;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use super::{Inbox, Limit, Reply, guard};
+use super::guard::{self, Panic};
+use super::{Inbox, Limit, Reply};
 use crate::Engine;
 use crate::handle::NodeResources;
+use crate::transport::hello::HelloError;
 use crate::transport::{STALL_MAX, Transport, frame};
 
 /// The maximum number of incoming snapshots, including waiting ones. Each peer sends at most two.
@@ -35,6 +38,50 @@ const STREAMS_MAX: usize = 32;
 /// A move makes up for a delay of at most this time. The thread of a saturated node wakes late after each chunk, and would otherwise
 /// stay far below the permitted rate.
 const CATCH_UP_MAX: Duration = Duration::from_millis(200);
+
+/// Why a snapshot was not sent. Consensus asks for another one later.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error(transparent)]
+    View(#[from] SnapshotViewError),
+    #[error(transparent)]
+    Read(#[from] mvcc::ReadError),
+    #[error(transparent)]
+    Connect(#[from] HelloError),
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error(transparent)]
+    Stalled(#[from] Elapsed),
+    #[error("the peer did not accept it")]
+    Refused,
+    #[error(transparent)]
+    Panic(#[from] Panic),
+}
+
+/// Why a snapshot was not received. The state of its range is unchanged.
+#[derive(Debug, thiserror::Error)]
+enum ReceiveError {
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error(transparent)]
+    Head(#[from] wire::SnapshotHeadError),
+    #[error("the stream does not begin with a snapshot message")]
+    OtherMessage,
+    #[error("the shard of the range is stuck")]
+    ShardStuck,
+    #[error("this member receives other snapshots, or has no replica of the range")]
+    Refused,
+    #[error(transparent)]
+    Import(#[from] mvcc::ImportError),
+    #[error("the message has the position {message}, the state {state}")]
+    Position { message: LogPosition, state: LogPosition },
+    #[error(transparent)]
+    State(#[from] keyspace::StateError),
+    #[error(transparent)]
+    Catalog(#[from] keyspace::Error),
+    #[error(transparent)]
+    Panic(#[from] Panic),
+}
 
 /// Sends snapshots.
 pub(super) struct Snapshots {
@@ -65,13 +112,13 @@ impl Snapshots {
             });
             let peer = format_args!("{:x}", out.node.0);
             let range = out.range.0;
-            let outcome = match sent.and_then(|sent| sent) {
+            let outcome = match sent.map_err(SendError::Panic).flatten() {
                 Ok(position) => {
                     tracing::info!(peer, range, index = position.index.0, "sent a snapshot");
                     SnapshotOutcome::Delivered(position.index)
                 }
                 Err(error) => {
-                    tracing::warn!(peer, range, error, "could not send a snapshot");
+                    tracing::warn!(peer, range, %error, "could not send a snapshot");
                     SnapshotOutcome::Failed
                 }
             };
@@ -89,16 +136,14 @@ async fn stream(
     view: &mvcc::View,
     transport: &Transport,
     (pacer, bytes_per_s): (&dyn Pacer, u64),
-) -> Result<LogPosition, String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
+) -> Result<LogPosition, SendError> {
     let (position, head) = snapshot_message(out, view)?;
     let head = wire::encode_snapshot_head(head);
-    let mut socket = transport.dial_snapshot(out.node).await.map_err(|error| text(&error))?;
-    let sent = timeout(STALL_MAX, frame::write(&mut socket, &head)).await;
-    sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
+    let mut socket = transport.dial_snapshot(out.node).await?;
+    timeout(STALL_MAX, frame::write(&mut socket, &head)).await??;
     let mut next_at = Instant::now();
     for chunk in view.export() {
-        let chunk = chunk.map_err(|error| text(&error))?;
+        let chunk = chunk?;
         pacer.pause();
         // This thread has nothing else to do.
         thread::sleep(next_at.saturating_duration_since(Instant::now()));
@@ -106,20 +151,15 @@ async fn stream(
         let now = Instant::now();
         next_at = next_at.max(now.checked_sub(CATCH_UP_MAX).unwrap_or(now))
             + Duration::from_secs_f64(chunk.len() as f64 / bytes_per_s as f64);
-        let sent = timeout(STALL_MAX, frame::write(&mut socket, &chunk)).await;
-        sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
+        timeout(STALL_MAX, frame::write(&mut socket, &chunk)).await??;
     }
     let sent = timeout(STALL_MAX, async {
         frame::write(&mut socket, &[]).await?;
         socket.flush().await
     });
-    sent.await.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
-    match timeout(STALL_MAX, frame::read(&mut socket)).await {
-        Ok(Ok(Some(_))) => Ok(position),
-        Ok(Ok(None)) => Err("the peer did not accept it".to_owned()),
-        Ok(Err(error)) => Err(text(&error)),
-        Err(error) => Err(text(&error)),
-    }
+    sent.await??;
+    timeout(STALL_MAX, frame::read(&mut socket)).await??.ok_or(SendError::Refused)?;
+    Ok(position)
 }
 
 /// Receives snapshots.
@@ -150,10 +190,10 @@ impl Receiving {
             guard::Priority::Low.apply();
             let _place = place;
             let taken = guard::caught(|| receiving.take(from, stream));
-            if let Err(error) = taken.and_then(|taken| taken) {
+            if let Err(error) = taken.map_err(ReceiveError::Panic).flatten() {
                 tracing::warn!(
                     peer = format_args!("{peer:x}"),
-                    error,
+                    %error,
                     "could not receive a snapshot"
                 );
             }
@@ -163,35 +203,31 @@ impl Receiving {
         }
     }
 
-    fn take(&self, from: NodeId, mut socket: Stream) -> Result<(), String> {
-        let head = self.runtime.block_on(next(&mut socket)).map_err(text)?;
-        let envelope = wire::decode_snapshot_head(head).map_err(text)?;
+    fn take(&self, from: NodeId, mut socket: Stream) -> Result<(), ReceiveError> {
+        let head = self.runtime.block_on(next(&mut socket))?;
+        let envelope = wire::decode_snapshot_head(head)?;
         let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else {
-            return Err("the stream does not begin with a snapshot message".to_owned());
+            return Err(ReceiveError::OtherMessage);
         };
         let range = envelope.range;
         let position = snapshot.position;
         let inbox = self.inbox.of(self.inbox.shards().of_range(&self.shared.catalog.view(), range));
         // The sender has one snapshot at a time for this node, so a wait would delay those of all shards.
         if inbox.stuck_since().is_some() {
-            return Err("the shard of the range is stuck".to_owned());
+            return Err(ReceiveError::ShardStuck);
         }
         let offer = inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
         let target = offer.blocking_recv().ok().flatten();
-        let target =
-            target.ok_or("this member receives other snapshots, or has no replica of the range")?;
+        let target = target.ok_or(ReceiveError::Refused)?;
         let state =
             guard::caught(|| self.runtime.block_on(import(&mut socket, target, range, position)));
-        let state = state.flatten().inspect_err(|_| inbox.input(Input::ImportFailed(range)))?;
+        let state = state.map_err(ReceiveError::Panic).flatten();
+        let state = state.inspect_err(|_| inbox.input(Input::ImportFailed(range)))?;
         self.shared.metrics.snapshots_received.inc();
         tracing::info!(peer = format_args!("{:x}", from.0), range = range.0, "received a snapshot");
         inbox.input(Input::SnapshotStaged(from, envelope, state));
         Ok(())
     }
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }
 
 /// Imports all chunks up to the empty one.
@@ -200,26 +236,27 @@ async fn import(
     target: ImportTarget<Engine>,
     range: RangeId,
     position: LogPosition,
-) -> Result<Box<mvcc::State<Partition<Engine>>>, String> {
+) -> Result<Box<mvcc::State<Partition<Engine>>>, ReceiveError> {
     let mut import = mvcc::Import::begin(target.partition, target.limits);
     loop {
-        let chunk = next(socket).await.map_err(text)?;
+        let chunk = next(socket).await?;
         if chunk.is_empty() {
             break;
         }
-        import.push(&chunk).map_err(text)?;
+        import.push(&chunk)?;
     }
-    let state = import.finish().map_err(text)?;
+    let state = import.finish()?;
     let applied = state.applied();
-    if LogPosition::new(applied.index, applied.term) != position {
-        return Err(format!("the message has the position {position}, the state {applied:?}"));
+    let applied = LogPosition::new(applied.index, applied.term);
+    if applied != position {
+        return Err(ReceiveError::Position { message: position, state: applied });
     }
-    node_core::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {}).map_err(text)?;
+    node_core::check_imported(&state.view(), keyspace::Origin::Cluster, &|| {})?;
     if range == catalog::SYSTEM_RANGE {
-        catalog::check_records(&state.view()).map_err(text)?;
+        catalog::check_records(&state.view())?;
     }
-    frame::write(socket, b"taken").await.map_err(text)?;
-    socket.flush().await.map_err(text)?;
+    frame::write(socket, b"taken").await?;
+    socket.flush().await?;
     Ok(Box::new(state))
 }
 

@@ -26,7 +26,7 @@ use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use tokio::sync::oneshot;
 use vfs::{Disk as _, RealDisk};
 
-use self::join::{ask_members, join, refuse_second_life};
+use self::join::{ask_members, block_on, join, refuse_second_life};
 use super::clock::Clock;
 use super::core_thread::{self, Ended, Services};
 use super::gauges::Gauges;
@@ -55,8 +55,13 @@ pub enum StartError {
     #[error("{0}")]
     Config(String),
     /// The node cannot listen on a peer URL.
-    #[error("{0}")]
-    Listen(String),
+    #[error("cannot listen on {url}: {source}")]
+    Listen {
+        /// The URL.
+        url: String,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
     /// An error of the data directory.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -138,7 +143,7 @@ impl Node {
         config.validate_limits().map_err(StartError::Config)?;
         // An address that is in use must not leave a new cluster behind.
         let links = Links::new(config).map_err(|error| StartError::Config(error.to_string()))?;
-        let ports = transport::bind(&config.listen_peer_urls).map_err(StartError::Listen)?;
+        let ports = transport::bind(&config.listen_peer_urls)?;
         let mut data = DataDir::open(RealDisk, &config.data_dir)?;
         refuse_unfinished(&data)?;
         refuse_etcd(&data)?;
@@ -243,10 +248,10 @@ fn found_or_join(
     refuse_ownerless(config, data)?;
     let (founders, identity) = if config.founds_cluster() {
         let (members, identity) = founding_identity(config)?;
-        refuse_second_life(config, links, identity)?;
+        block_on(refuse_second_life(config, links, identity))?;
         (Some(members), identity)
     } else {
-        (None, join(config, links)?)
+        (None, block_on(join(config, links))?)
     };
     create(config, data, identity, founders.as_deref()).map(|()| identity)
 }
@@ -682,7 +687,7 @@ fn known_peers(
     }
     let members = match &config.set {
         Some(set) => bootstrap::ask_members(set, links, own.0)?,
-        None => ask_members(config, links)?.1,
+        None => block_on(ask_members(config, links))?.1,
     };
     let address =
         |one: DescribedMember| PeerAddress { node: one.id, urls: one.peer_urls, version: 0 };

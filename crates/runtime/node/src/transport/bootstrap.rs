@@ -14,7 +14,7 @@ use ring::hmac;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::hello::{self, Hello, Purpose, Welcome};
+use super::hello::{self, Hello, HelloError, Purpose, Welcome};
 use super::inbound::HELLO_TIMEOUT;
 use super::lobby::Lobby;
 use super::{Links, Port, outbound};
@@ -38,6 +38,21 @@ pub(crate) struct Question {
     pub(crate) nonce: u64,
 }
 
+/// Why a question has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QuestionError {
+    #[error("it was started without --peers")]
+    NoSecret,
+    #[error("the two nodes have different secrets: check --cluster-secret-file")]
+    OtherSecret,
+    #[error(transparent)]
+    Malformed(#[from] prost::DecodeError),
+    #[error(transparent)]
+    Handshake(#[from] HelloError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// An encoded message with its HMAC.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Signed {
@@ -54,25 +69,31 @@ impl Signed {
         Self { message, signature }
     }
 
-    fn open<M: Message + Default>(&self, key: &hmac::Key, context: &[u8]) -> Result<M, String> {
+    fn open<M: Message + Default>(
+        &self,
+        key: &hmac::Key,
+        context: &[u8],
+    ) -> Result<M, QuestionError> {
         hmac::verify(key, &[context, &self.message].concat(), &self.signature)
-            .map_err(|_| "the two nodes have different secrets: check --cluster-secret-file")?;
-        M::decode(&self.message[..]).map_err(|error| error.to_string())
+            .map_err(|_| QuestionError::OtherSecret)?;
+        Ok(M::decode(&self.message[..])?)
     }
 }
 
-fn key(links: &Links) -> Result<&hmac::Key, String> {
-    links.set_key.as_ref().ok_or_else(|| "it was started without --peers".to_owned())
+fn key(links: &Links) -> Result<&hmac::Key, QuestionError> {
+    links.set_key.as_ref().ok_or(QuestionError::NoSecret)
 }
 
-/// Asks one node. The error says why it has not answered.
-pub(crate) async fn ask(links: &Links, url: &str, question: &Question) -> Result<Answer, String> {
+/// Asks one node.
+pub(crate) async fn ask(
+    links: &Links,
+    url: &str,
+    question: &Question,
+) -> Result<Answer, QuestionError> {
     let question = Signed::new(key(links)?, QUESTION, question);
     let hello = Hello { question: Some(question.clone()), ..links.hello(Purpose::Bootstrap) };
     let urls = crate::transport::parse_urls(&[url.to_owned()]);
-    let (_, welcome) = outbound::dial_for_welcome(links, &urls, &hello)
-        .await
-        .map_err(|error| error.to_string())?;
+    let (_, welcome) = outbound::dial_for_welcome(links, &urls, &hello).await?;
     welcome.answer.unwrap_or_default().open(key(links)?, &question.signature)
 }
 
@@ -88,7 +109,7 @@ pub(super) async fn respond<F: Future<Output = Answer>>(
             let answer = Signed::new(key, &signed.signature, &answer(question).await);
             Welcome { answer: Some(answer), ..Welcome::default() }
         }
-        Err(refusal) => Welcome { refusal, ..Welcome::default() },
+        Err(error) => Welcome { refusal: error.to_string(), ..Welcome::default() },
     }
 }
 
@@ -167,7 +188,7 @@ mod tests {
         let [first, second] = [1, 2]
             .map(|nonce| Signed::new(&own, QUESTION, &Question { nonce, ..Question::default() }));
         let answer = Signed::new(&own, &first.signature, &Answer::default());
-        assert_eq!(answer.open(&own, &first.signature), Ok(Answer::default()));
+        assert_eq!(answer.open::<Answer>(&own, &first.signature).unwrap(), Answer::default());
         assert!(answer.open::<Answer>(&other, &first.signature).is_err());
         assert!(answer.open::<Answer>(&own, &second.signature).is_err());
         assert!(answer.open::<Question>(&own, QUESTION).is_err());

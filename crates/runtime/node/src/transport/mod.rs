@@ -42,7 +42,7 @@ use catalog::PeerAddress;
 use control::Objection;
 use control::bootstrap::MemberState;
 use net::tls::{Acceptor, Connector, TlsError};
-use net::{Reserved, Stream, Url};
+use net::{Reserved, Stream, Url, UrlError};
 use node_core::{FrameOut, Lane};
 use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
@@ -52,7 +52,7 @@ pub(crate) use self::incarnations::FILE as INCARNATIONS_FILE;
 pub(crate) use self::member::Member;
 pub(crate) use self::verifier::{ROLLED_BACK_FILE, Verifier};
 use crate::metrics::Sent;
-use crate::{NodeId, RangeId};
+use crate::{NodeId, RangeId, StartError};
 
 /// The maximum number of frames in one queue of a peer.
 pub(crate) const OUTBOUND_FRAMES_MAX: usize = 4096;
@@ -335,13 +335,14 @@ pub(crate) async fn join(
 /// them.
 ///
 /// # Errors
-/// Returns a message for the operator if an address cannot be used.
-pub(crate) fn bind(urls: &[String]) -> Result<Vec<Port>, String> {
+/// If a URL is invalid, or its address cannot be used.
+pub(crate) fn bind(urls: &[String]) -> Result<Vec<Port>, StartError> {
     let mut ports = Vec::new();
     for url in urls {
-        let parsed: Url = url.parse().map_err(|error| format!("{error}"))?;
-        let reserved =
-            Reserved::all(&parsed).map_err(|error| format!("cannot listen on {url}: {error}"))?;
+        let parsed: Url =
+            url.parse().map_err(|error: UrlError| StartError::Config(error.to_string()))?;
+        let reserved = Reserved::all(&parsed)
+            .map_err(|source| StartError::Listen { url: url.clone(), source })?;
         ports.extend(reserved.into_iter().map(|reserved| Port { reserved, tls: parsed.tls }));
     }
     Ok(ports)

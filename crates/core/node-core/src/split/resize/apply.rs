@@ -135,7 +135,7 @@ impl<E: Engine> Shard<E> {
         let Some(mut turn) = self.turn(heir) else { return Ok(()) };
         let state = State::open_with(partition.into(), turn.shared.limits(heir).state)
             .map_err(state_error)?;
-        let membership = stored_membership(&state.view()).map_err(Fatal::State)?;
+        let membership = stored_membership(&state.view())?;
         assert_eq!(turn.group.machine.applied().index, 0, "P4: only a blank replica inherits keys");
         turn.stage_at(Restored::FOUNDED_AT, state.into());
         turn.raft_mut().found(now, membership);

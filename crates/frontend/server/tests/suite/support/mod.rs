@@ -56,7 +56,7 @@ impl TestNode {
             initial_cluster: [(name.to_owned(), urls)].into(),
             election_timeout: Duration::from_millis(300),
             heartbeat_interval: Duration::from_millis(30),
-            core: node::core::CoreSettings {
+            core: node::CoreSettings {
                 request_timeout: PATIENCE,
                 shards: node::ShardCount::new(2).unwrap(),
                 ..Default::default()

@@ -23,7 +23,7 @@ use vfs::{Disk as _, RealDisk};
 
 use super::{Node, StartError, create, refuse_etcd, refuse_ownerless, refuse_unfinished};
 use crate::handle::NodeResources;
-use crate::transport::bootstrap::{Question, ask, listen};
+use crate::transport::bootstrap::{Question, QuestionError, ask, listen};
 use crate::transport::hello::DescribedMember;
 use crate::transport::{self, Links};
 use crate::{Config, NodeSet};
@@ -97,7 +97,7 @@ async fn decide(
 ) -> Result<Option<Cluster>, StartError> {
     let links =
         Arc::new(Links::new(config).map_err(|error| StartError::Config(error.to_string()))?);
-    let ports = transport::bind(&config.listen_peer_urls).map_err(StartError::Listen)?;
+    let ports = transport::bind(&config.listen_peer_urls)?;
     let mut applicant = Applicant::new(id, set.own_url(), set.urls());
     let (answer, latest) = watch::channel(applicant.answer());
     let mut listeners = listen(&links, ports, &latest)?;
@@ -123,7 +123,7 @@ async fn round(
     links: &Arc<Links>,
     applicant: &Applicant,
     question: &Question,
-) -> Vec<Result<Answer, String>> {
+) -> Vec<Result<Answer, QuestionError>> {
     let mut requests = Vec::new();
     for url in applicant.peers() {
         let url = url.clone();
@@ -133,7 +133,7 @@ async fn round(
     }
     let mut results = Vec::new();
     for request in requests {
-        results.push(request.await.unwrap_or_else(|error| Err(error.to_string())));
+        results.push(request.await.unwrap_or_else(|error| Err(error.into())));
     }
     results
 }

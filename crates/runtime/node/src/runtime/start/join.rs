@@ -1,10 +1,11 @@
 //! The first start of a member asks the cluster whether, and as which member, it may take part.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use net::Url;
 use storage::Identity;
+use tokio::time::Instant;
 
 use super::StartError;
 use crate::config::Config;
@@ -45,7 +46,7 @@ fn others(config: &Config) -> Vec<Url> {
 ///
 /// If no member that has seen this one is running, it starts. These members refuse its connections later, because it has a
 /// new incarnation.
-pub(super) fn refuse_second_life(
+pub(super) async fn refuse_second_life(
     config: &Config,
     links: &Links,
     identity: Identity,
@@ -56,7 +57,7 @@ pub(super) fn refuse_second_life(
     }
     let founds = config.founds_cluster();
     for url in others {
-        let Some((cluster_id, members)) = ask_member(links, &url)? else { continue };
+        let Some((cluster_id, members)) = ask_member(links, &url).await else { continue };
         if cluster_id != identity.cluster_id {
             continue;
         }
@@ -74,26 +75,18 @@ pub(super) fn refuse_second_life(
 
 /// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
 /// just started may have to apply its log before it can answer.
-fn ask_member(links: &Links, url: &Url) -> Result<Option<(u64, Vec<DescribedMember>)>, StartError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+async fn ask_member(links: &Links, url: &Url) -> Option<(u64, Vec<DescribedMember>)> {
     let deadline = Instant::now() + KNOWN_TIMEOUT;
-    loop {
-        let asked = runtime.block_on(async {
-            let described = transport::describe(links, std::slice::from_ref(url));
-            tokio::time::timeout(SECOND_LIFE_TIMEOUT, described).await
-        });
-        let Ok(Ok((cluster_id, members))) = asked else { return Ok(None) };
+    while Instant::now() < deadline {
+        let described = transport::describe(links, std::slice::from_ref(url));
+        let (cluster_id, members) =
+            tokio::time::timeout(SECOND_LIFE_TIMEOUT, described).await.ok()?.ok()?;
         if !members.is_empty() {
-            return Ok(Some((cluster_id, members)));
-        }
-        if Instant::now() >= deadline {
-            tracing::warn!(
-                %url,
-                "this member has just started and cannot return the member list yet"
-            );
-            return Ok(None);
+            return Some((cluster_id, members));
         }
     }
+    tracing::warn!(%url, "this member has just started and cannot return the member list yet");
+    None
 }
 
 fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartError {
@@ -107,11 +100,10 @@ fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartErro
 }
 
 /// Requests the cluster id and the member list from any member of the cluster.
-pub(super) fn ask_members(
+pub(super) async fn ask_members(
     config: &Config,
     links: &Links,
 ) -> Result<(u64, Vec<DescribedMember>), StartError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let others = others(config);
     if others.is_empty() {
         return Err(StartError::Join(
@@ -124,7 +116,7 @@ pub(super) fn ask_members(
         tracing::warn!(%error, "waiting for a response of the cluster");
         true
     });
-    runtime.block_on(described).map_err(|error| {
+    described.await.map_err(|error| {
         StartError::Join(format!(
             "none of {} responds ({error}): check that --join or --initial-cluster has peer URLs, not \
              client URLs, and that a member of the cluster is running",
@@ -134,8 +126,8 @@ pub(super) fn ask_members(
 }
 
 /// Commands find nodes by their names.
-fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
-    let (_, members) = ask_members(config, links)?;
+async fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
+    let (_, members) = ask_members(config, links).await?;
     let is_other = |member: &&DescribedMember| member.peer_urls != config.advertise_peer_urls;
     if members.iter().filter(is_other).any(|member| member.name == config.name) {
         return Err(StartError::Join(format!(
@@ -146,74 +138,100 @@ fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Why the cluster has not added this node.
+#[derive(Debug, thiserror::Error)]
+enum NotAdded {
+    #[error("the cluster cannot change its members now")]
+    Busy,
+    #[error(transparent)]
+    Handshake(#[from] HelloError),
+}
+
 /// Asks the cluster to add this node.
-fn present_token(config: &Config, links: &Links) -> Result<(), StartError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+async fn present_token(config: &Config, links: &Links) -> Result<(), StartError> {
     let urls = others(config);
-    let deadline = Instant::now() + JOIN_TIMEOUT;
-    let mut pauses = retry::pauses(JOIN_BACKOFF);
-    loop {
-        let problem = match runtime.block_on(transport::join(links, &urls, &config.join_token)) {
-            Ok(true) => return Ok(()),
-            Ok(false) => "the cluster cannot change its members now".to_owned(),
-            Err(HelloError::Refused(reason)) => return Err(StartError::Join(reason)),
-            Err(error) => error.to_string(),
-        };
-        if Instant::now() >= deadline {
-            let urls = config.join_urls.join(", ");
-            let advice =
-                "check that --join has the peer URL of a member, and that the cluster has a quorum";
-            return Err(StartError::Join(format!("{urls}: {problem}: {advice}")));
+    let ask = || async {
+        let is_added = transport::join(links, &urls, &config.join_token).await?;
+        if is_added { Ok(()) } else { Err(NotAdded::Busy) }
+    };
+    let should_retry = |problem: &NotAdded| {
+        if matches!(problem, NotAdded::Handshake(HelloError::Refused(_))) {
+            return false;
         }
-        tracing::warn!(problem, "waiting for the cluster to add this node");
-        std::thread::sleep(pauses.after_failure());
-    }
+        tracing::warn!(%problem, "waiting for the cluster to add this node");
+        true
+    };
+    let added = retry::within(JOIN_BACKOFF, JOIN_TIMEOUT, ask, should_retry).await;
+    added.map_err(|problem| match problem {
+        NotAdded::Handshake(HelloError::Refused(reason)) => StartError::Join(reason),
+        problem => StartError::Join(format!(
+            "{}: {problem}: check that --join has the peer URL of a member, and that the cluster has a quorum",
+            config.join_urls.join(", ")
+        )),
+    })
+}
+
+/// Why a member list gives this member no identity.
+enum NoIdentity {
+    /// The list lacks this member. The member that has answered may not have applied its addition yet.
+    Unknown,
+    /// This member has served before. The member that has answered may not have applied its removal and its new addition yet.
+    SecondLife(StartError),
+    /// A newer list would not help.
+    Final(StartError),
 }
 
 /// Finds the identity of this member in an existing cluster.
 ///
 /// The member that answers may not have applied the addition of this one yet, although another member has acknowledged
-/// it. So this function repeats the request for a while.
-pub(super) fn join(config: &Config, links: &Links) -> Result<Identity, StartError> {
+/// it. So this function retries for a while.
+pub(super) async fn join(config: &Config, links: &Links) -> Result<Identity, StartError> {
     if !config.join_urls.is_empty() {
-        refuse_used_name(config, links)?;
-        present_token(config, links)?;
+        refuse_used_name(config, links).await?;
+        present_token(config, links).await?;
     }
-    let deadline = Instant::now() + KNOWN_TIMEOUT;
-    let mut pauses = retry::pauses(KNOWN_BACKOFF);
-    let mut told = false;
-    loop {
-        let (cluster_id, members) = ask_members(config, links)?;
-        let own: BTreeSet<&String> = config.advertise_peer_urls.iter().collect();
-        let me = members.iter().find(|m| m.peer_urls.iter().collect::<BTreeSet<_>>() == own);
-        let Some(me) = me else {
-            if Instant::now() >= deadline {
-                return Err(unknown_member(config));
-            }
-            if !told {
-                tracing::warn!("waiting until the member list contains this member");
-                told = true;
-            }
-            std::thread::sleep(pauses.after_failure());
-            continue;
-        };
-        if !me.name.is_empty() && me.name != config.name {
-            return Err(StartError::Join(format!(
-                "the member with these peer URLs has started already, as {}",
-                me.name
-            )));
+    let mut has_warned = false;
+    let should_retry = |reason: &NoIdentity| {
+        if matches!(reason, NoIdentity::Unknown) && !has_warned {
+            tracing::warn!("waiting until the member list contains this member");
+            has_warned = true;
         }
-        let identity = Identity { cluster_id, member_id: me.id };
-        let refused = match me.started {
-            true => Err(second_life(config, me.id, "has already been bootstrapped", "the cluster")),
-            false => refuse_second_life(config, links, identity),
-        };
-        match refused {
-            // The member that answers may not have applied the removal and the new addition of this one yet.
-            Err(_) if Instant::now() < deadline => std::thread::sleep(pauses.after_failure()),
-            refused => return refused.map(|()| identity),
-        }
+        !matches!(reason, NoIdentity::Final(_))
+    };
+    let found =
+        retry::within(KNOWN_BACKOFF, KNOWN_TIMEOUT, || identify(config, links), should_retry);
+    found.await.map_err(|reason| match reason {
+        NoIdentity::Unknown => unknown_member(config),
+        NoIdentity::SecondLife(error) | NoIdentity::Final(error) => error,
+    })
+}
+
+/// Requests the member list once, and looks for this member's peer URLs in it.
+async fn identify(config: &Config, links: &Links) -> Result<Identity, NoIdentity> {
+    let (cluster_id, members) = ask_members(config, links).await.map_err(NoIdentity::Final)?;
+    let own: BTreeSet<&String> = config.advertise_peer_urls.iter().collect();
+    let me = members.iter().find(|m| m.peer_urls.iter().collect::<BTreeSet<_>>() == own);
+    let me = me.ok_or(NoIdentity::Unknown)?;
+    if !me.name.is_empty() && me.name != config.name {
+        return Err(NoIdentity::Final(StartError::Join(format!(
+            "the member with these peer URLs has started already, as {}",
+            me.name
+        ))));
     }
+    if me.started {
+        let error = second_life(config, me.id, "has already been bootstrapped", "the cluster");
+        return Err(NoIdentity::SecondLife(error));
+    }
+    let identity = Identity { cluster_id, member_id: me.id };
+    refuse_second_life(config, links, identity).await.map_err(NoIdentity::SecondLife)?;
+    Ok(identity)
+}
+
+/// Waits for a request to the cluster. A starting node has no runtime yet.
+pub(super) fn block_on<T>(
+    request: impl Future<Output = Result<T, StartError>>,
+) -> Result<T, StartError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request)
 }
 
 fn unknown_member(config: &Config) -> StartError {
@@ -224,4 +242,35 @@ fn unknown_member(config: &Config) -> StartError {
         config.name,
         config.advertise_peer_urls.join(",")
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that joins through a socket which does not exist.
+    fn without_cluster() -> (Config, Links) {
+        let mut config = Config::single("unused".into());
+        config.join_urls = vec!["unix:///nonexistent/peer".to_owned()];
+        let links = Links::new(&config).unwrap();
+        (config, links)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_asks_a_silent_cluster_until_the_timeout_and_then_says_what_to_check() {
+        let (config, links) = without_cluster();
+        let began = Instant::now();
+        let error = join(&config, &links).await.unwrap_err().to_string();
+        assert!(error.contains("none of unix:"), "{error}");
+        assert!((JOIN_TIMEOUT..2 * JOIN_TIMEOUT).contains(&began.elapsed()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_presents_its_token_until_the_timeout() {
+        let (config, links) = without_cluster();
+        let began = Instant::now();
+        let error = present_token(&config, &links).await.unwrap_err().to_string();
+        assert!(error.ends_with("the cluster has a quorum"), "{error}");
+        assert!((JOIN_TIMEOUT..2 * JOIN_TIMEOUT).contains(&began.elapsed()));
+    }
 }

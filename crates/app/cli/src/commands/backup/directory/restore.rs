@@ -155,7 +155,7 @@ impl DirectoryRestore<'_> {
                 Ok(_) => return Ok(Outcome::Restored),
                 // Only the response may have been lost.
                 Err(_) if is_present(client, entry, false).await? => return Ok(Outcome::Restored),
-                Err(error) if error.to_string().contains("--reuse-name") => {
+                Err(error) if error.is(&keyspace::Error::KeyspaceNameUsed) => {
                     return Err(Exit::failed(
                         "a deleted keyspace had this name, and its certificates and ports would give access. If they \
                          may, add --reuse-name",
