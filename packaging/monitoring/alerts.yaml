@@ -40,7 +40,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Keyspace {{ $labels.keyspace }} refuses puts, because the disks of its nodes have no room for it. See `quorate status`."
+          summary: "Keyspace {{ $labels.keyspace }} refuses puts, because the disks of its nodes have no free space for it. See `quorate status`."
           runbook: runbooks.md#the-disk-is-full
       - alert: QuorateOverQuota
         expr: >-
@@ -117,21 +117,21 @@ groups:
         annotations:
           summary: "A process claims to be a node, but does not have its address. See `quorate status`."
           runbook: runbooks.md#a-node-has-the-wrong-address
-      - alert: QuorateIsolatedReplicas
+      - alert: QuorateQuarantinedReplicas
         expr: >-
-          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="isolated"})
-          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="isolated"}) > 0
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="quarantined_replicas"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="quarantined_replicas"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has crashed nodes, which no longer run its replicas. See `quorate status`."
-          runbook: runbooks.md#a-keyspace-is-isolated
-      - alert: QuorateStuckShard
-        expr: quorate_problems{job="quorate",kind="stuck_shard"} > 0
+          runbook: runbooks.md#a-keyspace-is-quarantined
+      - alert: QuorateStalledCoreThread
+        expr: quorate_problems{job="quorate",kind="stalled_core_thread"} > 0
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: "A core thread of {{ $labels.instance }} does not answer, so the node gives up its leaders. See `quorate status`."
-          runbook: runbooks.md#a-shard-is-stuck
+          runbook: runbooks.md#a-core-thread-is-stalled
       - alert: QuorateStuckThread
         expr: quorate_problems{job="quorate",kind="stuck_thread"} > 0
         labels: {severity: warning}
@@ -153,7 +153,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The disks have no room for a large deletion in keyspace {{ $labels.keyspace }}, so a lease may expire late. See `quorate status`."
+          summary: "The disks have no free space for a large deletion in keyspace {{ $labels.keyspace }}, so a lease may expire late. See `quorate status`."
           runbook: runbooks.md#the-disk-is-full
       - alert: QuorateStalledRange
         expr: >-
@@ -287,12 +287,12 @@ groups:
         annotations:
           summary: "One in 100 syncs of the log on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}."
           runbook: operations.md#monitor-the-cluster
-      - alert: QuorateShardSaturated
-        expr: rate(quorate_shard_busy_seconds_total{job="quorate"}[5m]) > 0.9
+      - alert: QuorateCoreThreadSaturated
+        expr: rate(quorate_core_thread_busy_seconds_total{job="quorate"}[5m]) > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} is busy {{ $value | humanizePercentage }} of the time, so its keyspaces wait."
+          summary: "Core thread {{ $labels.core_thread }} of {{ $labels.instance }} is busy {{ $value | humanizePercentage }} of the time, so its keyspaces wait."
           runbook: operations.md#core-threads
       - alert: QuorateCallsFail
         expr: >-
@@ -303,12 +303,12 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.instance }} fail."
           runbook: operations.md#log
-      - alert: QuorateMemberDamaged
-        expr: max(quorate_damaged_members{job="quorate"}) > 0
+      - alert: QuorateMemberCorrupt
+        expr: max(quorate_corrupt_members{job="quorate"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "The data of a replica differs from that of the majority. The log names its member."
-          runbook: runbooks.md#a-member-is-damaged
+          runbook: runbooks.md#a-member-is-corrupt
       - alert: QuorateClientMemoryHigh
         expr: quorate_client_memory_bytes{job="quorate"} / quorate_client_memory_limit_bytes{job="quorate"} > 0.8
         for: 10m

@@ -15,7 +15,7 @@ use crate::suite::{self, Suite, Test, Tier};
 use crate::{crates, e2e, features, links, metadata, night, package, readme, sources};
 
 /// The options of the simulator, and the number of new seeds for each change.
-const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--resize"], 30)];
+const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--split-merge"], 30)];
 
 /// The files that all code depends on.
 const MANIFESTS: [&str; 3] = ["Cargo.toml", "Cargo.lock", ".cargo"];

@@ -1,4 +1,4 @@
-//! Packages the libraries, and uses them as a stranger would. It publishes nothing.
+//! Packages the libraries, and uses them as an outside user would. It publishes nothing.
 //!
 //! A new project outside the repository gets only the packaged crates, and its program is the one in the README of the driver.
 //! Three of its processes must then keep every acknowledged write while they are killed.
@@ -97,7 +97,7 @@ impl Process {
         Ok(writeln!(self.0.stdin.as_ref().context("no pipe")?, "{line}")?)
     }
 
-    /// Repeats a request until it succeeds.
+    /// Retries a request until it succeeds.
     fn ask(&mut self, line: &str) -> Result<String> {
         let mut answer = String::new();
         for _ in 0..20 {
@@ -133,7 +133,7 @@ fn kill_and_check(project: &Path, binary: &Path) -> Result<()> {
         command.spawn().map(|child| (id, Process(child)))
     };
     let mut running = vec![start(1)?, start(2)?, start(3)?];
-    running[0].1.ask("found")?;
+    running[0].1.ask("bootstrap")?;
     for id in [2, 3] {
         running[0].1.ask(&format!("add {id} {}", addresses[id - 1]))?;
     }

@@ -248,7 +248,7 @@ struct Durations(BTreeMap<String, (u128, u128)>);
 impl Durations {
     const FILE: &str = "durations.tsv";
 
-    /// A missing or damaged file only makes the order worse.
+    /// A missing or corrupt file only makes the order worse.
     fn read(directory: &Path) -> Self {
         let text = fs::read_to_string(directory.join(Self::FILE)).unwrap_or_default();
         let row = |line: &str| {

@@ -37,7 +37,7 @@ pub fn unsupported_faults(
 fn in_act(fault_model: &FaultModel, setup: &Setup, what: &Action) -> Option<String> {
     let (tolerated, fault) = match what {
         Action::Crash(_) => (fault_model.crashes || fault_model.lost_disks, "crashes"),
-        Action::RestartBlank(_) => (fault_model.lost_disks, "lost disks"),
+        Action::RestartUninitialized(_) => (fault_model.lost_disks, "lost disks"),
         Action::Pause(_) => (fault_model.pauses, "pauses"),
         Action::Cut { .. } | Action::Split(_) => (fault_model.cuts, "cut links"),
         Action::Expire(_) => (fault_model.early_timers, "timers that expire too early"),

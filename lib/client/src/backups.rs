@@ -91,7 +91,7 @@ impl Client {
         path: &'static str,
         request: &impl prost::Message,
     ) -> crate::Result<BackupEvents> {
-        // A stream is not repeated after it has begun. This read waits for a node that has a leader, and renews an expired token.
+        // A stream is not retried after it has begun. This read waits for a node that has a leader, and renews an expired token.
         self.backup_targets(None).await?;
         Ok(BackupEvents { responses: self.server_stream(path, request).await?, safety })
     }
@@ -112,7 +112,7 @@ impl BackupEvents {
     /// Returns the next event, or `None` at the end. The work has only succeeded if no event was a failure.
     ///
     /// # Errors
-    /// If the whole call has failed. It may have done a part of its work, and can be repeated.
+    /// If the whole call has failed. It may have done a part of its work, and can be retried.
     pub async fn next(&mut self) -> crate::Result<Option<pb::backup_event::Kind>> {
         while let Some(event) =
             self.responses.message().await.map_err(|failure| call_error(failure, self.safety))?

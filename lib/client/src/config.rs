@@ -104,7 +104,7 @@ pub struct Config {
     /// The time limit for a unary call, including all attempts.
     pub request_timeout: Duration,
     /// The time limit for one attempt of a *read*. Then the client tries another endpoint. A write may use the whole
-    /// `request_timeout`, because the client could not safely repeat it anyway.
+    /// `request_timeout`, because the client could not safely retry it anyway.
     pub read_attempt_timeout: Duration,
     /// The maximum number of attempts for one call, including the first.
     pub attempts_max: u32,

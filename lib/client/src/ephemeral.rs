@@ -73,7 +73,7 @@ impl Client {
             .when([create_revision(key.clone()).equals(0)])
             .then([Put::new(key.clone(), value).lease(id)])
             .otherwise([Get::key(key.clone())]);
-        let created = repeat_if_unknown(|| self.txn(create.clone())).await?;
+        let created = retry_if_unknown(|| self.txn(create.clone())).await?;
         let revision = match created.responses.first().and_then(|op| op.response.as_ref()) {
             // An attempt with an unknown outcome has created the key.
             Some(Response::ResponseRange(range)) => range.kvs.first().map(|kv| kv.create_revision),
@@ -192,7 +192,7 @@ struct OwnedLease {
 impl OwnedLease {
     async fn grant(client: &Client, ttl: i64) -> Result<Self, AcquireError> {
         // A lease whose id the client never learns has no keys, and expires.
-        let id = repeat_if_unknown(|| client.grant(ttl, None)).await?.id;
+        let id = retry_if_unknown(|| client.grant(ttl, None)).await?.id;
         let renewals = Arc::new(client.keep_alive(id).await?.ok_or(Loss::Ended)?);
         Ok(Self { client: client.clone(), renewals, runtime: Handle::current(), is_revoked: false })
     }
@@ -212,14 +212,14 @@ impl Drop for OwnedLease {
 }
 
 async fn revoke(client: &Client, id: i64) -> crate::Result<()> {
-    match repeat_if_unknown(|| client.revoke(id)).await {
+    match retry_if_unknown(|| client.revoke(id)).await {
         Err(error) if error.reason() != Reason::LeaseNotFound => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Makes up to three attempts of a write that does no harm if it is applied twice.
-async fn repeat_if_unknown<T, F>(write: impl Fn() -> F) -> crate::Result<T>
+async fn retry_if_unknown<T, F>(write: impl Fn() -> F) -> crate::Result<T>
 where
     F: Future<Output = crate::Result<T>>,
 {

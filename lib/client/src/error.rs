@@ -131,7 +131,7 @@ pub enum Error {
         /// Why the last attempt failed.
         last: Failure,
     },
-    /// The write may have been applied, or may still be applied later. Repeat the call only if it is idempotent;
+    /// The write may have been applied, or may still be applied later. Retry the call only if it is idempotent;
     /// otherwise read the current state first.
     #[error("outcome unknown: {0}")]
     Unknown(Failure),
@@ -149,12 +149,12 @@ impl Error {
         }
     }
 
-    /// Whether it is safe to repeat the call: it has changed nothing, and the cause may be temporary.
+    /// Whether it is safe to retry the call: it has changed nothing, and the cause may be temporary.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }
 
-    /// Whether the cause may be temporary. In contrast to [`Error::is_retryable`], the call may have had an effect, so repeat
+    /// Whether the cause may be temporary. In contrast to [`Error::is_retryable`], the call may have had an effect, so retry
     /// it only if it is idempotent.
     pub fn is_temporary(&self) -> bool {
         match self {

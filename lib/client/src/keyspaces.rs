@@ -98,7 +98,7 @@ impl Client {
         Ok(Snapshot::new(self.server_stream(method::SNAPSHOT, &request).await?))
     }
 
-    /// Describes the ranges of a keyspace, beginning with its root if it is split. With a `key`, only the range of this key.
+    /// Describes the ranges of a keyspace, beginning with its sequencer if it is split. With a `key`, only the range of this key.
     ///
     /// # Errors
     /// The errors of a read.
@@ -124,10 +124,10 @@ impl Client {
         self.call(Safety::Write, method::RANGE_MOVE, request).await
     }
 
-    /// Asks the nodes to start the replicas of a keyspace that they have isolated after crashes. It does not wait for them.
+    /// Asks the nodes to start the replicas of a keyspace that they have quarantined after crashes. It does not wait for them.
     ///
     /// # Errors
-    /// The errors of a write. The call is rejected if the keyspace has no isolated replica.
+    /// The errors of a write. The call is rejected if the keyspace has no quarantined replica.
     pub async fn keyspace_retry(&self, name: &str) -> crate::Result<pb::Keyspace> {
         self.call(Safety::Write, method::RETRY, &pb::KeyspaceRequest { name: name.to_owned() })
             .await

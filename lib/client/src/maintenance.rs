@@ -116,7 +116,7 @@ impl Snapshot {
     /// Returns the next chunk, or `None` if the snapshot is complete and its checksum is correct.
     ///
     /// # Errors
-    /// [`Error::Malformed`] if the snapshot is incomplete or damaged, and the errors of a read.
+    /// [`Error::Malformed`] if the snapshot is incomplete or corrupt, and the errors of a read.
     pub async fn chunk(&mut self) -> crate::Result<Option<Bytes>> {
         let next = self.responses.message().await;
         let Some(response) = next.map_err(|failure| call_error(failure, Safety::Read))? else {
@@ -166,7 +166,7 @@ impl Check {
             return Err(format!("the snapshot is incomplete: received {} bytes", self.bytes));
         }
         if self.hasher.finalize()[..] != self.tail[..] {
-            return Err("the snapshot is damaged: its checksum is wrong".into());
+            return Err("the snapshot is corrupt: its checksum is wrong".into());
         }
         Ok(())
     }
@@ -197,10 +197,10 @@ mod tests {
     }
 
     #[test]
-    fn damaged_and_incomplete_snapshots_are_rejected() {
-        let mut damaged = snapshot_file();
-        damaged[100] ^= 1;
-        assert!(checked(&damaged, 100).unwrap_err().contains("checksum"));
+    fn corrupt_and_incomplete_snapshots_are_rejected() {
+        let mut corrupt = snapshot_file();
+        corrupt[100] ^= 1;
+        assert!(checked(&corrupt, 100).unwrap_err().contains("checksum"));
         let whole = snapshot_file();
         assert!(checked(&whole[..1024], 100).unwrap_err().contains("incomplete"));
         assert!(checked(&whole[..512], 100).unwrap_err().contains("incomplete"));

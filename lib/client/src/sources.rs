@@ -1,4 +1,4 @@
-//! Lets keyspaces follow another store. Each call returns the job that does the work, and may be repeated.
+//! Lets keyspaces follow another store. Each call returns the job that does the work, and may be retried.
 
 use std::time::Duration;
 

@@ -240,7 +240,7 @@ pub enum Action {
     /// Starts a process with its disk. If it is running, it crashes first.
     Restart(NodeId),
     /// Starts a process with an empty disk. If it is running, it crashes first.
-    RestartBlank(NodeId),
+    RestartUninitialized(NodeId),
     /// Pauses a process. It does not notice the pause, like one during a long garbage collection.
     Pause(NodeId),
     /// Ends a pause. The messages, timers and requests that arrived meanwhile are processed at once.
@@ -285,7 +285,7 @@ impl Action {
             Self::Client { node, .. }
             | Self::Crash(node)
             | Self::Restart(node)
-            | Self::RestartBlank(node)
+            | Self::RestartUninitialized(node)
             | Self::Pause(node)
             | Self::Resume(node)
             | Self::Clock { node, .. }

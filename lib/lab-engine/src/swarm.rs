@@ -277,9 +277,13 @@ impl Generator<'_> {
             let (from_us, to_us) = self.span();
             let node = self.node();
             self.push(from_us, Action::Crash(node));
-            let blank = self.fault_model.lost_disks && self.rng.coin();
+            let uninitialized = self.fault_model.lost_disks && self.rng.coin();
             if self.calm || self.rng.chance(800) {
-                let again = if blank { Action::RestartBlank(node) } else { Action::Restart(node) };
+                let again = if uninitialized {
+                    Action::RestartUninitialized(node)
+                } else {
+                    Action::Restart(node)
+                };
                 self.push(to_us, again);
             }
         }

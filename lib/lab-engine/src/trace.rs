@@ -328,7 +328,9 @@ impl Recorder {
                 format!("{plain}: {}", P::timer(timer))
             }
             (Action::Expire(node), _) => format!("{node} has no running timer that could expire"),
-            (Action::Restart(node) | Action::RestartBlank(node), _) if !is(node, Status::Down) => {
+            (Action::Restart(node) | Action::RestartUninitialized(node), _)
+                if !is(node, Status::Down) =>
+            {
                 let disk = if matches!(what, Action::Restart(_)) { "with" } else { "without" };
                 format!("{node} crashes and restarts {disk} its disk")
             }
@@ -435,7 +437,7 @@ pub fn act(what: &Action) -> String {
         Action::Heal => "all links are restored".to_owned(),
         Action::Crash(node) => format!("{node} crashes"),
         Action::Restart(node) => format!("{node} restarts with its disk"),
-        Action::RestartBlank(node) => format!("{node} restarts without its disk"),
+        Action::RestartUninitialized(node) => format!("{node} restarts without its disk"),
         Action::Pause(node) => format!("{node} pauses"),
         Action::Resume(node) => format!("{node} continues after its pause"),
         Action::Clock { node, offset_us, drift_ppm } => {

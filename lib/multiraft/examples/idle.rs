@@ -71,8 +71,9 @@ impl Cluster {
             for range in (1..=ranges).map(RangeId) {
                 let mut config = raft::Config::new(own, range.0 * 3 + node.0);
                 config.fortify = true;
-                let founding = Restored::founding(Membership::of_voters(members.keys().copied()));
-                let raft = Raft::new(Duration::ZERO, config, founding)
+                let initial_state =
+                    Restored::bootstrap(Membership::of_voters(members.keys().copied()));
+                let raft = Raft::new(Duration::ZERO, config, initial_state)
                     .expect("the initial state is valid");
                 store.add(range, raft, members.clone());
             }

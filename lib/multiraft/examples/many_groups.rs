@@ -28,8 +28,8 @@ impl Node {
         let (id, mut store) =
             (ReplicaId::new(number).ok_or("an id is not 0")?, Store::new(NodeId(number)));
         for group in 1..=GROUPS {
-            let founding = Restored::founding(Membership::of_voters(places.keys().copied()));
-            let mut raft = Raft::new(NOW, Config::new(id, 3 * group + number), founding)?;
+            let initial_state = Restored::bootstrap(Membership::of_voters(places.keys().copied()));
+            let mut raft = Raft::new(NOW, Config::new(id, 3 * group + number), initial_state)?;
             if leader_of(group) == store.node() {
                 raft.step(NOW, Input::Campaign)?;
             }

@@ -258,7 +258,7 @@ impl Store {
         self.replicas.iter()
     }
 
-    /// The same, beginning at `first`.
+    /// Like `replicas`, but begins at the range `first`.
     pub fn replicas_from(&self, first: RangeId) -> impl Iterator<Item = (RangeId, &Replica)> {
         self.replicas.iter_from(first)
     }
@@ -406,7 +406,7 @@ impl Store {
         let mut tokens = Vec::new();
         // A store that has never supported this one may be new. Leaders must contact it first.
         let known = |node| self.support_from(node).is_some();
-        // A store counts even if it still sends messages: its support cannot expire a second time when it fails.
+        // Include a store even if it still sends messages: if it fails later, its support cannot expire a second time.
         let gone = self.gone.keys().copied().filter(|&node| known(node));
         let gone: Vec<NodeId> = gone.collect();
         let mut write = LogWrite::new(self.next_write);

@@ -93,7 +93,7 @@ impl<V> RangeMap<V> {
         self.iter_from(RangeId(0))
     }
 
-    /// The same, beginning at `first`.
+    /// Like `iter`, but begins at the range `first`.
     pub fn iter_from(&self, first: RangeId) -> impl Iterator<Item = (RangeId, &V)> {
         let pages = self.pages.range(place(first).0..);
         let slots = pages.flat_map(|(&start, page)| page.iter().zip(start..=u64::MAX));
@@ -101,7 +101,7 @@ impl<V> RangeMap<V> {
         filled.skip_while(move |&(range, _)| range < first)
     }
 
-    /// The same for the ranges after `last`, or for all without it.
+    /// The ranges after `last` with their values, or all ranges if `last` is `None`.
     pub fn iter_after(&self, last: Option<RangeId>) -> impl Iterator<Item = (RangeId, &V)> {
         self.iter_from(last.unwrap_or(RangeId(0)))
             .skip_while(move |&(range, _)| Some(range) == last)
@@ -202,7 +202,7 @@ impl RangeSet {
         self.iter_after(None)
     }
 
-    /// The ranges after `last`, or all without it.
+    /// The ranges after `last`, or all ranges if `last` is `None`.
     pub fn iter_after(&self, last: Option<RangeId>) -> impl Iterator<Item = RangeId> {
         let pages = self.pages.range(last.map_or(0, |last| bit(last).0)..);
         let all = pages.flat_map(|(&start, &bits)| {

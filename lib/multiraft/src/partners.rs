@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::replica::Replica;
 use crate::types::NodeId;
 
-/// Only a look at all replicas shows that a node is no partner any more. A store with 100,000 needs milliseconds for that.
+/// The minimum time between two recounts. Finding former partners needs a scan of all replicas, which takes milliseconds for 100,000.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// See the [module](self).
@@ -21,7 +21,7 @@ pub(crate) struct Partners {
 }
 
 impl Partners {
-    /// A replica is new, or has a new membership.
+    /// Adds the partners of a replica that is new, or has a new membership.
     pub(crate) fn add(&mut self, replica: &Replica) {
         let membership = replica.raft.membership();
         let votes = membership.is_voter(replica.raft.id());
@@ -32,7 +32,7 @@ impl Partners {
         }
     }
 
-    /// A replica has ended, or has a new membership.
+    /// Requests a recount, because a replica was removed or has a new membership.
     pub(crate) fn may_have_left(&mut self) {
         self.has_surplus = true;
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::Store;
 use crate::liveness::{Epoch, Liveness, Support};
 use crate::types::NodeId;
-use crate::waves::News;
+use crate::waves::SupportUpdate;
 
 /// The support between a node and its peers at one moment. See [`Store::sibling`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,29 +39,31 @@ impl SupportView {
     }
 
     /// What has happened since an earlier view.
-    fn news_since(&self, earlier: &Self) -> Vec<News> {
-        let mut news = Vec::new();
+    fn updates_since(&self, earlier: &Self) -> Vec<SupportUpdate> {
+        let mut updates = Vec::new();
         for (&node, &epoch) in &earlier.given {
             if self.given.get(&node) != Some(&epoch) {
-                news.push(News::Withdrawn(node, epoch));
+                updates.push(SupportUpdate::Withdrawn(node, epoch));
             }
         }
         for &node in earlier.received.keys() {
             if earlier.live_epoch(node).is_some() && self.live_epoch(node).is_none() {
-                news.push(News::Lapsed(node));
+                updates.push(SupportUpdate::Lapsed(node));
             }
         }
         for (&node, support) in &self.received {
             let was_live = earlier.live_epoch(node);
             match self.live_epoch(node) {
-                Some(epoch) if was_live != Some(epoch) => news.push(News::Gained(node, epoch)),
+                Some(epoch) if was_live != Some(epoch) => {
+                    updates.push(SupportUpdate::Gained(node, epoch))
+                }
                 None if was_live.is_none() && earlier.received.get(&node) != Some(support) => {
-                    news.push(News::Late(node));
+                    updates.push(SupportUpdate::Late(node));
                 }
                 _ => {}
             }
         }
-        news
+        updates
     }
 }
 
@@ -116,7 +118,7 @@ impl Store {
         sibling
     }
 
-    /// The view for [`Store::follow_support`]. `None` without store liveness, and for a sibling.
+    /// The view for [`Store::handle_support`]. `None` without store liveness, and for a sibling.
     #[must_use]
     pub fn support_view(&self) -> Option<SupportView> {
         let liveness = self.liveness.as_ref()?.own()?;
@@ -136,21 +138,21 @@ impl Store {
         self.liveness.as_ref().and_then(SupportSource::own).map_or(0, Liveness::version)
     }
 
-    /// Takes over a view of the store from which this one was created.
+    /// Applies a view of the store from which this sibling was created.
     ///
     /// # Panics
     /// If this store is no sibling of one with store liveness.
-    pub fn follow_support(&mut self, now: Duration, view: SupportView) {
+    pub fn handle_support(&mut self, now: Duration, view: SupportView) {
         self.now = self.now.max(now);
         let were_gone: Vec<_> =
             self.gone.keys().copied().filter(|&node| self.is_gone(node)).collect();
         let Some(SupportSource::Sibling(known)) = &mut self.liveness else {
             panic!("only a sibling follows another store");
         };
-        for news in view.news_since(known) {
-            self.waves.tell(news);
+        for update in view.updates_since(known) {
+            self.waves.tell(update);
         }
-        // This store may have heard of a node later than the first one has.
+        // This sibling may have received a more recent message from a node than the first store has.
         let mut gone = view.gone.clone();
         for (node, until) in &mut gone {
             *until = self.gone.get(node).copied().flatten().max(*until);
@@ -188,15 +190,21 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_is_no_news_unless_it_comes_too_late() {
-        assert_eq!(view(1, 2, false).news_since(&view(1, 1, false)), []);
-        assert_eq!(view(1, 2, true).news_since(&view(1, 1, false)), [News::Lapsed(PEER)]);
-        assert_eq!(view(1, 3, true).news_since(&view(1, 2, true)), [News::Late(PEER)]);
+    fn a_renewal_is_no_update_unless_it_comes_too_late() {
+        assert_eq!(view(1, 2, false).updates_since(&view(1, 1, false)), []);
+        assert_eq!(
+            view(1, 2, true).updates_since(&view(1, 1, false)),
+            [SupportUpdate::Lapsed(PEER)]
+        );
+        assert_eq!(view(1, 3, true).updates_since(&view(1, 2, true)), [SupportUpdate::Late(PEER)]);
     }
 
     #[test]
     fn skipped_views_hide_no_change_of_an_epoch() {
-        let news = view(3, 9, false).news_since(&view(1, 1, false));
-        assert_eq!(news, [News::Withdrawn(PEER, Epoch(1)), News::Gained(PEER, Epoch(3))]);
+        let updates = view(3, 9, false).updates_since(&view(1, 1, false));
+        assert_eq!(
+            updates,
+            [SupportUpdate::Withdrawn(PEER, Epoch(1)), SupportUpdate::Gained(PEER, Epoch(3))]
+        );
     }
 }

@@ -52,7 +52,7 @@ use crate::liveness::{self, Epoch, Support};
 use crate::replica::{Replica, node_in};
 use crate::siblings::SupportSource;
 use crate::types::{Envelope, NodeId, RangeId};
-use crate::waves::{News, Retry, mixed};
+use crate::waves::{Retry, SupportUpdate, mixed};
 
 /// For each replica that a wave may notify, it looks at up to this many replicas.
 const LOOKED_AT_PER_CAMPAIGN: usize = 64;
@@ -129,7 +129,7 @@ impl Store {
         let changed = liveness.distant().symmetric_difference(&distant).copied();
         let up: Vec<NodeId> = changed.filter(|&node| !self.is_gone(node)).collect();
         self.step_liveness(liveness::Input::Distant(distant));
-        // Each of them now has the time for one message at its new pace.
+        // The interval of these peers' messages changes. Restart their timeouts, so that they are not considered gone too early.
         for node in up {
             self.heard_of(node);
         }
@@ -164,7 +164,7 @@ impl Store {
             && self.support_from(node).is_none();
         self.step_liveness(liveness::Input::Receive(node, message));
         if (is_support || is_new) && self.gone.contains_key(&node) {
-            self.waves.tell(News::Late(node));
+            self.waves.tell(SupportUpdate::Late(node));
         }
     }
 
@@ -219,16 +219,16 @@ impl Store {
                     liveness::Event::Withdrawn(node, epoch) => {
                         let stands = liveness.support_for(node) == Some(epoch);
                         assert!(!stands, "replicas only learn of a withdrawal when it is durable");
-                        self.waves.tell(News::Withdrawn(node, epoch));
+                        self.waves.tell(SupportUpdate::Withdrawn(node, epoch));
                     }
                     liveness::Event::Gained(node, epoch) => {
                         self.gone.remove(&node);
-                        self.waves.tell(News::Gained(node, epoch));
+                        self.waves.tell(SupportUpdate::Gained(node, epoch));
                         returned = true;
                     }
                     liveness::Event::Lapsed(node) => {
                         self.gone.insert(node, None);
-                        self.waves.tell(News::Lapsed(node));
+                        self.waves.tell(SupportUpdate::Lapsed(node));
                     }
                 }
             }
@@ -305,7 +305,7 @@ impl Store {
         }
         for _ in 0..self.config.campaigns_per_wave {
             let Some(range) = self.waves.next_release(self.now) else { break };
-            self.repeat_releases(range);
+            self.resend_releases(range);
         }
         Ok(())
     }
@@ -352,7 +352,7 @@ impl Store {
     /// replica was the leader, it must still release its followers: they may be able to reach more stores.
     fn park(&mut self, range: RangeId) {
         self.waves.park(range);
-        self.repeat_releases(range);
+        self.resend_releases(range);
     }
 
     /// Handles the return of a store: the parked ranges may win an election now.
@@ -368,12 +368,12 @@ impl Store {
         self.waves.campaign_due(since, rank.unwrap_or_default(), range);
     }
 
-    fn repeat_releases(&mut self, range: RangeId) {
+    fn resend_releases(&mut self, range: RangeId) {
         let Some(replica) = self.replicas.get_mut(range) else { return };
         if replica.raft.release_deadline().is_none() {
             return;
         }
-        replica.raft.repeat_releases(self.now);
+        replica.raft.resend_releases(self.now);
         self.touched.insert(range);
         if let Some(deadline) = replica.raft.release_deadline() {
             self.waves.release_at(deadline, range);
@@ -386,7 +386,7 @@ impl Store {
         let mut looked_at = concerned * LOOKED_AT_PER_CAMPAIGN;
         while let Some(mut sweep) = self.waves.next_sweep() {
             while let Some(range) = sweep.advance(|range| self.next_range(range)) {
-                concerned -= usize::from(self.hears(range, sweep.news));
+                concerned -= usize::from(self.hears(range, sweep.update));
                 looked_at -= 1;
                 if concerned == 0 || looked_at == 0 {
                     return self.waves.sweep_again(sweep);
@@ -400,11 +400,11 @@ impl Store {
     }
 
     /// Notifies the replica of `range` of a change. Returns false if the change does not concern it.
-    fn hears(&mut self, range: RangeId, news: News) -> bool {
+    fn hears(&mut self, range: RangeId, update: SupportUpdate) -> bool {
         let Some(replica) = self.replicas.get_mut(range) else { return false };
         let (now, raft) = (self.now, &replica.raft);
-        match news {
-            News::Withdrawn(node, epoch) => {
+        match update {
+            SupportUpdate::Withdrawn(node, epoch) => {
                 let Some(leader_support) = raft.leader_support() else { return false };
                 if replica.node_of(leader_support.leader) != Some(node)
                     || leader_support.epoch > epoch
@@ -430,7 +430,7 @@ impl Store {
                     None => {}
                 }
             }
-            News::Late(node) => {
+            SupportUpdate::Late(node) => {
                 // Without heartbeats, the leader would never notice that an append was lost. And if it needs this peer for
                 // its quorum, it would step down.
                 let is_needed = raft.is_leader() && !raft.has_quorum_support();
@@ -448,14 +448,14 @@ impl Store {
                 quietly(replica.raft.step(now, Input::Support(input)));
                 self.touched.insert(range);
             }
-            News::Lapsed(node) | News::Gained(node, _) => {
+            SupportUpdate::Lapsed(node) | SupportUpdate::Gained(node, _) => {
                 let ids: Vec<ReplicaId> = replica.on(node).collect();
                 if !raft.is_leader() || ids.is_empty() {
                     return false;
                 }
                 for id in ids {
-                    let input = match news {
-                        News::Gained(_, epoch) => {
+                    let input = match update {
+                        SupportUpdate::Gained(_, epoch) => {
                             Input::Support(SupportInput::PeerPresent { id, epoch })
                         }
                         _ => Input::Support(SupportInput::PeerAbsent(id)),

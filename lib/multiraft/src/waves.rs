@@ -16,7 +16,7 @@
 //!   repeatedly does not delay others. Among those that wait equally long, the replicas for which this store ranks
 //!   first go first. Ranges with a high priority precede all others, and do not wait for other elections (module
 //!   `elections`).
-//! - *Releases* are repeated: a former leader informs its followers that it has ended its leadership, until they
+//! - *Releases* are resent: a former leader informs its followers that it has ended its leadership, until they
 //!   respond.
 //!
 //! Safety never depends on the time of a wave. A lease depends on the support between stores, and a replica asks its
@@ -32,7 +32,7 @@ use crate::types::{NodeId, RangeId};
 
 /// A change in the support between this store and another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum SupportUpdate {
     /// This store has withdrawn its support for the node, up to and including this epoch.
     Withdrawn(NodeId, Epoch),
     /// The support of the node for this store has expired.
@@ -43,24 +43,23 @@ pub(crate) enum News {
     Late(NodeId),
 }
 
-impl News {
+impl SupportUpdate {
     /// Whether this change makes `older` obsolete.
-    fn replaces(self, older: News) -> bool {
+    fn replaces(self, older: SupportUpdate) -> bool {
         match (self, older) {
-            (News::Withdrawn(node, _), News::Withdrawn(other, _))
-            | (News::Late(node), News::Late(other)) => node == other,
-            (News::Withdrawn(..) | News::Late(_), _) | (_, News::Withdrawn(..) | News::Late(_)) => {
-                false
-            }
+            (SupportUpdate::Withdrawn(node, _), SupportUpdate::Withdrawn(other, _))
+            | (SupportUpdate::Late(node), SupportUpdate::Late(other)) => node == other,
+            (SupportUpdate::Withdrawn(..) | SupportUpdate::Late(_), _)
+            | (_, SupportUpdate::Withdrawn(..) | SupportUpdate::Late(_)) => false,
             _ => self.node() == older.node(),
         }
     }
 
     fn node(self) -> NodeId {
-        let (News::Withdrawn(node, _)
-        | News::Lapsed(node)
-        | News::Gained(node, _)
-        | News::Late(node)) = self;
+        let (SupportUpdate::Withdrawn(node, _)
+        | SupportUpdate::Lapsed(node)
+        | SupportUpdate::Gained(node, _)
+        | SupportUpdate::Late(node)) = self;
         node
     }
 }
@@ -68,7 +67,7 @@ impl News {
 /// A change that the store is reporting to all its replicas.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sweep {
-    pub(crate) news: News,
+    pub(crate) update: SupportUpdate,
     /// The last range that the sweep has visited.
     at: Option<RangeId>,
     /// The sweep ends after this range. `None` if it began with the first range.
@@ -121,32 +120,32 @@ pub(crate) struct Waves {
     retry: BTreeMap<RangeId, (Duration, Retry)>,
     /// Ranges that cannot win an election because the remaining stores are no quorum.
     parked: BTreeSet<RangeId>,
-    /// When former leaders repeat their release.
+    /// When former leaders resend their release.
     releases: BTreeSet<(Duration, RangeId)>,
     next_wave: Duration,
     waves: u64,
 }
 
 impl Waves {
-    pub(crate) fn tell(&mut self, news: News) {
-        let older = self.sweeps.iter_mut().find(|sweep| news.replaces(sweep.news));
+    pub(crate) fn tell(&mut self, update: SupportUpdate) {
+        let older = self.sweeps.iter_mut().find(|sweep| update.replaces(sweep.update));
         let Some(older) = older else {
-            self.sweeps.push_back(Sweep { news, at: None, from: None, around: false });
+            self.sweeps.push_back(Sweep { update, at: None, from: None, around: false });
             return;
         };
-        let news = match (older.news, news) {
-            (News::Withdrawn(_, before), News::Withdrawn(node, epoch)) => {
-                News::Withdrawn(node, before.max(epoch))
+        let update = match (older.update, update) {
+            (SupportUpdate::Withdrawn(_, before), SupportUpdate::Withdrawn(node, epoch)) => {
+                SupportUpdate::Withdrawn(node, before.max(epoch))
             }
-            _ => news,
+            _ => update,
         };
-        *older = Sweep { news, at: older.at, from: older.at, around: false };
+        *older = Sweep { update, at: older.at, from: older.at, around: false };
     }
 
     /// Returns the sweep whose turn it is. Three of four waves prefer sweeps about withdrawn support, because the
     /// ranges that they visit have no leader. The others only save heartbeats.
     pub(crate) fn next_sweep(&mut self) -> Option<Sweep> {
-        let urgent = |sweep: &Sweep| matches!(sweep.news, News::Withdrawn(..));
+        let urgent = |sweep: &Sweep| matches!(sweep.update, SupportUpdate::Withdrawn(..));
         let first = self.sweeps.iter().position(urgent).filter(|_| !self.waves.is_multiple_of(4));
         self.sweeps.remove(first.unwrap_or(0))
     }
@@ -154,7 +153,7 @@ impl Waves {
     /// Puts an unfinished sweep behind the others.
     pub(crate) fn sweep_again(&mut self, sweep: Sweep) {
         assert!(
-            self.sweeps.iter().all(|other| !sweep.news.replaces(other.news)),
+            self.sweeps.iter().all(|other| !sweep.update.replaces(other.update)),
             "a store has one sweep of each kind"
         );
         self.sweeps.push_back(sweep);
@@ -321,7 +320,7 @@ mod tests {
     }
 
     /// Visits up to `ranges` of the ranges 1 to 10 in one wave. Returns which change was reported to which range.
-    fn turn(waves: &mut Waves, ranges: usize) -> Vec<(News, u64)> {
+    fn turn(waves: &mut Waves, ranges: usize) -> Vec<(SupportUpdate, u64)> {
         let mut reported = Vec::new();
         let next = |after: Option<RangeId>| {
             let next = after.map_or(1, |after| after.0 + 1);
@@ -330,7 +329,7 @@ mod tests {
         waves.waves += 1;
         while let Some(mut sweep) = waves.next_sweep() {
             while let Some(range) = sweep.advance(next) {
-                reported.push((sweep.news, range.0));
+                reported.push((sweep.update, range.0));
                 if reported.len() == ranges {
                     waves.sweep_again(sweep);
                     return reported;
@@ -346,17 +345,18 @@ mod tests {
     #[test]
     fn a_new_change_replaces_the_old_one_and_reaches_all_ranges() {
         let mut waves = Waves::default();
-        waves.tell(News::Lapsed(FLAPPING));
-        let ranges =
-            |reported: Vec<(News, u64)>| reported.into_iter().map(|(_, range)| range).collect();
+        waves.tell(SupportUpdate::Lapsed(FLAPPING));
+        let ranges = |reported: Vec<(SupportUpdate, u64)>| {
+            reported.into_iter().map(|(_, range)| range).collect()
+        };
         let visited: Vec<u64> = ranges(turn(&mut waves, 4));
         assert_eq!(visited, [1, 2, 3, 4]);
-        let news = News::Gained(FLAPPING, Epoch(5));
-        waves.tell(news);
-        waves.tell(News::Lapsed(FLAPPING));
-        waves.tell(news);
+        let update = SupportUpdate::Gained(FLAPPING, Epoch(5));
+        waves.tell(update);
+        waves.tell(SupportUpdate::Lapsed(FLAPPING));
+        waves.tell(update);
         let reported = turn(&mut waves, usize::MAX);
-        assert!(reported.iter().all(|&(what, _)| what == news));
+        assert!(reported.iter().all(|&(what, _)| what == update));
         let visited: Vec<u64> = ranges(reported);
         assert_eq!(visited, [5, 6, 7, 8, 9, 10, 1, 2, 3, 4]);
         assert!(waves.next_sweep().is_none());
@@ -370,28 +370,31 @@ mod tests {
         let mut visited = [0_u32; 11];
         for round in 0..100 {
             let epoch = Epoch(round + 1);
-            let news =
-                if round % 2 == 0 { News::Lapsed(FLAPPING) } else { News::Gained(FLAPPING, epoch) };
-            waves.tell(news);
-            waves.tell(News::Withdrawn(FLAPPING, epoch));
+            let update = if round % 2 == 0 {
+                SupportUpdate::Lapsed(FLAPPING)
+            } else {
+                SupportUpdate::Gained(FLAPPING, epoch)
+            };
+            waves.tell(update);
+            waves.tell(SupportUpdate::Withdrawn(FLAPPING, epoch));
             for (_, range) in turn(&mut waves, 3) {
                 visited[usize::try_from(range).unwrap()] += 1;
             }
             assert!(waves.sweeps.len() <= 2);
         }
         assert!(visited[1..].iter().all(|&times| times >= 20), "{visited:?}");
-        let failure = News::Withdrawn(FAILED, Epoch(1));
+        let failure = SupportUpdate::Withdrawn(FAILED, Epoch(1));
         waves.tell(failure);
         let reported: Vec<_> = (0..15).flat_map(|_| turn(&mut waves, 3)).collect();
-        let reports = reported.iter().filter(|&&(news, _)| news == failure).count();
+        let reports = reported.iter().filter(|&&(update, _)| update == failure).count();
         assert_eq!(reports, 10, "the failure reaches every range");
     }
 
     #[test]
     fn a_withdrawal_includes_all_earlier_epochs() {
         let mut waves = Waves::default();
-        waves.tell(News::Withdrawn(FAILED, Epoch(7)));
-        waves.tell(News::Withdrawn(FAILED, Epoch(6)));
-        assert_eq!(turn(&mut waves, 1), [(News::Withdrawn(FAILED, Epoch(7)), 1)]);
+        waves.tell(SupportUpdate::Withdrawn(FAILED, Epoch(7)));
+        waves.tell(SupportUpdate::Withdrawn(FAILED, Epoch(6)));
+        assert_eq!(turn(&mut waves, 1), [(SupportUpdate::Withdrawn(FAILED, Epoch(7)), 1)]);
     }
 }

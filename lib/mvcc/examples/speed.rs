@@ -77,7 +77,7 @@ fn main() {
     reads("memtable", &state, &names);
 
     let job = state.freeze().expect("there is something to write");
-    let done = measure("checkpoint, each key", keys, || job.run().expect("the engine works"));
+    let done = measure("flush, each key", keys, || job.run().expect("the engine works"));
     let retired = measure("finish", 1, || state.finish(done));
     measure("drop the memtable, each key", keys, || drop(retired));
     reads("engine", &state, &names);

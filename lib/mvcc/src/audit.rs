@@ -55,7 +55,7 @@ pub(crate) struct Audit {
     revision: Revision,
     compacted: Revision,
     last_version: Option<(Bytes, Reverse<Revision>)>,
-    /// It is not part of `balance` yet, because the next event may replace it.
+    /// The last event is not part of `balance` yet, because the next event may replace it.
     last_event: Option<Event>,
     /// The hashes of the versions minus those of the events.
     balance: u64,

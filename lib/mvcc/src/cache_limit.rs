@@ -31,13 +31,13 @@ impl<K: CacheKind> CacheSize<K> {
         self.bytes
     }
 
-    /// The cache has grown.
+    /// Records that the cache has grown by `bytes`.
     pub fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         K::all_bytes().fetch_add(bytes, Relaxed);
     }
 
-    /// The cache has shrunk.
+    /// Records that the cache has shrunk by `bytes`.
     ///
     /// # Panics
     /// If it was smaller than `bytes`.
@@ -46,7 +46,7 @@ impl<K: CacheKind> CacheSize<K> {
         K::all_bytes().fetch_sub(bytes, Relaxed);
     }
 
-    /// Whether this cache must give up content for the sake of the process.
+    /// Whether this cache must evict content, because all caches of its kind are too large together.
     #[must_use]
     pub fn must_shrink(&self) -> bool {
         self.bytes > K::OWN_BYTES_MIN && K::all_bytes().load(Relaxed) > K::ALL_BYTES_MAX

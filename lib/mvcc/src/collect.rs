@@ -9,7 +9,7 @@
 //! the removal of its tombstone. Rows of `Events` are removed if all their commits are below the compacted revision.
 //! The commit at the compacted revision stays, because a watch may start there.
 //!
-//! The removal stops at the [kept history](crate::kept). The further steps only count its size.
+//! The removal stops at the [protected history](crate::protected). The further steps only count its size.
 //!
 //! A step may end within a large commit. The mark then says how many of its changes are done.
 //!
@@ -35,8 +35,9 @@ impl<E: Engine> Job<E> {
     /// Returns the write of one step, and the mark after it.
     pub(crate) fn collect(&self) -> Result<(Vec<Write>, Mark), EngineError> {
         let mut batch = Vec::new();
-        let has_garbage = self.disk.mark.collected < self.disk.mark.kept;
-        let mark = if has_garbage { self.remove_garbage(&mut batch)? } else { self.count_kept()? };
+        let has_garbage = self.disk.mark.collected < self.disk.mark.protected_from;
+        let mark =
+            if has_garbage { self.remove_garbage(&mut batch)? } else { self.count_protected()? };
         batch.push(Write::Put(Table::Meta, layout::MARK.into(), mark.encode()));
         Ok((batch, mark))
     }
@@ -49,7 +50,7 @@ impl<E: Engine> Job<E> {
         let mut removed_bytes = 0;
         for some in spans.chunks(KEYS_PER_PAUSE) {
             self.disk.snapshot.scan_spans(Table::Versions, some, &mut |row, value_bytes| {
-                removed_bytes += crate::kept::version_bytes(row, value_bytes);
+                removed_bytes += crate::protected::version_bytes(row, value_bytes);
                 batch.push(Write::Delete(Table::Versions, Bytes::copy_from_slice(row)));
             })?;
             self.engine.pause();
@@ -67,8 +68,8 @@ impl<E: Engine> Job<E> {
         let mut next = EventPosition::new(mark.collected.next(), mark.collected_changes);
         while changes < self.limits.collect_changes && bytes < self.limits.collect_bytes {
             let part = next_on_disk(&self.disk, &mut row, &next)?;
-            let Some(part) = part.filter(|part| part.revision <= mark.kept) else {
-                return Ok((keys, mark.kept.next().into()));
+            let Some(part) = part.filter(|part| part.revision <= mark.protected_from) else {
+                return Ok((keys, mark.protected_from.next().into()));
             };
             next = EventPosition::after(&part);
             let (revision, count) = (part.revision, part.changes.len());
@@ -100,7 +101,7 @@ impl<E: Engine> Job<E> {
         collected: Revision,
         batch: &mut Vec<Write>,
     ) -> Result<(), EngineError> {
-        let keep_from = collected.next().min(self.disk.mark.kept);
+        let keep_from = collected.next().min(self.disk.mark.protected_from);
         let end = layout::events_row(keep_from, 0);
         self.disk.snapshot.scan_keys(Table::Events, &[], Some(&end), &mut |row| {
             batch.push(Write::Delete(Table::Events, Bytes::copy_from_slice(row)));

@@ -7,8 +7,8 @@
 //!
 //! The count at a later revision follows from a cached one and the changes since then.
 //!
-//! The cache drops its oldest entry when it is full, or when the caches of all states are. If another thread uses the cache, a reader does not wait but
-//! counts again.
+//! The cache drops its oldest entry when it is full, or when the caches of all states are. If another thread uses the cache, a reader does
+//! not wait but counts again.
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicUsize;

@@ -1,7 +1,7 @@
 //! Span deletions: a commit deletes any number of keys, and needs constant memory and time.
 //!
 //! The memtable stores the spans instead of a tombstone for each key. Readers treat a version as deleted if a later commit
-//! has a span with its key. The checkpoint finds the deleted keys while it writes, and stores ordinary tombstones and
+//! has a span with its key. The flush finds the deleted keys while it writes, and stores ordinary tombstones and
 //! events. So the engine contains the same rows as if the commit had named all keys.
 //!
 //! INVARIANT: While a span deletion is in a memtable, the levels contain the state before it. The engine only removes
@@ -9,7 +9,7 @@
 //!
 //! # Caveats
 //!
-//! - Until the checkpoint, a scan visits the deleted keys, and each read checks all span deletions. So a span deletion
+//! - Until the flush, a scan visits the deleted keys, and each read checks all span deletions. So a span deletion
 //!   counts as up to [`COUNTED_BYTES_MAX`] in the size of its memtable, which limits their number.
 //!
 //! Source: the range tombstones of RocksDB (Madan and Kryczka, "DeleteRange: A New Native RocksDB Operation", 2018).
@@ -30,7 +30,7 @@ use crate::types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revisi
 use crate::view::Levels;
 use crate::view::Values;
 
-/// The memory that a checkpoint may need for the cursor of one span deletion.
+/// The memory that a flush may need for the cursor of one span deletion.
 const COUNTED_BYTES_MAX: usize = 4 << 20;
 
 /// The span deletions of one commit in a memtable.
@@ -57,7 +57,7 @@ impl Deletion {
         Some(Self { commit: Arc::clone(commit), sequence, lease: deletions.lease, all, pieces })
     }
 
-    /// What it adds to the size of the memtable.
+    /// The number of bytes that these span deletions add to the size of the memtable.
     pub(crate) fn bytes(&self) -> usize {
         let deletions = self.commit.span_deletions.iter();
         let own =

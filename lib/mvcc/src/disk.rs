@@ -4,8 +4,8 @@
 //! version of each live key, which is all that a read at the mark's revision or above needs. A read below it also needs
 //! `Versions`, because the version that it should return may have been superseded.
 //!
-//! If a crash interrupted a checkpoint with several writes, the tables also contain some versions of later revisions,
-//! up to [`Disk::newest`]. No older version is missing: a checkpoint removes a version from `Latest` in the same write
+//! If a crash interrupted a flush with several writes, the tables also contain some versions of later revisions,
+//! up to [`Disk::newest`]. No older version is missing: a flush removes a version from `Latest` in the same write
 //! that adds it to `Versions`. So every read is limited to the revision of the mark, and while `newest` is above the
 //! mark, all reads also look into `Versions`.
 

@@ -157,8 +157,8 @@ impl Replace {
 
 /// How eagerly an engine frees the space of replaced rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Merging {
-    /// Like `SaveWork`, but merges wait as long as they can, because clients are active and the disk has room.
+pub enum LsmCompactionMode {
+    /// Like `SaveWork`, but LSM compactions wait as long as they can, because clients are active and the disk has free space.
     Postpone,
     /// When there are enough of them to justify the work.
     #[default]
@@ -181,7 +181,7 @@ pub enum EngineError {
         /// The free space in the file system.
         free_bytes: u64,
     },
-    /// The thread has exceeded its [`ReadLimit`]. The read may be repeated without one.
+    /// The thread has exceeded its [`ReadLimit`]. The read may be retried without one.
     #[error("the read exceeds its limit of bytes")]
     ReadLimit,
     /// The data differs from what was written.
@@ -227,27 +227,27 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns unused space to the file system without blocking readers.
     fn shrink(&self) -> Result<(), EngineError>;
 
-    /// Whether [`Engine::merge`] has work. Does not wait for the disk or for the writer.
-    fn needs_merge(&self, _merging: Merging) -> bool {
+    /// Whether [`Engine::run_lsm_compaction`] has work. Does not wait for the disk or for the writer.
+    fn needs_lsm_compaction(&self, _mode: LsmCompactionMode) -> bool {
         false
     }
 
     /// Does a limited amount of work that makes reads faster or frees space. The rows stay the same.
-    fn merge(&self, _merging: Merging) -> Result<(), EngineError> {
+    fn run_lsm_compaction(&self, _mode: LsmCompactionMode) -> Result<(), EngineError> {
         Ok(())
     }
 
-    /// Tells the engine that its disk will be full after `room_bytes` more; `None` if that should not affect merges. Garbage, and files
-    /// that only old snapshots use, may then take only a part of that room.
-    fn set_short_room(&self, _room_bytes: Option<u64>) {}
+    /// Tells the engine that its disk will be full after `free_space_bytes` more; `None` if that should not affect LSM compactions.
+    /// Garbage, and files that only old snapshots use, may then take only a part of that free space.
+    fn set_low_free_space(&self, _free_space_bytes: Option<u64>) {}
 
-    /// The disk space that will return when the due merges and the readers of old snapshots have ended. Does not wait for the disk or
+    /// The disk space that will return when the due LSM compactions and the readers of old snapshots have ended. Does not wait for the disk or
     /// for the writer.
-    fn reclaimable_bytes(&self, _merging: Merging) -> u64 {
+    fn reclaimable_bytes(&self, _mode: LsmCompactionMode) -> u64 {
         0
     }
 
-    /// Frees the disk space that only dropped snapshots have used. Writes and merges do this, too.
+    /// Frees the disk space that only dropped snapshots have used. Writes and LSM compactions do this, too.
     fn free_unused(&self) {}
 
     /// A thread that prepares a write calls this between small pieces of work. The engine may slow it down here.

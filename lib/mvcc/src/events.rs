@@ -155,7 +155,7 @@ impl<'a> Events<'a> {
         Ok(Some(Part { commit, continues: part.continues }))
     }
 
-    /// Does not move the position past the result.
+    /// Returns the next part from the engine, without moving the position past it.
     fn next_on_disk(&mut self) -> Result<Option<EventCommit>, EngineError> {
         if self.next.revision > self.to {
             return Ok(None);

@@ -15,7 +15,7 @@
 //! | 4 | length of the rest |
 //! | to the end | a part of the rows |
 //!
-//! Each checksum covers all previous chunks. So the importer detects damaged, missing and repeated chunks, and chunks
+//! Each checksum covers all previous chunks. So the importer detects corrupt, missing and repeated chunks, and chunks
 //! of another export, immediately.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -24,9 +24,9 @@ use crate::engine::EngineError;
 use crate::error::ReadError;
 use crate::events::Events;
 use crate::history::History;
-use crate::kept::{self, Tally};
 use crate::layout::{self, EventsWriter, Mark};
 use crate::meta::MetaScan;
+use crate::protected::{self, Tally};
 use crate::record::put_len;
 use crate::types::{KeySpan, Revision};
 use crate::view::View;
@@ -76,7 +76,7 @@ enum Stage<'a> {
 /// The iterator ends after an error. The receiver must then discard what it has received.
 pub struct Export<'a> {
     view: &'a View,
-    /// Whether the export omits all that is [kept](crate::kept) for a backup.
+    /// Whether the export omits all that is [protected](crate::protected) for a backup.
     is_copy: bool,
     stage: Stage<'a>,
     /// The key whose newest version was exported last.
@@ -104,7 +104,7 @@ impl View {
         }
     }
 
-    /// Like [`View::export`], for another keyspace: without all that is [kept](crate::kept) for a backup.
+    /// Like [`View::export`], for another keyspace: without all that is [protected](crate::protected) for a backup.
     #[must_use]
     pub fn export_copy(&self) -> Export<'_> {
         Export { is_copy: true, ..self.export() }
@@ -114,9 +114,9 @@ impl View {
 impl Export<'_> {
     /// The oldest revision of the exported history.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn kept(&self) -> Revision {
-        // broken ExportsNoKeptHistory: return self.view.compacted();
-        if self.is_copy { self.view.compacted() } else { self.view.kept() }
+    fn protected_from(&self) -> Revision {
+        // broken ExportsNoProtectedHistory: return self.view.compacted();
+        if self.is_copy { self.view.compacted() } else { self.view.protected_from() }
     }
 
     fn row(&mut self, kind: Kind, key: &[u8], value: &[u8]) {
@@ -134,7 +134,7 @@ impl Export<'_> {
             Stage::Mark => {
                 let mark = self.mark();
                 self.row(Kind::Mark, &[], &mark.encode());
-                let history = History::new(self.view.levels(), mark.kept, mark.revision)?;
+                let history = History::new(self.view.levels(), mark.protected_from, mark.revision)?;
                 self.stage = Stage::Versions(history);
             }
             Stage::Versions(history) => match history.next()? {
@@ -178,7 +178,7 @@ impl Export<'_> {
                 }
             }
             Stage::Meta(rows) => match rows.next_row()? {
-                Some((key, _)) if self.is_copy && key.starts_with(kept::PREFIX) => {}
+                Some((key, _)) if self.is_copy && key.starts_with(protected::PREFIX) => {}
                 Some((key, value)) => self.row(Kind::Meta, &key, &value),
                 None => self.stage = Stage::End,
             },
@@ -193,7 +193,7 @@ impl Export<'_> {
     }
 
     fn begin_events(&mut self) {
-        let events = Events::new(self.view.levels(), self.kept(), self.view.revision());
+        let events = Events::new(self.view.levels(), self.protected_from(), self.view.revision());
         self.stage = Stage::Events(events, EventsWriter::new(EVENTS_ROW_BYTES));
     }
 
@@ -203,9 +203,9 @@ impl Export<'_> {
             applied: self.view.applied(),
             revision: self.view.revision(),
             compacted: self.view.compacted(),
-            kept: self.kept(),
-            tally: Tally::at(self.kept()),
-            collected: self.kept(),
+            protected_from: self.protected_from(),
+            tally: Tally::at(self.protected_from()),
+            collected: self.protected_from(),
             collected_changes: 0,
             live_keys: self.view.live_keys(),
             span_version: self.view.span_version(),

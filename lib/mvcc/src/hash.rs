@@ -1,7 +1,7 @@
 //! Hashes for comparing the states of members.
 //!
 //! A hash covers the data that can be read ([`crate::history`]), not how it is stored. So the hashes of two members are
-//! equal even if their checkpoints and collections differ. Each part is preceded by its length. The checksum is
+//! equal even if their flushes and collections differ. Each part is preceded by its length. The checksum is
 //! CRC-32C: it detects accidental differences, but not forgeries.
 //!
 //! [`View::hash_kv`] covers only the newest version of each key at its revision, because a compaction may remove the
@@ -82,8 +82,8 @@ impl View {
         hasher.number(self.revision().0.cast_unsigned());
         hasher.number(self.compacted().0.cast_unsigned());
         hasher.number(self.live_keys());
-        self.hash_history(self.kept(), self.revision(), &mut hasher, pause)?;
-        let mut events = Events::new(self.levels(), self.kept(), self.revision());
+        self.hash_history(self.protected_from(), self.revision(), &mut hasher, pause)?;
+        let mut events = Events::new(self.levels(), self.protected_from(), self.revision());
         while let Some(commit) = events.next_keys()? {
             if commit.offset == 0 {
                 hasher.number(commit.revision.0.cast_unsigned());

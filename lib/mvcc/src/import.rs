@@ -17,8 +17,8 @@ use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, Replace, Table, Write};
 use crate::events::EventPosition;
 use crate::export::{CHUNK_HEAD_BYTES, Kind, chunk_sum};
-use crate::kept::Tally;
 use crate::layout::{self, Mark};
+use crate::protected::Tally;
 use crate::record::{RecordError, get_varint};
 use crate::state::{Limits, OpenError, State};
 use crate::types::{KeySpan, Record, Revision};
@@ -29,9 +29,9 @@ pub enum ImportError {
     /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// A chunk is damaged, missing, repeated, or belongs to another export.
-    #[error("chunk {ordinal} of the snapshot is damaged or missing")]
-    Damaged {
+    /// A chunk is corrupt, missing, repeated, or belongs to another export.
+    #[error("chunk {ordinal} of the snapshot is corrupt or missing")]
+    Corrupt {
         /// The number of the expected chunk.
         ordinal: u64,
     },
@@ -104,16 +104,16 @@ impl<E: Engine> Import<E> {
     /// # Errors
     /// If the chunk is not the next one of this export, or if the engine fails. Discard the import then.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), ImportError> {
-        let damaged = ImportError::Damaged { ordinal: self.ordinal };
+        let corrupt = ImportError::Corrupt { ordinal: self.ordinal };
         let Some((head, piece)) = chunk.split_at_checked(CHUNK_HEAD_BYTES) else {
-            return Err(damaged);
+            return Err(corrupt);
         };
         let (mut sum, mut rest) = head.split_at(4);
         self.sum = chunk_sum(self.sum, rest, piece);
         let len = piece.len() as u64;
         let expected = (self.sum, self.ordinal, len);
         if (sum.get_u32(), rest.get_u64(), u64::from(rest.get_u32())) != expected {
-            return Err(damaged);
+            return Err(corrupt);
         }
         self.ordinal += 1;
         self.partial.extend_from_slice(piece);
@@ -188,7 +188,7 @@ impl<E: Engine> Import<E> {
         let newest = match (&self.mark, kind) {
             (None, Kind::Mark) => {
                 let mark = self.mark.insert(Mark::decode(&value)?);
-                self.audit = Audit::new(mark.revision, mark.kept);
+                self.audit = Audit::new(mark.revision, mark.protected_from);
                 self.rows += 1;
                 return Ok(());
             }
@@ -294,7 +294,7 @@ fn events_row(
 /// Removes all rows of an engine that is no longer needed. No state may use the engine.
 ///
 /// # Errors
-/// Those of the engine. The call may be repeated.
+/// Those of the engine. The call may be retried.
 pub fn clear<E: Engine>(engine: &E) -> Result<(), EngineError> {
     engine.replace(&all_rows(), &[])
 }

@@ -64,17 +64,17 @@ pub(crate) fn insert(now: &Published, batch: Batch) -> Published {
         now.levels.active.insert_meta(key, sequence, value);
     }
     let mut compacted = now.compacted;
-    let mut kept = now.kept;
+    let mut protected_from = now.protected_from;
     if let Some(to) = batch.compact {
         assert!(to <= revision, "a future revision cannot be compacted");
         compacted = compacted.max(to);
-        kept = kept.max(batch.keep_from.map_or(to, |from| from.min(to)));
+        protected_from = protected_from.max(batch.keep_from.map_or(to, |from| from.min(to)));
     }
     Published {
         levels: Arc::clone(&now.levels),
         revision,
         compacted,
-        kept,
+        protected_from,
         sequence,
         applied: AppliedMark { index: batch.index, term: batch.term },
         live_keys,

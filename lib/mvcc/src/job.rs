@@ -13,7 +13,7 @@ use crate::memtable::Memtable;
 use crate::state::{AppliedMark, Limits, Ticket};
 use crate::view::{Levels, Reader};
 
-/// A [checkpoint](crate::State::freeze), a step of [garbage collection](crate::State::collect), a
+/// A [flush](crate::State::freeze), a step of [garbage collection](crate::State::collect), a
 /// [reload](crate::State::reload), or a [move](crate::State::move_to).
 pub struct Job<E: Engine> {
     pub(crate) engine: Arc<E>,
@@ -28,8 +28,8 @@ pub struct Job<E: Engine> {
 }
 
 pub(crate) enum Kind {
-    /// Writes this frozen memtable (module `checkpoint`).
-    Checkpoint(Arc<Memtable>),
+    /// Writes this frozen memtable (module `flush`).
+    Flush(Arc<Memtable>),
     /// Removes obsolete rows (module `collect`).
     Collect,
     /// Writes nothing.
@@ -51,11 +51,11 @@ impl<E: Engine> Job<E> {
         self.mark.applied
     }
 
-    /// Whether the job is atomic. Only a large checkpoint has several writes.
+    /// Whether the job is atomic. Only a large flush has several writes.
     #[must_use]
     pub fn is_one_write(&self) -> bool {
         match &self.kind {
-            Kind::Checkpoint(frozen) => frozen.bytes() <= self.limits.checkpoint_write_bytes,
+            Kind::Flush(frozen) => frozen.bytes() <= self.limits.flush_write_bytes,
             Kind::Collect | Kind::Reload | Kind::Move(..) => true,
         }
     }
@@ -63,24 +63,24 @@ impl<E: Engine> Job<E> {
     /// Makes the job one atomic write, whatever its size. A large write takes longer than several smaller ones.
     #[must_use]
     pub fn in_one_write(mut self) -> Self {
-        self.limits.checkpoint_write_bytes = usize::MAX;
+        self.limits.flush_write_bytes = usize::MAX;
         self
     }
 
-    /// Makes a checkpoint smaller after [`EngineError::Full`]: it omits all versions that the state has compacted by now,
+    /// Makes a flush smaller after [`EngineError::Full`]: it omits all versions that the state has compacted by now,
     /// and becomes one write. Otherwise a deletion would need space for a copy of the deleted values, however soon they
     /// are compacted. Returns whether the job has changed.
     ///
     /// After a restart, the compaction is then in effect before its entry is replayed. This is safe, because the entry is
     /// committed.
     pub fn omit_compacted(&mut self) -> bool {
-        let kept = self.reader.view().kept().min(self.mark.revision);
-        let omitted = if self.is_one_write() { self.mark } else { self.disk.mark }.kept;
-        let changes = matches!(self.kind, Kind::Checkpoint(_)) && kept > omitted;
+        let protected_from = self.reader.view().protected_from().min(self.mark.revision);
+        let omitted = if self.is_one_write() { self.mark } else { self.disk.mark }.protected_from;
+        let changes = matches!(self.kind, Kind::Flush(_)) && protected_from > omitted;
         if changes {
-            self.mark.kept = kept;
-            self.mark.compacted = self.mark.compacted.max(kept);
-            self.limits.checkpoint_write_bytes = usize::MAX;
+            self.mark.protected_from = protected_from;
+            self.mark.compacted = self.mark.compacted.max(protected_from);
+            self.limits.flush_write_bytes = usize::MAX;
         }
         changes
     }
@@ -88,7 +88,7 @@ impl<E: Engine> Job<E> {
     /// Turns a step of garbage collection into a reload, for example because the disk is full.
     ///
     /// # Panics
-    /// If the job is a checkpoint or a move.
+    /// If the job is a flush or a move.
     pub fn skip(&mut self) {
         assert!(
             matches!(self.kind, Kind::Collect | Kind::Reload),
@@ -99,7 +99,7 @@ impl<E: Engine> Job<E> {
 
     /// Executes the job, and returns when its writes are durable. This takes long; run it on a thread of its own.
     ///
-    /// If a checkpoint fails between two writes, versions of later revisions remain in the engine until the same log
+    /// If a flush fails between two writes, versions of later revisions remain in the engine until the same log
     /// entries are applied again. If the log could lose these entries and get others at the same indexes, readers would
     /// see versions that never existed. So do not start it before the log has made its entries durable, or start it
     /// [`in_one_write`](Job::in_one_write).
@@ -119,14 +119,14 @@ impl<E: Engine> Job<E> {
         self.done(Box::new(self.engine.snapshot()?), last.mark)
     }
 
-    /// The state that a checkpoint writes.
+    /// The state that a flush writes.
     fn levels(&self, frozen: &Arc<Memtable>) -> Levels {
         Levels { active: Arc::clone(frozen), frozen: None, disk: Arc::clone(&self.disk) }
     }
 
     fn all_but_last_write(&self) -> Result<LastWrite<'_, E>, EngineError> {
         let (mut keys, mark) = match &self.kind {
-            Kind::Checkpoint(frozen) => {
+            Kind::Flush(frozen) => {
                 self.write_parts(&self.levels(frozen)).map(|()| (Vec::new(), self.mark))?
             }
             Kind::Collect => self.collect()?,
@@ -155,7 +155,7 @@ struct LastWrite<'a, E: Engine> {
 impl<E: Engine> LastWrite<'_, E> {
     /// Writes the rows of `Latest` and `Versions`.
     fn keys(&self, sink: &mut dyn Sink) -> Result<(), EngineError> {
-        if let Kind::Checkpoint(frozen) = &self.job.kind
+        if let Kind::Flush(frozen) = &self.job.kind
             && self.job.is_one_write()
         {
             let left = self.job.write_keys(&self.job.levels(frozen), bytes::Bytes::new(), sink)?;
@@ -167,7 +167,7 @@ impl<E: Engine> LastWrite<'_, E> {
     /// Writes the rows of `Events` and `Meta`.
     fn rest(&self, sink: &mut dyn Sink) -> Result<(), EngineError> {
         match &self.job.kind {
-            Kind::Checkpoint(frozen) => self.job.write_rest(&self.job.levels(frozen), sink),
+            Kind::Flush(frozen) => self.job.write_rest(&self.job.levels(frozen), sink),
             _ => Write::all(&self.rest, sink),
         }
     }

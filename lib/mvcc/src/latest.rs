@@ -1,6 +1,6 @@
 //! Walks over the live keys of a span without decoding their records, for lists and counts.
 //!
-//! Most reads are at least as new as the last checkpoint. Then each row of the table `Latest` is a live record, unless a memtable has its
+//! Most reads are at least as new as the last flush. Then each row of the table `Latest` is a live record, unless a memtable has its
 //! key. So the engine can push its rows to the reader, and the walk only puts the keys of the memtables between them:
 //!
 //! ```text

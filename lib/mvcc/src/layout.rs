@@ -26,14 +26,14 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::engine::EngineError;
-use crate::kept::Tally;
+use crate::protected::Tally;
 use crate::record::{get_varint, put_len, put_varint};
 use crate::state::AppliedMark;
 use crate::types::Revision;
 
 /// The row with the state's [`Mark`].
 pub(crate) const MARK: &[u8] = b"\0mark";
-/// A row that exists while a checkpoint with several writes is incomplete. It contains the newest revision that the
+/// A row that exists while a flush with several writes is incomplete. It contains the newest revision that the
 /// tables may have versions of (8 bytes, big endian).
 pub(crate) const PENDING: &[u8] = b"\0pending";
 /// A row that exists while an import is incomplete.
@@ -115,17 +115,17 @@ impl VersionRow {
     }
 }
 
-/// Where a record of `Latest` belongs in `Versions`, when a checkpoint replaces it.
+/// Where a record of `Latest` belongs in `Versions`, when a flush replaces it.
 #[derive(Clone, Copy, Debug)]
 pub struct Superseded<'a> {
     pub(crate) prefix: &'a [u8],
-    /// The oldest version of the key in the checkpoint.
+    /// The oldest version of the key in the flush.
     pub(crate) revision: Revision,
 }
 
 impl Superseded<'_> {
     /// The key for the record with this [summary](crate::engine::summary). Returns `None` if the record is not older than the
-    /// checkpoint: then an interrupted checkpoint has written it, and has moved the previous one.
+    /// flush: then an interrupted flush has written it, and has moved the previous one.
     ///
     /// # Errors
     /// If the summary is not that of a record.
@@ -377,12 +377,12 @@ pub(crate) struct Mark {
     pub(crate) revision: Revision,
     /// The oldest revision that can be read.
     pub(crate) compacted: Revision,
-    /// The oldest revision of the [kept history](crate::kept).
-    pub(crate) kept: Revision,
+    /// The oldest revision of the [protected history](crate::protected).
+    pub(crate) protected_from: Revision,
     pub(crate) tally: Tally,
     /// The obsolete versions of all commits up to this revision were removed.
     pub(crate) collected: Revision,
-    /// The same for this number of changes of the next revision.
+    /// The obsolete versions of this many changes of the next revision were removed, too.
     pub(crate) collected_changes: u64,
     /// The number of live keys at `revision`.
     pub(crate) live_keys: u64,
@@ -396,7 +396,7 @@ impl Mark {
         applied: AppliedMark { index: 0, term: 0 },
         revision: Revision::FIRST,
         compacted: Revision(0),
-        kept: Revision(0),
+        protected_from: Revision(0),
         tally: Tally::at(Revision(0)),
         collected: Revision(0),
         collected_changes: 0,
@@ -416,8 +416,8 @@ impl Mark {
         row.put_u64(self.collected_changes);
         row.put_u64(self.live_keys);
         row.put_u64(self.span_version);
-        if self.kept < self.compacted || self.tally != Tally::at(self.collected) {
-            row.put_i64(self.kept.0);
+        if self.protected_from < self.compacted || self.tally != Tally::at(self.collected) {
+            row.put_i64(self.protected_from.0);
             row.put_i64(self.tally.revision.0);
             row.put_u64(self.tally.changes);
             row.put_u64(self.tally.bytes);
@@ -442,15 +442,18 @@ impl Mark {
             collected_changes,
             live_keys,
             span_version,
-            ref of_kept_history @ ..,
+            ref of_protected_history @ ..,
         ] = words
         else {
             return Err(corrupted("the mark has an unknown length"));
         };
-        let [kept, counted, counted_changes, counted_bytes, repeats_until] = match of_kept_history {
-            [] => [compacted, collected, [0; 8], [0; 8], [0; 8]],
-            words => words.try_into().map_err(|_| corrupted("the mark has an unknown length"))?,
-        };
+        let [protected_from, counted, counted_changes, counted_bytes, repeats_until] =
+            match of_protected_history {
+                [] => [compacted, collected, [0; 8], [0; 8], [0; 8]],
+                words => {
+                    words.try_into().map_err(|_| corrupted("the mark has an unknown length"))?
+                }
+            };
         let mark = Self {
             applied: AppliedMark {
                 index: u64::from_be_bytes(index),
@@ -458,7 +461,7 @@ impl Mark {
             },
             revision: Revision(i64::from_be_bytes(revision)),
             compacted: Revision(i64::from_be_bytes(compacted)),
-            kept: Revision(i64::from_be_bytes(kept)),
+            protected_from: Revision(i64::from_be_bytes(protected_from)),
             tally: Tally {
                 revision: Revision(i64::from_be_bytes(counted)),
                 changes: u64::from_be_bytes(counted_changes),
@@ -476,7 +479,7 @@ impl Mark {
 
     fn check(&self) -> Result<(), EngineError> {
         let ordered = Revision(0) <= self.collected
-            && (self.collected..=self.compacted).contains(&self.kept)
+            && (self.collected..=self.compacted).contains(&self.protected_from)
             && (self.collected..=self.compacted).contains(&self.tally.revision)
             && self.compacted <= self.revision
             && Revision::FIRST <= self.revision;
@@ -534,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn events_survive_encoding_and_damage_is_detected() {
+    fn events_survive_encoding_and_corruption_is_detected() {
         let [(key, value)] = rows(1000).try_into().unwrap();
         let commits = read_events(&key, &value).unwrap();
         assert_eq!(commits.iter().map(|c| c.revision.0).collect::<Vec<_>>(), [5, 6, 400]);
@@ -551,13 +554,13 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_survives_encoding_and_damage_is_detected() {
+    fn a_mark_survives_encoding_and_corruption_is_detected() {
         let mark = Mark {
             span_version: 7,
             applied: AppliedMark { index: 9, term: 3 },
             revision: Revision(7),
             compacted: Revision(5),
-            kept: Revision(5),
+            protected_from: Revision(5),
             tally: Tally::at(Revision(4)),
             collected: Revision(4),
             collected_changes: 1,

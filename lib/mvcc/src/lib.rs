@@ -6,7 +6,7 @@
 //! A background job writes the data to the storage engine later.
 //!
 //! ```text
-//!   apply(batch) ──> active memtable ──freeze──> frozen memtable ───checkpoint────> engine
+//!   apply(batch) ──> active memtable ──freeze──> frozen memtable ──────flush──────> engine
 //!        │                  │                         │                               │
 //!        └─ publishes ──> View { active, frozen, snapshot of the engine, revision, ... }
 //! ```
@@ -14,7 +14,7 @@
 //! - Published data never changes. A view is a pointer to the levels (the two memtables and a snapshot of the engine),
 //!   together with the newest revision that it may read. The writer keeps adding versions to the active memtable; older
 //!   views ignore them.
-//! - Applying a batch does not wait for the engine, because the log has already made the batch durable. A checkpoint
+//! - Applying a batch does not wait for the engine, because the log has already made the batch durable. A flush
 //!   writes the newest version of each key, the superseded versions, the keys of each revision, and the index of the
 //!   last log entry that it contains ([`State::durable`]). It needs one atomic write, or several; a crash between them
 //!   does no harm. After a restart, the caller opens the engine and applies the log from that index.
@@ -57,11 +57,11 @@
 //! - `engine`: the interface to the storage engine, an implementation in memory, and a conformance suite
 //! - `layout`, `disk`: the format of the engine's rows, and reading them
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
-//! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
-//! - [`kept`]: compacted history that remains on disk for a backup
+//! - `job`, `flush`, `collect`: write to the engine, and remove what compaction made obsolete
+//! - [`protected`]: compacted history that remains on disk for a backup
 //! - `hash`, `export`, `import`: compare states and copy them to other members
 //! - `relocate`: moves an imported state into the partition of its range
-//! - `resize`, [`staging`]: splits and merges
+//! - `split_or_merge`, [`staging`]: splits and merges
 //! - `load`: builds a state from the data of another system
 //! - `audit`: checks that an imported or loaded state is possible
 //! - `model`: the main test
@@ -78,7 +78,6 @@ pub mod attached;
 mod audit;
 mod cache_limit;
 mod chain;
-mod checkpoint;
 mod collect;
 mod counts;
 mod deletion;
@@ -87,6 +86,7 @@ pub mod engine;
 mod error;
 mod events;
 mod export;
+mod flush;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -96,7 +96,6 @@ mod import;
 mod index;
 mod insert;
 mod job;
-pub mod kept;
 mod latest;
 mod layout;
 mod load;
@@ -107,11 +106,12 @@ mod mirror;
 mod model;
 mod monitor;
 mod name;
+pub mod protected;
 mod record;
 mod relocate;
-mod resize;
 mod scan;
 mod span;
+mod split_or_merge;
 pub mod staging;
 mod state;
 mod types;
@@ -133,9 +133,9 @@ pub use meta::MetaScan;
 pub use mirror::Mirror;
 pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
-pub use resize::{Arrival, Heir, MovedKeys, Resize, Resizer, WriteRow};
 pub use scan::Scan;
 pub use span::SpanSet;
+pub use split_or_merge::{Arrival, MovedKeys, RightHand, SplitMergeWriter, SplitOrMerge, WriteRow};
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};
 pub use types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision, SpanDeletions};
 pub use view::{FlushedMemtable, Page, Reader, Values, View, WeakView};

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use crate::audit::Audit;
 use crate::engine::{Engine, Table, Write};
 use crate::import::{self, ImportError};
-use crate::kept::Tally;
 use crate::layout::{self, EventKey, EventsWriter, Mark};
+use crate::protected::Tally;
 use crate::state::{AppliedMark, Limits, State};
 use crate::types::{Record, Revision};
 
@@ -158,7 +158,7 @@ impl<E: Engine> Load<E> {
             applied,
             revision: self.revision,
             compacted: self.compacted,
-            kept: self.compacted,
+            protected_from: self.compacted,
             tally: Tally::at(self.compacted),
             collected: self.compacted,
             collected_changes: 0,

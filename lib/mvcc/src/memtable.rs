@@ -49,7 +49,7 @@ enum Stored {
     Other(Arc<Commit>),
 }
 
-/// A commit as a checkpoint reads it: of a single put, it needs only the key.
+/// A commit as a flush reads it: of a single put, it needs only the key.
 pub(crate) enum Listed<'a> {
     Put(Revision, &'a [u8]),
     Other(&'a Commit),
@@ -66,7 +66,7 @@ pub(crate) struct Memtable {
     chunk: Mutex<BytesMut>,
     bytes: AtomicUsize,
     /// The part of `bytes` in meta rows that exist only for a backup.
-    kept_bytes: AtomicUsize,
+    protected_bytes: AtomicUsize,
 }
 
 /// The stamp of a revision in a chain.
@@ -85,7 +85,7 @@ impl Memtable {
             deletions: OnceLock::new(),
             chunk: Mutex::default(),
             bytes: AtomicUsize::new(0),
-            kept_bytes: AtomicUsize::new(0),
+            protected_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -162,13 +162,13 @@ impl Memtable {
         let (_, added) = self.meta.insert(&key, sequence, value);
         let bytes = len + added + BUFFER_OVERHEAD_BYTES;
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if key.starts_with(crate::kept::PREFIX) {
-            self.kept_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if key.starts_with(crate::protected::PREFIX) {
+            self.protected_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn kept_bytes(&self) -> usize {
-        self.kept_bytes.load(Ordering::Relaxed)
+    pub(crate) fn protected_bytes(&self) -> usize {
+        self.protected_bytes.load(Ordering::Relaxed)
     }
 
     fn commits_from(&self, from: Revision) -> impl Iterator<Item = &Stored> {

@@ -47,7 +47,7 @@ impl<'a> MetaScan<'a> {
         Ok(Self { memtables: memtables.collect(), rows, deletions, left: usize::MAX, monitor })
     }
 
-    /// What a checkpoint must write in `span`: the rows of the memtables, and `None` for each row that they remove.
+    /// What a flush must write in `span`: the rows of the memtables, and `None` for each row that they remove.
     pub(crate) fn changes(
         levels: &'a Levels,
         span: &KeySpan,

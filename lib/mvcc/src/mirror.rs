@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::view::ReaderState;
 use crate::{Reader, View};
 
-/// Its readers return the last view that it was given.
+/// A source of readers that return the last view that the mirror was given.
 pub struct Mirror {
     shown: View,
     shared: Arc<ReaderState>,

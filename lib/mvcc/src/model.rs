@@ -3,7 +3,7 @@
 //! The model ([`oracle`]) keeps every log entry and answers each read by searching all of them. The [`simulation`]
 //! applies commits, meta keys and compactions to a real state. It runs jobs late or interrupts them, restarts the state
 //! after crashes, replays the log, and holds views meanwhile. It compares every read with the model. The limits are so
-//! small that all rows are split, checkpoints need several writes, and most keys are neighbours.
+//! small that all rows are split, flushes need several writes, and most keys are neighbours.
 
 mod load;
 mod oracle;
@@ -46,7 +46,7 @@ fn every_variant_is_caught() {
         ("OpensPartialSnapshot", Some(19)),
         ("CollectsReadableVersion", None),
         ("DeletesLaterVersions", None),
-        ("ExportsNoKeptHistory", None),
+        ("ExportsNoProtectedHistory", None),
     ] {
         search.variant(name, mistake, 0..SEEDS, |seed| {
             run(seed);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::error::ReadError;
 use crate::view::WeakView;
 
-/// Is told about each row that the reads of a [view](crate::View::monitored) visit.
+/// An observer of each row that the reads of a [view](crate::View::monitored) visit.
 pub trait Monitor: Send + Sync {
     /// A read has visited a row of this size, or has searched for one. Returns whether it may continue.
     fn visit(&self, bytes: usize) -> bool;

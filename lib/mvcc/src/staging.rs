@@ -8,7 +8,7 @@
 //! | `staged/` | the [`Staged`]: three numbers of 8 bytes (big endian), and the key |
 //! | `staged/` and an [`attached`](crate::attached) row | nothing. The last step removes the prefix |
 //!
-//! Only a [`Resize`](crate::Resize) writes these rows, so they are never in a memtable. An export contains the staged keys. Counts,
+//! Only a [`SplitOrMerge`](crate::SplitOrMerge) writes these rows, so they are never in a memtable. An export contains the staged keys. Counts,
 //! sizes and hashes of keys ignore them.
 
 use std::borrow::Cow;
@@ -151,8 +151,8 @@ mod tests {
     use crate::engine::mem::MemEngine;
     use crate::engine::partition::Partition;
     use crate::{
-        AppliedMark, Arrival, Batch, Change, Commit, Heir, Import, LeaseId, Limits, MovedKeys,
-        Resize, State, attached,
+        AppliedMark, Arrival, Batch, Change, Commit, Import, LeaseId, Limits, MovedKeys, RightHand,
+        SplitOrMerge, State, attached,
     };
 
     type Range = State<Partition<MemEngine>>;
@@ -181,14 +181,14 @@ mod tests {
         state
     }
 
-    fn resize(state: &mut Range, keys: MovedKeys) {
+    fn split_or_merge(state: &mut Range, keys: MovedKeys) {
         let applied = AppliedMark { index: state.applied().index + 1, term: 1 };
         // Views cache their counts by the span version, so it must change when keys appear.
         let is_staging = matches!(&keys, MovedKeys::In(arrival) if arrival.staged_for.is_some());
         let span_version = state.view().span_version() + u64::from(!is_staging);
-        let resize = Resize { applied, span_version, meta: Vec::new(), keys };
-        let done = state.resizer().unwrap().run(&resize).unwrap();
-        drop(state.resized(done));
+        let split_or_merge = SplitOrMerge { applied, span_version, meta: Vec::new(), keys };
+        let done = state.split_merge_writer().unwrap().run(&split_or_merge).unwrap();
+        drop(state.split_or_merge_written(done));
     }
 
     fn arrive(state: &mut Range, keys: &[&str], keeps_staged: bool, stages: bool) {
@@ -197,11 +197,11 @@ mod tests {
             records: keys.iter().map(|key| record(key)).collect(),
             revision: Revision(3),
             compacted: Revision(3),
-            kept: Revision(3),
+            protected_from: Revision(3),
             keeps_staged,
             staged_for: stages.then_some(9),
         };
-        resize(state, MovedKeys::In(arrival));
+        split_or_merge(state, MovedKeys::In(arrival));
     }
 
     /// The left state, which has staged `n`, `o` and `p` in two steps.
@@ -255,10 +255,10 @@ mod tests {
     #[test]
     fn a_split_gives_staged_keys_to_neither_half() {
         let mut state = staging();
-        let heir = Heir { partition: 2, applied: state.applied(), meta: Vec::new() };
-        resize(&mut state, MovedKeys::Out("b".into(), Some(heir)));
-        let heir = Partition::new(Arc::clone(state.engine().inner()), 2);
-        assert_eq!([keys(&state), keys(&State::open(heir.into()).unwrap())], ["a", "b"]);
+        let right_hand = RightHand { partition: 2, applied: state.applied(), meta: Vec::new() };
+        split_or_merge(&mut state, MovedKeys::Out("b".into(), Some(right_hand)));
+        let right_hand = Partition::new(Arc::clone(state.engine().inner()), 2);
+        assert_eq!([keys(&state), keys(&State::open(right_hand.into()).unwrap())], ["a", "b"]);
         assert_eq!(state.view().staged(), None);
     }
 

@@ -35,15 +35,15 @@ pub struct Batch {
     pub meta: Vec<(Bytes, Option<Bytes>)>,
     /// Compacts the state: revisions below this one can no longer be read.
     pub compact: Option<Revision>,
-    /// That compaction [keeps](crate::kept) the history from this revision on. Repeat it to release more.
+    /// That compaction [protects](crate::protected) the history from this revision on. Repeat it to release more.
     pub keep_from: Option<Revision>,
 }
 
 /// Limits for the size of writes and background steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// A larger checkpoint is split into several writes of about this size.
-    pub checkpoint_write_bytes: usize,
+    /// A larger flush is split into several writes of about this size.
+    pub flush_write_bytes: usize,
     /// The approximate maximum size of a row of events.
     pub events_row_bytes: usize,
     /// The approximate number of changes that one step of [`State::collect`] reads.
@@ -62,7 +62,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            checkpoint_write_bytes: 64 * 1024 * 1024,
+            flush_write_bytes: 64 * 1024 * 1024,
             events_row_bytes: 64 * 1024,
             collect_changes: 8 * 1024,
             collect_bytes: 4 * 1024 * 1024,
@@ -127,7 +127,7 @@ impl<E: Engine> State<E> {
             levels: Arc::new(levels),
             revision: mark.revision,
             compacted: mark.compacted,
-            kept: mark.kept,
+            protected_from: mark.protected_from,
             sequence: 0,
             applied: mark.applied,
             live_keys: mark.live_keys,
@@ -166,11 +166,11 @@ impl<E: Engine> State<E> {
         self.now.levels.disk.mark.applied
     }
 
-    /// The engine contains no obsolete versions of commits up to this revision, except those in [`State::kept_row_bytes`].
+    /// The engine contains no obsolete versions of commits up to this revision, except those in [`State::protected_row_bytes`].
     #[must_use]
     pub fn collected(&self) -> Revision {
         let mark = &self.now.levels.disk.mark;
-        if mark.collected < mark.kept { mark.collected } else { mark.tally.revision }
+        if mark.collected < mark.protected_from { mark.collected } else { mark.tally.revision }
     }
 
     /// Whether the engine contains rows that [`State::collect`] can remove, or must count.
@@ -203,19 +203,19 @@ impl<E: Engine> State<E> {
         self.now.levels.active.bytes() + self.frozen_bytes()
     }
 
-    /// The part of [`State::memtable_bytes`] that exists only for a backup: the rows with the prefix of [`kept`](crate::kept).
+    /// The part of [`State::memtable_bytes`] that exists only for a backup: the rows with the prefix of [`protected`](crate::protected).
     #[must_use]
-    pub fn kept_memtable_bytes(&self) -> usize {
-        self.now.levels.memtables().map(Memtable::kept_bytes).sum()
+    pub fn protected_memtable_bytes(&self) -> usize {
+        self.now.levels.memtables().map(Memtable::protected_bytes).sum()
     }
 
-    /// The part of [`State::memtable_bytes`] that a checkpoint is writing.
+    /// The part of [`State::memtable_bytes`] that a flush is writing.
     #[must_use]
     pub fn frozen_bytes(&self) -> usize {
         self.now.levels.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
     }
 
-    /// Whether the running checkpoint writes span deletions. It may then add much more to the engine than
+    /// Whether the running flush writes span deletions. It may then add much more to the engine than
     /// [`State::frozen_bytes`].
     #[must_use]
     pub fn is_writing_span_deletions(&self) -> bool {
@@ -300,7 +300,7 @@ impl<E: Engine> State<E> {
             return false;
         }
         self.inserting = None;
-        // A checkpoint may have ended during the insertion, but none can have started.
+        // A flush may have ended during the insertion, but none can have started.
         let levels = Arc::clone(&self.now.levels);
         self.replace(Published { levels, ..published });
         true
@@ -320,7 +320,7 @@ impl<E: Engine> State<E> {
             applied: now.applied,
             revision: now.revision,
             compacted: now.compacted,
-            kept: now.kept,
+            protected_from: now.protected_from,
             live_keys: now.live_keys,
             ..disk.mark
         };
@@ -331,7 +331,7 @@ impl<E: Engine> State<E> {
             disk: Arc::clone(disk),
         };
         self.replace(Published { levels: Arc::new(levels), ..*self.now });
-        Some(self.begin(Kind::Checkpoint(frozen), mark))
+        Some(self.begin(Kind::Flush(frozen), mark))
     }
 
     /// Returns the next step that removes rows which compaction has made obsolete. Run it like the job of
@@ -361,12 +361,8 @@ impl<E: Engine> State<E> {
             return Retired { levels: None };
         }
         self.job = None;
-        let is_checkpoint = done.disk.mark.applied > levels.disk.mark.applied;
-        assert_eq!(
-            is_checkpoint,
-            levels.frozen.is_some(),
-            "the engine contains the frozen memtable"
-        );
+        let is_flush = done.disk.mark.applied > levels.disk.mark.applied;
+        assert_eq!(is_flush, levels.frozen.is_some(), "the engine contains the frozen memtable");
         let active = Arc::clone(&levels.active);
         let retired = Retired { levels: Some(Arc::clone(levels)) };
         let levels = Levels { active, frozen: None, disk: Arc::new(done.disk) };
@@ -374,15 +370,15 @@ impl<E: Engine> State<E> {
         retired
     }
 
-    /// Publishes the entry that a [`Resizer`](crate::Resizer) has written. Returns `None` if it belongs to a state that this one
-    /// has replaced.
+    /// Publishes the entry that a [`SplitMergeWriter`](crate::SplitMergeWriter) has written. Returns `None` if it belongs to a state that
+    /// this one has replaced.
     ///
     /// # Panics
     /// If the state has applied another entry meanwhile.
-    pub fn resized(&mut self, done: Done) -> Option<Retired> {
+    pub fn split_or_merge_written(&mut self, done: Done) -> Option<Retired> {
         self.job.take_if(|ticket| *ticket == done.ticket)?;
-        assert_eq!(self.durable(), self.applied(), "no entry overtakes a resize");
-        let Mark { applied, revision, compacted, kept, live_keys, .. } = done.disk.mark;
+        assert_eq!(self.durable(), self.applied(), "no entry overtakes a split or merge");
+        let Mark { applied, revision, compacted, protected_from, live_keys, .. } = done.disk.mark;
         let retired = Retired { levels: Some(Arc::clone(&self.now.levels)) };
         let active = Arc::clone(&self.now.levels.active);
         let levels = Arc::new(Levels { active, frozen: None, disk: Arc::new(done.disk) });
@@ -390,7 +386,7 @@ impl<E: Engine> State<E> {
             levels,
             revision,
             compacted,
-            kept,
+            protected_from,
             applied,
             live_keys,
             ..*self.now

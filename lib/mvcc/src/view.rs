@@ -1,7 +1,7 @@
 //! Views: immutable snapshots of the state for readers.
 //!
 //! A view points to what the writer published last: the levels (the active memtable, the frozen one during a
-//! checkpoint, and a snapshot of the engine), the newest revision, the number of the newest batch, and the compacted
+//! flush, and a snapshot of the engine), the newest revision, the number of the newest batch, and the compacted
 //! revision. The writer continues to add versions to the active memtable, and the view ignores them. A view keeps its
 //! levels in memory and prevents the engine from freeing disk space. So take a new view for each request, not one for each
 //! connection.
@@ -104,7 +104,7 @@ pub(crate) struct Published {
     pub(crate) levels: Arc<Levels>,
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
-    pub(crate) kept: Revision,
+    pub(crate) protected_from: Revision,
     /// The number of the newest batch since the state was opened.
     pub(crate) sequence: u64,
     pub(crate) applied: AppliedMark,
@@ -157,7 +157,7 @@ pub struct WeakView {
 }
 
 impl WeakView {
-    /// The memtables of the view that a checkpoint has written since. Only views keep them in memory.
+    /// The memtables of the view that a flush has written since. Only views keep them in memory.
     #[must_use]
     pub fn flushed_memtables(&self) -> Vec<FlushedMemtable> {
         let Some((published, shared)) = self.published.upgrade().zip(self.shared.upgrade()) else {
@@ -175,9 +175,9 @@ impl WeakView {
 /// See [`WeakView::flushed_memtables`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlushedMemtable {
-    /// It is the same in all views that share the memtable, while one of them exists.
+    /// Identifies the memtable. It is equal in all views that share the memtable, as long as one of them exists.
     id: usize,
-    /// Its memory.
+    /// The memory that the memtable uses.
     pub bytes: usize,
 }
 
@@ -248,17 +248,17 @@ impl View {
         self.published.compacted
     }
 
-    /// The oldest revision of the [kept history](crate::kept). Without one, it equals [`View::compacted`].
+    /// The oldest revision of the [protected history](crate::protected). Without one, it equals [`View::compacted`].
     #[must_use]
-    pub fn kept(&self) -> Revision {
-        self.published.kept
+    pub fn protected_from(&self) -> Revision {
+        self.published.protected_from
     }
 
-    /// The same state, as if it were compacted only at [`View::kept`].
+    /// The same state, as if it were compacted only at [`View::protected_from`].
     #[must_use]
-    pub fn with_kept_history(&self) -> View {
+    pub fn with_protected_history(&self) -> View {
         let levels = Arc::clone(&self.published.levels);
-        let published = Published { levels, compacted: self.kept(), ..*self.published };
+        let published = Published { levels, compacted: self.protected_from(), ..*self.published };
         View { published: Arc::new(published), ..self.clone() }
     }
 

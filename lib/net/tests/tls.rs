@@ -108,8 +108,8 @@ async fn clients_accept_only_the_expected_server() {
     let files = Files::new();
     let url = serve(&files.server()).await;
     assert_eq!(connect(&url, &files.client()).await.unwrap(), "-");
-    let stranger = Files::new();
-    assert!(connect(&url, &stranger.client()).await.is_err(), "another authority");
+    let untrusted = Files::new();
+    assert!(connect(&url, &untrusted.client()).await.is_err(), "another authority");
     let named =
         |name: &str| Settings { expected: Expected::Name(name.to_owned()), ..files.client() };
     assert!(connect(&url, &named("127.0.0.1")).await.is_ok());
@@ -129,8 +129,8 @@ async fn servers_accept_only_allowed_clients() {
     let alice = with(files.issue("alice", &["10.1.1.1"], Purpose::Client));
     assert_eq!(connect(&url, &alice).await.unwrap(), "alice");
     assert!(connect(&url, &files.client()).await.is_err(), "no certificate");
-    let stranger = Files::new();
-    let other_alice = with(stranger.issue("alice", &["10.1.1.1"], Purpose::Client));
+    let untrusted = Files::new();
+    let other_alice = with(untrusted.issue("alice", &["10.1.1.1"], Purpose::Client));
     assert!(connect(&url, &other_alice).await.is_err(), "another authority");
 
     let bob = with(files.issue("bob", &["10.1.1.2"], Purpose::Client));

@@ -36,13 +36,13 @@ fn execute(replica: &Replica<Store>, line: &str) -> Result<Option<String>, Box<d
             let key = key.to_owned();
             return Ok(replica.read(move |store| store.0.get(&key).cloned()).wait()?);
         }
-        ["found"] => replica.found().wait()?,
+        ["bootstrap"] => replica.bootstrap().wait()?,
         ["add", id, address] => {
             replica.add_learner(id.parse()?, address).wait()?;
             replica.promote(id.parse()?).wait()?;
         }
         ["remove", id] => replica.remove(id.parse()?).wait()?,
-        _ => Err("expected put KEY VALUE, get KEY, found, add ID ADDRESS or remove ID")?,
+        _ => Err("expected put KEY VALUE, get KEY, bootstrap, add ID ADDRESS or remove ID")?,
     }
     Ok(None)
 }

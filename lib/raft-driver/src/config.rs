@@ -59,7 +59,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The default settings of the replica `id`. They are the same at each start, whether it founds a group or joins one.
+    /// The default settings of the replica `id`. They are the same at each start, whether it bootstraps a group or joins one.
     pub fn new(id: u64, address: impl Into<String>) -> Self {
         Self {
             id,

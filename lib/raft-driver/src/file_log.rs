@@ -19,7 +19,7 @@ const GROUP: GroupId = GroupId(1);
 const CHECKPOINT: &str = "checkpoint";
 const HEADER_BYTES: usize = 20;
 
-/// A log in a directory. It has checksums, and tells a write that a crash has interrupted from one that was damaged later.
+/// A log in a directory. It has checksums, and tells a write that a crash has interrupted from one that was corrupted later.
 pub struct FileLog<D: Disk = RealDisk> {
     disk: D,
     directory: PathBuf,
@@ -32,7 +32,7 @@ impl FileLog {
     /// Opens or creates the log of the replica `id`. It occupies at least 16 MiB.
     ///
     /// # Errors
-    /// If the directory is in use, belongs to another replica, is damaged, or cannot be written.
+    /// If the directory is in use, belongs to another replica, is corrupt, or cannot be written.
     pub fn open(directory: impl AsRef<Path>, id: u64) -> io::Result<Self> {
         let directory = std::path::absolute(directory)?;
         let named = |error: io::Error| {
@@ -76,7 +76,7 @@ impl<D: Disk> FileLog<D> {
         Ok(Self { disk, directory: directory.to_owned(), log, hard_state, _lock: lock })
     }
 
-    fn damaged(&self, what: &str) -> io::Error {
+    fn corrupt(&self, what: &str) -> io::Error {
         let path = self.directory.join(CHECKPOINT);
         io::Error::new(
             ErrorKind::InvalidData,
@@ -96,7 +96,7 @@ impl<D: Disk> FileLog<D> {
         file.read_at(&mut data, 0)?;
         let mut data = Bytes::from(data);
         if data.len() < HEADER_BYTES || data.get_u32() != crc32c::crc32c(&data) {
-            return Err(self.damaged("has a wrong checksum"));
+            return Err(self.corrupt("has a wrong checksum"));
         }
         Ok(Some(Checkpoint { position: LogPosition::new(data.get_u64(), data.get_u64()), data }))
     }
@@ -134,7 +134,7 @@ impl<D: Disk> Log for FileLog<D> {
             .map_or(LogIndex::ZERO, |checkpoint| checkpoint.position.index)
             .next();
         let entries = self.entries(first, LogIndex(u64::MAX)).map_err(|error| match error {
-            ReadError::Truncated { .. } => self.damaged("is missing or too old"),
+            ReadError::Truncated { .. } => self.corrupt("is missing or too old"),
             other => io::Error::other(other),
         })?;
         Ok(Stored { checkpoint, hard_state: self.hard_state, entries })

@@ -14,9 +14,9 @@ use crate::Encoding;
 pub trait StateMachine: Send + 'static {
     /// What [`Replica::propose`](crate::Replica::propose) takes.
     type Command;
-    /// What it returns.
+    /// The result of applying a command.
     type Output: Send + 'static;
-    /// How both become bytes: [`Raw`](crate::Raw), `Json`, or a type of your own. Only a session encodes outputs.
+    /// The encoding of commands and outputs: [`Raw`](crate::Raw), `Json`, or a type of your own. Only a session encodes outputs.
     type Encoding: Encoding<Self::Command> + Encoding<Self::Output>;
 
     /// Executes a committed command. Every replica does this for the same commands with the same indexes. The indexes ascend, with

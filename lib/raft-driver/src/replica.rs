@@ -69,7 +69,7 @@ pub struct Replica<M: StateMachine> {
 impl<M: StateMachine> Replica<M> {
     /// Starts a replica with a [`FileLog`] in `directory`, and [`Tcp`] at its address. It does not wait for the others.
     ///
-    /// With an empty directory, the replica waits until a member adds it, or until [`Replica::found`] is called. Only the founder's
+    /// With an empty directory, the replica waits until a member adds it, or until [`Replica::bootstrap`] is called. Only the initial member's
     /// first state counts, and the others receive it as a snapshot. A state machine on disk may keep its files in `directory`, too.
     ///
     /// # Errors
@@ -127,19 +127,19 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Founds a new group with a random identity, and with this replica as its only member. Add the others with
+    /// Bootstraps a new group with a random identity, and with this replica as its only member. Add the others with
     /// [`Replica::add_learner`] and [`Replica::promote`].
     ///
     /// Call it once, on one replica, when an operator asks for it. A program that called it whenever its directory is empty
     /// would replace lost data by an empty group. It fails if this replica has a group already. The state machine then restores a
     /// snapshot of its own first state.
-    pub fn found(&self) -> Pending<()> {
-        self.change(Request::Found)
+    pub fn bootstrap(&self) -> Pending<()> {
+        self.change(Request::Bootstrap)
     }
 
-    /// Has all replicas apply a command. Returns its output here, after it is on the disks of a majority.
+    /// Replicates a command, which all replicas then apply. Returns its output on this replica, after the command is durable on a majority.
     ///
-    /// The replica waits for a leader, and repeats the proposal if it knows that an election has discarded it. It never applies
+    /// The replica waits for a leader, and retries the proposal if it knows that an election has discarded it. It never applies
     /// it twice. Proposals that are pending at the same time share their syncs, and can take effect in any order.
     pub fn propose(&self, command: &M::Command) -> Pending<M::Output> {
         self.command(command, Request::Propose)
@@ -154,7 +154,7 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Like [`Replica::propose`], but a client may repeat it with the same `id` and command, on any replica. The group applies the
+    /// Like [`Replica::propose`], but a client may retry it with the same `id` and command, on any replica. The group applies the
     /// command once, and each retry returns the first output (Ongaro's thesis, §6.3).
     ///
     /// A session has one command at a time, so concurrent clients need one each. [`Error::NoEffect`] says nothing about earlier
@@ -185,7 +185,7 @@ impl<M: StateMachine> Replica<M> {
         self.query(Request::ReadLocal, read)
     }
 
-    /// Adds a member that receives the state but has no vote. Start it with an empty log. Repeating this does no harm.
+    /// Adds a member that receives the state but has no vote. Start it with an empty log. Retrying this does no harm.
     pub fn add_learner(&self, id: u64, address: impl Into<String>) -> Pending<()> {
         let address = address.into();
         let checked = if address.len() > NAME_BYTES_MAX {
@@ -199,13 +199,13 @@ impl<M: StateMachine> Replica<M> {
         )
     }
 
-    /// Gives a learner a vote, as soon as its log has caught up. Repeating this does no harm, and a large state may need that.
+    /// Gives a learner a vote, as soon as its log has caught up. Retrying this does no harm, and a large state may need that.
     pub fn promote(&self, id: u64) -> Pending<()> {
         self.change(Request::Promote(id))
     }
 
     /// Removes a member, even the leader, if a majority of the remaining voters keeps up. Its id can never be added again. Shut it
-    /// down when all others have applied the removal. Repeating this does no harm.
+    /// down when all others have applied the removal. Retrying this does no harm.
     pub fn remove(&self, id: u64) -> Pending<()> {
         self.change(Request::Remove(id))
     }

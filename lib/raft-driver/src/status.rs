@@ -14,7 +14,7 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// The random identity of the group. `None` until this replica has founded or joined one.
+    /// The random identity of the group. `None` until this replica has bootstrapped or joined one.
     pub group: Option<NonZeroU64>,
     /// The id of the leader.
     pub leader: Option<u64>,
@@ -63,7 +63,7 @@ pub struct Progress {
 
 impl Status {
     /// Whether the two differ in more than the numbers that change with every command.
-    pub(crate) fn is_news_after(&self, old: &Self) -> bool {
+    pub(crate) fn needs_notification_after(&self, old: &Self) -> bool {
         let role =
             |(id, member): (&u64, &Member)| (*id, member.is_voter, member.snapshot.is_some());
         self.group != old.group

@@ -84,7 +84,7 @@ fn split_address(address: &str) -> Option<(&str, u16)> {
 
 /// TCP with optional TLS, on a thread of its own. It keeps at most 128 connections in each direction.
 pub struct Tcp {
-    /// Until the start.
+    /// `None` after the transport has started.
     listener: Option<TcpListener>,
     security: Security,
     runtime: Option<(Runtime, Inbox)>,
@@ -181,7 +181,7 @@ async fn accept(listener: tokio::net::TcpListener, security: Security, inbox: In
         };
         open.retain(|(task, _)| !task.is_finished());
         if open.len() == CONNECTIONS_MAX {
-            // Strangers that only connect must not displace the replicas.
+            // Unauthenticated peers that only connect must not displace the replicas.
             let silent = open.iter().position(|(_, has_sent)| !has_sent.load(Ordering::Relaxed));
             if let Some((task, _)) = open.remove(silent.unwrap_or(0)) {
                 task.abort();

@@ -234,7 +234,7 @@ impl<M: StateMachine, T: Transport> Turns<M, T> {
         let new = self.core.status();
         self.publisher.send_if_modified(|status| {
             let old = std::mem::replace(status, new);
-            status.is_news_after(&old)
+            status.needs_notification_after(&old)
         });
         for (id, result) in work.answers {
             let call = self.calls.remove(&id).expect("a request has one answer");

@@ -11,7 +11,7 @@ use lab_engine::protocol::{Knob, Protocol, Setup};
 use lab_engine::script::{Act, Action, Script, When};
 use lab_engine::swarm;
 
-use crate::process::FOUNDERS;
+use crate::process::INITIAL_MEMBERS;
 use crate::{Rng, Workload};
 
 pub(crate) const REQUESTS: Knob = Knob {
@@ -89,11 +89,11 @@ fn join(mut first: Script, mut rest: Script) -> Script {
 
 pub(crate) fn random_request(setup: &Setup, rng: &mut Rng) -> Action {
     let (op, args) = match rng.below(200) {
-        0..6 => ("add", vec![FOUNDERS]),
-        6..10 => ("promote", vec![FOUNDERS]),
+        0..6 => ("add", vec![INITIAL_MEMBERS]),
+        6..10 => ("promote", vec![INITIAL_MEMBERS]),
         // A long run must keep some members.
-        10 if rng.below(rounds(setup)) == 0 => ("remove", vec![rng.below(FOUNDERS + 1)]),
-        10..13 => ("lead", vec![rng.below(FOUNDERS + 1)]),
+        10 if rng.below(rounds(setup)) == 0 => ("remove", vec![rng.below(INITIAL_MEMBERS + 1)]),
+        10..13 => ("lead", vec![rng.below(INITIAL_MEMBERS + 1)]),
         13..28 => ("open", Vec::new()),
         28..34 => ("read-local", Vec::new()),
         34..70 => ("read", Vec::new()),

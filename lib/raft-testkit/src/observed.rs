@@ -126,16 +126,16 @@ pub(crate) struct Observed<M> {
     machine: Lasting<M>,
     /// `None` until the driver has restored the state, or has asked for its index.
     index: Option<u64>,
-    news: RefCell<Vec<Output>>,
+    notifications: RefCell<Vec<Output>>,
 }
 
 impl<M: Workload> Observed<M> {
     pub(crate) fn new(machine: Lasting<M>) -> Self {
-        Self { machine, index: None, news: RefCell::default() }
+        Self { machine, index: None, notifications: RefCell::default() }
     }
 
-    pub(crate) fn take_news(&self) -> Vec<Output> {
-        self.news.take()
+    pub(crate) fn take_notifications(&self) -> Vec<Output> {
+        self.notifications.take()
     }
 
     pub(crate) fn state(&self) -> StateAt {
@@ -153,7 +153,7 @@ impl<M: Workload> StateMachine for Observed<M> {
         let applied = apply(&mut *self.machine.get(), index, &command)?;
         let output = applied.output.clone();
         let previous = self.index.replace(index).unwrap_or(0);
-        self.news.get_mut().push(Output::Applied { id, index, previous, applied });
+        self.notifications.get_mut().push(Output::Applied { id, index, previous, applied });
         Ok(output)
     }
 
@@ -164,7 +164,7 @@ impl<M: Workload> StateMachine for Observed<M> {
     fn restore(&mut self, index: u64, snapshot: &mut dyn io::Read) -> io::Result<()> {
         self.machine.get().restore(index, snapshot)?;
         self.index = Some(index);
-        self.news.borrow_mut().push(Output::Restored(self.state()));
+        self.notifications.borrow_mut().push(Output::Restored(self.state()));
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl<M: Workload> StateMachine for Observed<M> {
         let stored = self.machine.get().sync()?;
         if self.index.is_none() && stored.is_some() {
             self.index = stored;
-            self.news.borrow_mut().push(Output::FoundOnDisk(self.state()));
+            self.notifications.borrow_mut().push(Output::FoundOnDisk(self.state()));
         }
         Ok(stored)
     }

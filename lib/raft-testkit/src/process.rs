@@ -17,7 +17,7 @@ use crate::observed::{Lasting, Observed, Output, StateAt, with_id};
 use crate::{Rng, SimDisk, Workload};
 
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
-pub(crate) const FOUNDERS: u64 = 3;
+pub(crate) const INITIAL_MEMBERS: u64 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Frame(Bytes);
@@ -39,8 +39,8 @@ pub(crate) struct Disks<M> {
 impl<M: Workload> Disks<M> {
     pub(crate) fn new(node: NodeId, seed: u64) -> Self {
         let mut log = Stored::default();
-        if (node.0 as u64) < FOUNDERS {
-            let voters = (0..FOUNDERS).map(|node| (node + 1, format!("n{node}"))).collect();
+        if (node.0 as u64) < INITIAL_MEMBERS {
+            let voters = (0..INITIAL_MEMBERS).map(|node| (node + 1, format!("n{node}"))).collect();
             log.save_checkpoint(&first_checkpoint(NonZeroU64::MIN, voters));
         }
         Self { log, snapshots: SimDisk::new(seed ^ node.0 as u64), machine: Lasting::default() }
@@ -100,8 +100,8 @@ impl<M: Workload> Server<M> {
         let now = now.saturating_sub(running.began);
         running.core.advance_to(now);
         let result = running.take(input, out);
-        for news in running.applier.machine().take_news() {
-            out.decide(news);
+        for notification in running.applier.machine().take_notifications() {
+            out.decide(notification);
         }
         result?;
         running.flush(out)?;

@@ -135,7 +135,7 @@ impl<M: Workload> Protocol for Rules<M> {
         }
         for effect in step.effects {
             match effect {
-                Effect::Decide(output) => self.on_news(step.node, output, verdict),
+                Effect::Decide(output) => self.on_notification(step.node, output, verdict),
                 Effect::Reply { id, output } => self.on_reply(*id, output, verdict),
                 _ => {}
             }
@@ -186,11 +186,11 @@ impl<M: Workload> Rules<M> {
         self.log.range(..=index).next_back().map_or(&self.first_state, |(_, last)| &last.state)
     }
 
-    fn on_news(&mut self, node: NodeId, news: &Output, verdict: &mut Verdict) {
-        match news {
+    fn on_notification(&mut self, node: NodeId, notification: &Output, verdict: &mut Verdict) {
+        match notification {
             &Output::Applied { id, index, previous, ref applied } => {
                 verdict.require("applied-once", previous < index, || {
-                    format!("{node} {news} after index {previous}")
+                    format!("{node} {notification} after index {previous}")
                 });
                 if index > self.last_before(u64::MAX) {
                     self.extend_log(id, index, applied, verdict);
@@ -198,7 +198,7 @@ impl<M: Workload> Rules<M> {
                 let is_next =
                     self.requests[&id].index == Some(index) && self.last_before(index) <= previous;
                 verdict.require("same-log", is_next, || {
-                    format!("{node} {news} after index {previous}")
+                    format!("{node} {notification} after index {previous}")
                 });
                 if let Some(expected) = self.log.get(&index) {
                     verdict.require("deterministic", applied == expected, || {
@@ -210,19 +210,19 @@ impl<M: Workload> Rules<M> {
                 self.report.restores += usize::from(self.last_before(index + 1) > 0);
                 let expected = self.state_at(*index);
                 verdict.require("restores", state == expected, || {
-                    format!("{node} {news}, but it was {expected}")
+                    format!("{node} {notification}, but it was {expected}")
                 });
             }
             Output::FoundOnDisk(StateAt { index, state }) => {
                 let expected = self.state_at(*index);
                 verdict.require("applied-once", state == expected, || {
                     format!(
-                        "{node} {news}, but that index had {expected}. So it would apply a command twice, or skip one: store \
+                        "{node} {notification}, but that index had {expected}. So it would apply a command twice, or skip one: store \
                          the index and the changes atomically"
                     )
                 });
             }
-            _ => verdict.require("no-error", false, || format!("{node} {news}")),
+            _ => verdict.require("no-error", false, || format!("{node} {notification}")),
         }
     }
 

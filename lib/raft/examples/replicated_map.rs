@@ -20,15 +20,15 @@ type Map = BTreeMap<String, String>;
 /// The data of a node that survives a restart. The map is not part of it: a node that restarts applies its log again.
 struct Disk {
     owner: ReplicaId,
-    founders: Membership,
+    initial_members: Membership,
     hard_state: HardState,
     log: Vec<Entry>,
 }
 
 impl Disk {
-    fn new(owner: ReplicaId, founders: Membership) -> Self {
-        let hard_state = Restored::founding(founders.clone()).hard_state;
-        Self { owner, founders, hard_state, log: Vec::new() }
+    fn new(owner: ReplicaId, initial_members: Membership) -> Self {
+        let hard_state = Restored::bootstrap(initial_members.clone()).hard_state;
+        Self { owner, initial_members, hard_state, log: Vec::new() }
     }
 
     /// Makes a write durable. A real driver writes to a file, and returns `Synced::by(file.sync_data())`.
@@ -47,7 +47,7 @@ impl Disk {
     }
 
     fn restored(&self) -> Restored {
-        let mut restored = Restored::founding(self.founders.clone());
+        let mut restored = Restored::bootstrap(self.initial_members.clone());
         restored.written_by = Some(self.owner);
         restored.hard_state = self.hard_state;
         for entry in &self.log {
@@ -195,11 +195,11 @@ fn data(text: &str) -> Payload {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ids: Vec<ReplicaId> = (1..=5).filter_map(ReplicaId::new).collect();
-    let founders = Membership::of_voters(ids.clone());
+    let initial_members = Membership::of_voters(ids.clone());
     let mut now = Duration::ZERO;
     let mut nodes = Nodes::new();
     for &id in &ids {
-        nodes.insert(id, Node::start(now, Disk::new(id, founders.clone()))?);
+        nodes.insert(id, Node::start(now, Disk::new(id, initial_members.clone()))?);
     }
     let leader = elect(&mut now, &mut nodes)?;
 

@@ -35,8 +35,8 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let now = Duration::ZERO;
 //! let id = ReplicaId::new(1).ok_or("an id is not zero")?;
-//! let founding = Restored::founding(Membership::of_voters([id]));
-//! let mut raft = Raft::new(now, Config::new(id, 42), founding)?;
+//! let initial_state = Restored::bootstrap(Membership::of_voters([id]));
+//! let mut raft = Raft::new(now, Config::new(id, 42), initial_state)?;
 //!
 //! let mut applied = Vec::new();
 //! raft.step(now, Input::Campaign)?;

@@ -75,12 +75,12 @@ pub trait Hosted: Sized + sealed::Sealed {
     /// again, the replica reads them from the stored log.
     fn free_memory(&mut self);
 
-    /// Turns a [blank](crate::Restored::blank) replica into a founding member, because its first state has arrived in another way
+    /// Turns an [uninitialized](crate::Restored::uninitialized) replica into an initial member, because its first state has arrived in another way
     /// than by a snapshot. A range that is split from another one begins like this. The replica keeps its term and its vote, and the
-    /// next write reports a snapshot at [`Restored::FOUNDED_AT`](crate::Restored::FOUNDED_AT).
+    /// next write reports a snapshot at [`Restored::BOOTSTRAPPED_AT`](crate::Restored::BOOTSTRAPPED_AT).
     ///
     /// Does nothing if the replica has a log already, or is no member.
-    fn found(&mut self, now: Duration, membership: crate::Membership);
+    fn bootstrap(&mut self, now: Duration, membership: crate::Membership);
 
     /// Delivers one more batch of committed entries, even above [`Config::applying_bytes_max`](crate::Config::applying_bytes_max).
     /// This is for an application that cannot apply an entry before it has seen a later one.
@@ -102,14 +102,14 @@ pub trait Hosted: Sized + sealed::Sealed {
     /// leads, supports a leader, or has no vote.
     fn campaign_deadline(&self) -> Option<Duration>;
 
-    /// When to call [`Hosted::repeat_releases`], or `None` if all followers have responded.
+    /// When to call [`Hosted::resend_releases`], or `None` if all followers have responded.
     ///
     /// [`Raft::next_deadline`] includes this time. A driver needs this method only if it does not step
     /// [`Input::Timeout`](crate::Input::Timeout), because no election can be won at the moment.
     fn release_deadline(&self) -> Option<Duration>;
 
-    /// Repeats the release for all followers that have not responded, if its time has come.
-    fn repeat_releases(&mut self, now: Duration);
+    /// Resends the release for all followers that have not responded, if its time has come.
+    fn resend_releases(&mut self, now: Duration);
 
     /// Whether this replica leads, and is supported by a quorum whose stores support its store. If so, it leads even if
     /// it receives no messages.
@@ -166,8 +166,8 @@ impl Hosted for Raft {
         Raft::free_memory(self)
     }
 
-    fn found(&mut self, now: Duration, membership: crate::Membership) {
-        Raft::found(self, now, membership)
+    fn bootstrap(&mut self, now: Duration, membership: crate::Membership) {
+        Raft::bootstrap(self, now, membership)
     }
 
     fn read_ahead(&mut self) {
@@ -190,8 +190,8 @@ impl Hosted for Raft {
         Raft::release_deadline(self)
     }
 
-    fn repeat_releases(&mut self, now: Duration) {
-        Raft::repeat_releases(self, now)
+    fn resend_releases(&mut self, now: Duration) {
+        Raft::resend_releases(self, now)
     }
 
     fn has_quorum_support(&self) -> bool {

@@ -88,12 +88,12 @@ pub enum DataDirError {
         /// Its format.
         found: u32,
     },
-    /// The identity file is damaged.
+    /// The identity file is corrupt.
     #[error("{}: not the identity of a data directory: {what}", .path.display())]
     Corrupted {
         /// The file.
         path: PathBuf,
-        /// The damage.
+        /// What is wrong.
         what: &'static str,
     },
     /// The file system returned an error.
@@ -240,7 +240,7 @@ fn read_owner<D: Disk>(disk: &D, dir: &Path) -> Result<Option<(Identity, u32)>, 
     };
     decode(&bytes).map(Some).map_err(|wrong| match wrong {
         Wrong::Format(found) => DataDirError::Format { path: dir.to_path_buf(), found },
-        Wrong::Damaged(what) => DataDirError::Corrupted { path: path.clone(), what },
+        Wrong::Corrupt(what) => DataDirError::Corrupted { path: path.clone(), what },
     })
 }
 
@@ -254,32 +254,32 @@ fn read<D: Disk>(disk: &D, path: &Path) -> io::Result<Vec<u8>> {
 #[derive(Debug, PartialEq, Eq)]
 enum Wrong {
     Format(u32),
-    Damaged(&'static str),
+    Corrupt(&'static str),
 }
 
 fn decode(bytes: &[u8]) -> Result<(Identity, u32), Wrong> {
-    let text = str::from_utf8(bytes).map_err(|_| Wrong::Damaged("it is not text"))?;
+    let text = str::from_utf8(bytes).map_err(|_| Wrong::Corrupt("it is not text"))?;
     let (summed, checksum) = text
         .rsplit_once("checksum ")
         .filter(|(_, sum)| sum.len() == 9 && sum.ends_with('\n'))
-        .ok_or(Wrong::Damaged("it has no checksum"))?;
+        .ok_or(Wrong::Corrupt("it has no checksum"))?;
     let expected = format!("{:08x}\n", crc32c::crc32c(summed.as_bytes()));
     if checksum != expected {
-        return Err(Wrong::Damaged("its checksum is wrong"));
+        return Err(Wrong::Corrupt("its checksum is wrong"));
     }
     let mut lines = summed.lines();
     if lines.next() != Some(TITLE) {
-        return Err(Wrong::Damaged("it has another title"));
+        return Err(Wrong::Corrupt("it has another title"));
     }
     let mut field = |name: &str, radix: u32, missing: &'static str| {
         lines
             .next()
             .and_then(|line| line.strip_prefix(name)?.strip_prefix(' '))
             .and_then(|value| u64::from_str_radix(value, radix).ok())
-            .ok_or(Wrong::Damaged(missing))
+            .ok_or(Wrong::Corrupt(missing))
     };
     let format = field("format", 10, "it has no format")?;
-    let format = u32::try_from(format).map_err(|_| Wrong::Damaged("it has no format"))?;
+    let format = u32::try_from(format).map_err(|_| Wrong::Corrupt("it has no format"))?;
     if format != FORMAT {
         return Err(Wrong::Format(format));
     }
@@ -347,9 +347,9 @@ mod tests {
         let text = encode(OURS, FORMAT);
         assert_eq!(decode(text.as_bytes()), Ok((OURS, FORMAT)));
         for bit in 0..text.len() * 8 {
-            let mut damaged = text.clone().into_bytes();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(decode(&damaged), Err(Wrong::Damaged(_))), "bit {bit}");
+            let mut corrupt = text.clone().into_bytes();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(decode(&corrupt), Err(Wrong::Corrupt(_))), "bit {bit}");
         }
         for end in 0..text.len() {
             assert!(decode(&text.as_bytes()[..end]).is_err(), "cut at {end}");

@@ -92,7 +92,7 @@ func eventually(ctx context.Context, attempt func() error) {
 	}
 }
 
-// Repeats an attempt until it returns the status of this error. The timing of a fault decides which error it causes.
+// Retries an attempt until it returns the status of this error. The timing of a fault decides which error it causes.
 func cause(ctx context.Context, wanted error, attempt func() error) {
 	eventually(ctx, func() error {
 		err := attempt()

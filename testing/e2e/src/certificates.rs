@@ -20,7 +20,7 @@ impl Files {
     ///
     /// - `server` is the certificate of a server on loopback.
     /// - `alice` is a valid client. `bob` is revoked in the file `crl`, `expired` has expired, and another authority has
-    ///   issued `stranger`.
+    ///   issued `untrusted`.
     pub fn new() -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let (ca, issued) = Authority::create("ca", DAY)?;
@@ -33,7 +33,7 @@ impl Files {
         let expired = files.ca.issue("expired", &[], Purpose::Client, Duration::ZERO)?;
         files.write("expired", &expired)?;
         let host = ["alice.example".to_owned()];
-        files.write("stranger", &other.issue("alice", &host, Purpose::Client, DAY)?)?;
+        files.write("untrusted", &other.issue("alice", &host, Purpose::Client, DAY)?)?;
         let bob = std::fs::read_to_string(files.path("bob.crt"))?;
         std::fs::write(files.path("crl"), files.ca.revoke(&[bob])?)?;
         Ok(files)

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cluster::Cluster;
 use crate::server::{Server, http_get, wait_for};
-use crate::shell::{TIMEOUT, json, run, settled};
+use crate::shell::{TIMEOUT, converged, json, run};
 use crate::tools::Program;
 
 /// Under Valgrind, a node starts slowly.
@@ -66,7 +66,7 @@ impl Workload {
         cluster: &Cluster,
         counters: impl Fn(&Server) -> Result<[f64; N]>,
     ) -> Result<[f64; N]> {
-        // This writes a checkpoint. Otherwise a timer would decide whether rows come from the memtable or from files.
+        // This flushes the memtable. Otherwise a timer would decide whether rows come from the memtable or from files.
         run(&cluster.endpoints(), "defrag --command-timeout=5m")?;
         let read = || cluster.servers.iter().map(&counters).collect::<Result<Vec<_>>>();
         let before = read()?;
@@ -106,7 +106,7 @@ pub fn start(program: Program) -> Result<Cluster> {
     wait_for("the nodes are ready", START_TIMEOUT, || {
         cluster.servers.iter().all(Server::is_healthy).then_some(())
     })?;
-    settled(&cluster.endpoints(), |_| true)?;
+    converged(&cluster.endpoints(), |_| true)?;
     bench(&cluster, "put --dist=sequential --key-space=10000 --total=10000")?;
     bench(&cluster, "put --dist=sequential --prefix=list/ --key-space=1000 --total=1000")?;
     Ok(cluster)

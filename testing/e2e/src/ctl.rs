@@ -247,7 +247,7 @@ impl Session {
         self.transcript.entries.push(entry);
     }
 
-    /// Repeats a command until its outcome satisfies `done`. Records only the last time.
+    /// Retries a command until its outcome satisfies `done`. Records only the last time.
     pub fn until(
         &mut self,
         line: &str,

@@ -145,7 +145,7 @@ impl SlowSyncs {
     }
 }
 
-/// The value that [`corrupt`] damages.
+/// The value that [`corrupt`] changes.
 pub const PATTERN: &[u8] = b"The quick brown fox";
 
 /// So many random bytes that the engine does not compress the first block, which then contains the pattern.

@@ -1,7 +1,7 @@
 //! A gRPC client for arbitrary paths and bytes.
 //!
 //! Tests also send malformed messages, and check the codes and texts of errors. Therefore this client is not
-//! generated, and it never repeats a request.
+//! generated, and it never retries a request.
 
 use std::sync::Arc;
 use std::time::Duration;

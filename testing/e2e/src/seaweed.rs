@@ -97,7 +97,7 @@ impl Seaweed {
         self.put("READY", "yes")
     }
 
-    /// Creates or overwrites an object without an envelope. Repeats the request until it succeeds.
+    /// Creates or overwrites an object without an envelope. Retries the request until it succeeds.
     pub fn put(&mut self, key: &str, content: &str) -> Result<()> {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--fail", "--max-time", "30", "--noproxy", "*", "--request", "PUT"]);

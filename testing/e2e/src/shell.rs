@@ -82,12 +82,15 @@ pub fn of_serving_nodes(top: &Value, field: &str) -> Vec<u64> {
 }
 
 /// Waits until no replica moves and the output of `top` meets a condition. Returns this output.
-pub fn settled(endpoints: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
+pub fn converged(endpoints: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
     let top = || json(run(endpoints, "top --once -w json")).ok();
-    let is_settled =
+    let is_converged =
         |top: &Value| top["moving"] == 0 && top["under_replicated"] == 0 && condition(top);
     let slowly = || {
-        top().filter(is_settled).ok_or_else(|| std::thread::sleep(Duration::from_millis(200))).ok()
+        top()
+            .filter(is_converged)
+            .ok_or_else(|| std::thread::sleep(Duration::from_millis(200)))
+            .ok()
     };
     wait_for("the end of all moves", 3 * TIMEOUT, slowly)
         .with_context(|| run(endpoints, "top --once").unwrap_or_default())

@@ -1,4 +1,4 @@
-//! Clients that stay with one node and repeat nothing. So they notice every failure that the cluster does not hide.
+//! Clients that stay with one node and retry nothing. So they notice every failure that the cluster does not hide.
 //!
 //! Each writes and reads in a loop, keeps a lease alive on one stream, and watches the whole keyspace on another.
 

@@ -1,7 +1,7 @@
 //! The HTTP/1.1 client of all tests and measurements: hyper, on a connection that the caller controls.
 //!
 //! It connects straight to the given address, whatever proxy the environment names. It sends paths and headers as they are, follows no
-//! redirect, and never repeats a request.
+//! redirect, and never retries a request.
 //!
 //! [`call`] and [`Connection`] block. A thread of this module does their work, so they also work inside of an asynchronous task.
 
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_serves_several_requests_and_repeats_none() {
+    fn a_connection_serves_several_requests_and_retries_none() {
         const PLAIN: &str = "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\na";
         const CHUNKED: &str =
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\nb\r\n0\r\n\r\n";

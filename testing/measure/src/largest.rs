@@ -111,7 +111,7 @@ impl Site {
 
     fn settings(&self, number: u16) -> Settings {
         let name = format!("n{number}");
-        let founders: Vec<_> =
+        let initial_members: Vec<_> =
             (1..=3).map(|one| format!("n{one}=http://127.0.0.1:{}", 21_010 + one)).collect();
         let base = Settings::new(
             &Program::new(&self.ours, false),
@@ -119,7 +119,7 @@ impl Site {
             21_000 + number,
             21_010 + number,
         );
-        let initial_cluster = if number <= 3 { founders.join(",") } else { String::new() };
+        let initial_cluster = if number <= 3 { initial_members.join(",") } else { String::new() };
         Settings { name, initial_cluster, token: "largest".to_owned(), ..base }
     }
 

@@ -275,7 +275,7 @@ impl Rules {
         Err(("one membership change at a time", what))
     }
 
-    /// Revisions have no gaps. The first commit after the founding one has revision 2.
+    /// Revisions have no gaps. The first commit after the bootstrap has revision 2.
     pub(crate) fn no_gap(revisions: impl Iterator<Item = i64>) -> Result<(), Finding> {
         for (expected, revision) in (2..).zip(revisions) {
             if revision != expected {

@@ -29,7 +29,7 @@ Usage: quorate-sim COMMAND
 
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.
 All commands accept --moves: then every seed has keyspaces whose replicas move, instead of every fourth.
-With --split, these keyspaces also have several ranges. With --resize, these ranges also split and merge.
+With --split, these keyspaces also have several ranges. With --split-merge, these ranges also split and merge.
 With either, a third of the seeds also split the keyspace default.
 With --backups, every seed has backups and restores, instead of every third.
 With --commit-wait, every seed has keyspaces with commit-wait, instead of a third of those with keyspaces.
@@ -113,8 +113,8 @@ fn number(args: &[String], name: &str, otherwise: u64) -> Result<u64> {
 
 /// The option that selects how plans are drawn, after a space, and the function that draws them.
 fn kind_of_plan(args: &[String]) -> (&'static str, fn(u64) -> Plan) {
-    match ["--resize", "--split", "--moves"].map(|name| args.iter().any(|arg| arg == name)) {
-        [true, ..] => (" --resize", Plan::draw_resized),
+    match ["--split-merge", "--split", "--moves"].map(|name| args.iter().any(|arg| arg == name)) {
+        [true, ..] => (" --split-merge", Plan::draw_split_merge),
         [_, true, _] => (" --split", Plan::draw_split),
         [.., true] => (" --moves", |seed| Plan::draw_with(seed, true)),
         _ => ("", Plan::draw),

@@ -254,7 +254,7 @@ pub enum Fault {
     Remove {
         at: MemberIndex,
     },
-    Checkpoint {
+    MemtableFlush {
         at: MemberIndex,
     },
     /// The disk of a member is lost permanently. Another member replaces it.
@@ -304,7 +304,7 @@ impl Fault {
             | Self::ClockJump { at, .. }
             | Self::Promote { at }
             | Self::Remove { at }
-            | Self::Checkpoint { at }
+            | Self::MemtableFlush { at }
             | Self::Wipe { at }
             | Self::CutWatches { at }
             | Self::Stop { at, .. }
@@ -394,7 +394,7 @@ impl Plan {
             }
         }
         let mut plan = Self::draw_in(seed, profile);
-        // Writes must often be in flight together, because they may make each other void.
+        // Writes must often be in flight together, because they may abort each other.
         let burst_us = [1, 20_000, 300_000][usize::try_from(rng.below(3)).unwrap_or(0)];
         for Planned { at_us, event } in &mut plan.events {
             let Event::Request { request, .. } = event else { continue };
@@ -410,9 +410,9 @@ impl Plan {
 
     /// Like [`Plan::draw_split`], and the ranges split and merge.
     #[must_use]
-    pub fn draw_resized(seed: u64) -> Self {
+    pub fn draw_split_merge(seed: u64) -> Self {
         let mut plan = Self::draw_split(seed);
-        plan.profile.resizes = true;
+        plan.profile.splits_and_merges = true;
         // Ranges have few keys, so only tiny steps divide a merge.
         let rng = &mut SplitMix64::new(seed ^ 0x57e9);
         plan.profile.merge_step_bytes = match rng.below(8) {
@@ -652,7 +652,7 @@ fn shares(weights: &FaultWeights) -> [Weight; 23] {
         promote,
         add_voter,
         remove,
-        checkpoint,
+        memtable_flush,
         wipe,
         cut_watches,
         misread,
@@ -677,7 +677,7 @@ fn shares(weights: &FaultWeights) -> [Weight; 23] {
         promote,
         add_voter,
         remove,
-        checkpoint,
+        memtable_flush,
         wipe,
         cut_watches,
         misread,
@@ -715,7 +715,7 @@ impl Fault {
             16 => Self::Promote { at },
             17 => Self::AddVoter,
             18 => Self::Remove { at },
-            19 => Self::Checkpoint { at },
+            19 => Self::MemtableFlush { at },
             20 => Self::Wipe { at },
             21 => Self::CutWatches { at },
             _ => Self::Misread {

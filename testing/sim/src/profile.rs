@@ -14,8 +14,10 @@ pub type Weight = u32;
 
 /// The parameters of a simulation. Times are in microseconds of simulated time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+// Otherwise a stored plan would silently lose a parameter that was renamed.
+#[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// The number of founding members.
+    /// The number of initial members.
     pub members: u64,
     /// The number of clients. Each has at most one pending request.
     pub clients: u64,
@@ -49,16 +51,16 @@ pub struct Profile {
     pub drift_ppm: u64,
     /// The maximum error of wall clocks in seconds. They also jump.
     pub wall_error_s: u64,
-    /// The average time between checkpoints.
-    pub checkpoint_us: u64,
-    /// The maximum duration of a checkpoint or of a garbage collection step.
-    pub checkpoint_takes_us: u64,
-    /// The number of entries that remain in the log after a checkpoint.
+    /// The average time between memtable flushes.
+    pub memtable_flush_us: u64,
+    /// The maximum duration of a memtable flush or of a garbage collection step.
+    pub memtable_flush_takes_us: u64,
+    /// The number of entries that remain in the log after a memtable flush.
     pub catchup_entries: u64,
     /// The size of a log segment.
     pub segment_bytes: u32,
-    /// The approximate size of each write of a checkpoint.
-    pub checkpoint_write_bytes: usize,
+    /// The approximate size of each write of a memtable flush.
+    pub flush_write_bytes: usize,
     /// The number of changes that a garbage collection step examines.
     pub collect_changes: usize,
     /// The maximum time for sending a snapshot.
@@ -98,7 +100,7 @@ pub struct Profile {
     /// How followers support leaders, and how leaders confirm their leadership.
     #[serde(default)]
     pub support: Support,
-    /// The versions of the founding members.
+    /// The versions of the initial members.
     #[serde(default)]
     pub versions: Versions,
     /// Whether the monotonic clock of a paused member stands still, as on a virtual machine that its host pauses or
@@ -113,7 +115,7 @@ pub struct Profile {
     pub boundaries: u64,
     /// Whether ranges split and merge.
     #[serde(default)]
-    pub resizes: bool,
+    pub splits_and_merges: bool,
     /// Whether the operator splits `default`, which most clients then use. This needs `boundaries`.
     #[serde(default)]
     pub splits_default: bool,
@@ -211,11 +213,11 @@ pub(crate) enum Version {
     Later,
 }
 
-/// Members with different versions, as during an upgrade. Bit n represents the n-th founding member.
+/// Members with different versions, as during an upgrade. Bit n represents the n-th initial member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Versions {
-    /// Founding members that start with a future version.
+    /// Initial members that start with a future version.
     pub later: u64,
     /// The number of upgrades.
     pub upgrades: u64,
@@ -231,8 +233,8 @@ impl Versions {
         }
     }
 
-    /// The initial version of a founding member.
-    pub(crate) fn of_founder(self, place: u64) -> Version {
+    /// The initial version of an initial member.
+    pub(crate) fn of_initial_member(self, place: u64) -> Version {
         if place < 64 && self.later >> place & 1 == 1 { Version::Later } else { Version::Ours }
     }
 }
@@ -410,7 +412,7 @@ pub struct FaultWeights {
     pub promote: Weight,
     pub add_voter: Weight,
     pub remove: Weight,
-    pub checkpoint: Weight,
+    pub memtable_flush: Weight,
     pub wipe: Weight,
     pub cut_watches: Weight,
     pub misread: Weight,
@@ -506,7 +508,7 @@ impl FaultWeights {
             promote: weight(rng),
             add_voter: weight(rng) / 2,
             remove: weight(rng) / 2,
-            checkpoint: weight(rng),
+            memtable_flush: weight(rng),
             wipe: weight(rng) / 4,
             cut_watches: weight(rng) / 2,
             misread: weight(rng) / 2,
@@ -556,11 +558,11 @@ impl Profile {
             batch_us: one_of(rng, &[0, 50, 1_000, 10_000]),
             drift_ppm: one_of(rng, &[0, 200, 50_000]),
             wall_error_s: one_of(rng, &[0, 1, 100_000]),
-            checkpoint_us: one_of(rng, &[50_000, 500_000, 5_000_000]),
-            checkpoint_takes_us: one_of(rng, &[100, 20_000, 1_000_000]),
+            memtable_flush_us: one_of(rng, &[50_000, 500_000, 5_000_000]),
+            memtable_flush_takes_us: one_of(rng, &[100, 20_000, 1_000_000]),
             catchup_entries: one_of(rng, &[0, 5, 50, 5_000]),
             segment_bytes: one_of(rng, &[8 << 10, 16 << 10, 64 << 10]),
-            checkpoint_write_bytes: one_of(rng, &[1_000, 64 << 20]),
+            flush_write_bytes: one_of(rng, &[1_000, 64 << 20]),
             collect_changes: one_of(rng, &[1, 10, 8 << 10]),
             snapshot_us: one_of(rng, &[1_000, 100_000, 3_000_000]),
             election_us,
@@ -580,7 +582,7 @@ impl Profile {
             clocks_stop_in_pauses: false,
             ranges: 0,
             boundaries: 0,
-            resizes: false,
+            splits_and_merges: false,
             splits_default: false,
             has_former_holders: true,
             merge_step_bytes: None,

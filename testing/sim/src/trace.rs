@@ -4,7 +4,7 @@
 //!
 //! `quorate-sim trace` writes one JSON object, a [`File`]. It contains the plan, the result, and a list of
 //! [`TraceEvent`]s ordered by time. Each event has the fields `at_us` and `kind` (a [`TraceEventKind`] in snake case),
-//! and the fields of its kind. Founding members are named `n1`, `n2` and so on. Names of members that were added later
+//! and the fields of its kind. Initial members are named `n1`, `n2` and so on. Names of members that were added later
 //! contain their 64-bit id in hexadecimal. A member exists from its first `status` event. The lab shows such a file
 //! with `quorate-lab --trace FILE`.
 //!

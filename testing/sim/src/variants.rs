@@ -31,10 +31,11 @@ fn with_keyspaces(plan: &mut Plan) {
     plan.profile.with_keyspaces(2);
 }
 
-/// There are more nodes than replicas, and checkpoints are rare, so that a restart repeats many changes of the list.
+/// There are more nodes than replicas, and memtable flushes are rare, so that a restart repeats many changes of the list.
 fn with_moves(plan: &mut Plan) {
     with_keyspaces(plan);
-    (plan.profile.members, plan.profile.checkpoint_us) = (plan.profile.members.max(4), 30_000_000);
+    (plan.profile.members, plan.profile.memtable_flush_us) =
+        (plan.profile.members.max(4), 30_000_000);
 }
 
 /// The only fault is the long absence of a node, which begins while the first keyspaces are loaded.
@@ -61,13 +62,13 @@ fn with_splits(plan: &mut Plan) {
 }
 
 /// Their ranges split and merge.
-fn with_resizes(plan: &mut Plan) {
-    *plan = Plan::draw_resized(plan.seed);
+fn with_splits_and_merges(plan: &mut Plan) {
+    *plan = Plan::draw_split_merge(plan.seed);
 }
 
 /// `default` is one of them.
 fn with_split_default(plan: &mut Plan) {
-    with_resizes(plan);
+    with_splits_and_merges(plan);
     plan.profile.splits_default = true;
 }
 
@@ -80,10 +81,10 @@ fn with_backups(plan: &mut Plan) {
     }
 }
 
-/// A range can fall asleep between two segments.
+/// A range can hibernate between two segments.
 fn with_rare_segments(plan: &mut Plan) {
     with_backups(plan);
-    plan.profile.checkpoint_us = 50_000;
+    plan.profile.memtable_flush_us = 50_000;
     if let Some(backups) = &mut plan.profile.backups {
         backups.interval_ms = 3_000;
     }
@@ -159,22 +160,22 @@ fn with_full_logs(Plan { profile, events, .. }: &mut Plan) {
 
 /// A follower that lags needs a snapshot.
 fn with_short_logs(Plan { profile, .. }: &mut Plan) {
-    (profile.catchup_entries, profile.checkpoint_us) = (0, 50_000);
+    (profile.catchup_entries, profile.memtable_flush_us) = (0, 50_000);
 }
 
-/// Checkpoints often find the disk full.
+/// Memtable flushes often find the disk full.
 fn with_full_states(plan: &mut Plan) {
     with_full_logs(plan);
     with_short_logs(plan);
 }
 
-fn with_slow_checkpoints(Plan { profile, .. }: &mut Plan) {
-    (profile.checkpoint_takes_us, profile.checkpoint_write_bytes) = (2_000_000, 10_000);
+fn with_slow_memtable_flushes(Plan { profile, .. }: &mut Plan) {
+    (profile.memtable_flush_takes_us, profile.flush_write_bytes) = (2_000_000, 10_000);
 }
 
-/// A missing checkpoint is noticed only after many turns.
-fn with_many_checkpoints(Plan { profile, .. }: &mut Plan) {
-    (profile.checkpoint_us, profile.requests) = (500_000, 4_000);
+/// A missing memtable flush is noticed only after many turns.
+fn with_many_memtable_flushes(Plan { profile, .. }: &mut Plan) {
+    (profile.memtable_flush_us, profile.requests) = (500_000, 4_000);
 }
 
 /// All variants that the simulator can activate.
@@ -214,20 +215,24 @@ pub const VARIANTS: &[Variant] = &[
     prepared("PromisesWithoutWriting", 11, with_leases),
     Variant { name: "TrustsHangingDisk", mistake: None, prepare: with_leases },
     // node and placement
-    Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
-    Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: with_many_checkpoints },
+    Variant { name: "WritesMemtableFlushBeforeLog", mistake: None, prepare: |_| () },
+    Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: with_many_memtable_flushes },
     Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
     Variant { name: "NeverReportsLogSpace", mistake: None, prepare: with_full_logs },
-    Variant { name: "NeverRepeatsCheckpoint", mistake: None, prepare: with_full_states },
+    Variant { name: "NeverRetriesMemtableFlush", mistake: None, prepare: with_full_states },
     Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: with_short_logs },
     Variant { name: "IgnoresFailedImport", mistake: None, prepare: with_short_logs },
     Variant { name: "LeavesSnapshotInStaging", mistake: None, prepare: with_short_logs },
-    Variant { name: "PacesLateCheckpoints", mistake: None, prepare: with_slow_checkpoints },
+    Variant {
+        name: "PacesLateMemtableFlushes",
+        mistake: None,
+        prepare: with_slow_memtable_flushes,
+    },
     Variant { name: "ConfusesReplicaAndNode", mistake: None, prepare: with_keyspaces },
     Variant { name: "ForgetsReplicaTooEarly", mistake: None, prepare: with_keyspaces },
-    Variant { name: "FoundsReplicaAgain", mistake: None, prepare: with_keyspaces },
+    Variant { name: "BootstrapsReplicaAgain", mistake: None, prepare: with_keyspaces },
     Variant { name: "RemovesMemberWithReplicas", mistake: None, prepare: with_keyspaces },
-    Variant { name: "SleepsWithLeases", mistake: None, prepare: with_keyspaces },
+    Variant { name: "HibernatesWithLeases", mistake: None, prepare: with_keyspaces },
     Variant { name: "AddsReplicaTooEarly", mistake: None, prepare: with_moves },
     Variant { name: "BalancesWithoutMargin", mistake: None, prepare: with_moves },
     Variant { name: "ErasesReplicaTooEarly", mistake: None, prepare: with_moves },
@@ -238,8 +243,8 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "TransfersToLaggingReplica", mistake: None, prepare: with_moves },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
-    Variant { name: "RepeatsAfterLostConnection", mistake: None, prepare: |_| () },
-    Variant { name: "RepeatsInNextTerm", mistake: None, prepare: |_| () },
+    Variant { name: "RetriesAfterLostConnection", mistake: None, prepare: |_| () },
+    Variant { name: "RetriesInNextTerm", mistake: None, prepare: |_| () },
     Variant { name: "NeverRelays", mistake: None, prepare: with_only_partial_failures },
     Variant { name: "IgnoresReportsOnDistantPeers", mistake: None, prepare: with_heartbeats },
     Variant { name: "KeepsRefusalForEver", mistake: None, prepare: with_heartbeats },
@@ -247,36 +252,36 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "WatchWaitsForNotice", mistake: None, prepare: with_keyspaces },
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
     Variant { name: "ReusesNameBeforeOtherShard", mistake: None, prepare: with_one_name },
-    Variant { name: "ShardActsBeforeCheckpoint", mistake: None, prepare: with_moves },
-    Variant { name: "StuckShardKeepsLeaders", mistake: None, prepare: with_moves },
+    Variant { name: "ShardActsBeforeMemtableFlush", mistake: None, prepare: with_moves },
+    Variant { name: "StalledShardKeepsLeaders", mistake: None, prepare: with_moves },
     Variant { name: "TrustsOtherShardOfPeer", mistake: None, prepare: with_moves },
-    Variant { name: "LeavesSilentShardBehind", mistake: None, prepare: with_resizes },
-    Variant { name: "StartsWithoutNodes", mistake: None, prepare: with_resizes },
-    Variant { name: "FollowedRootSleeps", mistake: None, prepare: with_splits },
-    Variant { name: "KeepsViewOfIdleRoot", mistake: None, prepare: with_splits },
-    Variant { name: "LeadsBesideStuckRoot", mistake: None, prepare: with_splits },
-    Variant { name: "LendsPartitionInUse", mistake: None, prepare: with_resizes },
+    Variant { name: "LeavesSilentShardBehind", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "StartsWithoutNodes", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "FollowedSequencerHibernates", mistake: None, prepare: with_splits },
+    Variant { name: "KeepsViewOfIdleSequencer", mistake: None, prepare: with_splits },
+    Variant { name: "LeadsBesideStalledSequencer", mistake: None, prepare: with_splits },
+    Variant { name: "LendsPartitionInUse", mistake: None, prepare: with_splits_and_merges },
     Variant { name: "AnswersFenceOnce", mistake: None, prepare: with_moves },
     Variant { name: "CopyKeepsBackups", mistake: None, prepare: with_backups },
     Variant { name: "CopyKeepsTimelines", mistake: None, prepare: with_keyspaces },
     Variant { name: "AwaitsResponseOnBrokenLink", mistake: None, prepare: with_moves },
-    Variant { name: "RouterSleepsThroughElection", mistake: None, prepare: with_splits },
-    Variant { name: "ImportsIntoLentHeir", mistake: None, prepare: with_resizes },
-    Variant { name: "ReloadsLentHeir", mistake: None, prepare: with_resizes },
-    Variant { name: "AnswersAheadOfRoot", mistake: None, prepare: with_splits },
-    Variant { name: "WritesDuringFirstSplit", mistake: None, prepare: with_resizes },
-    Variant { name: "OverwritesNewerHeir", mistake: None, prepare: with_resizes },
-    Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_resizes },
-    Variant { name: "EndsMergeBeforeLastStep", mistake: None, prepare: with_resizes },
-    Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
-    Variant { name: "SleepsBeforeUpload", mistake: None, prepare: with_rare_segments },
+    Variant { name: "RouterHibernatesThroughElection", mistake: None, prepare: with_splits },
+    Variant { name: "ImportsIntoLentRightHand", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "ReloadsLentRightHand", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "AnswersAheadOfSequencer", mistake: None, prepare: with_splits },
+    Variant { name: "WritesDuringFirstSplit", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "OverwritesNewerRightHand", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "EndsMergeBeforeLastStep", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "BootstrapsWithLatestSpan", mistake: None, prepare: with_splits_and_merges },
+    Variant { name: "HibernatesBeforeUpload", mistake: None, prepare: with_rare_segments },
     Variant { name: "ConfirmsDespiteProposals", mistake: None, prepare: with_exact_backups },
     Variant { name: "SkipsCommitWait", mistake: None, prepare: with_commit_wait },
     Variant { name: "ShowsWriteEarlyToWatch", mistake: None, prepare: with_commit_wait },
     Variant { name: "ReadsAtTimeWithReadIndex", mistake: None, prepare: with_short_commit_wait },
     // catalog
     Variant { name: "BacksUpConstrainedKeyspace", mistake: None, prepare: with_backups },
-    Variant { name: "SplitsWhileFollowing", mistake: None, prepare: with_split_default },
+    Variant { name: "SplitsWhileOnAllMembers", mistake: None, prepare: with_split_default },
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "AlarmsForOneDeadNode", mistake: None, prepare: with_heartbeats },
     Variant { name: "HidesFullDisks", mistake: None, prepare: with_heartbeats },

@@ -93,8 +93,8 @@ const LONG_BUILDS: [LongBuild; 4] = [
             ("seeds of whole clusters", |_| seeds(&[], 1_000)),
             ("seeds with moves", |_| seeds(&["--moves"], 100)),
             ("seeds with split keyspaces", |_| seeds(&["--split"], 100)),
-            ("seeds with splits and merges", |_| seeds(&["--resize"], 200)),
-            ("seeds with backups", |_| seeds(&["--resize", "--backups"], 100)),
+            ("seeds with splits and merges", |_| seeds(&["--split-merge"], 200)),
+            ("seeds with backups", |_| seeds(&["--split-merge", "--backups"], 100)),
         ],
     },
     LongBuild {

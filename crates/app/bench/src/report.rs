@@ -21,7 +21,7 @@ pub struct Tally {
     pub keys: u64,
     /// The size of the returned keys and values in bytes.
     pub bytes: u64,
-    /// How often updates had to be repeated because another client had changed the key.
+    /// How often updates had to be retried because another client had changed the key.
     pub conflicts: u64,
     /// The number of successful requests before the measurement. They count nowhere else.
     pub warm_up: u64,
@@ -124,7 +124,7 @@ impl Report {
             let share = 100.0 * conflicts as f64 / (conflicts + self.operations()) as f64;
             let _infallible = writeln!(
                 out,
-                "  {:<12} {share:>12.1} %    ({conflicts} comparisons failed and were repeated)",
+                "  {:<12} {share:>12.1} %    ({conflicts} comparisons failed and were retried)",
                 "conflicts"
             );
         }

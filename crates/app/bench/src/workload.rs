@@ -217,7 +217,7 @@ pub enum Operation {
         /// Whether the member may respond without contacting the leader.
         serializable: bool,
     },
-    /// Updates a key like Kubernetes: writes it if its revision is unchanged, and otherwise repeats this with the
+    /// Updates a key like Kubernetes: writes it if its revision is unchanged, and otherwise retries this with the
     /// current revision. The measurement counts all attempts together as one request.
     Update,
     /// Reads and writes in random order.
@@ -304,7 +304,7 @@ pub struct Completed {
     pub keys: u64,
     /// The size of the returned keys and values in bytes.
     pub bytes: u64,
-    /// How often an update had to be repeated because another client had changed the key.
+    /// How often an update had to be retried because another client had changed the key.
     pub conflicts: u64,
 }
 

@@ -39,8 +39,8 @@ exits! {
     interrupted = 5,
     /// Reading or writing a file or pipe failed.
     io = 6,
-    /// The data of this member is damaged, so another start would not help (`EX_DATAERR`).
-    damaged = 65,
+    /// The data of this member is corrupt, so another start would not help (`EX_DATAERR`).
+    corrupt = 65,
     /// The arguments are invalid.
     bad_args = 128
 }
@@ -127,7 +127,7 @@ fn with_advice(error: &client::Error) -> String {
         }
         client::Error::Unknown(_) => {
             ". The change may have been applied, or may still be applied: read the current state \
-             before you repeat the command"
+             before you retry the command"
         }
         _ => "",
     };
@@ -145,7 +145,7 @@ impl From<daemon::DaemonError> for Exit {
         match error {
             daemon::DaemonError::Failed(_) => Self::failed(error),
             daemon::DaemonError::Io(_) => Self::io(error),
-            daemon::DaemonError::Damaged(_) => Self::damaged(error),
+            daemon::DaemonError::Corrupt(_) => Self::corrupt(error),
         }
     }
 }

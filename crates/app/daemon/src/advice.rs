@@ -20,7 +20,7 @@ impl From<node::StartError> for DaemonError {
     fn from(error: node::StartError) -> Self {
         use node::StartError::{DataDir, Io, Listen, RolledBack};
         match &error {
-            RolledBack => Self::damaged(error.to_string()),
+            RolledBack => Self::corrupt(error.to_string()),
             Listen { source, .. } | Io(source) => failed(&error, for_socket(source)),
             DataDir(DataDirError::InUse { .. }) => failed(&error, Some(DIRECTORY_IN_USE)),
             _ => failed(&error, None),

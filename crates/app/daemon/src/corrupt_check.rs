@@ -1,6 +1,6 @@
 //! `--initial-corrupt-check`: compares the keyspace `default` with other replicas before the node serves clients.
 //!
-//! The core computes the hashes, replaces damaged replicas, and begins all other checks.
+//! The core computes the hashes, replaces corrupt replicas, and begins all other checks.
 
 use std::time::{Duration, SystemTime};
 
@@ -69,7 +69,7 @@ async fn begin(
     range: &RangeDescriptor,
 ) -> std::result::Result<Option<Handle>, keyspace::Error> {
     let mut handle = catalog.keyspace(DEFAULT_KEYSPACE).await?;
-    if range.root().is_some() {
+    if range.sequencer().is_some() {
         handle = handle.data_range(range.id()).await?;
     }
     if handle.view().revision().0 <= 1 {
@@ -84,7 +84,7 @@ async fn verdict(handle: &Handle, replica: u64) -> Result<Outcome> {
     let (began, mut hashing_took) = (Instant::now(), None);
     loop {
         let check = Check::of(&handle.view()).map_err(DaemonError::failed)?;
-        if check.damaged.contains(&replica) || handle.ended().is_some() {
+        if check.corrupt.contains(&replica) || handle.ended().is_some() {
             tracing::warn!(
                 range,
                 "other nodes serve the keyspace default until this replica is replaced"

@@ -15,7 +15,7 @@ use migration::source::{
 use net::tls::{Connector, Identity, Settings};
 use proto::quoratepb::Source;
 
-/// A member that hangs is given up after the sum of both. etcd allows one ping in 5 s.
+/// A member that hangs is given up after this interval plus `PING_TIMEOUT`. etcd allows one ping in 5 s.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -42,7 +42,7 @@ fn converted(failure: Failure) -> CallError {
     }
 }
 
-/// Reading a pipe or a device could block the thread for ever.
+/// Accepts only a regular file, because reading a pipe or a device could block the thread for ever.
 fn regular_file(path: &str) -> Result<Option<PathBuf>, CallError> {
     match std::fs::metadata(path) {
         _ if path.is_empty() => Ok(None),

@@ -102,7 +102,7 @@ impl Discovery {
     }
 }
 
-/// The options exclude each other.
+/// The error if more than one of these options is given.
 const CONFLICT: &str = "use only one of --initial-cluster, --discovery-srv and --discovery-token";
 
 impl StartConfig {

@@ -12,9 +12,9 @@ pub enum DaemonError {
     /// A call to the operating system has failed.
     #[error("{0}")]
     Io(String),
-    /// The data of the node is damaged, so another start would not help.
+    /// The data of the node is corrupt, so another start would not help.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 impl DaemonError {
@@ -26,7 +26,7 @@ impl DaemonError {
         Self::Io(error.to_string())
     }
 
-    pub(crate) fn damaged(error: impl std::fmt::Display) -> Self {
-        Self::Damaged(error.to_string())
+    pub(crate) fn corrupt(error: impl std::fmt::Display) -> Self {
+        Self::Corrupt(error.to_string())
     }
 }

@@ -89,7 +89,7 @@ const SECTIONS: [(&str, &[(&str, &str)]); 6] = [
     ),
 ];
 
-/// Only these options, because a file cannot name another file or request the version.
+/// The options that a file may set. It can neither name another file nor request the version.
 #[derive(Debug, clap::Parser)]
 #[command(args_override_self = true)]
 struct File {

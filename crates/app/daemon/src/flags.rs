@@ -134,7 +134,7 @@ flags! {
             /// Secret that permits joining, from `quorate node token`. Prefer QUORATE_TOKEN, which other users cannot see
             token: "token" "QUORATE_TOKEN" "TEXT";
             /// Peer URL of all nodes, with {} for the number at the end of their names, such as https://quorate-{}.example:2380.
-            /// These nodes found a cluster, join it and replace lost volumes by themselves
+            /// These nodes bootstrap a cluster, join it and replace lost volumes by themselves
             peers: "peers" "QUORATE_PEER_PATTERN" "URL";
             /// File with a secret of at least 16 random characters that all --peers share
             cluster_secret_file: "cluster-secret-file" "QUORATE_CLUSTER_SECRET_FILE" "FILE";
@@ -282,7 +282,7 @@ flags! {
             /// Number of messages of the same kind to log, before only one per minute is written and the others are
             /// counted; 0 for no limit [default: 50]
             log_repeats_max: "log-repeats-max" "QUORATE_LOG_REPEATS_MAX" u32;
-            /// Ignored: Quorate writes checkpoints after a number of bytes or seconds
+            /// Ignored: Quorate flushes its memtables after a number of bytes or seconds
             snapshot_count: "snapshot-count" "ETCD_SNAPSHOT_COUNT" u64;
             /// Years for which the certificates of --auto-tls and --peer-auto-tls are valid [default: 1]
             self_signed_cert_validity: "self-signed-cert-validity" "ETCD_SELF_SIGNED_CERT_VALIDITY" u32;
@@ -346,16 +346,16 @@ flags! {
             /// Number of snapshots that tenants receive at the same time; one keyspace gets at most half. Others wait, but
             /// backups do not [default: 8]
             client_snapshots_max: "client-snapshots-max" "QUORATE_CLIENT_SNAPSHOTS_MAX" u16;
-            /// Number of --peers. They found a cluster only if all of them answer, and none has data
+            /// Number of --peers. They bootstrap a cluster only if all of them answer, and none has data
             expected_nodes: "expected-nodes" "QUORATE_EXPECTED_NODES" u16;
             /// Number of connections to the peer URLs that are not identified yet, at most 1/16 of `ulimit -n` [default: 256]
             peer_handshakes_max: "peer-handshakes-max" "QUORATE_PEER_HANDSHAKES_MAX" u16;
             /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]
             max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" u16;
-            /// Number of threads that evaluate and apply writes, from 1 to 16. Each runs one shard, and each range lives in one shard.
+            /// Number of threads that evaluate and apply writes, from 1 to 16. Each range runs on one of these core threads.
             /// It may differ between nodes, and after a restart [default: 1 below 4 cores, else a quarter of them, from 2 to 8]
             core_threads: "core-threads" "QUORATE_CORE_THREADS" u16;
-            /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1
+            /// Share of the time that memtable flushes, compaction and snapshots together may take while clients are active, from 1
             /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
             background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
             /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 33554432]

@@ -23,7 +23,7 @@ fn check(config: &StartConfig) {
         assert_eq!(url.to_string().parse(), Ok(url.clone()), "a printed URL can be parsed again");
     }
     assert!(!config.server.listen_client_urls.is_empty() && !config.listen_peer_urls.is_empty());
-    // A node ignores the initial cluster if it has data or joins, so only the first start of a founder refuses a wrong one.
+    // A node ignores the initial cluster if it has data or joins, so only the first start of an initial member refuses a wrong one.
     let is_refused =
         crate::node_config(config).validate().is_err() || config.invalid_cluster.is_some();
     let joins = !config.node.join_urls.is_empty();

@@ -38,14 +38,15 @@ pub use flags::{Flags, go_bool};
 pub use run::{full_node_config, node_config};
 pub use settings::{Settings, ignore_variables, is_empty_variable};
 
-/// A new timeline changes the key for simple tokens, but the files of a JWT key belong to the operator.
+/// The warning after the start of a new timeline. That changes the key for simple tokens, but not a JWT key, whose files belong to the
+/// operator.
 pub const SHARED_JWT_KEY_WARNING: &str = "if the nodes use --auth-token jwt, and the original still runs, give the copy another key. Otherwise each accepts the tokens of the other";
 
 /// If this environment variable is set, a node stops at the end of its standard input. `demo` gives each node a pipe, which the system
 /// closes even if the demo is killed.
 pub const STOP_WITH_STDIN_VARIABLE: &str = "QUORATE_STOP_WITH_STDIN";
 
-/// What a build without optimization says about itself, or `None` in a release.
+/// The warning that this build is not optimized, or `None` in a release build.
 pub const QUICK_BUILD_WARNING: Option<&str> = if cfg!(debug_assertions) {
     Some(
         "this build is not optimized, so it is not for measurements or production. To get one that is, run \

@@ -61,12 +61,11 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
         }
     }
     let config = &config;
-    // An address that is in use must not leave a new cluster behind.
     let audit = config.audit_log.as_deref().map(AuditFile::start).transpose()?;
     let mut server_config = server_config(config)?;
     server_config.api.audit = audit.clone().map(|audit| audit as _);
     let node_config = full_node_config(config)?;
-    // Neither must a directory that cannot be used.
+    // Check this before the node starts, so that a directory that cannot be used does not leave a new cluster behind.
     let snapshot_dir = &server_config.api.snapshot_dir;
     if !snapshot_dir.starts_with(&config.node.data_dir) {
         let mut directory = std::fs::DirBuilder::new();
@@ -83,7 +82,7 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     result
 }
 
-/// What exists before a node starts, and after it has ended.
+/// The parts of the process that outlive the node.
 struct Process<'a> {
     config: &'a StartConfig,
     runtime: tokio::runtime::Runtime,
@@ -95,6 +94,7 @@ impl Process<'_> {
     fn run_node(&mut self, node_config: &node::Config, server_config: &ServerConfig) -> Result<()> {
         let config = self.config;
         let root_hash = unattended::root_hash(config)?;
+        // Bind before the node starts, so that an address that is in use does not leave a new cluster behind.
         let sockets = Sockets::bind(server_config)?;
         let waiting = Waiting::start(config, &sockets)?;
         let before = node_config.has_data().then(|| node_config.clone());
@@ -131,8 +131,9 @@ impl Process<'_> {
         result_of(outcome?)
     }
 
-    /// The next start of a removed node joins again, and Kubernetes restarts each process that ends. So a node that the operator has
-    /// just removed waits for a signal. One that was removed before its start is wanted again, and ends at once.
+    /// Ends a node of a node set after its removal. A removed node joins again at its next start, and Kubernetes restarts each process that
+    /// ends. So a node that was removed while it ran waits for a signal. A node that was removed before its start is wanted again, and
+    /// exits at once.
     fn leave_set(&mut self, server_config: &ServerConfig, was_member: bool) -> Result<()> {
         if !was_member {
             return Err(DaemonError::failed(
@@ -145,7 +146,7 @@ impl Process<'_> {
         self.runtime.block_on(self.signals.stop()).map_err(DaemonError::io)
     }
 
-    /// Returns `None` if a signal ends the work.
+    /// Runs `work` to its end. Returns `None` if a stop signal arrives first.
     fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>> {
         self.runtime.block_on(async {
             tokio::select! {
@@ -169,7 +170,7 @@ fn result_of(outcome: Outcome) -> Result<()> {
             Ok(())
         }
         Outcome::Failed(reason) => Err(DaemonError::failed(reason)),
-        Outcome::Damaged(reason) => Err(DaemonError::damaged(reason)),
+        Outcome::Corrupt(reason) => Err(DaemonError::corrupt(reason)),
     }
 }
 

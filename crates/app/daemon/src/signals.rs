@@ -13,7 +13,7 @@ pub(crate) struct Signals {
     hangup: Signal,
     user1: Signal,
     user2: Signal,
-    /// SIGTERM and SIGINT, from the first wait for them on. A signal between two waits is not lost.
+    /// The handlers for SIGTERM and SIGINT, installed by the first wait. They are kept, so a signal between two waits is not lost.
     stopping: Option<[Signal; 2]>,
     /// Whether the node was started in a terminal.
     had_terminal: bool,

@@ -1,6 +1,7 @@
-//! Finds what an archive can restore. That needs only the store and its key (B4).
+//! Finds the states that an archive can restore. This needs only the object store and its encryption key, not the cluster (B4).
 //!
-//! The directories say which chains exist, because the index may be an interval older. The index says which must exist.
+//! A reader lists the directories to find the chains, because the index can lag by one interval. The index says which chains must exist, so
+//! that the reader notices a lost one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use crate::names::{Directory, last_component};
 use crate::walk::Walk;
 use crate::{ArchiveId, BackupError, BaseName, ChainId, Io, RestorePoint, expiry};
 
-/// A description with the most boundaries and rules is smaller.
+/// The maximum size of an encoded description. Even one with the maximum number of boundaries and rules is smaller.
 const DESCRIPTION_BYTES_MAX: usize = 4 << 20;
 
 /// Which state of a keyspace to restore.
@@ -21,7 +22,7 @@ const DESCRIPTION_BYTES_MAX: usize = 4 << 20;
 pub enum Moment {
     /// The last one that was uploaded.
     Newest,
-    /// The last one with this revision. Changes of leases and users take none, so there can be several.
+    /// The last state with this revision. Changes of leases and users do not raise the revision, so several states can share one.
     Revision(i64),
     /// The one at this commit time, in milliseconds since 1970.
     Time(u64),
@@ -32,35 +33,36 @@ pub enum Moment {
 pub struct ChainInfo {
     /// Its id.
     pub id: ChainId,
-    /// The oldest first. There is at least one.
+    /// Its bases, the oldest first. There is at least one.
     pub bases: Vec<BaseName>,
     /// The last revision.
     pub revision: i64,
-    /// It has all changes up to this time, in milliseconds since 1970. An idle cluster writes nothing, so the time does not advance then.
+    /// The chain has all changes up to this time, in milliseconds since 1970. The time does not advance while the cluster is idle, because
+    /// an idle cluster uploads nothing.
     pub complete_ms: u64,
-    /// About when its keyspace was deleted, if it was.
+    /// The approximate time at which its keyspace was deleted, if it was.
     pub deleted_ms: Option<u64>,
     pub(crate) directory: Directory,
     pub(crate) last_segment: u64,
     clock_step: Option<crate::clock::ClockStep>,
 }
 
-/// A moment that an archive has.
+/// A moment that was found in an archive, with all that a restore needs to know about it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resolved {
-    /// For [`StateReader`](crate::StateReader).
+    /// Where a [`StateReader`](crate::StateReader) finds the state.
     pub point: RestorePoint,
-    /// The chain that has it.
+    /// The chain that contains the state.
     pub chain: ChainId,
     /// A time at which the keyspace had this state, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Its description at about this time.
+    /// The description of the keyspace at about this time.
     pub description: Description,
-    /// Its role at about this time.
+    /// The role of the keyspace at about this time.
     pub role: Role,
-    /// The highest revision in any chain with this name. Clients may have seen it.
+    /// The highest revision in this chain and in the later chains with the same keyspace name. Clients may have seen it.
     pub highest_revision: i64,
-    /// The size of the base and of the changes after it, without compression. The state is not larger.
+    /// The uncompressed size of the base and of the changes after it. This is an upper bound for the size of the state.
     pub bytes: u64,
 }
 
@@ -160,7 +162,7 @@ impl Archive {
         let latest =
             ids.difference(&self.forgotten).copied().filter(|id| id.began_ms <= time_ms).last();
         let Some(latest) = latest else { return Ok(false) };
-        // The keyspace has had later changes, which another archive may have.
+        // An abandoned chain proves nothing about later times: its keyspace lived on, and may be backed up in another archive.
         let is_outdated = self
             .index
             .entries()
@@ -173,12 +175,14 @@ impl Archive {
         match self.latest.get(&id.range).map(|latest| &self.index.entries()[latest]) {
             Some(latest) if latest.is_deleted => latest.ended_ms,
             Some(_) => None,
-            // The time of the index would have waited for this keyspace, unless that was deleted before its first report.
+            // The index has no entry for this range. Its complete time cannot pass an existing keyspace that has not reported. So if that
+            // time has passed the start of the chain, the keyspace was deleted before its first report.
             None => (id.began_ms < self.index.complete_ms).then_some(id.began_ms),
         }
     }
 
-    /// The chains of all keyspaces that have had a name, the oldest first. A chain whose base or last segment is damaged is an error.
+    /// Returns the chains of all keyspaces that have had this name, the oldest first. The item of a chain is an error if its base or last
+    /// segment is corrupt.
     pub async fn chains(
         &self,
         io: &Io,
@@ -192,14 +196,15 @@ impl Archive {
                 Err(error) => Err(error),
             };
             match found {
-                Err(error) if !error.is_damage() => return Err(error),
+                Err(error) if !error.is_corruption() => return Err(error),
                 found => chains.push(found),
             }
         }
         Ok(chains)
     }
 
-    /// What the listings and the index say of a chain. Its revision is only that of its last base.
+    /// Describes a chain from the listings and the index, without reading any of its objects. So the revision is only that of its last
+    /// base. Returns `None` if the chain was forgotten, or has no base and needs none.
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn extent(
         &self,
@@ -236,7 +241,7 @@ impl Archive {
         }))
     }
 
-    /// Finds a moment in the latest chain that has it, or in the given one. Damage after the moment does no harm.
+    /// Finds a moment in the given chain, or else in the latest chain that contains it. Corrupt objects after the moment do not matter.
     ///
     /// It fails with [`BackupError::Absent`] if the archive cannot prove which state the keyspace had.
     pub async fn resolve(
@@ -252,13 +257,13 @@ impl Archive {
             let is_wanted = chain.is_none_or(|wanted| wanted == id) && !is_later;
             let extent = match self.extent(io, keyspace, id).await {
                 Ok(Some(extent)) => extent,
-                Err(error) if is_wanted || !error.is_damage() => return Err(error),
+                Err(error) if is_wanted || !error.is_corruption() => return Err(error),
                 _ => continue,
             };
             // Clients may also have seen the revisions after the last base.
             let extent = match extent.clone().with_end(io).await {
                 Ok(whole) => whole,
-                Err(error) if error.is_damage() => extent,
+                Err(error) if error.is_corruption() => extent,
                 Err(error) => return Err(error),
             };
             highest_revision = highest_revision.max(extent.revision);
@@ -278,18 +283,19 @@ impl Archive {
         let advice = if moment == Moment::Newest {
             ""
         } else {
-            ". For a moment of the last seconds, repeat the command"
+            ". For a moment of the last seconds, retry the command"
         };
         Err(BackupError::Absent(format!(
             "the backup has {what} of keyspace {keyspace}: `quorate backup list` shows its moments{advice}"
         )))
     }
 
-    /// Erases all chains with a name, and returns their number. It can be repeated. No keyspace may still write one of them.
+    /// Erases all chains of the keyspaces with this name, and returns their number. It is safe to retry. The caller must ensure that no
+    /// keyspace still writes to one of these chains.
     pub async fn forget(&self, io: &Io, keyspace: &str) -> Result<usize, BackupError> {
         let ids = self.chain_ids(io, keyspace).await?;
         for &id in &ids {
-            // Otherwise the index would make readers report the objects as missing.
+            // Mark the chain as forgotten first. It is still in the index, so readers would otherwise report its objects as missing.
             io.create(&format!("{}/forgotten/{id}", self.id), Bytes::new()).await?;
             let directory = Directory::new(self.id, keyspace, id);
             while !expiry::delete_before(io, &directory, u64::MAX).await? {}
@@ -309,7 +315,7 @@ impl ChainInfo {
         })
     }
 
-    /// `None` if the moment is before or after this chain.
+    /// Finds a moment in this chain. Returns `None` if the moment is before or after the chain.
     async fn resolve(&self, io: &Io, moment: Moment) -> Result<Option<Resolved>, BackupError> {
         // 1. Begin with the last base before the moment.
         let revision = if let Moment::Revision(revision) = moment { revision } else { i64::MAX };
@@ -350,7 +356,7 @@ impl ChainInfo {
             }
         }
 
-        // 3. Without a later change, the chain may have ended before the moment.
+        // 3. If no later change was found, the chain may have ended before the moment. Check that it is known to reach that far.
         let complete_ms = self.complete_ms.max(head.end.complete_ms);
         let is_certain = match moment {
             Moment::Newest => true,
@@ -390,7 +396,7 @@ impl ChainInfo {
     }
 }
 
-/// Advances a position over those changes of a segment that the point contains.
+/// Returns `reached`, advanced over those changes of `segment` that belong to the restore point.
 async fn reach_within(
     io: &Io,
     point: &RestorePoint,
@@ -407,7 +413,8 @@ async fn reach_within(
     Ok(reached)
 }
 
-/// Takes only the fields that a stream writes. The others could copy another keyspace, or set a password (B8).
+/// Decodes the description in a head, and keeps only the fields that a stream writes. With the other fields, a forged backup could make the
+/// restore copy another keyspace, or set a password (B8).
 pub(crate) fn description_of(head: &Head) -> Result<Option<Description>, BackupError> {
     let Some(encoded) = &head.description else { return Ok(None) };
     if encoded.len() > DESCRIPTION_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! The inputs of a stream: what the catalog wants of it, and what the leader of its keyspace knows.
+//! The inputs of a stream: its configuration from the catalog, and the current state of the leader of its keyspace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,11 @@ pub struct Target {
     pub interval: Duration,
     /// For how long a moment can be restored.
     pub retention: Duration,
-    /// See [`Protection::wait_bytes_max`](keyspace::protection::Protection::wait_bytes_max).
+    /// See [`ProtectedRevision::wait_bytes_max`](keyspace::protected_revision::ProtectedRevision::wait_bytes_max).
     pub wait_bytes: u64,
 }
 
-/// What the catalog wants of a stream.
+/// The configuration of a stream, from the catalog.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Assignment {
     /// Its target.
@@ -32,11 +32,11 @@ pub struct Assignment {
     pub keyspace: String,
     /// Each change of this number begins a new chain.
     pub epoch: u64,
-    /// See [`ChainId::era`](crate::ChainId::era). The epoch changes with it.
-    pub era: u64,
+    /// See [`ChainId::recovery_epoch`](crate::ChainId::recovery_epoch). The epoch changes with it.
+    pub recovery_epoch: u64,
     /// See [`ChainId::recoveries`](crate::ChainId::recoveries). The epoch changes with it.
     pub recoveries: u64,
-    /// Whether the keyspace has this setting.
+    /// Whether the keyspace has commit-wait enabled.
     pub has_commit_wait: bool,
     /// An encoded [`Description`](crate::Description).
     pub description: Bytes,
@@ -48,16 +48,17 @@ pub struct Leader {
     pub time_ms: u64,
     /// A time that has certainly passed. `None` without a bound for the error of the clock.
     pub earliest_ms: Option<u64>,
-    /// Whether it certainly leads, and has no proposal in flight. Its state then has all changes up to this time.
+    /// Whether the replica is certain that it leads, and has no proposal in flight. Its state then has all changes up to `time_ms`.
     pub is_quiet: bool,
-    /// `None` while the range sleeps.
+    /// The applied state. `None` while the range hibernates.
     pub state: Option<mvcc::Reader>,
 }
 
 impl Leader {
-    /// The time up to which the keyspace gets no further changes, if the clock shows that.
+    /// Returns a time such that all future changes of the keyspace have a later commit time. `None` if the leader cannot tell.
     ///
-    /// B9: This clock may be ahead of that of the next leader. With commit-wait, each leader uses times that have not passed yet.
+    /// B9: This leader's clock may be ahead of the next leader's. With commit-wait, every leader assigns commit times that have not passed
+    /// yet, so a time that has certainly passed is safe.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn closed_ms(&self, wanted: &Assignment) -> Option<u64> {
         if !self.is_quiet {

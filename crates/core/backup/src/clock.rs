@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use prost::Message;
 
-/// A clock that is at most this far behind an earlier reading only differs from another clock, as all do.
+/// Clocks always differ a little. A clock counts as wrong only if it is more than this far behind an earlier reading.
 pub const CLOCK_TOLERANCE_MS: u64 = 300_000;
 
-/// After a downtime, the clock of an archive gains one second in this many.
+/// After a downtime, the clock of an archive catches up with the wall clock by one second in every this many seconds.
 const CATCH_UP_DIVISOR: u64 = 4;
 
-/// Whether a stored time is so far ahead of the wall clock that one of both is wrong.
+/// Whether a stored time is so far ahead of the wall clock that one of the two must be wrong.
 pub(crate) fn is_future(stored_ms: u64, wall_ms: u64) -> bool {
     stored_ms > wall_ms.saturating_add(CLOCK_TOLERANCE_MS)
 }
 
 /// The time by which an archive measures the age of its objects. Its index stores it.
 ///
-/// While anything waits for its expiry, this clock follows the wall clock only a little faster than monotonic time. So a wall clock
-/// that is a month ahead for a minute takes 15 s from the retention.
+/// While any object is waiting to expire, this clock advances towards the wall clock at most a quarter faster than monotonic time. So a
+/// wall clock that is a month ahead for one minute shortens the retention by only 15 s.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct ArchiveClock {
     #[prost(uint64, tag = "1")]
@@ -26,7 +26,7 @@ pub(crate) struct ArchiveClock {
 }
 
 impl ArchiveClock {
-    /// This much monotonic time has passed.
+    /// Advances the clock towards `wall_ms`, after `elapsed` of monotonic time. The clock never goes back.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn advance(&mut self, elapsed: Duration, wall_ms: u64) {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(0);
@@ -36,19 +36,20 @@ impl ArchiveClock {
     }
 }
 
-/// The clock of a chain has gone back. Commit times never do, so the changes in between have times at which they did not happen.
+/// Records that the wall clock jumped back while a chain was written. Commit times never decrease, so the commit times between the two ends
+/// of the jump do not say when the changes really happened.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct ClockStep {
-    /// The lowest time to which it has returned.
+    /// The lowest time to which the clock jumped back.
     #[prost(uint64, tag = "1")]
     to_ms: u64,
-    /// The highest time that it had reached.
+    /// The highest time that the chain had reached before a jump.
     #[prost(uint64, tag = "2")]
     from_ms: u64,
 }
 
 impl ClockStep {
-    /// One step that covers an earlier one, and the present one if the chain has reached `reached_ms`.
+    /// Returns `earlier`, extended by a new jump if `wall_ms` is far behind `reached_ms`, the time that the chain has reached.
     pub(crate) fn after(earlier: Option<Self>, reached_ms: u64, wall_ms: u64) -> Option<Self> {
         if !is_future(reached_ms, wall_ms) {
             return earlier;
@@ -57,9 +58,10 @@ impl ClockStep {
         Some(Self { to_ms, from_ms: reached_ms })
     }
 
-    /// Whether the state at `time_ms` is uncertain, if its proof is a segment that has ended at `proof_ms`.
+    /// Whether this jump makes the state at `time_ms` uncertain. `proof_ms` is the end of the segment from which that state was determined.
     ///
-    /// Nothing shows when the clock has jumped ahead. So no segment with a time from that jump proves anything.
+    /// It is unknown when the clock had jumped ahead. So a segment whose time lies within the jump proves nothing, even about earlier
+    /// times.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn hides(self, time_ms: u64, proof_ms: u64) -> bool {
         // broken TrustsFutureCommitTimes: return false;

@@ -1,4 +1,4 @@
-//! The errors of routines.
+//! The errors of coroutines.
 
 use crate::store::StoreError;
 
@@ -8,7 +8,7 @@ pub enum BackupError {
     /// A request for this object or directory has failed, or the object is not the expected one.
     #[error("backup object {0}: {1}")]
     Object(String, StoreError),
-    /// The archive lacks the keyspace or the moment. The text says what it has.
+    /// The archive lacks the keyspace or the moment. The text gives the details.
     #[error("{0}")]
     Absent(String),
     /// The commit times around the moment come from a wrong clock. The keyspace had at least this revision.
@@ -17,10 +17,10 @@ pub enum BackupError {
          had reached at least {0}"
     )]
     WrongClock(i64),
-    /// The objects are intact, but no keyspace can have their content.
+    /// The objects are intact, but their content is not a valid state of a keyspace.
     #[error("the backup is invalid: {0}")]
     Impossible(String),
-    /// Another cluster writes this archive, so this one must leave it (B1).
+    /// Another cluster writes to this archive, so the local cluster must switch to a new archive (B1).
     #[error("another cluster writes this archive, probably from a copy of these disks")]
     SharedArchive,
     /// The keyspace cannot be read or written.
@@ -43,9 +43,9 @@ impl BackupError {
         matches!(self, Self::Object(_, StoreError::Failed(_)))
     }
 
-    /// Whether an object is missing, damaged or foreign.
+    /// Whether an object is missing, is corrupt, or belongs to another history.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         matches!(self, Self::Object(..)) && !self.is_temporary()
     }
 }

@@ -1,7 +1,7 @@
 //! Deletes the objects that no moment within the retention time needs (B5).
 //!
-//! A moment needs the last base before it, and the segments between them. So a chain keeps the last base *before* the retention time,
-//! however old it is. Bases are deleted first, so an interrupted step leaves none whose segments are missing.
+//! Restoring a moment needs the last base before it, and the segments in between. So a chain keeps the last base *before* the retention
+//! period, however old it is. Bases are deleted before segments, so an interrupted step never leaves a base whose segments are missing.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::names::{Directory, number_of};
 use crate::store::NAMES_MAX;
 use crate::{ArchiveId, BackupError, Io};
 
-/// The number of chains in one step. The next object of the index waits for the step.
+/// The maximum number of chains that one step handles. It is small, because the next write of the index waits for the step.
 const CHAINS_AT_ONCE: usize = 4;
 
 /// Deletes some of the objects that only the moments before `oldest_ms` need, except in the `spared` keyspaces.
@@ -30,7 +30,7 @@ pub(crate) async fn step(
     };
     let due: Vec<Entry> =
         index.entries().values().filter(is_due).take(CHAINS_AT_ONCE).cloned().collect();
-    // Readers report a missing chain, so the store must have the announcement first.
+    // Readers report a missing chain as an error. So the stored index must announce the expiry first, and a later step deletes the objects.
     if due.iter().any(|entry| is_over(entry) && !index.has_expired(entry)) {
         index.expire_up_to(oldest_ms);
         return Ok(());
@@ -49,7 +49,8 @@ pub(crate) async fn step(
     Ok(())
 }
 
-/// Returns the next [`Entry::second_base_ms`].
+/// Deletes some objects that precede the last base up to `oldest_ms`. Returns the new value of [`Entry::second_base_ms`], which is
+/// `oldest_ms` if objects remain, so that the next step continues.
 #[cfg_attr(feature = "broken", broken::variants)]
 async fn shorten(
     io: &Io,
@@ -67,7 +68,7 @@ async fn shorten(
     }
 }
 
-/// Deletes some objects that belong to the segments before `number`. Returns whether none remain.
+/// Deletes a batch of the objects that belong to the segments before `number`. Returns `true` if none of them remain.
 pub(crate) async fn delete_before(
     io: &Io,
     directory: &Directory,

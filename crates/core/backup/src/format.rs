@@ -3,7 +3,8 @@
 //! A short list is in one object, its [`Head`]. A long one begins in *parts*, which the head names by their hashes. The head is created last,
 //! so an interrupted upload leaves only parts that nothing refers to.
 //!
-//! Lists are *packed*: each message follows its length. So a hostile object cannot need more memory than its size (B8).
+//! Lists are *packed*: each message is prefixed with its length, and is decoded on its own. So a malicious object cannot make a reader
+//! allocate more memory than the size of the object (B8).
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -11,7 +12,7 @@ use prost::Message;
 use crate::names::Directory;
 use crate::{BackupError, Io};
 
-/// A head has this much of the first key of each part.
+/// A head stores at most this many bytes of the first key of each part.
 const KEY_HINT_BYTES: usize = 128;
 
 /// The sizes and numbers that bound the work for backups. Tests use small ones.
@@ -19,11 +20,11 @@ const KEY_HINT_BYTES: usize = 128;
 pub struct Limits {
     /// A part ends with the change at which it reaches this size.
     pub part_bytes: usize,
-    /// Segments that are larger together get no summary, because that is built in memory.
+    /// A block of segments whose total size exceeds this gets no summary, because a summary is built in memory.
     pub summary_bytes: u64,
     /// A new base is due when the later segments exceed both this size and the last base.
     pub base_after_bytes: u64,
-    /// The memory in which a restore sorts changes. With more of them, it reads the segments several times.
+    /// The memory in which a restore sorts changes. If they do not fit, the restore reads the segments several times.
     pub sort_bytes: usize,
     /// The memory for the leases, users and roles of a restore. A lease needs 150 bytes.
     pub rows_bytes: usize,
@@ -47,7 +48,7 @@ impl Default for Limits {
 /// A new version or the deletion of a key, or of a *row*: a lease, a user, a role, or the state of authentication.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Change {
-    /// The revision of the keyspace directly after it. A base leaves out this field and the next one.
+    /// The revision of the keyspace directly after this change. A base leaves out this field and `time_ms`.
     #[prost(int64, tag = "1")]
     pub(crate) revision: i64,
     /// Its commit time.
@@ -73,7 +74,7 @@ pub(crate) struct Position {
     /// The time of its last change.
     #[prost(uint64, tag = "3")]
     pub(crate) commit_ms: u64,
-    /// When its leader has seen it. INVARIANT: This is at least `commit_ms`, and never decreases in a chain.
+    /// The wall-clock time at which the leader saw this state. INVARIANT: This is at least `commit_ms`, and never decreases in a chain.
     #[prost(uint64, tag = "4")]
     pub(crate) seen_ms: u64,
     /// All later changes have a time after this one.
@@ -81,7 +82,7 @@ pub(crate) struct Position {
     pub(crate) complete_ms: u64,
     #[prost(enumeration = "Role", tag = "6")]
     pub(crate) role: i32,
-    /// Covers all steps so far in its chain.
+    /// Covers all backward jumps of the clock in this chain so far.
     #[prost(message, optional, tag = "7")]
     pub(crate) clock_step: Option<crate::clock::ClockStep>,
 }
@@ -93,7 +94,7 @@ pub enum Role {
     Primary = 0,
     /// The job that follows its source.
     Following = 1,
-    /// Nobody, because of the alarm `CORRUPT`. Another keyspace may have taken over.
+    /// No writer, because the alarm `CORRUPT` is raised. Another keyspace may have been promoted in its place.
     Frozen = 2,
 }
 
@@ -109,13 +110,13 @@ impl Role {
     }
 }
 
-/// What the catalog knows about a keyspace. A restore must check it like the request of a client (B8).
+/// What the catalog knows about a keyspace. A restore must validate it like a request from a client (B8).
 #[derive(Clone, PartialEq, Message)]
 pub struct Description {
     /// The settings, rules and boundaries.
     #[prost(message, required, tag = "1")]
     pub keyspace: proto::quoratepb::KeyspaceCreateRequest,
-    /// If it follows a source: an encoded record of that job, with only the source and its identity.
+    /// If the keyspace follows a source: the encoded record of that job, reduced to the source and its identity.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub follow: Option<Bytes>,
 }
@@ -129,7 +130,7 @@ pub(crate) struct Head {
     /// The last segment that it covers.
     #[prost(uint64, tag = "2")]
     pub(crate) number: u64,
-    /// The hash of that segment. A segment cannot contain its own, so [`Head::find`] adds it.
+    /// The hash of that segment. A segment cannot contain its own hash, so [`Head::find`] fills it in.
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) hash: Bytes,
     /// The hash of the segment before the first one that it covers. A base has none.
@@ -163,7 +164,8 @@ pub(crate) struct Part {
     pub(crate) key_hint: Bytes,
 }
 
-/// Each written byte is hashed. Without instructions for it, SHA-256 would take most of the time of a backup.
+/// Returns the BLAKE3 hash. Every written byte is hashed, and on a CPU without SHA instructions, SHA-256 would take most of a backup's
+/// time.
 pub(crate) fn hash(content: &[u8]) -> Bytes {
     Bytes::copy_from_slice(blake3::hash(content).as_bytes())
 }
@@ -172,7 +174,7 @@ pub(crate) fn pack(list: &mut BytesMut, item: &impl Message) {
     item.encode_length_delimited(list).expect("the buffer grows");
 }
 
-/// Removes the first item from a packed list of the object `name`.
+/// Removes and returns the first item of a packed list, or `None` if the list is empty. `name` is the object that an error names.
 pub(crate) fn unpack<M: Message + Default>(
     list: &mut Bytes,
     name: &str,
@@ -184,7 +186,7 @@ pub(crate) fn unpack<M: Message + Default>(
 }
 
 impl Head {
-    /// Reads a head that need not exist.
+    /// Reads and validates a head. Returns `None` if the object does not exist.
     pub(crate) async fn find(io: &Io, name: &str) -> Result<Option<Self>, BackupError> {
         let Some(content) = io.find(name).await? else { return Ok(None) };
         let mut head =
@@ -205,7 +207,7 @@ impl Head {
         Self::find(io, name).await?.ok_or_else(|| BackupError::missing(name))
     }
 
-    /// Checks that this head continues the one with the name `earlier` and this hash (B1).
+    /// Checks that this head directly follows the head with the name `earlier` and the given `hash` (B1).
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn check_follows(&self, earlier: &str, hash: &[u8]) -> Result<(), BackupError> {
         // broken IgnoresChainOfHashes: return Ok(());
@@ -230,7 +232,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// The head has no changes yet.
+    /// Begins a list of changes. `head` must not contain any yet.
     pub(crate) fn new(directory: &Directory, head: Head, limits: &Limits) -> Self {
         assert!(head.parts.is_empty() && head.tail.is_empty(), "a new head has no changes");
         Self {
@@ -259,7 +261,8 @@ impl Writer {
         io.create(&self.directory.part(self.head.number, &part.hash), content).await.map(drop)
     }
 
-    /// Creates the head, and returns the one that the store has then. An earlier attempt, or another writer, may have created that.
+    /// Creates the head, and returns the head that the store now has under its name. That may be the head of an earlier attempt or of
+    /// another writer, because the store never overwrites an object.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) async fn finish(self, io: &Io) -> Result<Head, BackupError> {
         let mut head =
@@ -278,7 +281,7 @@ impl Writer {
 /// Reads the changes of a head, and keeps one part of them in memory.
 pub(crate) struct Changes {
     directory: Directory,
-    /// It has only the parts and the tail that were not read yet.
+    /// The head, reduced to the parts and the tail that were not read yet.
     head: Head,
     unread: Bytes,
 }
@@ -292,7 +295,7 @@ impl Changes {
         &self.head.name
     }
 
-    /// In a base, whose rows precede its ordered keys: skips most parts that end before `key`.
+    /// Skips most of the parts that end before `key`. This works only in a base, which has its rows first, and then its keys in order.
     pub(crate) fn seek(&mut self, key: &[u8]) -> Result<(), BackupError> {
         let key = &key[..key.len().min(KEY_HINT_BYTES)];
         let mut rest = self.head.parts.clone();
@@ -326,7 +329,7 @@ impl Changes {
 }
 
 impl Change {
-    /// Whether a head that ends at this position can have the change (B8).
+    /// Whether this change is valid in a head that ends at `end` (B8).
     fn is_possible(&self, end: Position) -> bool {
         let is_version = |value: &Bytes| {
             mvcc::Record::decode(value.clone()).is_ok_and(|record| {
@@ -334,7 +337,7 @@ impl Change {
             })
         };
         let is_valid = if self.is_row {
-            keyspace::protection::is_journaled(&self.key)
+            keyspace::protected_revision::is_journaled(&self.key)
         } else {
             !self.key.is_empty() && self.value.as_ref().is_none_or(is_version)
         };

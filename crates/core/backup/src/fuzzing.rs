@@ -21,10 +21,11 @@ use crate::{
 
 const ARCHIVE: ArchiveId = ArchiveId(1);
 const KEYSPACE: &str = "shop";
-const CHAIN: ChainId = ChainId { era: 0, range: 2, recoveries: 0, began_ms: 1, nonce: 3 };
+const CHAIN: ChainId =
+    ChainId { recovery_epoch: 0, range: 2, recoveries: 0, began_ms: 1, nonce: 3 };
 
-/// A packed list of heads: a base, and the segments after it. No search can guess their names and hashes, so these are corrected.
-/// In the input, a part has its content in the place of its hash. The first block of segments gets a summary.
+/// The input is a packed list of heads: a base, and the segments after it. A fuzzer cannot guess names and hashes, so this target computes
+/// them. In the input, a part has its content in place of its hash. The first block of segments gets a summary.
 #[must_use]
 pub fn chain(data: &[u8]) -> bool {
     store_with(data).is_ok_and(|mut store| store.run(read_all).is_ok())
@@ -69,7 +70,7 @@ pub fn chain_samples() -> Vec<Vec<u8>> {
     vec![short, heads.to_vec()]
 }
 
-/// The newest object of the index.
+/// The input is the newest object of the index.
 #[must_use]
 pub fn index(data: &[u8]) -> bool {
     let mut store = store_with(&chain_samples()[0]).expect("the sample is valid");

@@ -1,7 +1,7 @@
 //! The index of an archive: how far each chain reaches, and up to which time all keyspaces are complete (B3).
 //!
-//! Without it, a restore could not tell an idle keyspace from one whose last segments are lost. An index with thousands of keyspaces is large.
-//! So most of its objects have only the entries that have changed since the last *full* one, and a reader needs two objects.
+//! Without the index, a restore could not tell an idle keyspace from one whose last segments are lost. An index with thousands of keyspaces
+//! is large. So most versions of it store only the entries that have changed since the last *full* object, and a reader loads two objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,18 +16,18 @@ use crate::{ArchiveId, BackupError, BaseName, ChainId, Io};
 /// The number of objects from one full object to the next.
 const FULL_EVERY: u64 = 64;
 
-/// Up to this number of entries, each object is full, and so replaces a lost one.
+/// While the index has at most this many entries, every object is full. The next object then makes up for a lost one.
 const ALWAYS_FULL_MAX: usize = if cfg!(test) { 0 } else { 64 };
 
 /// An index with more entries is refused.
 const ENTRIES_MAX: usize = 1 << 20;
 
-/// The leader of the catalog that writes an index. One cluster has one leader in each term of an era.
+/// The leader of the catalog that writes an index. A cluster has at most one leader for each recovery epoch and term.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Author {
-    /// See [`ChainId::era`]. A recovery of the catalog can lower the term.
+    /// See [`ChainId::recovery_epoch`]. A recovery of the catalog can lower the term.
     #[prost(uint64, tag = "3")]
-    pub era: u64,
+    pub recovery_epoch: u64,
     /// Its term.
     #[prost(uint64, tag = "1")]
     pub term: u64,
@@ -57,12 +57,12 @@ pub(crate) struct Tip {
 }
 
 impl Tip {
-    /// Increases with each segment and each base of the chain.
+    /// Returns a number that increases with each segment and each base of the chain.
     pub(crate) fn progress(&self) -> u64 {
         self.segments.saturating_add(self.base.map_or(0, |base| base.number.saturating_add(1)))
     }
 
-    /// Stands for all fields but the time.
+    /// Returns a number that identifies this tip, apart from `complete_ms`. Reports send it instead of an unchanged tip.
     pub(crate) fn fingerprint(&self) -> u64 {
         self.chain.nonce.wrapping_add(self.progress())
     }
@@ -73,7 +73,7 @@ impl Tip {
 pub(crate) struct Entry {
     #[prost(message, required, tag = "1")]
     pub(crate) tip: Tip,
-    /// Whether its keyspace still writes it. It is then also complete up to [`Index::complete_ms`].
+    /// Whether its keyspace still writes to this chain. If so, the chain is also complete up to [`Index::complete_ms`].
     #[prost(bool, tag = "2")]
     pub(crate) is_current: bool,
     /// When its keyspace was deleted, or got a base in a later chain. The chain expires a retention time later.
@@ -82,7 +82,7 @@ pub(crate) struct Entry {
     /// Whether its keyspace was deleted.
     #[prost(bool, tag = "4")]
     pub(crate) is_deleted: bool,
-    /// The time of its second base, or an earlier one. All that precedes this base expires a retention time later.
+    /// A lower bound for the time of the chain's second base. All objects before this base expire one retention time later.
     #[prost(uint64, optional, tag = "5")]
     pub(crate) second_base_ms: Option<u64>,
     /// Whether its keyspace exists, but is now backed up elsewhere or not at all.
@@ -99,7 +99,7 @@ struct Object {
     complete_ms: u64,
     #[prost(uint64, tag = "3")]
     others: u64,
-    /// Packed.
+    /// A packed list of entries.
     #[prost(bytes = "bytes", tag = "4")]
     entries: Bytes,
     #[prost(uint64, tag = "5")]
@@ -113,7 +113,7 @@ struct Object {
 /// See the [module](self).
 #[derive(Clone, Default)]
 pub(crate) struct Index {
-    /// The number of the newest object. The first one has 1.
+    /// The number of the newest object. Objects are numbered from 1.
     number: u64,
     /// The number of the last full object. `None` if the next one must be full.
     full: Option<u64>,
@@ -126,7 +126,7 @@ pub(crate) struct Index {
     pub(crate) others: u64,
     /// The chains that have ended up to this time may be erased. The index does not know which keyspaces existed before then.
     pub(crate) expired_ms: u64,
-    /// Who has written the newest object, or writes the next one.
+    /// The leader that wrote the newest object, or that will write the next one.
     pub(crate) author: Author,
     pub(crate) clock: ArchiveClock,
 }
@@ -140,7 +140,7 @@ pub(crate) fn name(archive: ArchiveId, number: u64) -> String {
 }
 
 impl Index {
-    /// An archive without an index has an empty one.
+    /// Reads the newest version of the index. Returns an empty index if the archive has none.
     pub(crate) async fn load(io: &Io, archive: ArchiveId) -> Result<Self, BackupError> {
         let mut index = Self::empty_after_newest(io, archive).await?;
         if index.number == 0 {
@@ -178,7 +178,7 @@ impl Index {
         let mut object = Object::decode(io.get(name).await?)
             .map_err(|error| BackupError::invalid(name, error))?;
         while let Some(entry) = unpack::<Entry>(&mut object.entries, name)? {
-            // Expiry deletes the directory with this name.
+            // Expiry deletes the directory with this name, so the name must not be able to point elsewhere.
             let is_name =
                 entry.tip.keyspace.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             if !is_name || self.entries.len() >= ENTRIES_MAX {
@@ -201,7 +201,8 @@ impl Index {
     pub(crate) fn put(&mut self, entry: Entry) {
         let id = entry.tip.chain;
         if self.entries.get(&id) != Some(&entry) {
-            // An operator begins a new chain after objects were lost. The last full one may be among them.
+            // A new chain forces a full object. An operator begins a new chain after objects were lost, and the last full object may be
+            // among them.
             if self.entries.insert(id, entry).is_none() {
                 self.full = None;
             }
@@ -210,14 +211,15 @@ impl Index {
         }
     }
 
-    /// Notes that a chain was idle up to this time. That is no reason for a new object.
+    /// Records that a chain was idle up to this time. This alone does not make the index unsaved.
     pub(crate) fn confirm(&mut self, id: ChainId, complete_ms: u64) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.tip.complete_ms = entry.tip.complete_ms.max(complete_ms);
         }
     }
 
-    /// Takes back the confirmations of a clock that was ahead. They would hide each later upload that is lost.
+    /// Resets the complete times that came from a clock that was far ahead. Otherwise the index would claim that the chains are complete
+    /// even if later uploads are lost.
     pub(crate) fn withdraw_future_times(&mut self, wall_ms: u64) {
         let of_entries = self.entries.values_mut().map(|entry| &mut entry.tip.complete_ms);
         for complete_ms in of_entries.chain([&mut self.complete_ms]) {
@@ -240,7 +242,7 @@ impl Index {
         self.is_unsaved = true;
     }
 
-    /// Whether the objects of a chain may be missing.
+    /// Whether the expiry of a chain was announced, so that its objects may be missing.
     pub(crate) fn has_expired(&self, entry: &Entry) -> bool {
         entry.ended_ms.is_some_and(|ended_ms| ended_ms <= self.expired_ms)
     }
@@ -255,7 +257,8 @@ impl Index {
         self.is_unsaved
     }
 
-    /// Creates the next object. Returns false if another leader has done so, and the caller must load the index again.
+    /// Stores the index as its next object. Returns `false` if another leader has already created that object. The caller must then load
+    /// the index again.
     pub(crate) async fn save(&mut self, io: &Io, archive: ArchiveId) -> Result<bool, BackupError> {
         let number = self.number + 1;
         let full = self
@@ -286,7 +289,7 @@ impl Index {
         if full == number {
             self.changed.clear();
         }
-        // A reader may be between its two objects, so the recent ones remain.
+        // Delete old objects of the index. Keep the recent ones, because a reader may have read the newest object but not yet its full one.
         if number.is_multiple_of(FULL_EVERY)
             && let Some(kept) = number.checked_sub(2 * FULL_EVERY)
         {

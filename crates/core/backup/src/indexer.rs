@@ -1,7 +1,7 @@
 //! Keeps the index of an archive, and removes what has expired. The leader of the catalog runs one [`Round`] in each interval.
 //!
-//! The leaders of the keyspaces send [`Report`]s, which may be lost, late or repeated. A report only says what is in the store, so it
-//! stays true until its chain expires. The time of the index advances when *each* keyspace has confirmed it (B3).
+//! The leaders of the keyspaces send [`Report`]s, which may be lost, late or duplicated. A report only says what is in the store, so it
+//! stays true until its chain expires. The complete time of the index advances only when *every* keyspace has confirmed that time (B3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use crate::index::{Entry, Index, Tip};
 use crate::names::Directory;
 use crate::{ArchiveId, Author, BackupError, ChainId, Io, expiry};
 
-/// Even an idle cluster reads its index again after a quarter of the retention time, but not before this time. So it notices a clone
-/// before that can expire its chains.
+/// Even an idle cluster reloads its index after a quarter of the retention time, but at most once in this time. So it notices a clone that
+/// writes to the same archive before the clone can expire its chains.
 const RELOAD_AFTER_MS_MIN: u64 = 3_600_000;
 
-/// How far the keyspaces that one shard leads have come in one archive.
+/// The progress, in one archive, of the keyspaces that one shard leads.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Report {
     /// The [`ArchiveId`].
@@ -29,7 +29,7 @@ pub struct Report {
     /// The fingerprints of the tips that have not changed for a while. They keep the reports on idle keyspaces small.
     #[prost(fixed64, repeated, tag = "3")]
     pub(crate) idle: Vec<u64>,
-    /// The time up to which all of those are complete.
+    /// The time up to which all chains in `idle` are complete.
     #[prost(uint64, optional, tag = "4")]
     pub(crate) idle_complete_ms: Option<u64>,
 }
@@ -45,7 +45,7 @@ pub struct Roster {
     pub last_range: u64,
     /// The name of the keyspace that cannot be deleted. While a restore replaces it, its last chain may be its only copy.
     pub permanent: &'static str,
-    /// The names of the keyspaces whose backups running restores read. Nothing of them expires.
+    /// The names of the keyspaces whose backups are being read by a restore. None of their objects expire.
     pub restored: BTreeSet<String>,
 }
 
@@ -57,7 +57,7 @@ impl Roster {
     }
 }
 
-/// What an [`Indexer`] learns in one interval.
+/// The input of an [`Indexer`] for one interval.
 pub struct Round {
     /// The reports since the last round.
     pub reports: Vec<Report>,
@@ -72,7 +72,7 @@ pub struct Round {
 }
 
 impl Round {
-    /// A leader whose clock is far ahead confirms nothing.
+    /// Discards the reported times that are far in the future, because the clock of the reporting leader is wrong.
     fn drop_future_times(&mut self) {
         for report in &mut self.reports {
             let of_tips = report.tips.iter_mut().map(|tip| &mut tip.complete_ms);
@@ -94,7 +94,7 @@ pub struct Indexer {
     loaded_at: Duration,
     round_at: Option<Duration>,
     author: Author,
-    /// When the index has last changed, unless the store says that all keyspaces are complete up to then.
+    /// The time of the last change of the index. `None` once the stored index says that all keyspaces are complete up to that time.
     unconfirmed_ms: Option<u64>,
 }
 
@@ -115,12 +115,13 @@ impl Indexer {
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn load(&mut self, io: &Io, time_ms: u64) -> Result<(), BackupError> {
         let loaded = Index::load(io, self.archive).await;
-        // The reports rebuild a damaged index. Only the chains that have ended then no longer expire.
-        if loaded.as_ref().is_err_and(BackupError::is_damage) {
+        // Replace a corrupt index with an empty one, which the reports fill again. The only loss is that chains that have already ended
+        // never expire.
+        if loaded.as_ref().is_err_and(BackupError::is_corruption) {
             self.index = Some(Index::empty_after_newest(io, self.archive).await?);
         }
         let index = loaded?;
-        let order = |author: Author| (author.era, author.term);
+        let order = |author: Author| (author.recovery_epoch, author.term);
         let is_foreign = order(index.author) >= order(self.author) && index.author != self.author;
         // broken SharesIndexWithClone: let is_foreign = false;
         if is_foreign {
@@ -134,7 +135,8 @@ impl Indexer {
     /// Runs a round. It sends no request while all keyspaces are idle, and nothing expires.
     ///
     /// # Errors
-    /// Those of the store. The next round continues. [`BackupError::SharedArchive`] proves a clone only if the author still leads afterwards.
+    /// Returns the errors of the store, after which the next round continues the work. [`BackupError::SharedArchive`] proves that a clone
+    /// exists only if the author is still the leader afterwards. Otherwise its successor may have written the index.
     pub async fn run(&mut self, io: &Io, mut round: Round) -> Result<(), BackupError> {
         let archive = self.archive;
         let reload_after = Duration::from_millis(RELOAD_AFTER_MS_MIN.max(round.retention_ms / 4));
@@ -146,7 +148,8 @@ impl Indexer {
         }
         let index = self.index.as_mut().expect("it was loaded");
         index.author = self.author;
-        // Each load is followed by an object, so even an idle cluster stores its clock from time to time.
+        // A reload keeps the clock from memory. The index is saved after each load, so even an idle cluster stores its clock from time to
+        // time.
         index.clock = earlier.map_or(index.clock, |earlier| earlier.clock);
         let last_round = self.round_at.replace(round.now).unwrap_or(round.now);
         if index.awaits_expiry() {
@@ -173,7 +176,8 @@ impl Indexer {
         assert!(confirmed_ms <= round.time_ms, "B3: a round confirms no time after its roster");
         index.complete_ms = index.complete_ms.max(confirmed_ms);
 
-        // 2. Save them. The last change needs one more object, which says that all keyspaces have passed it.
+        // 2. Save the index if it has changed. Save it once more when all keyspaces have confirmed the time of the last change, so that a
+        //    restore can use that time.
         if has_changed {
             self.unconfirmed_ms = Some(round.time_ms);
         }
@@ -186,7 +190,7 @@ impl Indexer {
             self.unconfirmed_ms = None;
         }
 
-        // 3. The store now knows which chains have ended, so no reader misses their objects.
+        // 3. Delete expired objects. The stored index now says which chains have ended, so no reader reports their objects as missing.
         let time_ms = round.time_ms.min(index.clock.time_ms);
         expiry::step(
             io,
@@ -199,9 +203,10 @@ impl Indexer {
     }
 }
 
-/// Whether a tip is so late that expiry has erased its chain. A new entry would make readers report the base as missing.
+/// Whether a tip arrives so late that its chain has already expired and been erased. Such a tip must not get a new entry, or readers would
+/// report its base as missing.
 ///
-/// The index forgets an erased chain, so only the store can tell it from one whose first report is late.
+/// The index does not remember erased chains. So only a listing of the store can tell an erased chain from one whose first report is late.
 #[cfg_attr(feature = "broken", broken::variants)]
 async fn is_erased(
     io: &Io,
@@ -216,7 +221,7 @@ async fn is_erased(
         tip.base.is_some() && index.entries().get(&id).is_none_or(|known| known.tip.base.is_none());
     let next = index.entries().range(id..).find(|(other, _)| **other != id);
     let may_have_ended = roster.is_deleted(id.range)
-        || id.era < index.author.era
+        || id.recovery_epoch < index.author.recovery_epoch
         || next.is_some_and(|(next, _)| next.range == id.range);
     if !adds_first_base || !may_have_ended {
         return Ok(false);
@@ -228,7 +233,7 @@ fn add_tip(index: &mut Index, tip: &Tip) {
     let known = index.entries().get(&tip.chain);
     if known.is_none_or(|known| known.tip.progress() < tip.progress()) {
         let mut entry = known.cloned().unwrap_or_default();
-        // Reports may have skipped a base. So this takes the earliest possible time, and expiry corrects it.
+        // The report of the second base may have been lost. So assume the earliest possible time, which expiry corrects later.
         if entry.tip.base != tip.base && tip.base.is_some_and(|base| base.number > 0) {
             entry
                 .second_base_ms
@@ -254,7 +259,7 @@ fn confirm_idle(index: &mut Index, reports: &[Report]) {
 #[cfg_attr(feature = "broken", broken::variants)]
 fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
     let mut changed = Vec::new();
-    // This loop begins with the latest chain.
+    // Visit the latest chain first, so that these sets describe the chains that are later than the current entry.
     let mut ranges = BTreeSet::new();
     let mut ranges_with_base = BTreeSet::new();
     let mut names_with_base = BTreeSet::new();
@@ -266,8 +271,8 @@ fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
         let name = entry.tip.keyspace.as_str();
         let is_deleted = round.roster.is_deleted(range) && name != round.roster.permanent;
         let is_abandoned = !is_protected && round.roster.archives.contains_key(&range);
-        // B5: The last chain with a base remains for as long as its keyspace exists. After a recovery of the catalog, a later
-        // chain with its name can belong to a keyspace that is lost.
+        // B5: The last chain with a base remains for as long as its keyspace exists. A later chain with the same name does not end it,
+        // because after a recovery of the catalog, that chain can belong to a keyspace that was lost.
         let is_replaced = round.roster.is_deleted(range) && names_with_base.contains(name);
         // broken ExpiresLiveChain: let is_replaced = names_with_base.contains(name);
         let has_ended = is_deleted
@@ -295,7 +300,7 @@ fn classify(index: &mut Index, archive: ArchiveId, round: &Round) {
     }
 }
 
-/// The time that all keyspaces of the archive have confirmed.
+/// Returns the time that all keyspaces of the archive have confirmed, or 0 if one of them has no current chain with a base.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn complete_ms(index: &Index, archive: ArchiveId, round: &Round) -> u64 {
     // broken TakesSilentKeyspaceForIdle: return round.time_ms;

@@ -17,16 +17,18 @@
 //! | *summary* | the last change of each key in consecutive segments. It only saves requests |
 //! | *index* | the last segment of each chain, and the time up to which all keyspaces are complete |
 //!
-//! This crate does no I/O and reads no clock. Work with many steps is a [`Routine`], which returns each request to its driver. So a node,
+//! This crate does no I/O and reads no clock. Work with many steps is a [`Coroutine`], which returns each request to its driver. So a node,
 //! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B11, which the comments name.
 //!
 //! # Sources
 //!
-//! Summaries in levels are from Litestream, and the waiting compaction from CockroachDB's protected timestamps.
+//! Summaries in levels come from Litestream. Delaying compaction until the backup has read the history comes from CockroachDB's protected
+//! timestamps.
 
 mod archive;
 mod assignment;
 mod clock;
+mod coroutine;
 mod error;
 mod expiry;
 mod format;
@@ -40,7 +42,6 @@ mod pace;
 mod presence;
 mod progress;
 mod restore;
-mod routine;
 mod slots;
 mod status;
 pub mod store;
@@ -57,6 +58,7 @@ mod write_back;
 pub use archive::{Archive, ChainInfo, Moment, Resolved, probe};
 pub use assignment::{Assignment, Leader, Target};
 pub use clock::CLOCK_TOLERANCE_MS;
+pub use coroutine::{Coroutine, CoroutineStep, Effect, EffectResult, Io, Running};
 pub use error::BackupError;
 pub use format::{Description, Limits, Role};
 pub use index::Author;
@@ -64,7 +66,6 @@ pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;
 pub use names::{ArchiveId, BaseName, ChainId, InvalidId};
 pub use restore::{NewRange, StateReader, build_range};
-pub use routine::{Effect, EffectResult, Io, Routine, RoutineStep, Running};
 pub use status::Status;
 pub use stream::{Action, Finished, Purpose};
 pub use streams::Streams;

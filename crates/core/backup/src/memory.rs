@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::store::{NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
-use crate::{Effect, EffectResult, Io, Routine};
+use crate::{Coroutine, Effect, EffectResult, Io};
 
 /// A store that never fails. It neither compresses nor checks its objects.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
-    /// By name.
+    /// The content of each object, by its name.
     pub objects: BTreeMap<String, Bytes>,
     /// The number of executed requests.
     pub requests: u64,
@@ -62,12 +62,12 @@ impl MemoryStore {
     /// Runs work that needs nothing but this store.
     ///
     /// # Panics
-    /// If it asks a range.
+    /// If the work needs anything but a request to the store, such as a query to a range.
     pub fn run<T: 'static, F>(&mut self, work: impl FnOnce(Io) -> F) -> T
     where
         F: Future<Output = T> + Send + 'static,
     {
-        Routine::new(1, work).run(|effect| match effect {
+        Coroutine::new(1, work).run(|effect| match effect {
             Effect::Store(request) => EffectResult::Store(self.execute(request)),
             other => panic!("a store cannot execute {other:?}"),
         })

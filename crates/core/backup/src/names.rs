@@ -22,7 +22,7 @@ const DIGITS: usize = 12;
 /// A chain with more bases is refused, because their names are kept in memory.
 const BASES_MAX: usize = 1 << 20;
 
-/// A text is not the id that it should be.
+/// The error for a text that cannot be parsed as an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidId {
     /// It is no [`ArchiveId`].
@@ -52,14 +52,14 @@ impl FromStr for ArchiveId {
     }
 }
 
-/// Identifies a chain. The later of two chains with one name has the higher id.
+/// Identifies a chain. Of two chains with the same keyspace name, the later one has the higher id.
 ///
-/// L4: A recovery can take each field back, but then raises one that precedes it.
+/// L4: Ids are compared field by field. A recovery can lower a field, but it then raises an earlier field, so the order still holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct ChainId {
     /// Increases with each recovery of the catalog.
     #[prost(uint64, tag = "4")]
-    pub era: u64,
+    pub recovery_epoch: u64,
     /// The first range of the keyspace.
     #[prost(uint64, tag = "1")]
     pub range: u64,
@@ -76,8 +76,8 @@ pub struct ChainId {
 
 impl fmt::Display for ChainId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { era, range, recoveries, began_ms, nonce } = self;
-        write!(f, "{era}-{range}-{recoveries}-{began_ms}-{nonce:x}")
+        let Self { recovery_epoch, range, recoveries, began_ms, nonce } = self;
+        write!(f, "{recovery_epoch}-{range}-{recoveries}-{began_ms}-{nonce:x}")
     }
 }
 
@@ -88,7 +88,7 @@ impl FromStr for ChainId {
         let parse = || {
             let mut fields = text.split('-');
             Some(Self {
-                era: fields.next()?.parse().ok()?,
+                recovery_epoch: fields.next()?.parse().ok()?,
                 range: fields.next()?.parse().ok()?,
                 recoveries: fields.next()?.parse().ok()?,
                 began_ms: fields.next()?.parse().ok()?,
@@ -99,7 +99,7 @@ impl FromStr for ChainId {
     }
 }
 
-/// What the name of a base says. So one listing finds the right base for a moment.
+/// The fields in the name of a base. With them, one listing finds the right base for a moment, without reading any object.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct BaseName {
     /// The last segment that it contains.
@@ -155,7 +155,7 @@ impl Directory {
         format!("{}-part-{digits}", self.segment(number))
     }
 
-    /// The oldest first.
+    /// Returns the bases of the chain, the oldest first.
     pub(crate) async fn list_bases(&self, io: &Io) -> Result<Vec<BaseName>, BackupError> {
         let parse = |name: &str| {
             let mut fields = last_component(name).split('-').skip(1);
@@ -195,7 +195,7 @@ pub(crate) fn last_component(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
-/// The segment to which an object of a chain belongs.
+/// Returns the number of the segment to which the object with this name belongs.
 pub(crate) fn number_of(name: &str) -> Option<u64> {
     last_component(name).get(..DIGITS)?.parse().ok()
 }

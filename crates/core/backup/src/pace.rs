@@ -1,7 +1,8 @@
 //! Shortens the interval of a very busy keyspace.
 //!
-//! A stream reads recent changes from the memtable. After a checkpoint it must search each of them in the engine, which takes several times
-//! as long. Shorter intervals avoid most of that. They add few requests, because a large segment needs several objects anyway.
+//! A stream reads recent changes from the memtable. After a flush, it must look up each change in the engine, which takes several times as
+//! long. With shorter intervals, it reads most changes before the flush. This adds few requests, because a large segment needs several
+//! objects anyway.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ impl Pace {
         self.halvings > 0
     }
 
-    /// Takes the size of the changes in one interval.
+    /// Adapts the pace to the size of the last segment: a large one halves the interval, and a small one undoes one halving.
     pub(crate) fn observe(&mut self, bytes: u64, interval: Duration, limits: &Limits) {
         let large_bytes = limits.summary_bytes / summary::FANOUT;
         if bytes < large_bytes {

@@ -12,18 +12,20 @@ use crate::{BackupError, BaseName, Io};
 /// A shard begins at most one check in this time, on average. Each takes three requests, and one for each further 1,000 objects.
 const PAUSE_OF_SHARD: Duration = Duration::from_secs(5);
 
-/// The pause of one keyspace is a quarter of its retention time, within these bounds.
+/// The bounds for the pause between two checks of one keyspace, which is otherwise a quarter of its retention time.
 const PAUSE_MIN: Duration = Duration::from_secs(20);
 const PAUSE_MAX: Duration = Duration::from_secs(150);
 
-/// The time between two checks of a range, in a shard with so many streams. The id adds up to as much again, which spreads the checks.
+/// Returns the time between two checks of a range whose shard has `streams` streams. A jitter of up to 100%, derived from the id of the
+/// range, spreads the checks.
 pub(crate) fn pause(range: u64, streams: usize, retention: Duration) -> Duration {
     let of_shard = PAUSE_OF_SHARD * u32::try_from(streams).unwrap_or(u32::MAX);
     let least = (retention / 4).clamp(PAUSE_MIN, PAUSE_MAX).max(of_shard);
     least + least * range.wrapping_mul(37).to_le_bytes()[0].into() / 256
 }
 
-/// Fails with the name of a missing object. The stream has uploaded `known` and this number of segments.
+/// Checks that the store has the newest base and all later segments. The error names a missing object. `known` is the last base that the
+/// stream has uploaded, and `segments` is the number of its uploaded segments.
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(crate) async fn check(
     io: &Io,
@@ -32,7 +34,8 @@ pub(crate) async fn check(
     segments: u64,
 ) -> Result<(), BackupError> {
     // broken TrustsUploadedObjects: return Ok(());
-    // A former leader may complete a later base at any time, and the earlier one may then expire.
+    // A former leader may finish a later base at any time, and the earlier base may then expire. So a failure counts only if the newest
+    // base is still the same afterwards.
     let base = newest_base(io, directory, known).await?;
     let result = check_from(io, directory, base, segments).await;
     if result.is_err() && newest_base(io, directory, known).await? != base {

@@ -6,7 +6,7 @@ use prost::Message;
 use crate::format::Position;
 use crate::{BaseName, ChainId};
 
-/// The next segment.
+/// The plan for the next segment: where it ends, and a random number by which a stream recognizes its own upload.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Plan {
     #[prost(fixed64, tag = "1")]
@@ -15,7 +15,7 @@ pub(crate) struct Plan {
     pub(crate) end: Position,
 }
 
-/// What the next leader needs to continue.
+/// The replicated state of a stream, from which the next leader continues.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Progress {
     #[prost(fixed64, tag = "1")]
@@ -27,7 +27,7 @@ pub(crate) struct Progress {
     /// The number of uploaded segments. The first one has no changes, and only begins the chain.
     #[prost(uint64, tag = "4")]
     pub(crate) segments: u64,
-    /// The hash and the end of the last one.
+    /// The hash of the last uploaded segment. `uploaded` is the position at its end.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) hash: Bytes,
     #[prost(message, required, tag = "6")]
@@ -41,13 +41,13 @@ pub(crate) struct Progress {
     pub(crate) base: Option<BaseName>,
     #[prost(uint64, tag = "10")]
     pub(crate) base_bytes: u64,
-    /// The size of the segments since the base was complete.
+    /// The total size of the segments that were uploaded since the last base was finished.
     #[prost(uint64, tag = "11")]
     pub(crate) later_bytes: u64,
     /// The last segment whose summaries were written.
     #[prost(uint64, tag = "12")]
     pub(crate) summarized: u64,
-    /// Since when the backup may have lacked a change.
+    /// The time since which the keyspace may have had changes that are not uploaded. `None` if the backup is up to date.
     #[prost(uint64, optional, tag = "13")]
     pub(crate) behind_since_ms: Option<u64>,
     /// See [`Status::gap_ms`](crate::Status::gap_ms).
@@ -56,8 +56,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// What remains after the end of a backup. The next chain must get a higher id, even if its leader's clock is behind.
-    /// Otherwise restores would prefer the old one, and the new one would expire.
+    /// Returns the progress that is stored after a backup has ended: only the id of the chain. The next chain must get a higher id, even if
+    /// its leader's clock is behind. Otherwise restores would prefer the old chain, and the new chain would expire.
     pub(crate) fn ended(&self) -> Self {
         Self { chain: self.chain, ..Self::default() }
     }

@@ -1,7 +1,8 @@
 //! Reads the state at a [`RestorePoint`] in key order, and builds ranges from it.
 //!
 //! A base is ordered by key, but segments are ordered by time. So the reader first collects the last change of each key, and then merges
-//! these with the base. If they do not fit into [`Limits::sort_bytes`], it keeps the lowest keys, and reads the segments again for the others.
+//! these changes with the base. If they do not fit into [`Limits::sort_bytes`], it keeps only the lowest keys, and later reads the segments
+//! again for the remaining keys.
 //!
 //! Caveat: each data range of a split keyspace reads all segments after the base. These are at most about as large as the base.
 
@@ -43,7 +44,7 @@ impl Newest {
         ENTRY_BYTES + key.len() + value.map_or(0, Bytes::len)
     }
 
-    /// Copies the change, because it would keep its whole object in memory.
+    /// Inserts a copy of the change, because its slices would keep the whole downloaded object in memory.
     fn insert(&mut self, Change { key, value, .. }: &Change) {
         self.bytes += Self::size(key, value.as_ref());
         let value = value.as_deref().map(Bytes::copy_from_slice);
@@ -58,7 +59,7 @@ impl Newest {
         }
     }
 
-    /// The rows begin with those of the base, so they need no tombstones.
+    /// Applies the change of a row. The map starts with the rows of the base, so a deletion removes the row and needs no tombstone.
     fn apply_row(&mut self, change: &Change, bytes_max: usize) -> Result<(), BackupError> {
         if change.value.is_some() {
             self.insert(change);
@@ -69,7 +70,7 @@ impl Newest {
     }
 }
 
-/// Reads the live keys of a span. Each method fails with an error that names a missing, damaged or foreign object. Do not continue then.
+/// Reads the live keys of a span. Each method fails with an error that names a missing, corrupt or foreign object. Do not continue then.
 pub struct StateReader {
     point: RestorePoint,
     limits: Limits,
@@ -142,7 +143,7 @@ impl StateReader {
         Ok(reader)
     }
 
-    /// Collects the changes of the window, and shortens it until they fit.
+    /// Collects the last change of each key in the window. Lowers the end of the window as far as needed to fit them into memory.
     async fn collect(&mut self, io: &Io, mut rows: Option<&mut Newest>) -> Result<(), BackupError> {
         assert!(self.changed.is_empty(), "a window begins after the last one was read");
         let mut keys = Newest::default();
@@ -222,13 +223,13 @@ impl StateReader {
     }
 }
 
-/// What a new range is in its keyspace.
+/// The role of a restored range in its keyspace.
 #[derive(Clone)]
 pub enum NewRange {
-    /// The only one.
+    /// The only range of the keyspace.
     Whole,
-    /// The root of these data ranges.
-    Root(Layout),
+    /// The sequencer of these data ranges.
+    Sequencer(Layout),
     /// The data range with these keys.
     Data(DataSpan),
 }
@@ -256,9 +257,9 @@ pub async fn build_range<E: Engine, X: From<BackupError>>(
     for row in rows {
         builder.row(row).map_err(BackupError::from)?;
     }
-    // W3: A root stores no keys, but must know which ranges have keys of each lease.
-    let mut holders = BTreeMap::<LeaseId, Vec<(usize, usize)>>::new();
-    let mut holders_bytes = 0;
+    // W3: A sequencer stores no keys, but must know which data ranges have keys of each lease.
+    let mut leased_ranges = BTreeMap::<LeaseId, Vec<(usize, usize)>>::new();
+    let mut leased_ranges_bytes = 0;
     loop {
         let records = reader.next_page(io).await?;
         if records.is_empty() {
@@ -266,7 +267,7 @@ pub async fn build_range<E: Engine, X: From<BackupError>>(
         }
         let mut page = HistoryPage::default();
         for record in records {
-            let NewRange::Root(layout) = kind else {
+            let NewRange::Sequencer(layout) = kind else {
                 page.versions.push(HistoryVersion {
                     revision: record.mod_revision.0,
                     deleted: false,
@@ -277,26 +278,27 @@ pub async fn build_range<E: Engine, X: From<BackupError>>(
             if let Some(lease) = record.lease {
                 let places = layout.places_of(&KeySpan::one(&record.key()));
                 let ((), usage) = bounded::measure(|| {
-                    // The keys come in order, so a lease that has keys in all ranges needs one item.
-                    let known = holders.entry(lease).or_default();
+                    // Keys arrive in order, so adjacent ranges are joined into one interval. A lease with keys in all ranges needs only
+                    // one.
+                    let known = leased_ranges.entry(lease).or_default();
                     match known.last_mut() {
                         Some((_, end)) if *end >= places.start => *end = places.end,
                         _ => known.push((places.start, places.end)),
                     }
                 });
-                holders_bytes += usage.held_bytes;
+                leased_ranges_bytes += usage.held_bytes;
             }
         }
-        if holders_bytes > limits.rows_bytes {
+        if leased_ranges_bytes > limits.rows_bytes {
             return Err(too_many_rows(limits.rows_bytes).into());
         }
         count(page.versions.iter().map(|version| version.content.len()).sum())?;
         builder.page(page).map_err(BackupError::from)?;
     }
-    if let NewRange::Root(layout) = kind {
-        for (lease, places) in holders {
+    if let NewRange::Sequencer(layout) = kind {
+        for (lease, places) in leased_ranges {
             builder
-                .holders(layout, lease, places.into_iter().collect())
+                .leased_ranges(layout, lease, places.into_iter().collect())
                 .map_err(BackupError::from)?;
         }
     }

@@ -23,7 +23,7 @@ impl Slots {
         }
     }
 
-    /// Returns whether the stream has a slot. Otherwise it waits for one.
+    /// Returns `true` if the stream has or gets a slot. Otherwise queues the stream, and returns `false`.
     pub(crate) fn acquire(&mut self, stream: RangeId) -> bool {
         if self.holders.len() < self.len {
             self.holders.insert(stream);
@@ -36,7 +36,7 @@ impl Slots {
         has_slot
     }
 
-    /// Frees the slot of a stream, if it has one. Returns the stream that gets it, and that must release it in turn.
+    /// Frees the slot of a stream, if it has one. Returns the waiting stream that gets the slot, which must later release it too.
     pub(crate) fn release(&mut self, stream: RangeId) -> Option<RangeId> {
         self.holders.take(&stream)?;
         let next = self.queue.pop_front()?;
@@ -54,7 +54,8 @@ impl Slots {
     }
 }
 
-/// The slots for one target. So a store that hangs does not delay the others, and a long base does not delay segments.
+/// The slots for one target. Each target has its own, so a store that hangs does not delay other targets. Segments have separate slots, so
+/// a long upload of a base does not delay them.
 pub(crate) struct TargetSlots {
     pub(crate) segments: Slots,
     /// For bases and summaries.

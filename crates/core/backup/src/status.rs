@@ -5,7 +5,7 @@
 pub struct Status {
     /// The [`Assignment::epoch`](crate::Assignment::epoch) that the stream follows.
     pub epoch: Option<u64>,
-    /// For how long the backup has lacked a change. It is 0 for an idle keyspace, and about one interval for a busy one.
+    /// The age of the oldest change that may not be uploaded yet. It is 0 for an idle keyspace, and about one interval for a busy one.
     pub age_ms: u64,
     /// The last revision that the current chain can restore. `None` before its first base.
     pub revision: Option<i64>,
@@ -19,6 +19,7 @@ pub struct Status {
     pub gap_ms: Option<u64>,
     /// When this leader has last found the objects of the newest state in the store, since 1970.
     pub checked_ms: Option<u64>,
-    /// Whether the chain has reached a time that is far ahead of the clock. It cannot be restored by time until then.
+    /// Whether the chain has reached a time that is far ahead of the wall clock. Until the clock catches up, the chain cannot be restored
+    /// by time.
     pub has_future_times: bool,
 }

@@ -1,7 +1,7 @@
 //! The interface to object stores. The crate `backup-store` implements it for real ones.
 //!
 //! An implementation compresses each object, and binds it to its name: with a checksum, or with authenticated encryption if the
-//! [`Location`] has a key. So the rest of this crate sees neither secrets nor damaged objects.
+//! [`Location`] has a key. So the rest of this crate sees neither secrets nor corrupt objects.
 //!
 //! A name is relative to the URL of its location. It consists of lowercase letters, digits and `-`, with `/` between directories.
 
@@ -17,7 +17,7 @@ pub const NAMES_MAX: usize = 1000;
 /// One operation on a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreRequest {
-    /// Creates an object atomically and durably, unless one has this name.
+    /// Creates an object atomically and durably, unless an object with this name exists.
     Create(String, Bytes),
     /// Reads an object.
     Get(String),
@@ -25,7 +25,7 @@ pub enum StoreRequest {
     List {
         /// Without a final `/`.
         directory: String,
-        /// Leaves out the names up to this whole name.
+        /// If set, only the names after this full name are listed.
         after: Option<String>,
     },
     /// Lists the directories that are directly in a directory, and have objects. The empty name is the URL itself.
@@ -37,7 +37,7 @@ pub enum StoreRequest {
 /// The result of a [`StoreRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreReply {
-    /// Of a creation or a deletion.
+    /// A creation or a deletion has succeeded.
     Done,
     /// The content of an object.
     Object(Bytes),
@@ -54,7 +54,7 @@ pub enum StoreError {
     /// The store already has an object with this name. An earlier attempt of the same request may have created it.
     #[error("it exists already")]
     Exists,
-    /// The object is damaged, was written under another name, or needs another key. Repeating the request does not help.
+    /// The object is corrupt, was written under another name, or needs another key. Retrying the request does not help.
     #[error("{0}")]
     Invalid(String),
     /// The store is down, slow or full, or this process cannot use the location. The request may still take effect.
@@ -75,7 +75,8 @@ pub trait Stores: Send + Sync + std::fmt::Debug {
         done: Box<dyn FnOnce(StoreResult) + Send>,
     );
 
-    /// Checks the URL and the files of a location, without a request. Returns it with the `key_id` of its key. Blocks.
+    /// Checks the URL and the files of a location, without contacting the store. Returns the location with the `key_id` of its key. This
+    /// call blocks.
     ///
     /// # Errors
     /// [`StoreError::Failed`], with a text that says what to change.

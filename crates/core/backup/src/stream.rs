@@ -1,11 +1,12 @@
 //! The backup of one keyspace. The leader of its first range runs it, so another node continues after each election.
 //!
-//! The stream keeps its [`Progress`] in the keyspace's [`Protection`], which Raft replicates. A segment takes three steps:
+//! The stream keeps its [`Progress`] in the keyspace's [`ProtectedRevision`], which Raft replicates. A segment takes three steps:
 //!
 //! 1. The stream commits a [`Plan`]: where the segment ends, and a random number.
-//! 2. It creates the object. If that exists with this number, an earlier attempt or leader has uploaded the same changes. With another
-//!    number, a clone of this cluster has written it, and the cluster leaves the archive to that clone (B1).
-//! 3. Its next entry notes the upload, usually together with the next plan. Only then may the keyspace forget the changes (B2).
+//! 2. It creates the object. If the object already exists with the same random number, an earlier attempt or leader has uploaded the same
+//!    changes. If the number differs, a clone of this cluster has written it, and this cluster switches to a new archive (B1).
+//! 3. It commits an entry that records the upload, usually together with the next plan. Only then may the keyspace discard the changes
+//!    (B2).
 //!
 //! A base is the state at the end of a plan. It is written in the background, while later segments continue.
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use keyspace::protection::{self, ProtectRequest, Protection};
+use keyspace::protected_revision::{self, ProtectRequest, ProtectedRevision};
 use keyspace::split::RangeId;
 use keyspace::{Error, times};
 use mvcc::View;
@@ -21,26 +22,27 @@ use prost::Message;
 
 use crate::assignment::{Assignment, Leader, Target};
 use crate::clock::{ClockStep, is_future};
+use crate::coroutine::BACKOFF;
 use crate::format::{Head, Position, Role, Writer, hash};
 use crate::index::Tip;
 use crate::names::Directory;
 use crate::pace::Pace;
 use crate::progress::{Plan, Progress};
-use crate::routine::BACKOFF;
 use crate::slots::TargetSlots;
 use crate::upload::Keyspace;
 use crate::{
-    ArchiveId, BackupError, BaseName, ChainId, Limits, Routine, Running, Status, presence, summary,
+    ArchiveId, BackupError, BaseName, ChainId, Coroutine, Limits, Running, Status, presence,
+    summary,
 };
 
 /// A keyspace with changes gets a new base after this time, or after its retention time if that is shorter. So old data expires.
 const BASE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// When the stream looks whether its proposal was applied, and when it repeats the proposal.
+/// The delay before the stream checks whether its proposal was applied, and the delay before it retries the proposal.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
-const REPEAT_AFTER: Duration = Duration::from_secs(1);
+const RESEND_AFTER: Duration = Duration::from_secs(1);
 
-/// How often a request is sent. A failed base must begin again, so it is more patient.
+/// The maximum number of attempts for each request. A base gets more, because a failed base must start again from its beginning.
 const SEGMENT_ATTEMPTS: u32 = 3;
 const BASE_ATTEMPTS: u32 = 12;
 
@@ -50,15 +52,15 @@ pub enum Action {
     Wake,
     /// Proposes this request in the range. It may be lost.
     Propose(ProtectRequest),
-    /// Runs a routine, and passes its result to [`Streams::finish`](crate::Streams::finish) unless it was cancelled.
-    Run(Purpose, Arc<Target>, Routine<Finished>),
+    /// Runs a coroutine, and passes its result to [`Streams::finish`](crate::Streams::finish) unless it was cancelled.
+    Run(Purpose, Arc<Target>, Coroutine<Finished>),
     /// Asks the catalog for new archives, because another cluster writes this one. The request may be lost.
     Leave(ArchiveId),
     /// Logs that a new chain begins, for this reason.
     Log(&'static str),
 }
 
-/// What a routine of a stream does.
+/// What a coroutine of a stream does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// It writes new changes, so it must keep up with the writers.
@@ -74,11 +76,11 @@ enum Work {
     Segment(Result<Head, BackupError>),
     Base(Result<Head, BackupError>),
     Summary(Result<(), BackupError>),
-    /// With the time at which the check has begun.
+    /// The result of a presence check, with the wall-clock time at which the check began.
     Check(Result<u64, BackupError>),
 }
 
-/// Runs one routine at a time, with pauses after failures.
+/// Runs one coroutine at a time, with pauses after failures.
 #[derive(Default)]
 struct Lane {
     running: Option<Running>,
@@ -92,10 +94,15 @@ impl Lane {
         self.running.is_none() && self.paused_until <= now
     }
 
-    fn start(&mut self, purpose: Purpose, target: &Arc<Target>, routine: Routine<Work>) -> Action {
-        assert!(self.running.is_none(), "a lane has one routine");
-        self.running = Some(routine.running());
-        Action::Run(purpose, Arc::clone(target), routine.map(Finished))
+    fn start(
+        &mut self,
+        purpose: Purpose,
+        target: &Arc<Target>,
+        coroutine: Coroutine<Work>,
+    ) -> Action {
+        assert!(self.running.is_none(), "a lane has one coroutine");
+        self.running = Some(coroutine.running());
+        Action::Run(purpose, Arc::clone(target), coroutine.map(Finished))
     }
 
     fn end(&mut self, now: Duration, error: Option<&BackupError>) {
@@ -113,15 +120,15 @@ impl Lane {
     }
 }
 
-/// A base that is not complete yet. The keyspace keeps its revision.
+/// A base that is not complete yet. Its revision is protected from compaction.
 enum NextBase {
-    /// It waits for the hash of the planned segment, which ends in this state.
+    /// The base waits for the upload of the planned segment, whose hash it needs. The view is the state at the end of that segment.
     Planned(View),
     /// The background lane writes the state with this revision.
     Writing(i64),
 }
 
-/// The arguments that the steps of [`Stream::tend`] share.
+/// The arguments that the steps of [`Stream::reconcile`] share.
 struct Visit<'a> {
     now: Duration,
     leader: &'a Leader,
@@ -141,15 +148,15 @@ pub(crate) struct Stream {
     pub(crate) assignment: Option<Arc<Assignment>>,
     /// The hash of its description.
     description: Bytes,
-    /// The row that the stream has last read.
-    stored: Option<Protection>,
-    /// The progress of that row, and all since then.
+    /// The row of the protected revision, as the stream last read it.
+    stored: Option<ProtectedRevision>,
+    /// The progress in that row, plus the progress made since then.
     progress: Progress,
     /// A request that was not applied yet, and when it was last sent.
     proposal: Option<(ProtectRequest, Duration)>,
     /// Why the chain cannot continue.
     broken: Option<&'static str>,
-    /// Whether the last upload has found the segment of another cluster, and the shard was not told yet.
+    /// Whether the last upload found a segment of another cluster under its name, and the shard was not told yet.
     is_shared: bool,
     segment: Lane,
     background: Lane,
@@ -160,7 +167,7 @@ pub(crate) struct Stream {
     complete_ms: u64,
     /// The wall-clock time at which this leader has planned its last segment.
     planned_ms: Option<u64>,
-    /// The applied index at which the stream has had nothing to do.
+    /// The applied index at which the stream last found nothing to do. The stream is idle until the index changes.
     settled: Option<u64>,
     checked_ms: Option<u64>,
 }
@@ -217,8 +224,8 @@ impl Stream {
         self.plan_at = Duration::ZERO;
     }
 
-    /// Does what is due. A stream has `slots` if it has an assignment.
-    pub(crate) fn tend(
+    /// Takes the steps that are due, and returns the actions for the shard. `slots` is `Some` if the stream has an assignment.
+    pub(crate) fn reconcile(
         &mut self,
         now: Duration,
         leader: &Leader,
@@ -231,7 +238,7 @@ impl Stream {
             self.settled = None;
         }
 
-        // 1. An idle keyspace only confirms that it is complete. It does not wake (B3).
+        // 1. If the keyspace is idle, only confirm that its backup is complete up to now. This does not wake the range (B3).
         let view = leader.state.as_ref().map(mvcc::Reader::view);
         if self
             .settled
@@ -246,22 +253,22 @@ impl Stream {
             return Ok(vec![Action::Wake]);
         };
 
-        // 2. Each further step depends on the last proposal.
+        // 2. Wait until the last proposal is applied, because all further steps depend on it. Retry it if it seems lost.
         self.read_row(&view)?;
         if let Some((request, sent_at)) = &mut self.proposal {
-            if now < *sent_at + REPEAT_AFTER {
+            if now < *sent_at + RESEND_AFTER {
                 return Ok(Vec::new());
             }
             *sent_at = now;
             return Ok(vec![Action::Propose(request.clone())]);
         }
 
-        // 3. End the protection, begin a chain, or continue it.
+        // 3. Remove the protected revision, begin a chain, or continue it.
         let Some((wanted, slots)) = self.assignment.clone().zip(slots) else {
             let has_ended =
-                |row: &Protection| row.has_gap && self.progress == self.progress.ended();
+                |row: &ProtectedRevision| row.has_gap && self.progress == self.progress.ended();
             if !self.stored.as_ref().is_none_or(has_ended) {
-                return Ok(vec![self.end_protection(now, &view)]);
+                return Ok(vec![self.remove_protected_revision(now, &view)]);
             }
             self.settled = Some(view.applied().index);
             return Ok(Vec::new());
@@ -280,7 +287,7 @@ impl Stream {
         Ok(visit.actions)
     }
 
-    /// Whether the clock has gone back, and no segment says so yet.
+    /// Whether the wall clock has jumped back, and no uploaded segment records that jump yet.
     fn has_new_clock_step(&self, leader: &Leader) -> bool {
         let Position { clock_step, seen_ms, .. } = self.progress.uploaded;
         ClockStep::after(clock_step, seen_ms, leader.time_ms) != clock_step
@@ -300,19 +307,19 @@ impl Stream {
         let work = async move |io| {
             Work::Check(presence::check(&io, &directory, base, segments).await.map(|()| time_ms))
         };
-        Some(self.background.start(Purpose::Background, &wanted.target, Routine::new(1, work)))
+        Some(self.background.start(Purpose::Background, &wanted.target, Coroutine::new(1, work)))
     }
 
     fn read_row(&mut self, view: &View) -> Result<(), Error> {
-        let row = Protection::of(view)?;
+        let row = ProtectedRevision::of(view)?;
         if row == self.stored {
             return Ok(());
         }
-        let proposed = self.proposal.take().and_then(|(request, _)| request.protection);
+        let proposed = self.proposal.take().and_then(|(request, _)| request.protected_revision);
         let progress = row.as_ref().map(|row| row.progress.clone()).unwrap_or_default();
         if proposed.is_none_or(|own| own.progress != progress) {
             self.cancel();
-            // An invalid row belongs to no archive, so a new chain begins.
+            // Treat an invalid row as empty progress. That belongs to no archive, so a new chain begins.
             let is_possible = |found: &Progress| {
                 found.segments < u64::MAX / 2
                     && (found.base.map_or(0, |base| base.number)..=found.segments)
@@ -322,45 +329,45 @@ impl Stream {
         }
         if row.as_ref().is_some_and(|row| row.has_gap) {
             self.broken =
-                Some("the keyspace has forked, or has not kept all changes for the store");
+                Some("the keyspace has forked, or has not protected all changes for the store");
         }
         self.stored = row;
         Ok(())
     }
 
-    fn propose(&mut self, now: Duration, protection: Option<Protection>) -> Action {
+    fn propose(&mut self, now: Duration, protected_revision: Option<ProtectedRevision>) -> Action {
         assert!(self.proposal.is_none(), "B1: each step waits for the last proposal");
         let expected_version = self.stored.as_ref().map_or(0, |row| row.version);
-        let request = ProtectRequest { expected_version, protection };
+        let request = ProtectRequest { expected_version, protected_revision };
         self.proposal = Some((request.clone(), now));
         Action::Propose(request)
     }
 
-    /// With a gap, the keyspace keeps nothing.
-    fn end_protection(&mut self, now: Duration, view: &View) -> Action {
+    /// Proposes the row that ends the backup. The row is marked as having a gap, so the keyspace no longer protects any history.
+    fn remove_protected_revision(&mut self, now: Duration, view: &View) -> Action {
         self.progress = self.progress.ended();
-        let row = Protection {
+        let row = ProtectedRevision {
             keep_from: view.revision().0,
             progress: self.progress.encode_to_vec().into(),
             has_gap: true,
-            ..Protection::default()
+            ..ProtectedRevision::default()
         };
         self.propose(now, Some(row))
     }
 
-    /// Proposes the progress, unless the row has it. Returns whether it has.
+    /// Returns `true` if the replicated row already has the current progress. Otherwise proposes the row, and returns `false`.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn store_progress(&mut self, visit: &mut Visit<'_>) -> bool {
-        let kept = self.progress.uploaded;
-        // broken ReleasesHistoryBeforeUpload: let kept = self.progress.plan.map_or(kept, |plan| plan.end);
-        let row = Some(Protection {
+        let uploaded = self.progress.uploaded;
+        // broken ReleasesHistoryBeforeUpload: let uploaded = self.progress.plan.map_or(uploaded, |plan| plan.end);
+        let row = Some(ProtectedRevision {
             version: self.stored.as_ref().map_or(0, |row| row.version),
             keep_from: if let Some(NextBase::Writing(revision)) = self.next_base {
                 revision
             } else {
-                kept.revision
+                uploaded.revision
             },
-            journal_after: kept.index,
+            journal_after: uploaded.index,
             wait_bytes_max: visit.wanted.target.wait_bytes,
             progress: self.progress.encode_to_vec().into(),
             has_gap: false,
@@ -392,15 +399,15 @@ impl Stream {
         self.progress = Progress {
             archive: visit.wanted.target.archive.0,
             epoch: visit.wanted.epoch,
-            // The catalog of this node may be older than that of the last leader.
+            // This node's copy of the catalog may be older than the previous leader's, and the id of a chain must not decrease.
             chain: ChainId {
-                era: visit.wanted.era.max(self.progress.chain.era),
+                recovery_epoch: visit.wanted.recovery_epoch.max(self.progress.chain.recovery_epoch),
                 range: self.range.0,
                 recoveries: visit.wanted.recoveries.max(self.progress.chain.recoveries),
                 began_ms,
                 nonce: self.next_nonce(time_ms),
             },
-            // With the revision 0, the keyspace keeps all from the entry of this proposal on.
+            // The revision 0 makes the keyspace protect all history from the log entry of this proposal on.
             uploaded: Position {
                 index: visit.view.applied().index,
                 seen_ms: began_ms,
@@ -413,14 +420,15 @@ impl Stream {
         self.store_progress(visit);
     }
 
-    /// Intervals begin at multiples of their length. So the streams of a shard share their wake-ups and the syncs of their entries.
+    /// Schedules the next interval. Intervals begin at multiples of their length, so the streams of a shard wake up together, and their log
+    /// entries share one sync.
     fn begin_interval(&mut self, now: Duration) {
         if let Some(wanted) = &self.assignment {
             self.plan_at = next_multiple(now, self.pace.of(wanted.target.interval));
         }
     }
 
-    /// The store has all changes of the leader's state.
+    /// Advances the time up to which the chain is complete. The caller knows that the store has all changes of the leader's state.
     fn confirm(&mut self, leader: &Leader) {
         assert!(self.progress.plan.is_none(), "B3: a stream confirms only what the store has");
         if let Some(closed_ms) =
@@ -460,7 +468,7 @@ impl Stream {
             || self.description != self.progress.description
             || self.has_new_clock_step(visit.leader)
             || Role::of(&visit.view)? != uploaded.role()
-            || protection::journal(&visit.view, uploaded.index)?.next().is_some();
+            || protected_revision::journal(&visit.view, uploaded.index)?.next().is_some();
         if begins_base {
             self.next_base = Some(NextBase::Planned(visit.view.clone()));
         }
@@ -530,7 +538,7 @@ impl Stream {
         visit.actions.push(self.segment.start(
             Purpose::Segment,
             &visit.wanted.target,
-            Routine::new(SEGMENT_ATTEMPTS, work),
+            Coroutine::new(SEGMENT_ATTEMPTS, work),
         ));
     }
 
@@ -557,11 +565,11 @@ impl Stream {
         visit.actions.push(self.background.start(
             Purpose::Background,
             &visit.wanted.target,
-            Routine::new(BASE_ATTEMPTS, work),
+            Coroutine::new(BASE_ATTEMPTS, work),
         ));
     }
 
-    /// The last segment of the next block, if that is complete.
+    /// Returns the last segment of the next block to summarize, or `None` if that block is not complete yet.
     fn next_summary(&self) -> Option<u64> {
         self.progress.base?;
         Some(self.progress.summarized + summary::FANOUT)
@@ -582,7 +590,7 @@ impl Stream {
             visit.actions.push(self.background.start(
                 Purpose::Background,
                 &visit.wanted.target,
-                Routine::new(SEGMENT_ATTEMPTS, work),
+                Coroutine::new(SEGMENT_ATTEMPTS, work),
             ));
         }
     }
@@ -595,19 +603,20 @@ impl Stream {
                 self.is_shared = matches!(result, Err(BackupError::SharedArchive));
                 self.segment.end(now, result.as_ref().err());
                 if result.is_err() {
-                    // Its view would pin a memtable for as long as the store is down.
+                    // Give up a planned base, because its view would pin a memtable for as long as the store is down.
                     self.next_base.take_if(|base| matches!(base, NextBase::Planned(_)));
                 }
                 result.map(|head| self.segment_uploaded(&head))
             }
             Work::Base(result) => {
-                let is_kept = matches!(self.next_base, Some(NextBase::Writing(_)));
-                assert!(is_kept, "B2: a keyspace keeps the revision of a base until its end");
+                let is_protected = matches!(self.next_base, Some(NextBase::Writing(_)));
+                assert!(is_protected, "B2: a keyspace keeps the revision of a base until its end");
                 self.background.end(now, result.as_ref().err());
                 self.next_base = None;
                 result.map(|head| self.base_uploaded(&head))
             }
-            // A store that is down delays no change, so only the time of the last check shows that.
+            // A check that fails because the store is down delays no upload, so it is not recorded as an error. The time of the last
+            // successful check just stops advancing.
             Work::Check(result) => {
                 self.background.running = None;
                 result.map(|time_ms| self.checked_ms = Some(time_ms))
@@ -620,11 +629,11 @@ impl Stream {
         };
         match result {
             Err(BackupError::State(Error::Compacted)) => {
-                self.broken = Some("a range has not kept all changes for the store")
+                self.broken = Some("a range has not protected all changes for the store")
             }
-            Err(error) if error.is_damage() => {
+            Err(error) if error.is_corruption() => {
                 self.settled = None;
-                self.broken = Some("an object of the chain is missing or damaged")
+                self.broken = Some("an object of the chain is missing or corrupt")
             }
             _ => {}
         }
@@ -650,8 +659,8 @@ impl Stream {
         if let Some(description) = &head.description {
             progress.description = hash(description);
         }
-        // Commit times stay in the future after a wrong clock. The indexer ignores such a time, so one busy keyspace would stop
-        // the time of its whole archive.
+        // After a clock was far ahead, commit times stay in the future. The indexer ignores such times, so one busy keyspace would stop the
+        // complete time of its whole archive. Use the wall-clock time of the plan instead.
         let present = |time_ms| {
             self.planned_ms.filter(|&wall_ms| is_future(time_ms, wall_ms)).unwrap_or(time_ms)
         };
@@ -659,7 +668,7 @@ impl Stream {
             progress.behind_since_ms = Some(present(plan.end.seen_ms));
         }
         self.complete_ms = self.complete_ms.max(present(plan.end.complete_ms));
-        // Otherwise a routine would download the block, only to find it too large.
+        // Skip the summary of a block of large segments. Otherwise a coroutine would download the block, only to find it too large.
         if self.pace.is_fast()
             && self.background.running.is_none()
             && self.next_summary() == Some(head.number)
@@ -678,12 +687,13 @@ impl Stream {
         progress.summarized = head.number;
     }
 
-    /// When [`Stream::tend`] is due. It is also due when a routine has ended, and when the stream gets a slot.
+    /// Returns when [`Stream::reconcile`] must be called next. It must also be called when a coroutine has ended, and when the stream gets
+    /// a slot.
     pub(crate) fn next_visit(&self, now: Duration) -> Option<Duration> {
         if self.proposal.is_some() {
             return Some(now + LOOK_AFTER);
         }
-        // The interval also lets a stream notice a gap while it waits for the store.
+        // Visit at least once per interval, so that the stream notices a gap even while it waits for the store.
         let interval = next_multiple(now, self.pace.of(self.assignment.as_ref()?.target.interval));
         [self.plan_at, self.segment.paused_until, self.background.paused_until, interval]
             .into_iter()
@@ -699,12 +709,12 @@ impl Stream {
         self.background.running.is_some() || self.next_base.is_some()
     }
 
-    /// Whether the range may sleep with this applied index.
+    /// Whether the range may hibernate with this applied index.
     pub(crate) fn is_settled_at(&self, index: u64) -> bool {
         self.settled.is_some_and(|settled| settled == index || self.assignment.is_none())
     }
 
-    /// `None` while the store has nothing of the wanted chain.
+    /// Returns how far the chain reaches, for the index. `None` until a segment of the assigned chain is uploaded.
     pub(crate) fn tip(&self) -> Option<Tip> {
         let Progress { chain, segments, base, .. } = self.progress;
         let wanted = self.assignment.as_ref()?;
@@ -738,13 +748,13 @@ fn base_name(number: u64, end: Position) -> BaseName {
     BaseName { number, revision: end.revision, time_ms: end.seen_ms }
 }
 
-/// The position of the leader's state.
+/// Returns the position of the leader's current state, as the end of the segment that follows `earlier`.
 fn position_after(
     earlier: Position,
     Visit { view, leader, wanted, .. }: &Visit<'_>,
 ) -> Result<Position, Error> {
     let commit_ms = times::latest(view)?;
-    // The next change can have the time of the last one.
+    // The next change can have the same commit time as the last one, so that millisecond is not complete yet.
     let complete_ms = commit_ms.saturating_sub(1).max(leader.closed_ms(wanted).unwrap_or(0));
     let seen_ms = leader.time_ms.max(commit_ms).max(earlier.seen_ms);
     Ok(Position {

@@ -13,10 +13,10 @@ use crate::{Action, ArchiveId, Assignment, Finished, Leader, Limits, Report, Sta
 /// A stream whose range cannot serve it yet is visited again after this time.
 const WAIT: Duration = Duration::from_millis(100);
 
-/// A changed tip is in this many reports. Afterwards they have its fingerprint, but each `REPEAT_EVERY`th has the tip again, in case
-/// that the indexer has missed it.
+/// A changed tip is sent in this many reports. Later reports carry only its fingerprint, but every `RESEND_EVERY`th report has the whole
+/// tip again, in case the indexer has missed it.
 const REPORTS_OF_CHANGE: u64 = 3;
-const REPEAT_EVERY: u64 = 16;
+const RESEND_EVERY: u64 = 16;
 
 /// The maximum number of keyspaces in one report, which keeps it below 256 KiB.
 const REPORT_LEN_MAX: usize = 1024;
@@ -26,9 +26,9 @@ struct Entry {
     /// The term in which this node leads its range.
     term: u64,
     due: Option<Duration>,
-    /// When the stream has begun, or its last check.
+    /// When the last presence check began, or else when the stream began.
     checked_at: Duration,
-    /// The last reported tip, in how many reports it was, and with which time.
+    /// The fingerprint of the last reported tip, the number of reports that contained it, and the last reported complete time.
     fingerprint: u64,
     reports: u64,
     complete_ms: u64,
@@ -42,7 +42,7 @@ pub struct Streams {
     /// INVARIANT: This has exactly the times in [`Entry::due`].
     schedule: BTreeSet<(Duration, RangeId)>,
     slots: BTreeMap<ArchiveId, TargetSlots>,
-    /// The last one of each archive is being filled.
+    /// The unsent reports of each archive. New tips are added to the last report.
     reports: BTreeMap<ArchiveId, Vec<Report>>,
 }
 
@@ -66,7 +66,8 @@ impl Streams {
         }
     }
 
-    /// This node leads the first range of a keyspace. Without an assignment, the stream only ends an earlier protection.
+    /// Starts or updates the stream of a keyspace whose first range this node leads in `term`. Without an assignment, the stream only
+    /// removes the protected revision that an earlier backup has left.
     pub fn assign(
         &mut self,
         now: Duration,
@@ -97,7 +98,7 @@ impl Streams {
         self.set_due(range, Some(now));
     }
 
-    /// This node no longer leads the range. That cancels the routines of its stream.
+    /// Removes the stream of a range that this node no longer leads, and cancels its coroutines.
     pub fn remove(&mut self, now: Duration, range: RangeId) {
         self.set_due(range, None);
         if let Some(entry) = self.entries.remove(&range) {
@@ -105,13 +106,13 @@ impl Streams {
         }
     }
 
-    /// When a stream is due.
+    /// Returns the earliest time at which a stream is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         self.schedule.first().map(|&(at, _)| at)
     }
 
-    /// Returns a stream that is due. Unless the caller [tends](Streams::tend) it, it is due again a little later.
+    /// Returns a stream that is due. Unless the caller [reconciles](Streams::reconcile) it, it is due again a little later.
     pub fn take_due(&mut self, now: Duration) -> Option<RangeId> {
         let &(_, range) = self.schedule.first().filter(|&&(at, _)| at <= now)?;
         self.set_due(range, Some(now + WAIT));
@@ -122,7 +123,7 @@ impl Streams {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn tend(
+    pub fn reconcile(
         &mut self,
         now: Duration,
         range: RangeId,
@@ -136,7 +137,7 @@ impl Streams {
             background: Slots::new(self.limits.uploads / 4),
         };
         let mut slots = archive.map(|archive| self.slots.entry(archive).or_insert_with(new_slots));
-        let mut actions = entry.stream.tend(now, leader, slots.as_deref_mut())?;
+        let mut actions = entry.stream.reconcile(now, leader, slots.as_deref_mut())?;
         if let Some((wanted, slots)) = entry.stream.assignment.as_ref().zip(slots)
             && actions.is_empty()
             && now
@@ -158,19 +159,19 @@ impl Streams {
         Ok(actions)
     }
 
-    /// A routine has ended without being cancelled.
+    /// Takes the result of a coroutine that has ended without being cancelled.
     ///
     /// # Panics
-    /// If its stream was removed, which cancels it.
+    /// If the stream was removed. Removing it cancels its coroutines, so the caller must not pass their results.
     pub fn finish(&mut self, now: Duration, range: RangeId, finished: Finished) {
-        let entry = self.entries.get_mut(&range).expect("a routine ends with its stream");
+        let entry = self.entries.get_mut(&range).expect("a coroutine ends with its stream");
         entry.stream.finish(now, finished);
         let archive = entry.archive();
         self.release(now, range, archive);
         self.set_due(range, Some(now));
     }
 
-    /// Whether a range may sleep with this applied index.
+    /// Whether a range may hibernate with this applied index.
     #[must_use]
     pub fn is_settled(&self, range: RangeId, index: u64) -> bool {
         self.entries.get(&range).is_none_or(|entry| entry.stream.is_settled_at(index))
@@ -190,13 +191,13 @@ impl Streams {
             .filter_map(move |stream| Some((stream.assignment.as_deref()?, stream.status(time_ms))))
     }
 
-    /// What the streams have achieved or confirmed since the last call, for the [`Indexer`](crate::Indexer)s. Call it regularly.
+    /// Returns the progress of the streams since the last call, for the [`Indexer`](crate::Indexer)s. Call it regularly.
     pub fn take_reports(&mut self) -> impl Iterator<Item = Report> + use<> {
         std::mem::take(&mut self.reports).into_values().flatten()
     }
 
     fn report(&mut self, range: RangeId) {
-        let entry = self.entries.get_mut(&range).expect("the stream was tended");
+        let entry = self.entries.get_mut(&range).expect("the stream was reconciled");
         let Some((archive, tip)) = entry.archive().zip(entry.stream.tip()) else { return };
         if entry.fingerprint != tip.fingerprint() {
             entry.fingerprint = tip.fingerprint();
@@ -212,7 +213,7 @@ impl Streams {
         }
         let report = reports.last_mut().expect("there is one");
         if entry.reports <= REPORTS_OF_CHANGE
-            || (entry.reports + range.0).is_multiple_of(REPEAT_EVERY)
+            || (entry.reports + range.0).is_multiple_of(RESEND_EVERY)
         {
             report.tips.push(tip);
         } else {

@@ -55,7 +55,7 @@ pub(crate) async fn write(
     Ok(())
 }
 
-/// The heads of the level below. `None` if the block is too large for a summary.
+/// Reads the heads that the summary of the `len` segments up to `last` merges. Returns `None` if the block is too large for a summary.
 async fn inputs(
     io: &Io,
     directory: &Directory,

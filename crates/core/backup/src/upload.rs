@@ -1,12 +1,13 @@
 //! Reads segments and bases from a keyspace, with one range or many, and writes them to the store.
 //!
-//! The keyspace [keeps](keyspace::protection) what they need. So each page comes from a new view, and a slow store pins no memtable.
+//! The keyspace [protects](keyspace::protected_revision) the history that an upload needs. So each page can be read from a new view, and a
+//! slow store pins no memtable.
 
 use std::collections::VecDeque;
 
 use keyspace::split::history::{HistoryPage, HistoryQuery, Reader, ReaderStep, Source};
 use keyspace::split::{Layout, RangeId};
-use keyspace::{Error, protection, times};
+use keyspace::{Error, protected_revision, times};
 use mvcc::{Record, Revision, View};
 
 use crate::format::{Change, Head, Position, Writer};
@@ -77,25 +78,30 @@ impl Keyspace {
         self.finish(io, writer).await
     }
 
-    /// After a gap, the journal may have lacked changes, and a recovered range may have answered with other keys.
+    /// Writes the head, unless the protected revision was removed or has a gap. After a gap, the data that was read is unreliable: the
+    /// journal may have lacked changes, and a recovered range may have answered with other keys.
     async fn finish(&self, io: &Io, writer: Writer) -> Result<Head, BackupError> {
-        if protection::Protection::of(&self.state.view())?.is_none_or(|row| row.has_gap) {
+        if protected_revision::ProtectedRevision::of(&self.state.view())?
+            .is_none_or(|row| row.has_gap)
+        {
             return Err(Error::Compacted.into());
         }
         writer.finish(io).await
     }
 
-    /// Returns the changes of some whole entries after the index `read`, and advances it.
+    /// Returns the next batch of row changes, from whole log entries after the index `read` and up to `last`. Advances `read` past them.
     fn journal(&self, read: &mut u64, last: u64) -> Result<Vec<Change>, Error> {
         let view = self.state.view();
-        // A later leader has uploaded this segment, and has let the journal forget it.
-        if protection::Protection::of(&view)?.is_none_or(|row| row.journal_after > *read) {
+        // The journal is already truncated if a later leader has uploaded this segment.
+        if protected_revision::ProtectedRevision::of(&view)?
+            .is_none_or(|row| row.journal_after > *read)
+        {
             return Err(Error::Compacted);
         }
         let mut changes = Vec::new();
         let mut bytes = 0;
-        for record in protection::journal(&view, *read)? {
-            let (index, protection::RowChange { revision, time_ms, key, value }) = record?;
+        for record in protected_revision::journal(&view, *read)? {
+            let (index, protected_revision::RowChange { revision, time_ms, key, value }) = record?;
             if index > last {
                 break;
             }
@@ -170,11 +176,11 @@ impl Keyspace {
     }
 }
 
-/// Some rows that follow a key.
+/// Returns the next batch of rows after the key `after`. It is empty at the end.
 fn rows_after(view: &View, after: &[u8]) -> Result<Vec<Change>, Error> {
     let mut changes = Vec::new();
     let mut bytes = 0;
-    for row in protection::rows_after(view, after)? {
+    for row in protected_revision::rows_after(view, after)? {
         let (key, value) = row?;
         bytes += key.len() + value.len();
         changes.push(Change { is_row: true, key, value: Some(value), ..Change::default() });

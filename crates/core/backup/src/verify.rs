@@ -17,15 +17,15 @@ pub struct Verified {
     pub objects: u64,
     /// The size of their changes, without compression.
     pub bytes: u64,
-    /// The first 20 objects that are missing, damaged or foreign.
+    /// The first 20 objects that are missing, corrupt or foreign.
     pub errors: Vec<BackupError>,
 }
 
 impl Verified {
-    /// Notes damage, and returns all other errors.
+    /// Records an error that means corruption, and returns `Ok(None)` for it. Passes on values and all other errors.
     fn note<T>(&mut self, result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
         match result {
-            Err(error) if error.is_damage() => {
+            Err(error) if error.is_corruption() => {
                 self.errors.push(error);
                 Ok(None)
             }
@@ -38,7 +38,7 @@ impl ChainInfo {
     /// Checks the hashes, the chain and each change. It calls `progress` with the numbers of the checked and of all segments.
     ///
     /// # Errors
-    /// If the store fails. Damage is part of the result.
+    /// If the store fails. Corrupt objects are no error here: the result lists them.
     pub async fn verify(
         &self,
         io: &Io,
@@ -83,7 +83,7 @@ impl ChainInfo {
             }
         }
         if !verified.errors.is_empty() {
-            // What has expired meanwhile is no damage.
+            // Objects that have expired during the verification are not corrupt. If there are any, verify the rest of the chain again.
             let oldest = self.directory.list_bases(io).await?.first().map(|base| base.number);
             if oldest > Some(first) {
                 let mut rest = self.clone();
@@ -96,7 +96,7 @@ impl ChainInfo {
         Ok(verified)
     }
 
-    /// A recursion needs a box.
+    /// Calls `verify` through a box, which a recursive `async fn` needs.
     fn verify_again<'a>(
         &'a self,
         io: &'a Io,

@@ -40,7 +40,8 @@ impl RestorePoint {
         Cut { revision, compacted: revision }
     }
 
-    /// Identifies the archive, the chain and the moment. It does not depend on the objects that have the state, which can change.
+    /// Returns a hash of the archive, the chain and the moment. It does not depend on the base and segments that hold the state, because
+    /// these can change.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let moment = Self { base: BaseName::default(), last: 0, ..self.clone() };
@@ -61,12 +62,12 @@ impl RestorePoint {
         change.revision <= self.revision && change.time_ms <= self.time_ms_max
     }
 
-    /// Whether a keyspace at this position has a change that the state lacks.
+    /// Whether the restore point is before `end`, that is, a keyspace at `end` has a change that the restored state lacks.
     pub(crate) fn precedes(&self, end: Position) -> bool {
         self.revision < end.revision || self.time_ms_max < end.commit_ms
     }
 
-    /// Whether the state has all of a head that ends here, including its description.
+    /// Whether the restored state includes everything in a head that ends at `end`, even its description.
     pub(crate) fn covers(&self, end: Position) -> bool {
         end.revision <= self.revision && end.seen_ms <= self.time_ms_max
     }
@@ -75,11 +76,11 @@ impl RestorePoint {
 /// Returns the heads that follow a base. Only the last one can have changes after the point.
 pub(crate) struct Walk {
     point: RestorePoint,
-    /// These three fields describe the last head.
+    /// The number, name and hash of the last head that was returned, or else of the base.
     number: u64,
     name: String,
     hash: Bytes,
-    /// A summary that reaches this segment goes beyond the point.
+    /// Summaries that reach this segment are not used, because they go beyond the restore point.
     too_far: u64,
 }
 
@@ -112,7 +113,8 @@ impl Walk {
         Ok(Some(head))
     }
 
-    /// A summary has only the last change of each key, so the point must cover it.
+    /// Returns the longest summary that follows the last head and ends within the restore point. A summary has only the last change of each
+    /// key, so it cannot be applied in part.
     async fn longest_summary(&mut self, io: &Io) -> Result<Option<Head>, BackupError> {
         for len in summary::LENGTHS.into_iter().rev() {
             let last = self.number + len;

@@ -1,8 +1,8 @@
 //! Decides which requests bring the keys of a span back to an old state, in a keyspace that clients use.
 //!
-//! It works in rounds, in key order: it reads a few current keys, compares them with the old ones, and writes the differences. So a second
-//! run continues an interrupted one. All puts of a transaction have the same lease. The keyspace refuses the transaction if that lease has
-//! ended, so no separate check can become stale.
+//! The write-back works in rounds, in key order: it reads a few current keys, compares them with the old ones, and writes the differences.
+//! So a second run continues an interrupted one. All puts of a transaction have the same lease. The keyspace refuses the transaction if
+//! that lease has ended, so no separate check of the lease is needed, which could be stale by the time of the write.
 //!
 //! Caveat: it is not atomic, and may overwrite what clients write meanwhile.
 
@@ -33,7 +33,7 @@ pub enum WriteBackStep {
     Txn(TxnRequest),
     /// Like `Txn`, for a single key. The largest values do not fit into a transaction.
     Put(PutRequest),
-    /// Nothing.
+    /// The write-back is complete.
     Done,
 }
 
@@ -51,14 +51,14 @@ pub struct WriteBack {
 }
 
 impl WriteBack {
-    /// `deletes_newer` concerns the keys of `span` that the old state lacks.
+    /// Begins to write back the keys of `span`. With `deletes_newer`, it also deletes the keys that the old state lacks.
     #[must_use]
     pub fn new(span: KeySpan, deletes_newer: bool, limits: &keyspace::Limits) -> Self {
         Self {
             rest: Some(span),
             deletes_newer,
             operations_max: limits.max_txn_ops,
-            // The other half is ample for the encoding around the operations.
+            // Leave half of the request limit for the encoding around the operations.
             bytes_max: limits.max_request_bytes / 2,
             old: VecDeque::new(),
             has_all_old: false,
@@ -88,11 +88,11 @@ impl WriteBack {
             return WriteBackStep::ReadOld;
         }
         let Some(KeySpan { start, mut end }) = self.round() else { return WriteBackStep::Done };
-        // Two long keys do not fit into a request. The comparison ignores the keys after the round.
+        // Two long keys do not fit into one request, so use the end of the whole span instead. `compare` ignores the keys after the round.
         if start.len() + end.as_ref().map_or(0, Bytes::len) > self.bytes_max {
             end = self.rest.as_ref().and_then(|rest| rest.end.clone());
         }
-        // In etcd's API, this is both the lowest key and the absence of an end.
+        // In etcd's API, a single zero byte is the lowest key, and as `range_end` it means "no end".
         let zero = || Bytes::from_static(&[0]);
         WriteBackStep::ReadCurrent(RangeRequest {
             key: start.max(zero()),
@@ -103,7 +103,7 @@ impl WriteBack {
         })
     }
 
-    /// The keys of the next round. All their old versions are known.
+    /// Returns the span of the next round, or `None` if no round remains. All old records in this span are already loaded.
     fn round(&self) -> Option<KeySpan> {
         let mut span = self.rest.clone()?;
         if !self.deletes_newer {
@@ -185,7 +185,7 @@ impl WriteBack {
         }
     }
 
-    /// The keyspace has executed the write.
+    /// Reports that the keyspace has executed the current write.
     pub fn written(&mut self) {
         for operation in self.transactions.pop_front().unwrap_or_default() {
             match operation {
@@ -195,7 +195,8 @@ impl WriteBack {
         }
     }
 
-    /// The keyspace has refused the write, because it lacks the lease. Without their lease, these keys would never expire.
+    /// Reports that the keyspace has refused the current write, because its lease no longer exists. Its keys are skipped, because without
+    /// their lease they would never expire.
     pub fn lease_has_ended(&mut self) {
         for operation in self.transactions.pop_front().unwrap_or_default() {
             self.counts.skipped += 1;

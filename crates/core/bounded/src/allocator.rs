@@ -95,9 +95,9 @@ pub fn allocations() -> u64 {
 /// The memory that a function has allocated on its thread. It includes buffers that were never written to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// What remains after its end, with its result.
+    /// The bytes that are still allocated when the function has returned, including its result.
     pub held_bytes: usize,
-    /// The most at any time.
+    /// The most bytes that were allocated at any time.
     pub peak_bytes: usize,
 }
 

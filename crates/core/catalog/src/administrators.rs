@@ -22,8 +22,8 @@ pub struct CopiedAdministrators {
 }
 
 impl CopiedAdministrators {
-    /// This [version](Administrators::version) in this range. A restore or a recovery can take a version back, but also
-    /// changes the range or its generation.
+    /// Identifies this [version](Administrators::version) in this range. A restore or a recovery can lower the version, but it also raises
+    /// the id or the generation of the range, so later states still compare higher.
     #[must_use]
     pub fn new(range: RangeId, generation: u64, version: u64) -> Self {
         Self { range: range.0, generation, version }

@@ -1,6 +1,7 @@
 //! Where keyspaces are backed up. The cluster has one *target*, and each keyspace may have its own instead, or none.
 //!
-//! The catalog has no secret (B7), and no progress: each keyspace stores that itself, so uploads cause no writes here.
+//! The catalog stores no secrets (B7). It stores no progress either: each keyspace stores its own, so uploads cause no writes to the
+//! catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::change::Editor;
 use crate::read::{all, record, store};
 use crate::{Catalog, Keyspace, KeyspacePhase, PrefixRules, events, keys, keyspaces};
 
-/// Each target has its own index, and its own uploads in flight.
+/// The maximum number of targets. Each one costs an index, and its own uploads in flight.
 const TARGETS_MAX: usize = 256;
 
 /// A target remembers this many [former locations](BackupTarget::former).
@@ -37,7 +38,7 @@ const DEFAULT_POLICY: BackupPolicy = BackupPolicy {
     allows_constrained: None,
 };
 
-/// What concerns all backups of a cluster.
+/// The cluster-wide settings of backups.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct BackupSettings {
     /// Increases with each change of this record or of a target. It is 0 if the cluster has never had a backup.
@@ -51,7 +52,7 @@ pub struct BackupSettings {
     salt: u64,
     /// Increases with each recovery of the catalog.
     #[prost(uint64, tag = "4")]
-    pub era: u64,
+    pub recovery_epoch: u64,
 }
 
 /// The record of a target. It outlives a deleted keyspace, whose backups must still expire.
@@ -63,21 +64,21 @@ pub struct BackupTarget {
     /// The store.
     #[prost(message, required, tag = "2")]
     pub location: Location,
-    /// It has no zeros.
+    /// The policy, with all defaults filled in, so no field is 0.
     #[prost(message, required, tag = "3")]
     pub policy: BackupPolicy,
-    /// The number of keyspaces whose own target it is.
+    /// The number of keyspaces that have this as their own target.
     #[prost(uint64, tag = "4")]
     pub keyspaces: u64,
     /// See [`Assignment::epoch`].
     #[prost(uint64, tag = "5")]
     epoch: u64,
-    /// The other keys and parameters that this store has had, the latest first. Their archives have the earlier moments.
+    /// The earlier locations of this store, with other keys or URL parameters, the latest first. Their archives hold the earlier moments.
     #[prost(message, repeated, tag = "6")]
     pub former: Vec<Location>,
 }
 
-/// How a keyspace differs from its cluster.
+/// The backup settings in which a keyspace differs from its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct KeyspaceBackup {
     /// The id of its own target.
@@ -117,7 +118,7 @@ pub struct BackupChange {
     /// A [checked](backup::store::Stores::check) location.
     #[prost(message, optional, tag = "3")]
     pub location: Option<Location>,
-    /// For a location. Each 0 keeps the present value, or selects the default. All keyspaces of a target share it.
+    /// The policy for `location`, which all keyspaces of that target share. A field that is 0 keeps its present value, or gets the default.
     #[prost(message, required, tag = "4")]
     pub policy: BackupPolicy,
     /// A random number.
@@ -128,7 +129,7 @@ pub struct BackupChange {
     pub archive: Option<u64>,
 }
 
-/// The kinds of changes. None deletes an object.
+/// The kinds of changes. None of them deletes an object from a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum BackupAction {
     /// Sets the target. Without a location, a keyspace returns to that of the cluster.
@@ -137,7 +138,7 @@ pub enum BackupAction {
     Disable = 1,
     /// Begins new chains, for example after objects were lost.
     Restart = 2,
-    /// Begins new archives, because a clone of the cluster writes the given one. Only nodes ask for this.
+    /// Switches to new archives, because a clone of the cluster writes to the given archive. Only nodes ask for this.
     Leave = 3,
 }
 
@@ -146,7 +147,7 @@ pub enum BackupAction {
 pub enum Coverage<'a> {
     /// No target applies, or the keyspace is not ready.
     Off,
-    /// It has constraints, and the target of the cluster may be anywhere (B6).
+    /// It is not backed up, because it has placement constraints that the target of the cluster may violate (B6).
     Constrained,
     /// It has this target.
     Target(&'a BackupTarget),
@@ -162,12 +163,13 @@ pub struct Backups {
 }
 
 impl KeyspaceBackup {
-    /// `version` is that of the settings after the action.
-    fn follow(&mut self, action: BackupAction, version: u64) {
+    /// Applies an action to the keyspace's settings. `version` is the version of the cluster's settings after the action.
+    fn handle_action(&mut self, action: BackupAction, version: u64) {
         if action != BackupAction::Restart {
             self.is_disabled = action == BackupAction::Disable;
         }
-        // While the backup is disabled, an operator may erase the chain. A leader that has missed that time must not continue it.
+        // Begin a new chain. While the backup is disabled, an operator may erase the old one, and a leader that has missed that period must
+        // not continue it.
         if action != BackupAction::Enable {
             self.epoch = version;
         }
@@ -178,7 +180,8 @@ impl BackupTarget {
     /// The [`Assignment::epoch`] of a keyspace in this target. It differs from that in other targets.
     #[must_use]
     pub fn epoch_of(&self, keyspace: &Keyspace) -> u64 {
-        // Each of these numbers only grows. A recovery may lose changes, and its bump compacts the others.
+        // Each of these numbers only grows, so the sum changes with each. Recoveries need a new chain, because a recovery may lose changes,
+        // and its bump compacts the remaining ones.
         let counts =
             [self.epoch, keyspace.backup.epoch, keyspace.recoveries, keyspace.bumped_recoveries];
         counts.into_iter().fold(self.id, u64::wrapping_add)
@@ -222,7 +225,7 @@ impl Backups {
         ArchiveId(self.settings.salt ^ target_id(location))
     }
 
-    /// What streams need of a record.
+    /// Converts the record of a target to the form that streams use.
     #[must_use]
     pub fn target(&self, BackupTarget { id, location, policy, .. }: &BackupTarget) -> Arc<Target> {
         Arc::new(Target {
@@ -259,8 +262,9 @@ impl Backups {
 
     /// Whether the leader of a keyspace must neither continue nor end its backup now. This reads all its descriptors.
     ///
-    /// A data range that was forced or refilled lacks writes that its root has decided, and its next write hides that. Only the bump
-    /// ends those revisions. And if the keyspace is not ready, an earlier leader may have had a newer catalog.
+    /// A data range that was recovered by force or refilled lacks writes that its sequencer has decided, and its next write hides that.
+    /// Only the bump makes those revisions unreadable, so the backup waits for it. And if the keyspace is not ready in this copy of the
+    /// catalog, an earlier leader may have seen a newer one.
     pub fn is_paused(catalog: &impl Catalog, keyspace: &Keyspace) -> Result<bool, Error> {
         if keyspace.phase() != KeyspacePhase::Ready || keyspace.owes_bump() {
             return Ok(true);
@@ -288,7 +292,7 @@ impl Backups {
                 .prefix_rules
                 .push(pb::PrefixRules { prefix, rules: rules.map(shown_rules) });
         }
-        // The root and the first data range begin at no boundary.
+        // The sequencer and the first data range begin at no boundary.
         for range in catalog.ranges_of(keyspace)?.into_iter().skip(2) {
             if range.is_automatic {
                 description.automatic_boundaries.push(range.start.clone());
@@ -309,14 +313,14 @@ impl Backups {
             target: self.target(target),
             keyspace: keyspace.name.clone(),
             epoch: target.epoch_of(keyspace),
-            era: self.settings.era,
+            recovery_epoch: self.settings.recovery_epoch,
             recoveries: keyspace.recoveries,
             has_commit_wait: keyspace.settings.commit_wait(),
             description: description.encode_to_vec().into(),
         }))
     }
 
-    /// Reads all keyspaces, so a core thread must not call it.
+    /// Returns the archive of each keyspace, for the indexers. This reads all keyspaces, so a core thread must not call it.
     pub fn roster(catalog: &impl Catalog) -> Result<Roster, Error> {
         let backups = Self::of(catalog)?;
         let mut roster = Roster {
@@ -360,7 +364,7 @@ impl Backups {
                 let all = std::iter::once(&old.location).chain(&old.former);
                 former.extend(all.filter(|one| target_id(one) != id).take(FORMER_MAX).cloned());
             }
-            // B6: The permission was given for the old store.
+            // B6: The permission to back up constrained keyspaces applied only to the old store.
             if old.location.url != location.url {
                 policy.allows_constrained = None;
             }
@@ -439,11 +443,12 @@ impl Backups {
     }
 }
 
-/// Rules as the API has them.
+/// Converts placement rules to their message in the API.
 #[must_use]
 pub fn shown_rules(rules: Rules) -> pb::Rules {
-    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
-    pb::Rules { replicas, constraints, leader_preferences, survive, follows_members }
+    let Rules { replicas, constraints, leader_preferences, survive, replicated_on_all_members } =
+        rules;
+    pb::Rules { replicas, constraints, leader_preferences, survive, replicated_on_all_members }
 }
 
 fn hash(number: u64, text: &str) -> u64 {
@@ -498,7 +503,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
         }
         (BackupAction::Leave, _) => {
             let salt = backups.settings.salt;
-            // Several nodes may ask.
+            // Several nodes may ask. Only the first request names a current archive, so the later ones have no effect.
             let Some(archive) =
                 change.archive.filter(|archive| backups.targets.contains_key(&(archive ^ salt)))
             else {
@@ -525,7 +530,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
         )));
     }
     if let Some(mut keyspace) = keyspace {
-        keyspace.backup.follow(action, version);
+        keyspace.backup.handle_action(action, version);
         keyspaces::put(editor.txn, &keyspace)?;
     }
     backups.store_changes(editor.txn, &before)?;
@@ -552,7 +557,7 @@ pub(crate) fn keyspace_restored(
     store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_add(1), ..target })
 }
 
-/// A deleted keyspace no longer uses its own target.
+/// Removes a deleted keyspace from the count of its own target. The target remains, so that its backups still expire.
 pub(crate) fn keyspace_deleted(
     txn: &mut Transaction<'_>,
     keyspace: &Keyspace,
@@ -564,22 +569,25 @@ pub(crate) fn keyspace_deleted(
     store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_sub(1), ..target })
 }
 
-/// Lets all keyspaces begin chains that follow those of the lost catalog.
-pub(crate) fn begin_era(txn: &mut Transaction<'_>, era: u64) -> Result<(), Error> {
+/// Stores a new recovery epoch, and makes all keyspaces begin new chains, whose ids are higher than any that the lost catalog knew.
+pub(crate) fn begin_recovery_epoch(
+    txn: &mut Transaction<'_>,
+    recovery_epoch: u64,
+) -> Result<(), Error> {
     let before = Backups::of(&*txn)?;
     if before.settings.version == 0 {
         return Ok(());
     }
     let mut backups = before.clone();
-    backups.settings.era = era;
-    backups.settings.version = before.settings.version.saturating_add(era);
+    backups.settings.recovery_epoch = recovery_epoch;
+    backups.settings.version = before.settings.version.saturating_add(recovery_epoch);
     for target in backups.targets.values_mut() {
         target.epoch = backups.settings.version;
     }
     backups.store_changes(txn, &before)
 }
 
-/// Gives a cluster new archives, because the one that `node` has left may still write and expire the old ones (B1).
+/// Switches to new archives when `node` continues alone, because its former cluster may still write to the old ones and expire them (B1).
 pub(crate) fn leave_archives(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error> {
     let mut settings = BackupSettings::of(&*txn)?;
     if settings.version == 0 {
@@ -590,7 +598,7 @@ pub(crate) fn leave_archives(txn: &mut Transaction<'_>, node: u64) -> Result<(),
     store(txn, &keys::BACKUPS, &settings)
 }
 
-/// Ends all backups of a copied cluster. If it gets the same target again, it has other archives there.
+/// Ends all backups of a copied cluster. The salt changes, so even with the same target, the copy never writes to the original's archives.
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(crate) fn forget_targets(txn: &mut Transaction<'_>, salt: u64) -> Result<(), Error> {
     // broken CopyKeepsBackups: return Ok(());

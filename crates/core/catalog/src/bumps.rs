@@ -6,7 +6,7 @@ use multiraft::RangeId;
 
 use crate::{Catalog as _, Keyspace, Placed, RangeDescriptor, keyspaces};
 
-/// How the list of ranges describes a root that [owes a bump](Keyspace::owes_bump).
+/// How the list of ranges describes a sequencer that [owes a bump](Keyspace::owes_bump).
 pub const OWES_BUMP: &str = "has not bumped the revision since the last recovery";
 
 impl Keyspace {
@@ -25,13 +25,14 @@ impl Keyspace {
         }
     }
 
-    /// Whether it is split, and its root has not reported the bump for its last recovery yet.
+    /// Whether it is split, and its sequencer has not reported the bump for its last recovery yet.
     #[must_use]
     pub fn owes_bump(&self) -> bool {
         self.is_split() && self.bumped_recoveries < self.recoveries
     }
 
-    /// The number of its recoveries that may have changed one of its ranges. The catalog counts a forced range only at its end.
+    /// Returns the number of recoveries of this keyspace that may have changed `range`. This includes a running recovery that has forced
+    /// the range, which the catalog counts only when it ends.
     #[must_use]
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn recoveries_with(&self, range: &RangeDescriptor) -> u64 {

@@ -9,7 +9,7 @@ use placement::{Disk, Health, Node};
 use prost::Message;
 use proto::etcdserverpb as pb;
 
-use crate::resizes::{self, ResizeRequest};
+use crate::splits_and_merges::{self, SplitMergeRequest};
 use crate::{
     AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, Incident, JobChange,
     KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, Relocation,
@@ -49,7 +49,7 @@ pub enum Change {
     Move(RangeMove),
     /// Queues a split or a merge.
     #[prost(message, tag = "10")]
-    Resize(ResizeRequest),
+    SplitOrMerge(SplitMergeRequest),
     /// Changes where keyspaces are backed up.
     #[prost(message, tag = "11")]
     Backup(Box<BackupChange>),
@@ -93,7 +93,7 @@ requests! {
     SettingsChange => Settings,
     EventReport => Events,
     RangeMove => Move,
-    ResizeRequest => Resize,
+    SplitMergeRequest => SplitOrMerge,
     BackupChange => Backup,
     Relocation => Relocation,
     Incident => Incident,
@@ -132,7 +132,7 @@ impl Default for Limits {
     }
 }
 
-/// What the leader of the catalog knows in addition to the records. All numbers without a unit are ids of nodes.
+/// What the leader of the catalog knows in addition to the records. The keys of the maps are ids of nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     /// The leader itself.
@@ -147,7 +147,7 @@ pub struct Facts {
     pub last_index: u64,
     /// The health and the disk of each node, including the leader.
     pub conditions: BTreeMap<u64, (Health, Disk)>,
-    /// The nodes that do not hear all others: see [`Node::unheard`].
+    /// For each node that does not receive from all others, the nodes that it misses: see [`Node::unheard`].
     pub unheard: BTreeMap<u64, Vec<u64>>,
     /// The replicas of the system range, and whether each votes. `None` while a change of them is in flight.
     pub replicas: Option<BTreeMap<u64, bool>>,
@@ -159,7 +159,7 @@ pub struct Facts {
     pub survey: Survey,
 }
 
-/// What a worker thread has found in the descriptors of all ranges. A transaction has no time to read them.
+/// A summary of the descriptors of all ranges. A worker thread computes it, because reading them all would take too long for a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
     /// The revision of the catalog that it has read, or 0 if there is no survey yet.
@@ -172,7 +172,7 @@ pub struct Survey {
     pub empty: BTreeSet<u64>,
     /// The nodes with a replica of a range that has no quorum.
     pub stuck: BTreeSet<u64>,
-    /// The nodes with the last replica of a range whose constraints no other node passes.
+    /// The nodes that hold the last replica of a range whose constraints no other node satisfies.
     pub indispensable: BTreeSet<u64>,
     /// The number of ranges that have fewer replicas than the nodes permit.
     pub under_replicated: u64,
@@ -182,7 +182,7 @@ pub struct Survey {
     pub loads: BTreeMap<u64, u64>,
 }
 
-/// A change of the replicas of the system range. They have the ids of their nodes.
+/// A change of the replicas of the system range. The id of each replica is the id of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteChange {
     /// Adds a voter, or promotes a learner.
@@ -198,7 +198,7 @@ pub enum VoteChange {
 pub struct Outcome {
     /// `None` if the request must be evaluated again when the facts have changed.
     pub response: Option<Response>,
-    /// What the log entry of the transaction must change in addition.
+    /// A membership change of the system range, which the log entry of the transaction must also carry.
     pub votes: Option<VoteChange>,
 }
 
@@ -273,7 +273,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Keyspace(change) => return keyspaces::change(editor, *change).map(Some),
         Change::Ranges(changes) => ranges::change(editor, changes)?,
         Change::Move(request) => manual::begin(editor, request)?,
-        Change::Resize(request) => resizes::request(editor, request)?,
+        Change::SplitOrMerge(request) => splits_and_merges::request(editor, request)?,
         Change::Job(change) => return jobs::change(editor, change).map(Some),
         Change::Settings(change) => settings::change(editor, change)?,
         Change::Backup(change) => backups::change(editor, *change)?,

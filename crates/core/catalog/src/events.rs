@@ -58,7 +58,7 @@ fn append(editor: &mut Editor<'_, '_>, event: Event) -> Result<(), Error> {
     })?;
     let text = event.text.chars().take(TEXT_CHARS_MAX).collect();
     store(editor.txn, &keys::numbered(keys::EVENTS, id), &Event { id, text, ..event })?;
-    // Two, so that the list shrinks if the limit was higher before.
+    // Delete up to two events for each new one, so that the list shrinks after its limit was lowered.
     for oldest in editor.txn.recent_events(0, 2)? {
         if oldest.id + editor.limits.events_max <= id {
             editor.txn.delete(&keys::numbered(keys::EVENTS, oldest.id))?;

@@ -1,4 +1,4 @@
-//! What a keyspace takes over from its original (L6).
+//! Which settings a copy, a restored keyspace or a standby inherits from its original (L6).
 //!
 //! | | copy | restore | standby |
 //! |---|---|---|---|
@@ -7,7 +7,8 @@
 //! | quota, networks for checks | no | with consent | is reported |
 //! | port, published DNS | no | with consent, under the same name | is reported |
 //!
-//! The last three rows are *privileges*. Anyone who can write to a backup without encryption, or who runs a source, can propose any value.
+//! The last three rows are *privileges*. They are not inherited blindly, because anyone who can write to an unencrypted backup, or who runs
+//! a source, can choose their values.
 
 use prost::Message as _;
 
@@ -31,7 +32,7 @@ pub struct Inheritance {
     privileges: KeyspaceSettings,
 }
 
-/// `base`, with the fields that `over` has.
+/// Returns `base`, with each field that is set in `over` replaced by that value.
 fn merged(mut base: KeyspaceSettings, over: &KeyspaceSettings) -> KeyspaceSettings {
     base.merge(over.encode_to_vec().as_slice()).expect("an encoded message is valid");
     base
@@ -70,12 +71,13 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-/// A quota of 0 is the largest one.
+/// Whether `quota_bytes` is a larger quota than `other`. A quota of 0 means no limit, so it is the largest.
 fn is_larger(quota_bytes: u64, other: u64) -> bool {
     quota_bytes.wrapping_sub(1) > other.wrapping_sub(1)
 }
 
-/// The options that switch something on in `wanted`, and that `own` does not have. `None` if there are none.
+/// Returns the command-line options that enable something in `wanted` and differ from `own`, or `None` if there are none. `counts` selects
+/// the options by name.
 fn missing(
     wanted: &KeyspaceSettings,
     own: &KeyspaceSettings,
@@ -94,7 +96,8 @@ fn missing(
 }
 
 impl Inheritance {
-    /// A new setting does not compile until it has a part here.
+    /// Divides the settings into behaviour and privileges. The pattern lists all fields, so a new setting does not compile until it is
+    /// classified here.
     #[must_use]
     pub fn of(original: KeyspaceSettings) -> Self {
         let KeyspaceSettings {
@@ -121,13 +124,14 @@ impl Inheritance {
         }
     }
 
-    /// The settings of a copy or a standby, for which the administrator has `given` some.
+    /// Returns the settings of a copy or a standby: the behaviour of the original, overridden by the settings that the administrator has
+    /// `given`.
     #[must_use]
     pub fn without_privileges(self, given: &KeyspaceSettings) -> KeyspaceSettings {
         merged(self.behaviour, given)
     }
 
-    /// Under another name, the keyspace must not take the clients of its original.
+    /// Drops the port and the published DNS. A keyspace that is restored under another name must not take the clients of its original.
     #[must_use]
     pub fn renamed(mut self) -> Self {
         self.privileges.port = None;
@@ -135,8 +139,8 @@ impl Inheritance {
         self
     }
 
-    /// The settings of a restored keyspace. `consent` is the answer of the administrator, if there is one. None is needed for what the
-    /// `original` still has in this cluster, and for the quota of any new keyspace.
+    /// Returns the settings of a restored keyspace. `consent` is the administrator's answer on privileges, if there is one. No consent is
+    /// needed for privileges that the `original` still has in this cluster, or for a quota up to the default.
     ///
     /// # Errors
     /// If the administrator must answer first.
@@ -150,7 +154,7 @@ impl Inheritance {
         if granted.quota_bytes.is_none_or(|bytes| is_larger(default_quota_bytes, bytes)) {
             granted.quota_bytes = Some(default_quota_bytes);
         }
-        // A new keyspace has no rate limit, so that can only restrict it.
+        // A new keyspace has no rate limit, so an inherited one only restricts it, and needs no consent.
         granted.rate_limit = self.privileges.rate_limit;
         let quota_bytes =
             self.privileges.quota_bytes.filter(|&bytes| !is_larger(bytes, granted.quota_bytes()));
@@ -165,13 +169,13 @@ impl Inheritance {
         }
     }
 
-    /// The options of the source in which a standby with the settings `own` differs.
+    /// Returns the settings of the source that a standby with the settings `own` lacks, as command-line options.
     #[must_use]
     pub fn differences(self, own: &KeyspaceSettings) -> Option<String> {
         missing(&merged(self.behaviour, &self.privileges), own, |_| true)
     }
 
-    /// Those of them for which the administrator of the standby has not chosen any value.
+    /// Like `differences`, but only the settings for which the administrator of the standby has not chosen any value.
     #[must_use]
     pub fn undecided(self, own: &KeyspaceSettings) -> Option<String> {
         let chosen = options(own);

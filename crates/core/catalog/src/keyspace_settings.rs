@@ -1,8 +1,8 @@
 //! What the settings of a keyspace mean: their defaults, their bounds, and the effects of a change on other records.
 //!
-//! The catalog stores the message of the API, [`KeyspaceSettings`]. A setting that has none of these needs no code here.
+//! The catalog stores the message of the API, [`KeyspaceSettings`]. A setting without a default, bounds or such effects needs no code here.
 //!
-//! INVARIANT: No request changes a priority. A range with the high priority never sleeps and has the limits of a whole node, so
+//! INVARIANT: No request changes a priority. A range with the high priority never hibernates and has the limits of a whole node, so
 //! a node can run only a few. A node also reads the priority only when it starts a replica.
 
 use keyspace::times::CommitWaitSetting;
@@ -20,7 +20,7 @@ use crate::{
 /// The size from which a range splits, unless its keyspace has another one.
 pub const DEFAULT_RANGE_BYTES: u64 = 512 << 20;
 
-/// An empty range already has a few kilobytes.
+/// The minimum for the size at which a range splits. Even an empty range has a few kilobytes.
 const RANGE_BYTES_MIN: u64 = 64 << 10;
 
 impl Keyspace {
@@ -66,13 +66,13 @@ impl Keyspace {
 }
 
 impl crate::Placed {
-    /// Whether this range gives out commit times with commit-wait.
+    /// Whether this range assigns commit times with commit-wait. Only the first range of a keyspace assigns commit times.
     #[must_use]
     pub fn has_commit_wait(&self) -> bool {
-        self.keyspace.settings.commit_wait() && self.range.root().is_none()
+        self.keyspace.settings.commit_wait() && self.range.sequencer().is_none()
     }
 
-    /// That setting, for records from this revision of the catalog.
+    /// Returns the commit-wait setting of this range, tagged with the `revision` of the catalog from which the records were read.
     #[must_use]
     pub fn commit_wait(&self, revision: mvcc::Revision) -> CommitWaitSetting {
         CommitWaitSetting { is_on: self.has_commit_wait(), catalog_revision: revision.0 }
@@ -192,14 +192,15 @@ pub(crate) fn set_port(
     if port == 0 { Ok(()) } else { store(txn, &key(port), &keyspace.name) }
 }
 
-/// A new quota that leaves room ends the alarm `NOSPACE`. An administrator could not disarm it, because that needs a user of the keyspace.
+/// Asks the leader to end the alarm `NOSPACE` if the new quota may leave free space. A cluster administrator cannot disarm the alarm
+/// directly, because that needs a user of the keyspace.
 fn end_space_alarm(
     txn: &mut Transaction<'_>,
     keyspace: &Keyspace,
     bytes: u64,
 ) -> Result<(), Error> {
     let before = keyspace.settings.quota_bytes();
-    // The leader may not have reported its alarm yet.
+    // Ask after every raise, even without a reported alarm, because the leader may not have reported it yet.
     let is_raised = before > 0 && (bytes == 0 || bytes > before);
     if let Some(first) = txn.first_range(keyspace)?
         && (is_raised || first.refusal() == Refusal::OverQuota)

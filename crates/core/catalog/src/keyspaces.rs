@@ -14,10 +14,10 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::{count, store};
-use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes};
+use crate::splits_and_merges::{self, SplitMergeReason, SplitMergeRequest, SplitsAndMerges};
 use crate::{
-    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, SplitMode, events,
-    following, jobs, keys, keyspace_settings, ranges, spans, used_names,
+    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, SplitMode, all_members,
+    events, jobs, keys, keyspace_settings, ranges, spans, used_names,
 };
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
@@ -51,7 +51,8 @@ pub struct Keyspace {
     /// The settings that it was given. [`Keyspace::effective_settings`] adds the defaults.
     #[prost(message, required, tag = "3")]
     pub settings: KeyspaceSettings,
-    /// Ids of 8 bytes, big-endian. Each range is read together with this record, so the list must not need a copy.
+    /// The ids of its ranges, each as 8 bytes in big-endian order. This record is decoded with every range, so the list is kept in a form
+    /// that needs no copy.
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) ranges: Bytes,
     /// Whether clients can use it.
@@ -60,8 +61,8 @@ pub struct Keyspace {
     /// Where its replicas should be.
     #[prost(message, required, tag = "6")]
     pub rules: Rules,
-    /// The id of its [timeline](keyspace::timelines) until its state has one: random, or 0 for the first `default`. The origin of a restored
-    /// keyspace identifies its state in the backup instead.
+    /// The id of its [timeline](keyspace::timelines) until its state stores one. It is random, or 0 for the first `default`. For a restored
+    /// keyspace, it identifies the restored state of the backup instead.
     #[prost(fixed64, tag = "7")]
     pub origin: u64,
     /// The id of the job that makes it ready, or 0.
@@ -78,11 +79,11 @@ pub struct Keyspace {
     pub(crate) split_at: Vec<Bytes>,
     /// How its boundaries change.
     #[prost(message, required, tag = "12")]
-    pub resizes: Resizes,
+    pub splits_and_merges: SplitsAndMerges,
     /// The positions of the [automatic](RangeDescriptor::is_automatic) boundaries in `split_at`.
     #[prost(uint64, repeated, tag = "13")]
     pub(crate) automatic: Vec<u64>,
-    /// The number of [recoveries](Self::recoveries) after which it has bumped the revision.
+    /// The number of [recoveries](Self::recoveries) that its last bump of the revision covers.
     #[prost(uint64, tag = "16")]
     pub bumped_recoveries: u64,
     /// Where it is backed up.
@@ -100,7 +101,7 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Why no node may mirror its services, if that is so.
+    /// Returns why the mirrors of its services are paused on all nodes, if they are.
     #[must_use]
     pub fn mirror_pause(&self) -> Option<&str> {
         self.mirror_quarantine.as_ref()?.pause()
@@ -112,7 +113,7 @@ impl Keyspace {
         KeyspaceId(self.id)
     }
 
-    /// Its only range, or its root and then its data ranges in the order of their spans.
+    /// Its only range, or its sequencer and then its data ranges in the order of their spans.
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = RangeId> + Clone {
         self.ranges.as_chunks().0.iter().map(|&id| RangeId(u64::from_be_bytes(id)))
     }
@@ -122,10 +123,10 @@ impl Keyspace {
         self.ranges().skip(1)
     }
 
-    /// The left neighbour of a data range. That of the first one is the root.
+    /// The left neighbour of a data range. That of the first one is the sequencer.
     #[must_use]
     pub fn range_before(&self, range: RangeId) -> Option<RangeId> {
-        match self.resizes.running.as_ref().filter(|change| change.right == range.0) {
+        match self.splits_and_merges.running.as_ref().filter(|change| change.right == range.0) {
             Some(change) => Some(change.left()),
             None => self
                 .ranges()
@@ -135,7 +136,7 @@ impl Keyspace {
         }
     }
 
-    /// Whether it consists of a root and data ranges.
+    /// Whether it consists of a sequencer and data ranges.
     #[must_use]
     pub fn is_split(&self) -> bool {
         self.ranges().len() > 1 || !self.split_at.is_empty()
@@ -144,7 +145,7 @@ impl Keyspace {
     /// The rules for one of its ranges: those of the longest prefix that contains the range, or else its own.
     #[must_use]
     pub fn rules_of(&self, range: &RangeDescriptor) -> &Rules {
-        // The split at the end of a new prefix may still be queued.
+        // Check the end of the range too, because the split at the end of a new prefix may still be queued.
         let ends_by = |end: Bytes| !range.end.is_empty() && range.end <= end;
         let longest = self.prefix_rules.iter().rfind(|one| {
             range.start.starts_with(&one.prefix) && one.boundaries().skip(1).all(ends_by)
@@ -237,7 +238,7 @@ pub struct KeyspaceChange {
 /// The kinds of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum KeyspaceAction {
-    /// Adds a keyspace. Also replaces `default` after all its replicas were lost, or most were isolated.
+    /// Adds a keyspace. Also replaces `default` after all its replicas were lost, or most were quarantined.
     Create = 0,
     /// Changes the settings or the rules.
     Update = 1,
@@ -247,7 +248,7 @@ pub enum KeyspaceAction {
     Abort = 3,
     /// Names the node that should lead.
     SetLeader = 4,
-    /// Lets the nodes start the replicas that they have isolated, and continue its paused jobs and mirrors.
+    /// Lets the nodes start the replicas that they have quarantined, and continue its paused jobs and mirrors.
     Retry = 5,
     /// Replaces a data range without any replica by an empty one, or by one with the data of a streamed load.
     Refill = 6,
@@ -298,21 +299,21 @@ fn delete_ranges(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(
         .len()
         .max(keyspace.split_at.len() + usize::from(keyspace.is_split()))
         as u64;
-    resizes::cancel(txn, keyspace)?;
+    splits_and_merges::cancel(txn, keyspace)?;
     ranges::delete_all(txn, keyspace)?;
     keyspace.split_at.clear();
     keyspace.automatic.clear();
     keyspace.prefix_rules.clear();
-    keyspace.resizes.queue.clear();
+    keyspace.splits_and_merges.queue.clear();
     count(txn, |counts| counts.data_ranges = counts.data_ranges.saturating_sub(data_ranges))
 }
 
 /// Deletes the data of a keyspace that follows a source. The boundaries for the time after its promotion remain.
 pub(crate) fn drop_copy(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
-    let queue = keyspace.resizes.queue.clone();
+    let queue = keyspace.splits_and_merges.queue.clone();
     let prefix_rules = keyspace.prefix_rules.clone();
     delete_ranges(txn, keyspace)?;
-    keyspace.resizes.queue = queue;
+    keyspace.splits_and_merges.queue = queue;
     keyspace.prefix_rules = prefix_rules;
     keyspace.job = 0;
     keyspace.set_phase(KeyspacePhase::Loading);
@@ -328,7 +329,8 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     }
     keyspace_settings::list_for_discovery(txn, &keyspace.name, false)?;
     crate::backups::keyspace_deleted(txn, &keyspace)?;
-    // No client has used an incomplete keyspace, so an interrupted load can be repeated.
+    // Remember the name only if the keyspace was ready. No client has used an incomplete one, so an interrupted load can be retried under
+    // the same name.
     if keyspace.phase() == KeyspacePhase::Ready {
         used_names::add(txn, &keyspace.name)?;
     }
@@ -368,10 +370,10 @@ pub(crate) fn change(
         }
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
         KeyspaceAction::Retry => {
-            let had_isolated = ranges::retry(editor, &keyspace)?;
-            if !crate::quarantine::release(editor, &keyspace)? && !had_isolated {
+            let had_quarantined = ranges::retry(editor, &keyspace)?;
+            if !crate::quarantine::release(editor, &keyspace)? && !had_quarantined {
                 let text = format!(
-                    "keyspace {} has no isolated replica, and nothing of it is paused",
+                    "keyspace {} has no quarantined replica, and nothing of it is paused",
                     keyspace.name
                 );
                 return Err(Error::Unsafe(text));
@@ -418,28 +420,28 @@ pub(crate) fn update(
     let asks_for_splits =
         change.settings.split() == SplitMode::Always || !change.prefix_rules.is_empty();
     if asks_for_splits && change.rules.is_none() {
-        following::end_for_split(editor, &mut keyspace)?;
+        all_members::end_for_split(editor, &mut keyspace)?;
     }
     let txn = &mut *editor.txn;
     keyspace_settings::update(txn, &mut keyspace, change.settings)?;
     if change.rules.is_some() || !change.prefix_rules.is_empty() {
         let added = change.prefix_rules.iter().filter(|one| one.rules.is_some());
         for key in added.flat_map(PrefixRules::boundaries) {
-            let reason = ResizeReason::Rule.into();
-            resizes::enqueue(
+            let reason = SplitMergeReason::Rule.into();
+            splits_and_merges::enqueue(
                 txn,
                 &mut keyspace,
-                ResizeRequest { key, reason, ..ResizeRequest::default() },
+                SplitMergeRequest { key, reason, ..SplitMergeRequest::default() },
             )?;
         }
         spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules)?;
         let rules = change.rules.unwrap_or_else(|| keyspace.rules.clone());
         ranges::set_rules(txn, &mut keyspace, rules)?;
     }
-    let follows_members = keyspace.rules.follows_members;
+    let replicated_on_all_members = keyspace.rules.replicated_on_all_members;
     assert!(
-        !(asks_for_splits && follows_members),
-        "a keyspace that follows the members has one range"
+        !(asks_for_splits && replicated_on_all_members),
+        "a keyspace that is replicated on all members has one range"
     );
     put(txn, &keyspace)
 }
@@ -453,14 +455,15 @@ fn reserve_ranges(txn: &mut Transaction<'_>, ranges: u64) -> Result<(), Error> {
     count(txn, |counts| counts.data_ranges += ranges)
 }
 
-/// Whether a new `default` may replace the one with these ranges. An isolated one still has its data, so the restore must be forced.
-/// A lost data range is no reason, because a refill keeps the others.
+/// Whether a new `default` may replace the existing one with these ranges: if its first range is lost, or if a range is quarantined and the
+/// restore is forced, because quarantined replicas still have their data. A lost data range is not enough, because a refill can replace it
+/// and keep the other ranges.
 fn is_given_up(ranges: &[RangeDescriptor], nodes: &[placement::Node], is_forced: bool) -> bool {
-    let is_isolated = |range: &RangeDescriptor| {
-        range.placement.has_isolated() && !range.placement.has_quorum(nodes)
+    let is_quarantined = |range: &RangeDescriptor| {
+        range.placement.has_quarantined() && !range.placement.has_quorum(nodes)
     };
     ranges.first().is_none_or(|first| first.placement.is_lost(nodes))
-        || (is_forced && ranges.iter().any(is_isolated))
+        || (is_forced && ranges.iter().any(is_quarantined))
 }
 
 /// Gives a new keyspace the boundaries and the rules for prefixes of its request. The caller stores the keyspace.
@@ -534,21 +537,24 @@ pub(crate) fn prepare(
     let nodes = editor.nodes()?;
     let mut keyspace = Keyspace {
         name: change.name.clone(),
-        rules: Rules { follows_members: false, ..change.rules.clone().unwrap_or_default() },
+        rules: Rules {
+            replicated_on_all_members: false,
+            ..change.rules.clone().unwrap_or_default()
+        },
         origin: change.origin,
         ..Keyspace::default()
     };
     set_boundaries(editor.txn, &mut keyspace, change)?;
     let was_used = take_name(editor, &mut keyspace, change, found)?;
     editor.require_upgrade()?;
-    // The rules of a lost range may have no nodes left, but the loss is the better reason.
+    // Check the source first. If one of its ranges is lost, its rules may match no node either, but the loss is the more helpful error.
     if let Some(load) = &change.load {
         jobs::check_source(editor, load, &keyspace)?;
     }
     for rules in keyspace.all_rules() {
         placement::first_placement(keyspace.id, rules, &nodes).ok_or(Error::NoSuitableNode)?;
     }
-    // A backup keeps its rules, even if the new cluster has fewer tiers.
+    // A restore skips this check, so that it keeps the rules of the backup even if the new cluster has fewer tiers.
     if !change.load.as_ref().is_some_and(Load::is_restore) {
         keyspace
             .all_rules()
@@ -559,7 +565,7 @@ pub(crate) fn prepare(
     Ok((keyspace, was_used))
 }
 
-/// How the loaded data begins its own timeline. A new name without data needs no fork.
+/// Returns the fork with which the loaded data begins its own timeline. `None` for a keyspace that has no data to load and needs no bump.
 fn fork_of(txn: &Transaction<'_>, load: &Load, bump: Option<u64>) -> Result<Option<Fork>, Error> {
     let mut fork = Fork { bump, ..load.fork.unwrap_or_default() };
     if load.is_restore() {

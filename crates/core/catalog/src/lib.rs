@@ -17,7 +17,7 @@
 //! | `counts` | the [`Counts`] |
 //! | `discovery/` name | the name of a keyspace that is published in DNS, or may run health checks |
 //! | `events/` id | one of the recent [`Event`]s |
-//! | `founding-rows/` id | the [first row](Catalog::founding_row) of a range whose span or layout has changed since |
+//! | `founding-rows/` id | the [first row](Catalog::bootstrap_row) of a range whose span or layout has changed since |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
 //! | `names/` name | the id of a keyspace |
@@ -33,16 +33,15 @@
 //!
 //! # Caveats
 //!
-//! The catalog records what should be. The leaders of the ranges, and the nodes that load data, do the work and report it.
+//! The catalog records only the desired state. The leaders of the ranges, and the nodes that load data, do the work and report it.
 
 mod administrators;
+mod all_members;
 mod backups;
+mod bootstrap;
 mod bumps;
 mod change;
-mod eras;
 mod events;
-mod following;
-mod founding;
 mod inheritance;
 mod jobs;
 mod keys;
@@ -55,25 +54,26 @@ mod nodes;
 mod quarantine;
 mod ranges;
 mod read;
+mod recovery_epochs;
 mod relocation;
-mod resizes;
 pub mod restore;
 mod safety;
 mod settings;
 mod spans;
+mod splits_and_merges;
 mod state;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
+pub use all_members::rules_like_members;
 pub use backups::{
     BackupAction, BackupChange, BackupSettings, BackupSource, BackupTarget, Backups, Coverage,
     KeyspaceBackup, shown_rules,
 };
+pub use bootstrap::{InitialMember, bootstrap_cluster, bootstrap_keyspace, continue_alone};
 pub use bumps::OWES_BUMP;
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
-pub use following::rules_like_members;
-pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
 pub use inheritance::{ConsentNeeded, Inheritance};
 pub use jobs::{
     FollowJob, ImportQuota, Job, JobAction, JobChange, JobState, Load, LoadedState, OverQuota,
@@ -92,16 +92,18 @@ pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
 pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
 pub use quarantine::{Incident, Owner, Quarantine};
 pub use ranges::{
-    FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor, RangeRecovery,
-    RangeRef, RangeStep, SYSTEM_RANGE, Settled,
+    Converged, FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor,
+    RangeRecovery, RangeRef, RangeStep, SYSTEM_RANGE,
 };
 pub use read::{Catalog, Counts, check_records};
 pub use relocation::{PeerAddress, Relocation};
-pub use resizes::{PIECES_MAX, ResizeReason, ResizeReport, ResizeRequest, Resizes};
 pub use safety::{Dependents, Sample};
 pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
 pub use spans::{
     BOUNDARY_BYTES_MAX, BoundaryError, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX,
     PrefixRules, check_boundaries,
+};
+pub use splits_and_merges::{
+    PIECES_MAX, SplitMergeReason, SplitMergeReport, SplitMergeRequest, SplitsAndMerges,
 };
 pub use state::{KeyspaceState, Refusal};

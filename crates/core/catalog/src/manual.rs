@@ -39,7 +39,7 @@ pub(crate) fn begin(
     if editor.txn.counts()?.recovery != 0 {
         return Err(Error::Unsafe("ranges do not move during a recovery".to_owned()));
     }
-    if placed.keyspace.resizes.concerns(placed.range.id()) {
+    if placed.keyspace.splits_and_merges.concerns(placed.range.id()) {
         return Err(Error::Unsafe(format!("range {range} is being split or merged: try again")));
     }
     let node = |id| nodes.iter().find(|node| node.id == id).ok_or(Error::MemberNotFound);

@@ -1,13 +1,13 @@
 //! etcd's calls for members, and their checks.
 //!
-//! A member is a node. Its call changes two Raft groups, one after the other:
+//! A member is a node. A call that changes a member changes two Raft groups, one after the other:
 //!
-//! | call | the transaction, and the system range | then the leader of `default`, while that follows the members |
+//! | call | the transaction, and the system range | then the leader of `default`, while that is replicated on all members |
 //! |---|---|---|
 //! | add, promote | change at once, and give `default` a joining replica | adds or promotes the replica |
 //! | remove | mark the node as *leaving*; a second transaction removes it when no range needs it | removes the replica |
 //!
-//! The placement of `default` is the only record between the two steps, so any leader continues after a crash.
+//! The placement of `default` records all that remains to do between the two steps, so any leader can continue after a crash.
 //!
 //! The strict checks reject changes after which the system range would have no quorum of members that have ever started, or
 //! that are connected now. Ids are computed like in etcd, so that a cluster with the same flags has the same ids. Source:
@@ -22,7 +22,7 @@ use sha1::{Digest, Sha1};
 
 use crate::change::Editor;
 use crate::nodes::{self, existing};
-use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, following};
+use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, all_members};
 
 /// The maximum number of [former peer URLs](NodeRecord::former_peer_urls). The oldest remain, because the node has started with them.
 const FORMER_URLS_MAX: usize = 8;
@@ -74,7 +74,7 @@ pub(crate) fn add(
     let row = NodeRecord { id, peer_urls, is_learner, votes: !is_learner, ..NodeRecord::default() };
     nodes::put(editor.txn, &row)?;
     row.record(editor, &format!("is added with the peer URLs {}", row.peer_urls.join(", ")))?;
-    following::adapt(editor.txn).map(|()| id)
+    all_members::adapt(editor.txn).map(|()| id)
 }
 
 /// Takes the next step of a removal. Returns whether the member is removed now.
@@ -85,7 +85,7 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
         let survey = &editor.facts.survey;
         let is_empty = survey.empty.contains(&id) && survey.last_event >= row.leaving_since;
         // broken RemovesMemberWithReplicas: let is_empty = true;
-        // If a leader removed itself, the other member of a pair might never learn that it needs no second vote.
+        // The leader never removes itself. With two members, the other one might never learn that it no longer needs a second vote.
         let is_possible = id != editor.facts.leader && editor.may_change_votes();
         if !is_empty || !is_possible || members.check_remove(id).is_err() {
             return Ok(false);
@@ -112,7 +112,7 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
     row.record(editor, "is leaving: its replicas move to other nodes")?;
     let leaving_since = editor.txn.counts()?.last_event;
     nodes::put(editor.txn, &NodeRecord { is_leaving: true, leaving_since, ..row })?;
-    following::adapt(editor.txn).map(|()| false)
+    all_members::adapt(editor.txn).map(|()| false)
 }
 
 /// Promotes a learner. The transaction must be able to change votes.
@@ -121,17 +121,17 @@ pub(crate) fn promote(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error>
     if !row.is_learner {
         return Err(Error::MemberNotLearner);
     }
-    let lacks_default = following::range(editor.txn)?.is_some_and(|default| {
+    let lacks_default = all_members::range(editor.txn)?.is_some_and(|default| {
         default.range.placement.on(id).is_none_or(|own| own.state() != ReplicaState::Active)
     });
-    // The catalog changes rarely, so a learner that has stopped may still have all of it.
+    // Require a connection too. The catalog changes rarely, so even a learner that has stopped may still have its whole log.
     if lacks_default || !editor.facts.connected_for.contains_key(&id) {
         return Err(Error::LearnerNotReady);
     }
     Members::of(editor)?.check_promote(id)?;
     editor.change_votes(VoteChange::AddVoter(id));
     nodes::put(editor.txn, &NodeRecord { is_learner: false, votes: true, ..row })?;
-    following::adapt(editor.txn)
+    all_members::adapt(editor.txn)
 }
 
 /// Changes the peer URLs of a member. Like etcd, this does not validate them.
@@ -165,7 +165,7 @@ impl<'a> Members<'a> {
         self.rows.iter().filter(|row| row.votes)
     }
 
-    /// Whether the members other than `id` leave room for a learner.
+    /// Checks that another learner is within the limit, not counting the member `id`.
     pub(crate) fn check_place_for_learner(&self, id: u64) -> Result<(), Error> {
         let others = self.rows.iter().filter(|row| row.is_learner && row.id != id);
         if others.count() < self.limits.learners_max { Ok(()) } else { Err(Error::TooManyLearners) }
@@ -254,7 +254,7 @@ fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Whether the started voters are a quorum after adding `more` started and `more` total voters.
+/// Whether the started voters are a quorum after adding `more.0` started voters and `more.1` voters in total.
 fn quorum_started((started, voters): (usize, usize), more: (usize, usize)) -> bool {
     started + more.0 >= quorum(voters + more.1)
 }

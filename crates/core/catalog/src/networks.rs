@@ -10,14 +10,14 @@ use ipnet::{IpNet, Ipv4Net};
 /// Each node has the records of all keyspaces, so the setting must be short.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// The length of the prefix `::ffff:0:0/96`, below which IPv6 has the addresses of IPv4.
+/// The length of the prefix `::ffff:0:0/96`, which contains the IPv4-mapped IPv6 addresses.
 const MAPPED_PREFIX_BITS: u8 = 96;
 
 /// A list of networks and addresses, such as `10.0.0.0/8,fd00::1`. The empty text is the empty list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(Vec<IpNet>);
 
-/// Why a text is no list of [`Networks`].
+/// Why a text is not a valid list of [`Networks`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworksError {
     /// The text exceeds its limit.

@@ -1,7 +1,7 @@
 //! The nodes of the cluster, and the tokens with which they join.
 //!
 //! Every node has a replica of the system range. A node that joins with a token begins without a vote, but serves all calls.
-//! From then on the placement controller chooses the voters, and `default` no longer follows the members.
+//! From then on the placement controller chooses the voters, and `default` is no longer replicated on all members.
 
 use bytes::Bytes;
 use keyspace::{Error, Transaction, parse_urls};
@@ -15,14 +15,14 @@ use crate::change::Editor;
 use crate::members::Members;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, KeyspaceChange, VoteChange, Work, events, following, keys, keyspaces, member_id,
-    members,
+    Catalog as _, KeyspaceChange, VoteChange, Work, all_members, events, keys, keyspaces,
+    member_id, members,
 };
 
 /// Increases with each feature that all nodes must know before a cluster uses it.
 pub const FEATURE_LEVEL: u32 = 1;
 
-/// The record of a node. That of a removed node remains, because its id must not be used again: it may have voted.
+/// The record of a node. A removed node keeps its record, so that its id is never used again: the node may have voted under that id.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct NodeRecord {
     /// The id of the node, of the member, and of its replica of the system range.
@@ -61,7 +61,8 @@ pub struct NodeRecord {
     /// Whether its removal is complete.
     #[prost(bool, tag = "12")]
     pub is_removed: bool,
-    /// The id of the event with which its removal has begun. An earlier survey may belong to a cancelled removal.
+    /// The id of the event with which its removal began. A survey from before that event may describe an earlier, cancelled removal, and
+    /// does not count.
     #[prost(uint64, tag = "13")]
     pub leaving_since: u64,
     /// The peer URLs before `member update`. The node may answer there until it has started with the new ones.
@@ -108,7 +109,7 @@ impl NodeRecord {
         pb::Member { id, name, peer_urls, client_urls, is_learner }
     }
 
-    /// A node that has never served clients does not count.
+    /// Whether the node has finalized its upgrade to this version. A node that has never served clients counts as upgraded.
     pub(crate) fn is_upgraded(&self) -> bool {
         self.client_urls.is_empty() || self.feature_level >= FEATURE_LEVEL
     }
@@ -141,13 +142,14 @@ pub struct Publish {
     /// The URLs for clients.
     #[prost(string, repeated, tag = "3")]
     pub client_urls: Vec<String>,
-    /// The [`FEATURE_LEVEL`] of its version, or a lower one while its upgrade can be taken back.
+    /// The [`FEATURE_LEVEL`] of its version, or a lower one while its upgrade can still be rolled back.
     #[prost(uint32, tag = "4")]
     pub feature_level: u32,
-    /// See [`Node::locality`]. With none, the node keeps its locality.
+    /// See [`Node::locality`]. If this is empty, the node keeps its stored locality.
     #[prost(string, repeated, tag = "5")]
     pub locality: Vec<String>,
-    /// The peer URLs in its settings. They never replace the listed ones, but show that the node has moved there.
+    /// The peer URLs in its configuration. They never replace the URLs in the catalog. If they match those, the node has moved, and its
+    /// former URLs are dropped.
     #[prost(string, repeated, tag = "6")]
     pub peer_urls: Vec<String>,
 }
@@ -180,17 +182,17 @@ pub struct NodeChange {
 pub enum NodeAction {
     /// Moves all leaders away from a node, if no keyspace needs it for its quorum. Other draining nodes count as stopped.
     Drain = 0,
-    /// Ends that. Also cancels a removal that is not complete.
+    /// Ends the draining of a node. Also cancels a removal that is not complete.
     Resume = 1,
     /// Stores a token, with which any number of nodes can join.
     AddToken = 2,
     /// Deletes all tokens.
     RevokeTokens = 3,
-    /// Adds a node without a vote. A node that has never started can repeat this.
+    /// Adds a node without a vote. A node that has never started can retry this.
     Join = 4,
     /// Lets a node vote in the system range.
     AddVote = 5,
-    /// Ends that.
+    /// Makes a voter of the system range a learner again.
     RemoveVote = 6,
     /// Begins the removal of a node, if other nodes can take all its replicas.
     Decommission = 7,
@@ -246,7 +248,7 @@ fn is_valid(editor: &Editor<'_, '_>, key: &[u8]) -> Result<bool, Error> {
         .is_some_and(|expires_s| editor.facts.unix_time_s < expires_s))
 }
 
-/// `is_chosen` learns whether a token is still valid.
+/// Deletes the join tokens that `is_chosen` selects. Its argument says whether the token is still valid.
 pub(crate) fn delete_tokens(
     editor: &mut Editor<'_, '_>,
     is_chosen: fn(bool) -> bool,
@@ -309,7 +311,8 @@ fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
             will_run(one)
                 && nodes.iter().any(|other| will_run(other) && one.unheard.contains(&other.id))
         });
-        // The others do not hear a node that is down, but that ends when it returns.
+        // Test whether the quorums would be lost even with all nodes up. Ignore broken links for that, because a node that is down also
+        // shows as unheard until it returns.
         let recovered =
             |one: &Node| Node { health: Health::Steady, unheard: Vec::new(), ..one.clone() };
         let all_up: Vec<_> = nodes.iter().map(recovered).collect();
@@ -344,13 +347,13 @@ fn resume(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
         node.record(editor, what)?;
     }
     put(editor.txn, &NodeRecord { is_draining: false, is_leaving: false, ..node })?;
-    following::adapt(editor.txn)
+    all_members::adapt(editor.txn)
 }
 
 fn decommission(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     let node = existing(editor.txn, change.id)?;
     let losing = editor.facts.survey.dependents.losing_replicas(&editor.nodes()?, node.id);
-    // If the node cannot leave at all, the removal has a better reason.
+    // If the node cannot leave at all, let the removal fail with its more helpful error.
     let is_possible = !editor.facts.survey.indispensable.contains(&node.id);
     if losing.count > 0 && is_possible && !change.force {
         return Err(Error::Unsafe(format!(
@@ -366,8 +369,8 @@ fn join(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
         return Err(Error::JoinTokenInvalid);
     }
     let (peer_urls, members) = (parse_urls(&change.peer_urls)?, Members::of(editor)?);
-    let is_repeated = |row: &NodeRecord| row.name.is_empty() && row.peer_urls == peer_urls;
-    if members.rows.iter().any(|row| is_repeated(row) && !row.is_leaving) {
+    let is_retry = |row: &NodeRecord| row.name.is_empty() && row.peer_urls == peer_urls;
+    if members.rows.iter().any(|row| is_retry(row) && !row.is_leaving) {
         return Ok(());
     }
     let mut time = editor.facts.unix_time_s;
@@ -377,11 +380,11 @@ fn join(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     let id = member_id(&peer_urls, "", Some(time));
     members.check_urls_unused(id, &peer_urls)?;
     add_without_vote(editor, id, peer_urls)?;
-    end_following(editor, Rules::default())
+    end_all_members_rule(editor, Rules::default())
 }
 
-/// The previous node has lost its votes with its data, so the new one cannot take over its id. Removing it first costs nothing, because
-/// it is down anyway.
+/// Takes the next step to add a node of a node set. If a previous node has the same peer URLs, this removes it first, which costs nothing
+/// because it is down anyway. The new node cannot take over its id, because the previous node has lost its votes with its data.
 fn admit(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     match editor.txn.node_record(change.id)? {
         Some(own) if !own.is_removed => return Ok(()),
@@ -392,8 +395,8 @@ fn admit(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
         return Err(Error::Unsafe("a recovery is running: see `quorate job list`".to_owned()));
     }
     let peer_urls = parse_urls(&change.peer_urls)?;
-    // The previous node still counts here, so a lost volume does not reduce the replicas of `default`.
-    end_following(editor, following::rules_like_members(&*editor.txn)?)?;
+    // Derive the rules while the previous node still counts as a member, so that a lost volume does not reduce the replicas of `default`.
+    end_all_members_rule(editor, all_members::rules_like_members(&*editor.txn)?)?;
     let has_url = |row: &NodeRecord| row.peer_urls.iter().any(|url| peer_urls.contains(url));
     let Some(previous) = editor.txn.node_records()?.into_iter().find(has_url) else {
         return add_without_vote(editor, change.id, peer_urls);
@@ -417,9 +420,9 @@ fn add_without_vote(
     put(editor.txn, &NodeRecord { id, peer_urls, has_joined: true, ..NodeRecord::default() })
 }
 
-/// Gives `default` these rules, if it still follows the members.
-fn end_following(editor: &mut Editor<'_, '_>, rules: Rules) -> Result<(), Error> {
-    let Some(default) = following::range(editor.txn)? else { return Ok(()) };
+/// Gives `default` these rules, if it is still replicated on all members.
+fn end_all_members_rule(editor: &mut Editor<'_, '_>, rules: Rules) -> Result<(), Error> {
+    let Some(default) = all_members::range(editor.txn)? else { return Ok(()) };
     let ordinary = KeyspaceChange { rules: Some(rules), ..KeyspaceChange::default() };
     keyspaces::update(editor, default.keyspace, ordinary)
 }

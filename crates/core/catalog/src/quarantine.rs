@@ -1,7 +1,8 @@
 //! Pauses a job or a mirror that harms its nodes, in the whole cluster.
 //!
-//! A replica stays on its node, so that node can isolate it alone. But a job moves on when its node dies, and every node keeps a mirror of
-//! the services of a keyspace. So the nodes report each [`Incident`], and the catalog pauses its owner after the second one in a day.
+//! A replica stays on its node, so that node can quarantine it on its own. But a job moves to another node when its node dies, and every
+//! node keeps a mirror of the services of a keyspace. So either could crash all nodes in turn. The nodes therefore report each
+//! [`Incident`], and the catalog pauses the job or the mirrors after the second incident in a day.
 
 use keyspace::Error;
 use prost::Message;
@@ -9,10 +10,10 @@ use prost::Message;
 use crate::change::Editor;
 use crate::{Catalog as _, JobState, Keyspace, KeyspaceId, events, jobs, keyspaces};
 
-/// Two incidents count together within this time.
+/// A second incident within this time pauses its owner.
 const WINDOW_S: u64 = 24 * 3600;
 
-/// Work for a keyspace that belongs to no range.
+/// The work that has caused an incident. It belongs to a keyspace, but to none of its ranges.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
 pub enum Owner {
     /// The job with this id.
@@ -35,10 +36,10 @@ impl std::fmt::Display for Owner {
 /// An owner has crashed a node, or has stalled one of its shared threads.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Incident {
-    /// What the thread has worked for.
+    /// The job or mirror that the thread was working for.
     #[prost(oneof = "Owner", tags = "1, 2")]
     pub owner: Option<Owner>,
-    /// A random number, so that a repeated report counts once.
+    /// A random number, so that a retried report counts once.
     #[prost(fixed64, tag = "3")]
     pub id: u64,
     /// Whether it is a stall, and not a crash.
@@ -74,7 +75,7 @@ impl Quarantine {
         self.is_paused.then_some(&self.text)
     }
 
-    /// The record after an incident, unless that changes nothing.
+    /// Returns the record after an incident. `None` if nothing changes, because the owner is already paused or the report is a duplicate.
     fn after(old: Option<&Self>, id: u64, time_s: u64, what: &str) -> Option<Box<Self>> {
         let first = Self { id, time_s, text: format!("it has {what}"), is_paused: false };
         Some(Box::new(match old {

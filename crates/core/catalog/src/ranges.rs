@@ -1,7 +1,7 @@
 //! Range descriptors: which keys a range has, and where its replicas are.
 //!
 //! INVARIANT: A plan or a report has an effect only on the generation of the placement that it names. So a late or
-//! repeated one is harmless.
+//! retried one is harmless.
 //!
 //! INVARIANT: No replica begins to join a node whose removal has begun.
 
@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::{are_whole, count, store};
-use crate::resizes::{self, ResizeReport};
+use crate::splits_and_merges::{self, SplitMergeReport};
 use crate::{Catalog as _, Keyspace, KeyspaceId, Refusal, Sample, events, jobs, keys, keyspaces};
 
 /// The range of the catalog. Its replicas have the ids of their nodes, and it has no descriptor.
@@ -50,13 +50,14 @@ pub struct RangeDescriptor {
     #[prost(message, optional, tag = "7")]
     pub recovery: Option<RangeRecovery>,
     #[prost(uint64, tag = "8")]
-    pub(crate) root: u64,
+    pub(crate) sequencer: u64,
     /// The number of the last split or merge that has changed its span, or 0.
     #[prost(uint64, tag = "9")]
     pub span_version: u64,
-    /// If a split has created it: the number of its first replicas. They begin blank, and inherit their keys on their own nodes.
+    /// If a split has created the range: the number of its first replicas. They start uninitialized, and each gets its keys from the split
+    /// range on its own node.
     #[prost(uint64, tag = "10")]
-    pub heirs: u64,
+    pub right_hand_replicas: u64,
     /// Whether an automatic merge may remove the boundary at its start.
     #[prost(bool, tag = "11")]
     pub is_automatic: bool,
@@ -88,8 +89,8 @@ impl RangeDescriptor {
 
     /// The ids of the replicas that inherit their keys.
     #[must_use]
-    pub fn heir_ids(&self) -> std::ops::Range<u64> {
-        placement::FIRST_REPLICA_ID..placement::FIRST_REPLICA_ID + self.heirs
+    pub fn right_hand_replica_ids(&self) -> std::ops::Range<u64> {
+        placement::FIRST_REPLICA_ID..placement::FIRST_REPLICA_ID + self.right_hand_replicas
     }
     /// The id of the range.
     #[must_use]
@@ -103,10 +104,10 @@ impl RangeDescriptor {
         KeyspaceId(self.keyspace)
     }
 
-    /// The root of its keyspace, if this is a data range.
+    /// The sequencer of its keyspace, if this is a data range.
     #[must_use]
-    pub fn root(&self) -> Option<RangeId> {
-        (self.root != 0).then_some(RangeId(self.root))
+    pub fn sequencer(&self) -> Option<RangeId> {
+        (self.sequencer != 0).then_some(RangeId(self.sequencer))
     }
 
     /// How requests name it.
@@ -121,7 +122,7 @@ impl RangeDescriptor {
 pub struct RangeRef {
     /// The range.
     pub id: RangeId,
-    /// See [`RangeDescriptor::generation`]. `None` fits any.
+    /// See [`RangeDescriptor::generation`]. `None` matches any generation.
     pub generation: Option<u64>,
 }
 
@@ -166,20 +167,24 @@ impl Placed {
     /// multiply the limits of a whole node.
     #[must_use]
     pub fn priority(&self) -> RangePriority {
-        if self.range.root().is_some() { RangePriority::Normal } else { self.keyspace.priority() }
+        if self.range.sequencer().is_some() {
+            RangePriority::Normal
+        } else {
+            self.keyspace.priority()
+        }
     }
 
-    /// Whether the range is the root of a split keyspace.
+    /// Whether the range is the sequencer of a split keyspace.
     #[must_use]
-    pub fn is_root(&self) -> bool {
-        self.keyspace.is_split() && self.range.root().is_none()
+    pub fn is_sequencer(&self) -> bool {
+        self.keyspace.is_split() && self.range.sequencer().is_none()
     }
 
-    /// The replicas to which the rules apply: all except the learners of a root.
+    /// The replicas to which the rules apply: all except the learners of a sequencer.
     #[must_use]
     pub fn ruled(&self) -> Cow<'_, Placement> {
         let placement = &self.range.placement;
-        if self.is_root() { Cow::Owned(placement.voting()) } else { Cow::Borrowed(placement) }
+        if self.is_sequencer() { Cow::Owned(placement.voting()) } else { Cow::Borrowed(placement) }
     }
 
     /// Whether it has fewer replicas than are [possible](Self::replicas_possible).
@@ -193,7 +198,7 @@ impl Placed {
     pub fn problems(&self, leader: u64, nodes: &[Node]) -> Vec<placement::Problem> {
         let (rules, all) = (self.rules(), &self.range.placement);
         match placement::problems(rules, &self.ruled(), leader, nodes) {
-            // A recovery may have left only the learners of a root.
+            // The range is not lost if the sequencer still has learners, which a recovery may have left as its only replicas.
             found if found == [placement::Problem::Lost] => {
                 placement::problems(rules, all, leader, nodes)
             }
@@ -204,16 +209,17 @@ impl Placed {
     /// The range as the planner sees it, without a load and a size.
     #[must_use]
     pub fn for_planner(&self) -> placement::Range {
-        let role = match self.range.root() {
-            Some(root) => Role::Data { root: root.0 },
-            None if self.is_root() => Role::Root,
+        let role = match self.range.sequencer() {
+            Some(sequencer) => Role::Data { sequencer: sequencer.0 },
+            None if self.is_sequencer() => Role::Sequencer,
             None => Role::Whole,
         };
         let (rules, placement) = (self.rules().clone(), self.range.placement.clone());
-        let splits_it = |request: &crate::ResizeRequest| {
+        let splits_it = |request: &crate::SplitMergeRequest| {
             !request.is_merge && self.range.span().keys().contains(&request.key)
         };
-        let awaits_split = role != Role::Root && self.keyspace.resizes.queue.iter().any(splits_it);
+        let awaits_split =
+            role != Role::Sequencer && self.keyspace.splits_and_merges.queue.iter().any(splits_it);
         let id = self.range.id;
         placement::Range { id, rules, placement, role, awaits_split, load: 0, bytes: 0 }
     }
@@ -223,11 +229,11 @@ impl Placed {
     pub fn replicas_possible(&self, nodes: &[Node]) -> usize {
         let rules = self.rules();
         let usable = nodes.iter().filter(|node| rules.can_use(node)).count();
-        if rules.follows_members { usable } else { usable.min(rules.target()) }
+        if rules.replicated_on_all_members { usable } else { usable.min(rules.target()) }
     }
 
-    /// Whether that many replicas pass the constraints, and none moves. A replica on another node may only remain if the range
-    /// would have too few without it, because the planner keeps it then.
+    /// Whether as many replicas as `replicas_possible` returns satisfy the constraints, and no replica is moving. A replica that
+    /// violates the constraints is accepted only if the range would have too few replicas without it, because the planner then keeps it.
     #[must_use]
     pub fn is_replicated(&self, nodes: &[Node]) -> bool {
         let placement = self.ruled();
@@ -266,10 +272,10 @@ pub struct LogEnd {
     /// Whether the voters on the remaining nodes are a quorum.
     #[prost(bool, tag = "4")]
     pub has_quorum: bool,
-    /// Whether that may still change: its last entries may move the votes to lost nodes, as soon as a leader commits them.
+    /// Whether `has_quorum` may still change, because uncommitted entries would move votes to lost nodes once a leader commits them.
     #[prost(bool, tag = "5")]
     pub is_provisional: bool,
-    /// Whether the replica has no data, but the left neighbour on its node has its keys from before a split.
+    /// Whether the replica has no data, but its left neighbour on the same node still has its keys, because it has not applied the split.
     #[prost(bool, tag = "6")]
     pub is_covered: bool,
 }
@@ -304,13 +310,13 @@ pub enum RangeStep {
     Plan(Placement),
     /// The leader of the range reports that its members are the wanted replicas.
     #[prost(message, tag = "4")]
-    Settled(Settled),
+    Converged(Converged),
     /// A node reports that it has erased the replica with this id.
     #[prost(uint64, tag = "5")]
     Erased(u64),
     /// A corruption check has found that the replica with this id has wrong data.
     #[prost(uint64, tag = "6")]
-    Damaged(u64),
+    Corrupt(u64),
     /// A node reports on its replica, for a recovery.
     #[prost(message, tag = "7")]
     LogEnd(LogEnd),
@@ -319,22 +325,22 @@ pub enum RangeStep {
     Stalled(u64),
     /// A node reports on a split or a merge in the keyspace of the range. The generation does not matter.
     #[prost(message, tag = "9")]
-    Resize(ResizeReport),
+    SplitOrMerge(SplitMergeReport),
     /// A node reports that it does not start the replica with this id, which has crashed it.
     #[prost(uint64, tag = "10")]
-    Isolated(u64),
-    /// The leader of a keyspace reports its [`Refusal`]. The generation does not matter: a leader repeats its report until the
+    Quarantined(u64),
+    /// The leader of a keyspace reports its [`Refusal`]. The generation does not matter: a leader resends its report until the
     /// descriptor agrees.
     #[prost(enumeration = "Refusal", tag = "11")]
     Refuses(i32),
-    /// The leader of a root reports that it has bumped the revision after this number of recoveries. The generation does not matter.
+    /// The leader of a sequencer reports that it has bumped the revision after this number of recoveries. The generation does not matter.
     #[prost(uint64, tag = "13")]
     Bumped(u64),
 }
 
-/// The details of [`RangeStep::Settled`].
+/// The details of [`RangeStep::Converged`].
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Settled {
+pub struct Converged {
     /// The ids of the joining replicas that still lack data.
     #[prost(uint64, repeated, tag = "1")]
     pub behind: Vec<u64>,
@@ -345,7 +351,7 @@ pub(crate) fn put(txn: &mut Transaction<'_>, range: &RangeDescriptor) -> Result<
 }
 
 pub(crate) fn delete(txn: &mut Transaction<'_>, range: RangeId) -> Result<(), Error> {
-    txn.delete(&keys::numbered(keys::FOUNDING_ROWS, range.0))?;
+    txn.delete(&keys::numbered(keys::BOOTSTRAP_ROWS, range.0))?;
     txn.delete(&keys::numbered(keys::RANGES, range.0))
 }
 
@@ -376,14 +382,15 @@ pub(crate) fn replace_with(
     mut place: impl FnMut(&RangeDescriptor, &Rules) -> Result<Placement, Error>,
 ) -> Result<RangeId, Error> {
     delete_all(txn, keyspace)?;
-    let root = txn.counts()?.last_range + 1;
-    let first = RangeDescriptor { id: root, keyspace: keyspace.id, ..RangeDescriptor::default() };
+    let sequencer = txn.counts()?.last_range + 1;
+    let first =
+        RangeDescriptor { id: sequencer, keyspace: keyspace.id, ..RangeDescriptor::default() };
     let mut ranges = vec![first.clone()];
     if keyspace.is_split() {
         let mut start = Bytes::new();
-        for (id, end) in (root + 1..).zip(keyspace.split_at.drain(..).chain([Bytes::new()])) {
+        for (id, end) in (sequencer + 1..).zip(keyspace.split_at.drain(..).chain([Bytes::new()])) {
             let start = std::mem::replace(&mut start, end.clone());
-            ranges.push(RangeDescriptor { id, root, start, end, ..first.clone() });
+            ranges.push(RangeDescriptor { id, sequencer, start, end, ..first.clone() });
         }
     }
     let automatic = std::mem::take(&mut keyspace.automatic);
@@ -397,7 +404,7 @@ pub(crate) fn replace_with(
     assert!(are_whole(&ranges), "the ranges cover their keyspace exactly once");
     keyspace.ranges = ranges.iter().flat_map(|range| range.id.to_be_bytes()).collect();
     ranges.iter().try_for_each(|range| put(txn, range))?;
-    keyspaces::put(txn, keyspace).map(|()| RangeId(root))
+    keyspaces::put(txn, keyspace).map(|()| RangeId(sequencer))
 }
 
 pub(crate) fn set_leader(
@@ -414,31 +421,31 @@ pub(crate) fn set_leader(
     put(txn, &range)
 }
 
-/// Asks the nodes to start the isolated replicas of a keyspace. Returns whether it has any.
+/// Asks the nodes to start the quarantined replicas of a keyspace. Returns whether it has any.
 pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<bool, Error> {
     let name = &keyspace.name;
     let mut ranges = Vec::new();
-    for id in keyspace.ranges().chain(keyspace.resizes.reserved()) {
+    for id in keyspace.ranges().chain(keyspace.splits_and_merges.reserved()) {
         ranges.extend(editor.txn.descriptor(id)?);
     }
-    if !ranges.iter().any(|range| range.placement.has_isolated()) {
+    if !ranges.iter().any(|range| range.placement.has_quarantined()) {
         return Ok(false);
     }
     for mut range in ranges {
         range.placement.retry();
-        // This also voids the report of a data replica that is still on its way.
+        // The new generation also invalidates any report of a quarantined replica that is still in flight.
         range.placement.generation += 1;
         put(editor.txn, &range)?;
     }
     events::record(
         editor,
         "keyspace",
-        format!("the isolated replicas of keyspace {name} start again"),
+        format!("the quarantined replicas of keyspace {name} start again"),
     )?;
     Ok(true)
 }
 
-/// Replaces the rules of a keyspace, which then does not follow the members. The caller stores the keyspace.
+/// Replaces the rules of a keyspace, which then is not replicated on all members. The caller stores the keyspace.
 pub(crate) fn set_rules(
     txn: &mut Transaction<'_>,
     keyspace: &mut Keyspace,
@@ -446,14 +453,14 @@ pub(crate) fn set_rules(
 ) -> Result<(), Error> {
     for id in keyspace.ranges() {
         let Some(mut range) = txn.descriptor(id)? else { continue };
-        if keyspace.rules.follows_members {
-            range.placement.stop_following();
+        if keyspace.rules.replicated_on_all_members {
+            range.placement.stop_replicating_on_all_members();
         }
         // A plan for the old rules must have no effect.
         range.placement.generation += 1;
         put(txn, &range)?;
     }
-    keyspace.rules = Rules { follows_members: false, ..rules };
+    keyspace.rules = Rules { replicated_on_all_members: false, ..rules };
     Ok(())
 }
 
@@ -483,11 +490,11 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 }
                 continue;
             }
-            Some(RangeStep::Isolated(id)) if placement.mark_isolated(id) => {}
+            Some(RangeStep::Quarantined(id)) if placement.mark_quarantined(id) => {}
             _ if range.recovery.is_some() || range.is_refilling || !may_plan => continue,
             Some(RangeStep::Plan(planned)) => {
                 let keyspace = editor.txn.keyspace(KeyspaceId(range.keyspace))?.unwrap_or_default();
-                if keyspace.resizes.concerns(RangeId(range.id))
+                if keyspace.splits_and_merges.concerns(RangeId(range.id))
                     || !planned.wanted().all(|one| stays(one.node) || is_kept(placement, one))
                 {
                     continue;
@@ -498,19 +505,19 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                     note(editor, &range, described)?;
                 }
             }
-            Some(RangeStep::Settled(settled)) => placement.settle(&settled.behind),
+            Some(RangeStep::Converged(converged)) => placement.converge(&converged.behind),
             Some(RangeStep::Erased(id)) => {
                 placement
                     .replicas
                     .retain(|one| (one.id, one.state()) != (id, ReplicaState::Removed));
             }
-            Some(RangeStep::Damaged(id)) => {
-                let Some(node) = placement.mark_damaged(id) else { continue };
+            Some(RangeStep::Corrupt(id)) => {
+                let Some(node) = placement.mark_corrupt(id) else { continue };
                 jobs::begin_repair(editor, &range, id, node)?;
             }
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
-            Some(RangeStep::Stalled(_) | RangeStep::Isolated(_)) | None => continue,
-            Some(RangeStep::Resize(_) | RangeStep::Refuses(_)) => continue,
+            Some(RangeStep::Stalled(_) | RangeStep::Quarantined(_)) | None => continue,
+            Some(RangeStep::SplitOrMerge(_) | RangeStep::Refuses(_)) => continue,
             Some(RangeStep::Bumped(_)) => continue,
         }
         range.placement.generation = generation + 1;
@@ -519,7 +526,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
     for (described, keyspaces) in moves {
         events::record(editor, "move", format!("{keyspaces}: {described}"))?;
     }
-    crate::following::adapt(editor.txn)
+    crate::all_members::adapt(editor.txn)
 }
 
 /// Evaluates a step that does not depend on the placement. Returns false for any other step.
@@ -529,7 +536,7 @@ fn report_without_generation(
     step: Option<&RangeStep>,
 ) -> Result<bool, Error> {
     match step {
-        Some(&RangeStep::Resize(report)) => resizes::report(editor, range, report)?,
+        Some(&RangeStep::SplitOrMerge(report)) => splits_and_merges::report(editor, range, report)?,
         Some(&RangeStep::Bumped(count)) => crate::bumps::confirm(editor.txn, range, count)?,
         Some(&RangeStep::Refuses(refusal)) => {
             let Some(range) = editor.txn.descriptor(range)? else { return Ok(true) };
@@ -564,10 +571,10 @@ fn examine(
     if before != 0 {
         count_recovery(editor.txn, range.keyspace())?;
     }
-    if range.heirs > 0 {
+    if range.right_hand_replicas > 0 {
         logs.insert(log.node, log);
         let is_empty = logs.values().all(|log| log.term == 0 && !log.has_quorum);
-        resizes::recovery::ends(
+        splits_and_merges::recovery::ends(
             editor,
             range.clone(),
             is_empty,
@@ -585,8 +592,8 @@ fn is_kept(before: &Placement, planned: &Replica) -> bool {
 pub(crate) fn count_recovery(txn: &mut Transaction<'_>, id: KeyspaceId) -> Result<(), Error> {
     let Some(mut keyspace) = txn.keyspace(id)? else { return Ok(()) };
     keyspace.recoveries = keyspace.recoveries.saturating_add(1);
-    // One range forks in its forced entry. A later split must not repeat that.
-    if !keyspace.is_split() && keyspace.resizes.running.is_none() {
+    // A keyspace with one range forks in the entry that forces its recovery. So it owes no bump, even if it splits later.
+    if !keyspace.is_split() && keyspace.splits_and_merges.running.is_none() {
         keyspace.bumped_recoveries = keyspace.recoveries;
     }
     keyspaces::put(txn, &keyspace)
@@ -618,7 +625,8 @@ fn describe_move(
     Ok(Some(format!("a replica {what} ({})", after.reason())))
 }
 
-/// When all remaining nodes have reported, the most recent replica decides whether the range still has a quorum.
+/// Records a node's report for a recovery. When all remaining nodes have reported, the replica with the most recent log decides: if it has
+/// a quorum or no data, the recovery of the range ends. Otherwise that replica is chosen to remove the lost ones by force.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
     let Some(recovery) = &mut range.recovery else { return };
@@ -642,15 +650,17 @@ fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
         if best.term == 0 {
             range.placement.give_up(nodes);
         }
-    } else if std::mem::replace(&mut recovery.chosen, best.node) == 0 && range.root().is_some() {
-        // The others may have applied a write whose decision the chosen replica can no longer learn, or the reverse.
+    } else if std::mem::replace(&mut recovery.chosen, best.node) == 0 && range.sequencer().is_some()
+    {
+        // Replace the other replicas of a data range. They may have applied a write whose decision the chosen replica can no longer learn,
+        // or the reverse, so their data may differ.
         let is_other = |one: &&placement::Replica| {
             one.node != best.node && nodes.iter().any(|node| node.id == one.node)
         };
         for id in
             range.placement.replicas.iter().filter(is_other).map(|one| one.id).collect::<Vec<_>>()
         {
-            range.placement.mark_damaged(id);
+            range.placement.mark_corrupt(id);
         }
     }
 }

@@ -11,7 +11,7 @@ use placement::Node;
 use prost::Message;
 use proto::etcdserverpb as pb;
 
-use crate::resizes::FoundingRow;
+use crate::splits_and_merges::BootstrapRow;
 use crate::{
     CopiedAdministrators, Event, Job, Keyspace, KeyspaceId, NodeRecord, Placed, RangeDescriptor,
     SYSTEM_RANGE, Settings, keys, used_names,
@@ -125,7 +125,7 @@ pub trait Catalog {
         Ok(Some(Placed { keyspace, range }))
     }
 
-    /// The only range or the root of a keyspace. `None` while a job waits for a node that can load the keyspace.
+    /// The only range or the sequencer of a keyspace. `None` while a job waits for a node that can load the keyspace.
     fn first_range(&self, keyspace: &Keyspace) -> Result<Option<RangeDescriptor>, Error> {
         keyspace.ranges().next().map_or(Ok(None), |range| self.descriptor(range))
     }
@@ -141,7 +141,7 @@ pub trait Catalog {
         Layout::new(self.ranges_of(keyspace)?.iter().skip(1).map(RangeDescriptor::span).collect())
     }
 
-    /// The range of a keyspace that has a key. `None` if the keyspace has no ranges.
+    /// Returns the range of a keyspace that contains `key`, or `None` if the keyspace has no ranges.
     fn locate(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<RangeDescriptor>, Error> {
         let all: Vec<_> = keyspace.ranges().collect();
         let (mut rest, mut found) = (&all[..], None);
@@ -152,12 +152,14 @@ pub trait Catalog {
         Ok(found)
     }
 
-    /// The meta row that makes the first state of a range a root or a data range.
-    fn founding_row(&self, placed: &Placed) -> Result<Option<(Bytes, Bytes)>, Error> {
-        Ok(match record(self, &keys::numbered(keys::FOUNDING_ROWS, placed.range.id))? {
-            Some(FoundingRow { key, value }) => (!key.is_empty()).then_some((key, value)),
-            None if placed.is_root() => Some(rows::layout_row(&self.layout(&placed.keyspace)?)),
-            None => placed.range.root().map(|_| rows::span_row(&placed.range.span())),
+    /// The meta row that makes the first state of a range a sequencer or a data range.
+    fn bootstrap_row(&self, placed: &Placed) -> Result<Option<(Bytes, Bytes)>, Error> {
+        Ok(match record(self, &keys::numbered(keys::BOOTSTRAP_ROWS, placed.range.id))? {
+            Some(BootstrapRow { key, value }) => (!key.is_empty()).then_some((key, value)),
+            None if placed.is_sequencer() => {
+                Some(rows::layout_row(&self.layout(&placed.keyspace)?))
+            }
+            None => placed.range.sequencer().map(|_| rows::span_row(&placed.range.span())),
         })
     }
 
@@ -330,7 +332,7 @@ pub(crate) fn count<T>(
 ) -> Result<T, Error> {
     let mut counts = txn.counts()?;
     let before = counts.last_ids();
-    // No cluster reaches such an id. The next ones would overflow.
+    // No real cluster reaches such an id, so the record is invalid. Counting on from it could overflow.
     if before.iter().any(|&id| id > u64::MAX / 2) {
         return Err(invalid("the counts"));
     }
@@ -357,13 +359,16 @@ pub fn check_records(view: &View) -> Result<(), Error> {
     require(view.node_records()?.iter().all(|node| node.id != 0), "a node")?;
     let mut owners = BTreeMap::new();
     for keyspace in &keyspaces {
-        require(has_room(keyspace.resizes.last_begun), "a keyspace")?;
-        let has_one_range = !keyspace.is_split() && keyspace.resizes.queue.is_empty();
-        require(has_one_range || !keyspace.rules.follows_members, "the rules of a keyspace")?;
+        require(has_room(keyspace.splits_and_merges.last_begun), "a keyspace")?;
+        let has_one_range = !keyspace.is_split() && keyspace.splits_and_merges.queue.is_empty();
+        require(
+            has_one_range || !keyspace.rules.replicated_on_all_members,
+            "the rules of a keyspace",
+        )?;
         owners.extend(
             keyspace
                 .ranges()
-                .chain(keyspace.resizes.reserved())
+                .chain(keyspace.splits_and_merges.reserved())
                 .map(|range| (range, keyspace.id())),
         );
         require(are_whole(&view.ranges_of(keyspace)?), "a keyspace")?;
@@ -377,7 +382,8 @@ pub fn check_records(view: &View) -> Result<(), Error> {
             && range.id().0 <= counts.last_range
             && owners.get(&range.id()) == Some(&keyspace.id())
             && has_room(range.generation.max(placement.generation).max(placement.created))
-            && placement.founders.max(range.heirs) <= placement.created.min(u16::MAX.into())
+            && placement.initial_members.max(range.right_hand_replicas)
+                <= placement.created.min(u16::MAX.into())
             && replicas.iter().all(|replica| replica.id != 0 && is_unique(replica));
         require(is_valid, "a range")?;
     }
@@ -385,12 +391,12 @@ pub fn check_records(view: &View) -> Result<(), Error> {
     view.administrators().map(drop)
 }
 
-/// Whether the data ranges of a keyspace name its root, and leave no gap.
+/// Whether the data ranges of a keyspace name its sequencer, and leave no gap.
 pub(crate) fn are_whole(ranges: &[RangeDescriptor]) -> bool {
-    let Some((root, data)) = ranges.split_first() else { return true };
-    root.root().is_none()
-        && root.end.is_empty()
-        && data.iter().all(|range| range.root() == Some(root.id()))
+    let Some((sequencer, data)) = ranges.split_first() else { return true };
+    sequencer.sequencer().is_none()
+        && sequencer.end.is_empty()
+        && data.iter().all(|range| range.sequencer() == Some(sequencer.id()))
         && ranges.windows(2).all(|pair| pair[0].end == pair[1].start)
         && data.last().is_none_or(|last| last.end.is_empty())
 }

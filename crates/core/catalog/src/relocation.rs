@@ -9,10 +9,11 @@ use prost::Message;
 use crate::change::Editor;
 use crate::{Catalog, NodeRecord, jobs, nodes};
 
-/// A relocation goes to the next multiple of this. So it also outranks each `member update` that its node has missed.
+/// A relocation raises the version of an address to the next multiple of this. So it also outranks any `member update` that its node has
+/// missed.
 const VERSIONS_PER_RELOCATION: u64 = 1 << 32;
 
-/// Where the peers of a node look for it.
+/// The addresses at which the peers of a node try to reach it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PeerAddress {
     /// The node.
@@ -57,7 +58,7 @@ impl Relocation {
         let earlier = self.addresses.extract_if(.., |one| one.node == node).next();
         let last =
             earlier.filter(|one| one.version > stored.version).unwrap_or_else(|| stored.clone());
-        // A repeated command changes nothing, so that all nodes still have the same version.
+        // Running the command again on one node must change nothing, so that all nodes still have the same version.
         let is_repeated = last.version > stored.version && last.urls == urls;
         let next = (last.version | (VERSIONS_PER_RELOCATION - 1)).saturating_add(1);
         self.addresses.push(if is_repeated {
@@ -83,7 +84,7 @@ impl Relocation {
             .map(|job| job.status))
     }
 
-    /// Whether the catalog has all of it.
+    /// Whether the catalog already contains the whole relocation.
     pub fn is_stored(&self, catalog: &impl Catalog) -> Result<bool, Error> {
         Ok(!self.is_of_original(catalog)? && self.changed_records(catalog)?.is_empty())
     }

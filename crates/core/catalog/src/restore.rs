@@ -1,7 +1,7 @@
 //! Decides what `backup restore` does with one keyspace.
 //!
 //! A restore keeps no record of its progress. It compares the keyspace that has the wanted name with the backup, so it can be
-//! repeated after any failure. Nodes use this table for continuous backups, and the command line for directories. The first row that
+//! retried after any failure. Nodes use this table for continuous backups, and the command line for directories. The first row that
 //! matches applies:
 //!
 //! | the keyspace in the cluster | action |
@@ -11,7 +11,7 @@
 //! | is `default`, and has lost its first range | replace it, because `default` cannot be deleted |
 //! | is `default`, is ready, and has another history | replace it with `--replace`, or from a continuous backup if it is unused; otherwise refuse |
 //! | is ready, and has another history | refuse |
-//! | is isolated, or has lost a range | refuse |
+//! | is quarantined, or has lost a range | refuse |
 //! | is not ready | replace it, because no client has used it. From a continuous backup only `default`; otherwise refuse |
 //! | is behind the backup | refuse |
 //! | is `default`, and the operator names it with `--replace` | replace it again |
@@ -71,8 +71,8 @@ pub enum Condition {
     Lost,
     /// One of its data ranges has no replica left. That range needs a refill.
     LostDataRange,
-    /// Its replicas are isolated.
-    Isolated,
+    /// Its replicas are quarantined.
+    Quarantined,
     /// Its revision is lower than that of the backup, or no replica reports one.
     Behind,
     /// The caller has found none of these.
@@ -105,8 +105,8 @@ pub enum Obstacle {
     OtherHistory,
     /// See [`Condition::Lost`] and [`Condition::LostDataRange`].
     Lost,
-    /// See [`Condition::Isolated`].
-    Isolated,
+    /// See [`Condition::Quarantined`].
+    Quarantined,
     /// See [`Condition::Behind`].
     Behind,
 }
@@ -124,7 +124,7 @@ pub fn decide(request: Request, existing: Option<Existing>) -> Action {
         _ if is_unrelated && is_given_up => Action::Replace,
         _ if is_unrelated && is_default && source == Source::Continuous => Action::ReplaceIfUnused,
         _ if is_unrelated => Action::Refuse(Obstacle::OtherHistory),
-        Condition::Isolated => Action::Refuse(Obstacle::Isolated),
+        Condition::Quarantined => Action::Refuse(Obstacle::Quarantined),
         Condition::Lost | Condition::LostDataRange => Action::Refuse(Obstacle::Lost),
         _ if !is_ready && (is_default || source == Source::Directory) => Action::Replace,
         _ if !is_ready => Action::Refuse(Obstacle::Exists),
@@ -140,7 +140,7 @@ pub fn decide(request: Request, existing: Option<Existing>) -> Action {
 #[cfg(test)]
 mod tests {
     use super::Action::{AwaitJob, Create, Keep, Refuse, Replace, ReplaceIfUnused};
-    use super::Condition::{Behind, Filling, Isolated, Lost, LostDataRange, Sound};
+    use super::Condition::{Behind, Filling, Lost, LostDataRange, Quarantined, Sound};
     use super::History::{Original, Other, Restored};
     use super::*;
 
@@ -185,7 +185,7 @@ mod tests {
             (default(DIRECTORY), ready(Other, Sound), Refuse(Obstacle::OtherHistory)),
             (replacing(JOB), ready(Other, Sound), Refuse(Obstacle::OtherHistory)),
             (DIRECTORY, ready(Other, Lost), Refuse(Obstacle::OtherHistory)),
-            (DIRECTORY, ready(Original, Isolated), Refuse(Obstacle::Isolated)),
+            (DIRECTORY, ready(Original, Quarantined), Refuse(Obstacle::Quarantined)),
             (JOB, ready(Restored, Lost), Refuse(Obstacle::Lost)),
             (default(DIRECTORY), ready(Original, LostDataRange), Refuse(Obstacle::Lost)),
             (DIRECTORY, incomplete(Other, Behind), Replace),
@@ -208,7 +208,7 @@ mod tests {
         let requests = [JOB, DIRECTORY].into_iter().flat_map(|one| [one, named(one)]);
         for request in requests.flat_map(|one| [one, replacing(one), default(one)]) {
             for history in [Restored, Original, Other] {
-                for condition in [Filling, Lost, LostDataRange, Isolated, Behind, Sound] {
+                for condition in [Filling, Lost, LostDataRange, Quarantined, Behind, Sound] {
                     let is_replaced = decide(request, ready(history, condition)) == Replace;
                     assert_eq!(is_replaced, request.is_default && condition == Lost);
                 }

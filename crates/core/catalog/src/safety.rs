@@ -1,8 +1,8 @@
 //! Which keyspaces depend on a node: whether it can stop, and whether it can leave.
 //!
-//! A transaction has no time to read all descriptors. So a worker thread groups them by their nodes, and the transaction
-//! checks the groups against the nodes as it sees them. Two requests at the same time cannot both pass, because the second
-//! one sees the change of the first.
+//! Reading all descriptors would take too long for a transaction. So a worker thread groups them by their nodes, and the transaction checks
+//! the groups against the current nodes. Two concurrent requests cannot both pass by mistake, because the second one sees the change of the
+//! first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -86,8 +86,8 @@ struct Group {
     /// The nodes that vote now, and those that should.
     voters: Vec<u64>,
     wanted: Vec<u64>,
-    /// The nodes that do not run their replicas.
-    isolated: Vec<u64>,
+    /// The nodes that have quarantined their replicas.
+    quarantined: Vec<u64>,
     constraints: Vec<String>,
     target: usize,
 }
@@ -112,10 +112,10 @@ impl Dependents {
         let group = Group {
             voters: with(ReplicaState::Leaving),
             wanted: with(ReplicaState::Joining),
-            isolated: placement
+            quarantined: placement
                 .replicas
                 .iter()
-                .filter(|one| one.is_isolated)
+                .filter(|one| one.is_quarantined)
                 .map(|one| one.node)
                 .collect(),
             constraints: placed.rules().constraints.clone(),
@@ -133,10 +133,10 @@ impl Dependents {
         };
         let (before, after) = (reachable(running(0).collect()), reachable(running(id).collect()));
         let is_running = nodes.iter().any(|node| node.id == id && node.is_up());
-        let loses = |voters: &[u64], isolated: &[u64]| {
+        let loses = |voters: &[u64], quarantined: &[u64]| {
             let count =
                 voters.iter().filter(|&&voter| nodes.iter().any(|node| node.id == voter)).count();
-            let working = || voters.iter().filter(|voter| !isolated.contains(voter));
+            let working = || voters.iter().filter(|voter| !quarantined.contains(voter));
             let is_quorum = |reachable: &BTreeMap<u64, Vec<u64>>| {
                 let mut leaders = working().filter_map(|voter| reachable.get(voter));
                 leaders.any(|reached| {
@@ -148,7 +148,7 @@ impl Dependents {
                 && (working().any(|&voter| voter == id) || is_quorum(&before))
         };
         let mut sample = self.sample(|group| {
-            loses(&group.voters, &group.isolated) || loses(&group.wanted, &group.isolated)
+            loses(&group.voters, &group.quarantined) || loses(&group.wanted, &group.quarantined)
         });
         let voters = nodes.iter().filter(|node| node.is_voter).map(|node| node.id);
         if loses(&voters.collect::<Vec<_>>(), &[]) {
@@ -181,7 +181,7 @@ impl Dependents {
     }
 }
 
-/// For each of these nodes, those that it reaches directly or through one of the others. That includes itself.
+/// Returns, for each of these nodes, the nodes that it reaches directly or through one relay among them. Each node reaches itself.
 fn reachable(nodes: Vec<&Node>) -> BTreeMap<u64, Vec<u64>> {
     let is_whole = |one: &Node, other: &Node| {
         !one.unheard.contains(&other.id) && !other.unheard.contains(&one.id)

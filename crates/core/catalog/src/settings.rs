@@ -18,7 +18,7 @@ pub struct Settings {
     /// After this time, the controller replaces the replicas of an unreachable node. With 0, each node uses its own setting.
     #[prost(uint64, tag = "2")]
     pub dead_after_ms: u64,
-    /// The same for a range that would lose its quorum with the next failure. With 0, it waits like all others.
+    /// Like `dead_after_ms`, for a range that would lose its quorum with the next failure. With 0, `dead_after_ms` applies.
     #[prost(uint64, tag = "3")]
     pub endangered_after_ms: u64,
     /// After this time without progress, a move is cancelled. With 0, it is the time after which a node is dead.

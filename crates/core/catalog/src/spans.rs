@@ -1,10 +1,10 @@
 //! The boundaries of a split keyspace, and the rules for its prefixes.
 //!
-//! A split keyspace has a *root* without keys, and a *data range* before, between and after its boundaries:
+//! A split keyspace has a *sequencer* without keys, and a *data range* before, between and after its boundaries:
 //!
 //! ```text
 //!     boundaries             /eu/        /eu/m        /eu0
-//!     data ranges    ---8---|-----9-----|-----10-----|---11---     root: 7
+//!     data ranges    ---8---|-----9-----|-----10-----|---11---     sequencer: 7
 //!     rules                 |--- of the prefix /eu/ -|             all others: those of the keyspace
 //! ```
 //!
@@ -98,7 +98,7 @@ pub(crate) fn change_prefix_rules(
         let (prefix, before) = (shown_key(&change.prefix), all.len());
         all.retain(|old| old.prefix != change.prefix);
         match &mut change.rules {
-            Some(rules) => rules.follows_members = false,
+            Some(rules) => rules.replicated_on_all_members = false,
             None if all.len() < before => continue,
             None => return Err(Error::Unsafe(format!("the prefix {prefix} has no rules"))),
         }

@@ -14,13 +14,13 @@ pub enum KeyspaceState {
     Incomplete,
     /// No replica is left.
     Lost,
-    /// Too few replicas run, and some are isolated because they have crashed their nodes.
-    Isolated,
+    /// Too few replicas run, and some are quarantined because they have crashed their nodes.
+    Quarantined,
     /// Too few replicas run.
     NoQuorum,
     /// The alarm `CORRUPT` stops all writes.
     Corrupt,
-    /// The keyspace has commit-wait, and its leader can give writes no time.
+    /// The keyspace has commit-wait, and its leader cannot assign commit times, so it refuses writes.
     NoCommitTime,
     /// Too few replicas have disk space for the keyspace, so it refuses writes that add data.
     NoSpace,
@@ -33,7 +33,7 @@ pub enum KeyspaceState {
 /// Why the leader of a keyspace refuses writes. Only that leader can find out, so it reports each change to the catalog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum Refusal {
-    /// It accepts them.
+    /// The leader accepts writes.
     None = 0,
     /// The keyspace has the size of its quota, or the alarm `NOSPACE`.
     OverQuota = 1,
@@ -54,7 +54,7 @@ impl Refusal {
 }
 
 impl Placed {
-    /// The state of this range. `nodes` lacks the removed nodes.
+    /// Returns the state of this range. `nodes` must not include removed nodes.
     ///
     /// A node that has just become silent still counts as running, because that may be a restart.
     #[must_use]
@@ -71,8 +71,12 @@ impl Placed {
         let has_quorum = placement.has_quorum_where(nodes, runs);
         // broken AlarmsForOneDeadNode: let has_quorum = nodes.iter().all(runs);
         if !has_quorum {
-            let is_isolated = placement.has_isolated();
-            return if is_isolated { KeyspaceState::Isolated } else { KeyspaceState::NoQuorum };
+            let is_quarantined = placement.has_quarantined();
+            return if is_quarantined {
+                KeyspaceState::Quarantined
+            } else {
+                KeyspaceState::NoQuorum
+            };
         }
         let has_space = |node: &Node| {
             node.disk != Disk::Full && !node.refused_keyspaces.contains(&self.keyspace.id)
@@ -105,7 +109,7 @@ mod tests {
 
     /// The state of keyspace 7 on the nodes 1 to 3.
     fn state(refusal: Refusal, nodes: &[Node]) -> KeyspaceState {
-        let placement = Placement::founded(&[1, 2, 3]);
+        let placement = Placement::bootstrapped(&[1, 2, 3]);
         let range = RangeDescriptor { placement, refusal: refusal.into(), ..Default::default() };
         let nodes: Vec<_> =
             (1..).zip(nodes).map(|(id, node)| Node { id, ..node.clone() }).collect();

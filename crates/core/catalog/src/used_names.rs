@@ -1,8 +1,8 @@
 //! Remembers the names of deleted keyspaces, because certificates and ports still refer to them.
 //!
-//! The record is a Bloom filter of at most 1 MiB, in which each name sets some bits of one row. So it never forgets a name.
-//! Instead it may report one that was not used: one in a billion after 50,000 deletions, and one in 50 after a million.
-//! That costs the administrator an option, whereas a forgotten name could expose the data of a tenant.
+//! The record is a Bloom filter of at most 1 MiB, in which each name sets some bits of one row. So it never forgets a name, but it has
+//! false positives: one in a billion after 50,000 deletions, and one in 50 after a million. A false positive only makes the administrator
+//! pass an extra option, whereas a forgotten name could expose the data of a tenant.
 
 use bytes::Bytes;
 use keyspace::{Error, Transaction};

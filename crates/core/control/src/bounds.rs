@@ -4,8 +4,9 @@
 //! before it was sent, so one of the two bounds is false. The receiver tells the sender, and both count the *conflict*. A delay or a
 //! pause only makes a report older, so two correct clocks never conflict.
 //!
-//! A bound is *refuted* if it conflicts with at least half of the bounds that this node has recently heard, its own included. So one
-//! wrong clock among three refutes only itself. Of two, both are refuted, because nothing shows which one is right.
+//! A node reports that its *clock offset is exceeded* if its bound conflicts with at least half of the bounds that it has recently heard,
+//! its own included. So with one wrong clock among three, only that clock is rejected. With two clocks, both are rejected, because nothing
+//! shows which one is right.
 //!
 //! Caveat: This finds no error below the sum of both bounds and the delay of the network, and none that all clocks share.
 
@@ -24,7 +25,7 @@ const EVIDENCE_LASTS: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockBound {
     reading: Option<ClockReading>,
-    is_refuted: bool,
+    exceeds_clock_offset: bool,
     is_usable: bool,
 }
 
@@ -37,8 +38,8 @@ impl ClockBound {
 
     /// Whether the clocks of the peers contradict the bound.
     #[must_use]
-    pub fn is_refuted(&self) -> bool {
-        self.is_refuted
+    pub fn exceeds_clock_offset(&self) -> bool {
+        self.exceeds_clock_offset
     }
 
     /// The last reading, if commit-wait may rely on it.
@@ -61,10 +62,10 @@ pub(crate) struct BoundReport {
     /// In microseconds since 1970.
     #[prost(fixed64, tag = "1")]
     earliest_us: u64,
-    /// The peers whose reports have come from the future.
+    /// The peers whose `earliest` was after the sender's `latest` when their report arrived.
     #[prost(fixed64, repeated, tag = "2")]
     ahead: Vec<u64>,
-    /// Whether it can lead a keyspace with commit-wait.
+    /// Whether the sender's bound is usable, so that it can lead a keyspace with commit-wait.
     #[prost(bool, tag = "3")]
     pub(crate) is_usable: bool,
 }
@@ -72,11 +73,11 @@ pub(crate) struct BoundReport {
 #[derive(Default)]
 struct Witness {
     heard_at: Duration,
-    /// What it has reported then.
+    /// The `earliest` in the peer's last report.
     earliest: Duration,
-    /// When one of its reports has last come from the future.
+    /// When the `earliest` of a report was last after this node's `latest`.
     ahead_at: Option<Duration>,
-    /// Whether it says that about the reports of this node.
+    /// Whether the peer reports that this node's clock is ahead of its own.
     is_behind: bool,
 }
 
@@ -93,7 +94,7 @@ pub(crate) struct Bounds {
     witnesses: BTreeMap<NodeId, Witness>,
     /// The number of witnesses that conflict.
     conflicts: usize,
-    /// When the clock has jumped far ahead, until the peers have had time to refute it.
+    /// When the local clock jumped far ahead. It is cleared once the peers have had time to report a conflict.
     jumped_at: Option<Duration>,
 }
 
@@ -114,7 +115,7 @@ impl Bounds {
         self.conflicts = self.witnesses.values().filter(|witness| witness.conflicts()).count();
     }
 
-    /// A report has arrived at the node `own`, not later than `now`.
+    /// Records the report of a peer, and checks it for a conflict. `own` is this node. `now` must not be before the arrival of the report.
     pub(crate) fn peer_reports(
         &mut self,
         now: Duration,
@@ -134,7 +135,8 @@ impl Bounds {
         self.conflicts += usize::from(witness.conflicts());
     }
 
-    /// The report for a frame that leaves at `now` or later. A huge bound would agree with every clock, so it has none.
+    /// Returns the report for a frame that leaves at `now` or later. `None` without a bound, or with a huge one, which would agree with
+    /// every clock.
     pub(crate) fn report(&self, now: Duration, bound: &ClockBound) -> Option<BoundReport> {
         let reading = self.reading.filter(|reading| reading.error <= CLOCK_ERROR_MAX)?;
         let ahead = self.witnesses.iter().filter(|(_, witness)| witness.ahead_at.is_some());
@@ -145,17 +147,21 @@ impl Bounds {
         })
     }
 
-    /// A clock that is far ahead is refuted only after a round trip, and one write with its time would block a keyspace. So it is not
-    /// used if it `is_outvoted` by the median. Nor directly after a jump, because the median may have old reports of another wrong clock.
+    /// Returns the bound of this node, and decides whether commit-wait may use it.
+    ///
+    /// Peers report a conflict only after a round trip, but one write with a time far in the future would block a keyspace. So the clock is
+    /// also unusable if it is far from the median (`is_outvoted`). It is unusable directly after a jump, too, because the median may
+    /// contain old reports of another wrong clock.
     pub(crate) fn bound(&self, is_outvoted: bool) -> ClockBound {
-        let is_refuted = 2 * self.conflicts > self.witnesses.len();
+        let exceeds_clock_offset = 2 * self.conflicts > self.witnesses.len();
         let is_small = self.reading.is_some_and(|reading| reading.error <= CLOCK_ERROR_MAX);
         let is_plausible = self.jumped_at.is_none() && (!is_outvoted || self.is_near_witnesses());
-        let is_usable = is_small && !is_refuted && is_plausible;
-        ClockBound { reading: self.reading, is_refuted, is_usable }
+        let is_usable = is_small && !exceeds_clock_offset && is_plausible;
+        ClockBound { reading: self.reading, exceeds_clock_offset, is_usable }
     }
 
-    /// Whether most clocks are near this one. In an idle cluster, the median may still have them from before they were all corrected.
+    /// Whether at least half of the recently heard clocks are near the local one. This overrides the median, which in an idle cluster may
+    /// still contain readings from before all clocks were corrected.
     fn is_near_witnesses(&self) -> bool {
         let Some(reading) = self.reading else { return false };
         let is_near = |witness: &&Witness| {
@@ -179,7 +185,7 @@ mod tests {
     }
 
     impl Cluster {
-        /// Lets the first nodes exchange reports for a while. All claim an error of 10 ms. Returns which are refuted.
+        /// Lets the first nodes exchange reports for a while. All claim an error of 10 ms. Returns which exceed the clock offset.
         fn run(&mut self, offsets_ms: &[u32], delay: Duration) -> Vec<bool> {
             for _ in 0..10 {
                 self.now += 500 * MS;
@@ -198,19 +204,19 @@ mod tests {
                 }
             }
             let running = &self.nodes[..offsets_ms.len()];
-            running.iter().map(|node| node.bound(false).is_refuted()).collect()
+            running.iter().map(|node| node.bound(false).exceeds_clock_offset()).collect()
         }
     }
 
     #[test]
-    fn no_delay_refutes_a_correct_clock() {
+    fn no_delay_makes_a_correct_clock_exceed_the_offset() {
         for delay in [Duration::ZERO, MS, 60_000 * MS] {
             assert_eq!(Cluster::default().run(&[90, 110, 110], delay), [false; 3]);
         }
     }
 
     #[test]
-    fn one_wrong_clock_refutes_only_itself_until_it_is_repaired() {
+    fn only_the_wrong_clock_exceeds_the_offset_until_it_is_repaired() {
         for wrong_ms in [78, 122] {
             let mut cluster = Cluster::default();
             assert_eq!(cluster.run(&[wrong_ms, 100, 100], MS), [true, false, false]);

@@ -1,9 +1,10 @@
-//! Decides which split keyspaces are *busy*. Their data ranges spread by their load. The others keep their leaders with the root's.
+//! Decides which split keyspaces are *busy*. The data ranges of a busy keyspace are spread over the nodes by their load. Other keyspaces
+//! keep all their leaders on the node of the sequencer's leader.
 //!
-//! A keyspace becomes busy when the leader of one of its ranges is saturated. Spreading ends that saturation, so the end of the
-//! saturation must not end the spreading. Instead, the root's placement [stores](placement::Placement::saturated_at_per_s) how many
-//! requests a saturated node has led. The keyspace is calm again when the root's leader would get less than half as many with all
-//! data leaders. Moves do not change that figure, and a new controller finds the limit in the catalog.
+//! A keyspace becomes busy when the leader of one of its ranges is saturated. Spreading ends that saturation, so the end of the saturation
+//! cannot be the signal to stop spreading. Instead, the sequencer's placement [stores](placement::Placement::saturated_at_per_s) the
+//! request rate at which a node was saturated. The keyspace stops being busy when the sequencer's leader would get less than half of that
+//! rate, even if it led all data ranges. Moves do not change this estimate, and a new controller finds the stored rate in the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,28 +17,29 @@ const CALM_AFTER: Duration = Duration::from_secs(60);
 /// See the [module](self).
 #[derive(Clone, Default)]
 pub(crate) struct BusyKeyspaces {
-    /// The roots of the busy keyspaces whose load is low, and since when.
+    /// The sequencers of the busy keyspaces whose load is low, and since when.
     low_since: BTreeMap<u64, Duration>,
 }
 
 /// The load of one split keyspace, in requests per second.
 #[derive(Default)]
 struct KeyspaceLoad {
-    /// That of all its data ranges.
+    /// The total load of its data ranges.
     data: u64,
-    /// That of its root and its data ranges, by the node of the leader.
+    /// The load of its sequencer and its data ranges, by the node that leads them.
     by_leader: BTreeMap<u64, u64>,
-    /// The most that one of its saturated leaders has, in all keyspaces.
+    /// The highest total load, over all keyspaces, of a node that leads a saturated range of this keyspace.
     saturated_at: Option<u64>,
 }
 
 impl BusyKeyspaces {
-    /// Whether a keyspace would be calm in the next update.
+    /// Whether the next update would end the busy state of a keyspace.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
         self.low_since.values().any(|&since| now >= since + CALM_AFTER)
     }
 
-    /// Changes the placements of roots, and returns their positions. The leaders of the ranges in `saturated` are saturated.
+    /// Updates the saturation rate in the placement of each sequencer. Returns the indexes in `ranges` of those that have changed.
+    /// `saturated` has the ids of the ranges whose leaders are saturated.
     pub(crate) fn update(
         &mut self,
         now: Duration,
@@ -50,13 +52,13 @@ impl BusyKeyspaces {
         }
         let mut keyspaces = BTreeMap::<u64, KeyspaceLoad>::new();
         for range in &*ranges {
-            let (root, data) = match range.role {
+            let (sequencer, data) = match range.role {
                 Role::Whole => continue,
-                Role::Root => (range.id, 0),
-                Role::Data { root } => (root, range.load),
+                Role::Sequencer => (range.id, 0),
+                Role::Data { sequencer } => (sequencer, range.load),
             };
             let leader = range.placement.leader;
-            let keyspace = keyspaces.entry(root).or_default();
+            let keyspace = keyspaces.entry(sequencer).or_default();
             keyspace.data += data;
             *keyspace.by_leader.entry(leader).or_default() += range.load;
             if saturated.contains(&range.id) {
@@ -66,24 +68,26 @@ impl BusyKeyspaces {
 
         let were_low = std::mem::take(&mut self.low_since);
         let mut changed = BTreeSet::new();
-        for (at, root) in ranges.iter_mut().enumerate().filter(|(_, one)| one.role == Role::Root) {
-            let keyspace = &keyspaces[&root.id];
-            let home = root.placement.leader;
+        for (at, sequencer) in
+            ranges.iter_mut().enumerate().filter(|(_, one)| one.role == Role::Sequencer)
+        {
+            let keyspace = &keyspaces[&sequencer.id];
+            let home = sequencer.placement.leader;
             let load_at_home = led[&home] - keyspace.by_leader[&home] + keyspace.data;
-            let stored = root.placement.saturated_at_per_s;
+            let stored = sequencer.placement.saturated_at_per_s;
             let next = match (stored, keyspace.saturated_at) {
-                // Each new limit is a write to the catalog, so it must be a quarter higher.
+                // Raise the limit only by more than a quarter, because each change is a write to the catalog.
                 (Some(limit), Some(found)) if found <= limit + limit / 4 => stored,
                 (_, Some(found)) => Some(found.max(1)),
                 (Some(limit), None) if 2 * load_at_home < limit => {
-                    let since = were_low.get(&root.id).copied().unwrap_or(now);
-                    self.low_since.insert(root.id, since);
+                    let since = were_low.get(&sequencer.id).copied().unwrap_or(now);
+                    self.low_since.insert(sequencer.id, since);
                     if now < since + CALM_AFTER { stored } else { None }
                 }
                 (_, None) => stored,
             };
             if next != stored {
-                root.placement.saturated_at_per_s = next;
+                sequencer.placement.saturated_at_per_s = next;
                 changed.insert(at);
             }
         }
@@ -97,16 +101,16 @@ mod tests {
 
     use super::*;
 
-    /// A root and its two data ranges, and another keyspace. Node 1 leads all.
+    /// A sequencer and its two data ranges, and another keyspace. Node 1 leads all.
     fn ranges() -> Vec<Range> {
-        let data = Role::Data { root: 0 };
+        let data = Role::Data { sequencer: 0 };
         let range = |(id, role)| Range {
             id,
             role,
-            placement: Placement::founded(&[1, 2]),
+            placement: Placement::bootstrapped(&[1, 2]),
             ..Range::default()
         };
-        (0..).zip([Role::Root, data, data, Role::Whole]).map(range).collect()
+        (0..).zip([Role::Sequencer, data, data, Role::Whole]).map(range).collect()
     }
 
     /// Gives each data range this load, and returns the stored limit.
@@ -139,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn other_keyspaces_on_the_node_of_the_root_count() {
+    fn other_keyspaces_on_the_node_of_the_sequencer_count() {
         let mut state = (BusyKeyspaces::default(), ranges());
         state.1[3].load = 1000;
         assert_eq!(limit_after(&mut state, 0, 10, true), Some(1020));

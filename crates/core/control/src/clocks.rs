@@ -33,8 +33,8 @@ impl PeerClock {
         self.origins.iter().copied().max()
     }
 
-    /// The origin for the median. Earlier reports can keep the `chosen` origin, but only the last one can advance it. Otherwise a clock
-    /// that was ahead and has been corrected would form a majority with the next one that jumps.
+    /// Returns this peer's origin for the median. Earlier reports can hold the `chosen` origin where it is, but only the latest report can
+    /// advance it. Otherwise a clock that was ahead and has been corrected would form a majority with the next clock that jumps.
     fn vote(&self, chosen: Duration) -> Option<Duration> {
         Some(self.origin()?.min(chosen).max(self.latest))
     }
@@ -73,7 +73,8 @@ impl Clocks {
         self.wrong_rounds = if self.chosen == self.own { 0 } else { self.wrong_rounds + 1 };
     }
 
-    /// What this node reports. It is never the median, which would then confirm itself.
+    /// Returns the local wall clock for a report, in milliseconds since 1970. A node never reports the median, which would then confirm
+    /// itself.
     pub(crate) fn own_ms(&self, now: Duration) -> Option<u64> {
         u64::try_from(self.own?.saturating_add(now).as_millis()).ok()
     }
@@ -89,7 +90,7 @@ impl Clocks {
             clock.origins.push_front(origin);
             clock.origins.truncate(ROUNDS);
         }
-        // A node that has just started may lead before its next round.
+        // Choose again at once, because a node that has just started may become a leader before its next round.
         if clock.origin() != before {
             self.choose();
         }

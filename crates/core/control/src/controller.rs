@@ -43,15 +43,15 @@ const LOAD_AGE_MAX: Duration = Duration::from_secs(30);
 const BUSY_PER_S: u64 = 200;
 const BUSY_RANGES_MAX: usize = 32;
 
-/// A data range is reported from this number of requests per second, because many of them add up on the leader of their root.
+/// A data range is reported from this number of requests per second, because many of them add up on the leader of their sequencer.
 const DATA_RANGE_PER_S: u64 = 5;
 
 /// The limits for large ranges, which are balanced by their size.
 const LARGE_BYTES: u64 = 32 << 20;
 const LARGE_RANGES_MAX: usize = 1024;
 
-/// The client that has asked for a removal can complete it within this time after the node is empty. Otherwise it would
-/// often receive the error that the member does not exist.
+/// The controller removes an empty node only after this time, so that the client that has asked for the removal can complete it first.
+/// Otherwise that client would often receive the error that the member does not exist.
 const CLIENT_FIRST: Duration = Duration::from_secs(1);
 
 /// When the controller plans next, and what it knows in addition to the catalog.
@@ -90,7 +90,8 @@ impl Controller {
         &self.survey
     }
 
-    /// A new controller takes no node for down. It may have been cut off for long, and their messages have yet to arrive.
+    /// Returns the nodes with the health on which the controller may act. A new controller treats no node as worse than silent, because
+    /// this node may have been cut off for long, and the messages of the others have yet to arrive.
     pub(crate) fn trusted_nodes(
         &self,
         Context { now, config, view, .. }: Context<'_>,
@@ -108,7 +109,7 @@ impl Controller {
     pub(crate) fn begin_plan(&mut self, context: Context<'_>) -> Command {
         let nodes = self.trusted_nodes(context);
         self.is_planning = true;
-        // A plan that rests on assumptions about the nodes must be repeated.
+        // Plan again later if the health of a node was only assumed.
         self.is_outdated = nodes != context.view.nodes.all;
         let loads = self.loads.clone();
         let busy = self.busy.clone();
@@ -136,15 +137,15 @@ impl Controller {
         self.survey = plan.survey;
         self.busy = plan.busy;
         if !plan.changes.is_empty() {
-            // The proposal may be lost.
+            // Plan again, because the proposal may be lost.
             self.is_outdated = true;
             commands.push(Command::Ask(RangeChanges { changes: plan.changes }.into()));
         }
         commands.push(Command::Ask(JobChange::new(JobAction::Advance, 0).into()));
     }
 
-    /// The duties that are not urgent.
-    pub(crate) fn tend(
+    /// Does the periodic work: expires old loads, removes empty nodes, advances jobs, compacts the catalog, and adjusts its voters.
+    pub(crate) fn reconcile(
         &mut self,
         context: Context<'_>,
         commands: &mut Vec<Command>,
@@ -174,7 +175,7 @@ impl Controller {
             let revision = catalog.revision().0 - CATALOG_REVISIONS;
             ask(Request::Compact(CompactionRequest { revision, physical: false }));
         }
-        // The voters depend on the tiers in the rules, which only a survey knows.
+        // Wait for the first survey of the ranges: the choice of voters depends on the locality tiers that their rules name.
         if self.survey.revision > 0 {
             match placement::plan_voters(
                 &self.trusted_nodes(context),
@@ -199,7 +200,8 @@ impl Controller {
             return;
         }
         for mut load in loads.into_iter().take(BUSY_RANGES_MAX + LARGE_RANGES_MAX) {
-            // Leaders measure at different times. So a short change of the whole load would look like an imbalance.
+            // Average with the previous report. Leaders measure at different times, so a short change of the total load would otherwise
+            // look like an imbalance.
             if let Some((last, _)) = self.loads.get(&RangeId(load.range))
                 && last.span_version == load.span_version
                 && last.requests_per_s.min(load.requests_per_s) > 0
@@ -288,13 +290,17 @@ fn plan(
     let examined = all.iter().filter(|placed| placed.range.recovery.is_some());
     let recovering: BTreeSet<_> = examined.map(|placed| placed.keyspace.id()).collect();
     let mut changes = Vec::new();
-    let mut resized = BTreeSet::new();
+    let mut splitting_or_merging = BTreeSet::new();
     let mut saturated = BTreeSet::new();
     for placed in all {
         dependents.add(&placed);
-        changes.extend(advance_resizes(view, &placed, nodes)?);
-        resized.extend(
-            placed.keyspace.resizes.concerns(placed.range.id()).then_some(placed.range.id().0),
+        changes.extend(advance_splits_and_merges(view, &placed, nodes)?);
+        splitting_or_merging.extend(
+            placed
+                .keyspace
+                .splits_and_merges
+                .concerns(placed.range.id())
+                .then_some(placed.range.id().0),
         );
         let placement = &placed.range.placement;
         let has_quorum = placement.has_quorum(nodes);
@@ -312,18 +318,18 @@ fn plan(
             survey.tiers.insert(tier.clone());
         }
         if !placed.is_loading()
-            && keyspace.resizes.reserved() != Some(range.id())
+            && keyspace.splits_and_merges.reserved() != Some(range.id())
             && !recovering.contains(&keyspace.id())
         {
             let load = loads.get(&range.id()).map(|&(load, _)| load).unwrap_or_default();
-            // A sleeping root reports the size of its data ranges.
-            let bytes = if placed.is_root() { 0 } else { load.bytes.min(1 << 50) };
+            // Ignore the size of a sequencer, because a hibernating one reports the size of its data ranges.
+            let bytes = if placed.is_sequencer() { 0 } else { load.bytes.min(1 << 50) };
             let is_current = load.span_version == range.span_version;
             if load.is_saturated && is_current {
                 saturated.insert(range.id().0);
             }
             let load = if is_current { load.requests_per_s.into() } else { 0 };
-            if load > 0 && !placed.is_root() {
+            if load > 0 && !placed.is_sequencer() {
                 for replica in placement.wanted() {
                     *survey.loads.entry(replica.node).or_default() += load;
                 }
@@ -340,19 +346,21 @@ fn plan(
         let generation = placement.generation;
         RangeChange { range: id, generation, step: Some(RangeStep::Plan(placement)) }
     };
-    changes.extend(changed.into_iter().map(change).filter(|one| !resized.contains(&one.range)));
+    changes.extend(
+        changed.into_iter().map(change).filter(|one| !splitting_or_merging.contains(&one.range)),
+    );
     Ok(Plan { changes, survey, busy })
 }
 
-/// For the first range of a keyspace: the report that lets a queued split or merge begin, if nothing holds it up any more.
-fn advance_resizes(
+/// For the first range of a keyspace, returns the change that starts a queued split or merge, if nothing blocks that any more.
+fn advance_splits_and_merges(
     view: &View,
     Placed { keyspace, range }: &Placed,
     nodes: &[Node],
 ) -> Result<Option<RangeChange>, Error> {
-    let is_due = range.root().is_none()
-        && !keyspace.resizes.queue.is_empty()
-        && keyspace.resize_waits_for(view, nodes)?.is_none();
-    let step = Some(RangeStep::Resize(catalog::ResizeReport::default()));
+    let is_due = range.sequencer().is_none()
+        && !keyspace.splits_and_merges.queue.is_empty()
+        && keyspace.split_or_merge_waits_for(view, nodes)?.is_none();
+    let step = Some(RangeStep::SplitOrMerge(catalog::SplitMergeReport::default()));
     Ok(is_due.then_some(RangeChange { range: range.id().0, generation: 0, step }))
 }

@@ -27,7 +27,7 @@ use std::time::Duration;
 use catalog::PeerAddress;
 use multiraft::NodeId;
 
-/// Strangers can make a node ask its peers for their lists, but only once in this time.
+/// The minimum time between two requests for the address list of a peer. Unauthenticated clients can trigger such requests.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum number of addresses that a node knows only from its peers.
@@ -42,7 +42,7 @@ pub struct Process {
     /// A random number that it has drawn at its start.
     #[prost(fixed64, tag = "2")]
     pub id: u64,
-    /// The end of its log at that time.
+    /// The position up to which its log was synced when it started.
     #[prost(uint64, tag = "3")]
     pub synced_at_start: u64,
     /// The random number of its data directory.
@@ -82,7 +82,7 @@ impl Objection {
 struct Peer {
     /// The process that has last answered at its address.
     reached: Option<Process>,
-    /// The highest position in its frames, and the process that has sent that.
+    /// The highest synced position that the peer's frames have reported, and the id of the process that reported it.
     synced: u64,
     synced_by: u64,
     /// A process that lacks entries, according to a leader on this node.
@@ -117,7 +117,8 @@ impl Identities {
     /// Sets the list of the catalog. `was_removed` knows the former members.
     pub fn store(&mut self, list: Vec<PeerAddress>, was_removed: impl Fn(NodeId) -> bool) {
         let list = by_node(list);
-        // The removal may be a recovery, which loses what the peers have known. If not, they tell this node again.
+        // A member was removed, possibly by a recovery, which invalidates the addresses learned from peers. Otherwise the peers send them
+        // again.
         if self.stored.keys().any(|node| !list.contains_key(node)) {
             self.learned.clear();
         }
@@ -170,14 +171,16 @@ impl Identities {
 
 /// Processes.
 impl Identities {
-    /// This process has answered at the listed address of its member. Returns whether that revokes another one.
+    /// Records that this process has answered at the listed address of its member. Returns whether it replaces another process, which is
+    /// then no longer accepted.
     pub fn reached(&mut self, process: &Process) -> bool {
         let before =
             self.peers.entry(NodeId(process.member)).or_default().reached.replace(*process);
         before.is_some_and(|before| before != *process)
     }
 
-    /// Whether this is the last process that was reached (N1). A partition or a new address does not end that.
+    /// Whether this process is the last one that answered at its member's address (N1). It stays verified during a partition, and after a
+    /// change of the address.
     #[must_use]
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn is_verified(&self, process: &Process) -> bool {
@@ -186,7 +189,7 @@ impl Identities {
         peer.reached == Some(*process)
     }
 
-    /// A frame of an accepted process has arrived. The caller passes it on afterwards.
+    /// Records the synced position in a frame of an accepted process. Call this before the frame is processed.
     pub fn heard(&mut self, process: &Process, synced: u64) {
         if let Some(peer) = self.peers.get_mut(&NodeId(process.member))
             && synced > peer.synced
@@ -196,7 +199,8 @@ impl Identities {
         }
     }
 
-    /// A leader has found that a member lacks acknowledged entries. Its position can hide that, if it has run alone since the rollback.
+    /// Marks the current process of a member as rolled back, because a leader has found that it lacks acknowledged entries. Its synced
+    /// position may not show the rollback, if the member has run alone since then.
     pub fn lacks_entries(&mut self, member: NodeId) {
         self.peers.entry(member).and_modify(|peer| peer.lacks_entries = peer.reached);
     }

@@ -1,4 +1,4 @@
-//! What a node decides apart from its ranges: the health of all nodes, placement, jobs, problems, and the use of its disks.
+//! The node-wide decisions, as opposed to those of single ranges: the health of all nodes, placement, jobs, problems, and the use of disks.
 //!
 //! [`Control`] is a deterministic state machine. It has no access to a range, because this crate does not depend on `node-core`.
 //!
@@ -17,11 +17,13 @@
 //! | `busy` | for the controller: which split keyspaces spread by their load |
 //! | `jobs` | which copies and restores this node writes |
 //! | `problems` | what an operator should know |
-//! | `disk` | whether a disk is full, when checkpoints begin, and how fast background work runs |
+//! | `disk` | whether a disk is full, when memtable flushes begin, and how fast background work runs |
 //!
-//! Each part is a closed type, and `Control` passes facts to it. The first shard of a node calls `Control`, and executes its commands.
+//! Each part is a self-contained type, and `Control` passes facts to it. The first shard of a node calls `Control`, and executes its
+//! commands.
 //!
-//! [`bootstrap`] is apart from them: it decides before a node has any data. So is [`Identities`], which decides before a frame is read.
+//! Two modules are not part of `Control`: [`bootstrap`] runs before a node has any data, and [`Identities`] checks a peer before its frames
+//! are read.
 
 pub mod bootstrap;
 mod bounds;
@@ -56,12 +58,12 @@ use problems::Problems;
 
 pub use bounds::ClockBound;
 pub use controller::{LOAD_INTERVAL, is_large, notable};
-pub use disk::checkpoints::{CheckpointConfig, INTERVAL_IF_FULL};
+pub use disk::memtable_flushes::{INTERVAL_IF_FULL, MemtableFlushConfig};
 pub use disk::space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, REFUSED_KEYSPACES_MAX, Space};
 pub use identities::{Identities, Objection, Process};
 pub use jobs::error::LoadError;
 pub use jobs::loads::{Permit, Progress};
-pub use jobs::upkeep::Upkeep;
+pub use jobs::reconciliation::Reconciliation;
 pub use keyspace::times::CLOCK_ERROR_MAX;
 pub use nodes::Nodes;
 pub use nodes::links::{Links, Relay};
@@ -77,7 +79,7 @@ pub use view::{Marks, NodeView};
 /// A peer becomes distant when no shard has needed it for this many election timeouts. A starting or stalled shard has that long to
 /// name its partners.
 const DISTANT_AFTER_TIMEOUTS: u32 = 10;
-/// Shards name them twice a second, however short the election timeout is.
+/// The minimum of that time. Shards name their partners only twice a second, however short the election timeout is.
 const DISTANT_AFTER_MIN: Duration = Duration::from_secs(5);
 
 /// What an operator can choose for [`Control`].
@@ -85,8 +87,8 @@ const DISTANT_AFTER_MIN: Duration = Duration::from_secs(5);
 pub struct Settings {
     /// The time after which the placement controller replaces all replicas of an unreachable node, unless the catalog has one.
     pub dead_after: Duration,
-    /// The free space that must remain on the disks, in addition to what the next checkpoint needs. With less, the node refuses
-    /// writes that make the state grow. The default has space for a segment of the log, an interrupted checkpoint, and some deletions.
+    /// The free space that must remain on the disks, in addition to what the next memtable flush needs. With less, the node refuses
+    /// writes that make the state grow. The default has space for a segment of the log, an interrupted memtable flush, and some deletions.
     pub disk_reserve_bytes: u64,
     /// The share of the time that background work may take while clients are active, from 1 to 100 (no limit).
     pub background_percent: u32,
@@ -122,8 +124,8 @@ pub struct Config {
     pub election_timeout: Duration,
     /// How long a request to the catalog may take.
     pub request_timeout: Duration,
-    /// When checkpoints are due.
-    pub checkpoints: CheckpointConfig,
+    /// When memtable flushes are due.
+    pub memtable_flushes: MemtableFlushConfig,
 }
 
 /// The state of this node's replica of the catalog.
@@ -175,7 +177,7 @@ enum Found {
     Problems(Vec<Problem>),
 }
 
-/// What each part may read.
+/// The read-only state that is passed to each part of `Control`.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     now: Duration,
@@ -185,7 +187,7 @@ struct Context<'a> {
     view: &'a NodeView,
 }
 
-/// The fields of a [`Context`]. They are apart from the parts, so that both can be borrowed at once.
+/// The owner of the fields of a [`Context`]. It is a separate struct, so that it can be borrowed while a part is borrowed mutably.
 struct Known {
     config: Config,
     catalog: Reader,
@@ -219,7 +221,7 @@ impl Control {
     /// A control that knows no nodes yet.
     ///
     /// # Panics
-    /// If background work gets no time, or if the limit of the memtables is too low for the size of checkpoints.
+    /// If background work gets no time, or if the limit of the memtables is too low for the size of flushes.
     #[must_use]
     pub fn new(config: Config, catalog: Reader) -> Self {
         let view = NodeView::new(&config);
@@ -245,7 +247,7 @@ impl Control {
     }
 
     /// The catalog has changed, or has a new state. `jobs` are the changed jobs, or `None` if any may have changed.
-    pub fn follow_catalog(
+    pub fn handle_catalog(
         &mut self,
         now: Duration,
         catalog: Reader,
@@ -255,7 +257,7 @@ impl Control {
         self.known.catalog = catalog;
         self.controller.is_outdated = true;
         self.problems.is_outdated = true;
-        self.jobs.follow(self.known.at(now), jobs)
+        self.jobs.handle_changes(self.known.at(now), jobs)
     }
 
     /// Writes the new events of the catalog to the log.
@@ -340,12 +342,13 @@ impl Control {
         self.observer.is_alive(now, peer);
     }
 
-    /// A peer has reported whom it hears.
+    /// Records a peer's report of its broken links.
     pub fn links_reported(&mut self, peer: NodeId, report: LinkReport) {
         self.known.view.links.reported(peer, report);
     }
 
-    /// A shard needs the support of these nodes, and repeats that regularly. Returns the peers that this node need not ask.
+    /// Records that a shard needs the support of `partners`; each shard calls this regularly. Returns the distant peers, which this node
+    /// need not ask for support.
     pub fn choose_distant(
         &mut self,
         now: Duration,
@@ -366,17 +369,19 @@ impl Control {
         self.set_has_clock(peer, report.clock_bound.as_ref().is_some_and(|bound| bound.is_usable));
         self.show_clock();
         if self.known.leadership.leader == Some(peer) {
-            self.disks.leader_reports(peer, report.checkpoint_progress);
+            self.disks.leader_reports(peer, report.memtable_flush_progress);
         }
         self.observer.peer_reports(peer, report, &mut self.known.view);
     }
 
-    /// What this node reports to its peers. A report that `is_delayed` has no time for the median, because that would seem behind.
-    /// Its bound is still true, and an idle node sends no other reports.
+    /// Returns this node's report for its peers.
+    ///
+    /// A report that `is_delayed` omits the wall-clock time, because the delay would make the clock seem behind in the median. It still has
+    /// the clock bound, which a delay does not falsify, because an idle node sends no other reports.
     #[must_use]
     pub fn report(&self, now: Duration, is_delayed: bool) -> NodeReport {
         NodeReport {
-            checkpoint_progress: self.disks.checkpoint_progress(),
+            memtable_flush_progress: self.disks.memtable_flush_progress(),
             unix_time_ms: if is_delayed { None } else { self.clocks.own_ms(now) },
             clock_bound: self.bounds.report(now, &self.view().clock),
             ..self.observer.report(self.view())
@@ -419,14 +424,14 @@ impl Control {
     }
 
     /// The shards that do not answer, each with the time since when.
-    pub fn set_stuck_shards(&mut self, stuck: BTreeMap<usize, Duration>) {
-        self.observer.stuck_shards = stuck;
+    pub fn set_stalled_shards(&mut self, stalled: BTreeMap<usize, Duration>) {
+        self.observer.stalled_shards = stalled;
     }
 
-    /// Since when a shard is stuck, if it is.
+    /// Since when a shard is stalled, if it is.
     #[must_use]
-    pub fn stuck_since(&self, shard: usize) -> Option<Duration> {
-        self.observer.stuck_shards.get(&shard).copied()
+    pub fn stalled_since(&self, shard: usize) -> Option<Duration> {
+        self.observer.stalled_shards.get(&shard).copied()
     }
 
     /// Returns a message for the log if one is due. `membership` is that of the catalog.
@@ -460,8 +465,8 @@ impl Control {
     }
 
     /// The regular duties of the catalog's leader.
-    pub fn tend_catalog(&mut self, now: Duration) -> Result<(), Error> {
-        self.controller.tend(self.known.at(now), &mut self.commands)
+    pub fn reconcile_catalog(&mut self, now: Duration) -> Result<(), Error> {
+        self.controller.reconcile(self.known.at(now), &mut self.commands)
     }
 
     /// The nodes, as far as the leader of the catalog may rely on them.
@@ -508,7 +513,7 @@ impl Control {
         self.observer.set_own_disk(disk);
         self.jobs
             .loads
-            .set_room(found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State)));
+            .set_free_space(found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State)));
     }
 
     /// Whether the log refuses entries for lack of space.
@@ -528,14 +533,14 @@ impl Control {
         view.mark_space();
     }
 
-    /// Takes the sum of all shards. The first shard calls this in each turn.
+    /// Sets the total usage of all shards. The first shard calls this in each turn.
     pub fn set_usage(&mut self, now: Duration, usage: &Usage) {
         self.observer.is_behind = usage.is_behind;
         self.known.view.nodes.own.is_catching_up = usage.is_catching_up;
         self.disks.set_usage(now, usage, &mut self.known.view);
     }
 
-    /// Begins a [round](Marks::rounds) of checkpoints if one is due. The shards must have completed the last one.
+    /// Begins a [round](Marks::rounds) of memtable flushes if one is due. The shards must have completed the last one.
     pub fn begin_round_if_due(&mut self, now: Duration) {
         if self.disks.begins_round(self.known.at(now)) {
             self.known.view.marks.rounds += 1;
@@ -560,11 +565,11 @@ impl Control {
     /// Stores this description of the node in the catalog, and keeps it there.
     pub fn publish(&mut self, now: Duration, description: Publish) -> Result<(), Error> {
         self.jobs.description = Some(description);
-        self.tend_jobs(now)
+        self.reconcile_jobs(now)
     }
 
     /// Asks the catalog to store a relocation, unless it has that. The first shard calls this regularly.
-    pub fn tend_relocation(&mut self, relocation: &catalog::Relocation) -> Result<(), Error> {
+    pub fn reconcile_relocation(&mut self, relocation: &catalog::Relocation) -> Result<(), Error> {
         if self.known.leadership.leader.is_some()
             && !relocation.is_stored(&self.known.catalog.view())?
         {
@@ -573,9 +578,9 @@ impl Control {
         Ok(())
     }
 
-    /// Repeats the description if the catalog lacks it, and ends the restores whose client has not come.
-    pub fn tend_jobs(&mut self, now: Duration) -> Result<(), Error> {
-        self.jobs.tend(self.known.at(now), &mut self.commands)
+    /// Resends the description if the catalog lacks it, and ends the restores whose client has not come.
+    pub fn reconcile_jobs(&mut self, now: Duration) -> Result<(), Error> {
+        self.jobs.reconcile(self.known.at(now), &mut self.commands)
     }
 
     /// The result of a [`Command::ReadSource`]: the state, and the size of its keyspace in bytes.
@@ -586,7 +591,7 @@ impl Control {
         }
     }
 
-    /// The client of a restore has the data for its next range. `None` if the job does not wait for it.
+    /// Returns the permit to write the next range of a restore, when its client has the data. `None` if the job does not wait for data.
     pub fn permit_restore(&mut self, job: u64) -> Option<Permit> {
         self.jobs.loads.begin(job, 0)
     }
@@ -637,7 +642,7 @@ impl Control {
     pub fn find_problems(&mut self, now: Duration) {
         self.problems.find(
             self.known.at(now),
-            &self.observer.stuck_shards,
+            &self.observer.stalled_shards,
             self.clocks.skew(),
             &mut self.commands,
         );

@@ -10,9 +10,9 @@ use multiraft::RangeId;
 pub struct NodeReport {
     #[prost(bool, tag = "1")]
     pub(crate) is_disk_full: bool,
-    /// How much of the way to its next checkpoint the node has covered, in thousandths.
+    /// The node's progress towards its next memtable flush, in thousandths.
     #[prost(uint32, tag = "2")]
-    pub(crate) checkpoint_progress: u32,
+    pub(crate) memtable_flush_progress: u32,
     /// Whether the node would be a bad leader now.
     #[prost(bool, tag = "3")]
     pub(crate) declines_leadership: bool,
@@ -33,7 +33,7 @@ pub struct NodeReport {
     #[prost(uint64, repeated, tag = "10")]
     pub(crate) refused_keyspaces: Vec<u64>,
     #[prost(message, optional, tag = "11")]
-    pub(crate) stuck_shards: Option<StuckShards>,
+    pub(crate) stalled_shards: Option<StalledShards>,
     /// Its own wall clock, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "12")]
     pub(crate) unix_time_ms: Option<u64>,
@@ -42,9 +42,9 @@ pub struct NodeReport {
     pub(crate) clock_bound: Option<crate::bounds::BoundReport>,
 }
 
-/// The shards of a node that have been stuck for a while.
+/// The shards of a node that have been stalled for a while.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct StuckShards {
+pub(crate) struct StalledShards {
     /// One bit for each.
     #[prost(uint64, tag = "1")]
     pub(crate) bits: u64,
@@ -53,25 +53,25 @@ pub(crate) struct StuckShards {
     pub(crate) of: u64,
 }
 
-impl StuckShards {
+impl StalledShards {
     pub(crate) fn have(self, address: u64) -> bool {
         let shard = address.checked_rem(self.of);
         shard.is_some_and(|shard| shard < u64::BITS.into() && self.bits >> shard & 1 == 1)
     }
 }
 
-/// A range lives in the shard with this number, modulo the shards of the node. Keyspaces and ranges get their ids in sequence, so they
-/// take the shards in turn.
+/// Returns the *address* of a range: the range lives in the shard with this number, modulo the number of shards of the node. Ids of
+/// keyspaces and ranges are sequential, so this assigns them to the shards round-robin.
 #[must_use]
 pub fn shard_address(range: &catalog::RangeDescriptor) -> u64 {
-    if range.root().is_some() {
+    if range.sequencer().is_some() {
         data_range_address(range.id())
     } else {
         keyspace_address(range.keyspace())
     }
 }
 
-/// The [address](shard_address) of the only range or the root of a keyspace. The catalog and `default` are in the first shard.
+/// The [address](shard_address) of the only range or the sequencer of a keyspace. The catalog and `default` are in the first shard.
 #[must_use]
 #[inline]
 pub fn keyspace_address(keyspace: KeyspaceId) -> u64 {
@@ -91,7 +91,7 @@ pub struct LinkReport {
     /// The peers from which no frame arrives directly.
     #[prost(fixed64, repeated, tag = "1")]
     pub(crate) unheard: Vec<u64>,
-    /// The other peers that report the same about this node.
+    /// The peers that this node hears, but that report that they do not hear this node.
     #[prost(fixed64, repeated, tag = "2")]
     pub(crate) unreached: Vec<u64>,
 }
@@ -109,7 +109,7 @@ pub struct RangeLoad {
     /// Whether the shard of the leader is saturated.
     #[prost(bool, tag = "4")]
     pub(crate) is_saturated: bool,
-    /// The figures say nothing about another span of the range.
+    /// The version of the span that was measured. The figures are ignored after a split or a merge has changed the span.
     #[prost(uint64, tag = "5")]
     pub(crate) span_version: u64,
 }
@@ -125,7 +125,7 @@ pub struct Measured {
     pub bytes: u64,
     /// Whether it is a data range.
     pub is_data: bool,
-    /// The version of its span, or 0 while it sleeps.
+    /// The version of its span, or 0 while it hibernates.
     pub span_version: u64,
 }
 
@@ -149,7 +149,7 @@ pub struct Usage {
     /// When a write was last applied.
     pub applied_at: Option<Duration>,
     /// Whether a range waits for the write of a split or a merge.
-    pub is_resizing: bool,
+    pub is_splitting_or_merging: bool,
     /// Whether a range has many committed entries to apply.
     pub is_behind: bool,
     /// Whether a range lacks entries that were committed before the process started.
@@ -158,7 +158,7 @@ pub struct Usage {
     pub replay: Replay,
 }
 
-/// Which ranges replay their logs. A node that is killed meanwhile suspects them.
+/// Which ranges replay their logs. If the node crashes meanwhile, it takes these ranges for the likely cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replay {
     /// No range does.
@@ -168,7 +168,8 @@ pub enum Replay {
     OneKeyspace {
         /// Its first range.
         first: RangeId,
-        /// The only range that replays. One transaction can have a part in several ranges, so their root stands for them.
+        /// The range to blame for a crash: the one that replays, or the sequencer if several do, because one transaction can have intents
+        /// in several ranges.
         suspect: RangeId,
         /// When the earliest has begun.
         since: Duration,
@@ -178,7 +179,7 @@ pub enum Replay {
 }
 
 impl Replay {
-    /// The replays of these ranges and of other ones.
+    /// Combines the replays of two sets of ranges.
     #[must_use]
     #[inline]
     pub fn and(self, other: Self) -> Self {
@@ -205,19 +206,19 @@ impl Usage {
         self.requests += other.requests;
         self.request_at = self.request_at.max(other.request_at);
         self.applied_at = self.applied_at.max(other.applied_at);
-        self.is_resizing |= other.is_resizing;
+        self.is_splitting_or_merging |= other.is_splitting_or_merging;
         self.is_behind |= other.is_behind;
         self.is_catching_up |= other.is_catching_up;
         self.replay = self.replay.and(other.replay);
     }
 
-    /// Whether the other shards should not wait for the next regular report, because they still know an `earlier` usage. They
-    /// may be wrong about the memtables by `tolerance_bytes`.
+    /// Whether the usage has changed so much since `earlier` that the other shards should be told before the next regular report. A change
+    /// of the memtables by up to `tolerance_bytes` does not count.
     #[must_use]
-    pub fn is_news(&self, earlier: &Self, tolerance_bytes: usize) -> bool {
+    pub fn needs_update(&self, earlier: &Self, tolerance_bytes: usize) -> bool {
         self.memtable_bytes.abs_diff(earlier.memtable_bytes) > tolerance_bytes
             || self.engine_writes != earlier.engine_writes
-            || self.is_resizing != earlier.is_resizing
+            || self.is_splitting_or_merging != earlier.is_splitting_or_merging
             || self.replay != earlier.replay
     }
 }

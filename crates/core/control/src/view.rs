@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use multiraft::NodeId;
-use mvcc::engine::Merging;
+use mvcc::engine::LsmCompactionMode;
 
 use crate::{ClockBound, Config, Links, Nodes, Space};
 
@@ -19,12 +19,12 @@ pub struct NodeView {
     pub space: Space,
     /// The ids of the keyspaces for which the disk of this node counts as full, in order.
     pub refused_keyspaces: Vec<u64>,
-    /// What the disks could take at their last measurement before one is full.
-    pub room_bytes: u64,
+    /// How much could still be written at the last measurement before a disk counts as full.
+    pub free_space_bytes: u64,
     /// The size of the state and the free space beside it.
     pub disk_bytes: u64,
-    /// How eagerly the engine should merge its files.
-    pub merging: Merging,
+    /// How eagerly the engine should run LSM compactions.
+    pub lsm_compaction_mode: LsmCompactionMode,
     /// The times of the placement controller.
     pub patience: catalog::Patience,
     /// The wall-clock time, in seconds since 1970. Safety does not depend on it.
@@ -37,7 +37,8 @@ pub struct NodeView {
     pub marks: Marks,
 }
 
-/// The events to which ranges react, as counters and flags. A shard compares them with those that it has seen, so it may skip views.
+/// The events to which ranges react, as counters and flags. A shard compares them with the last values that it has seen, so it misses no
+/// event if it skips a view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// Increases when a node changes, or accepts leaderships again.
@@ -48,13 +49,13 @@ pub struct Marks {
     pub clock_jumps: u64,
     /// The number of measurements of the disks.
     pub measurements: u64,
-    /// The number of rounds of checkpoints. In a round, each range with new data writes it.
+    /// The number of rounds of memtable flushes. In a round, each range with new data writes it.
     pub rounds: u64,
     /// Whether a disk of this node is full.
     pub is_disk_full: bool,
     /// Whether the log is so large for its disk that it should keep no entries for followers which are down.
     pub is_log_long: bool,
-    /// Whether the log has taken half of its room, so that it must keep no entries for any follower.
+    /// Whether the log has taken half of its free space, so that it must keep no entries for any follower.
     pub is_log_too_long: bool,
     /// Whether this node falls behind because its log has no space.
     pub log_refuses: bool,
@@ -72,9 +73,9 @@ impl NodeView {
             links: Links::default(),
             space: Space::default(),
             refused_keyspaces: Vec::new(),
-            room_bytes: u64::MAX,
+            free_space_bytes: u64::MAX,
             disk_bytes: u64::MAX,
-            merging: Merging::default(),
+            lsm_compaction_mode: LsmCompactionMode::default(),
             unix_time_s: 0,
             clock_origin: None,
             clock: ClockBound::default(),

@@ -41,7 +41,7 @@ impl ErrorKind {
         Error { kind: self, message: message.into() }
     }
 
-    /// The status of HTTP. Consul's clients repeat a call only after 500.
+    /// The status of HTTP. Consul's clients retry a call only after 500.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
@@ -71,7 +71,7 @@ impl Error {
         Self { kind: ErrorKind::Exhausted, ..self }
     }
 
-    /// The error of a call that has already had this effect.
+    /// Turns this error into `Unavailable`, with a message that names the `effect` that the call has already had.
     #[must_use]
     pub fn after(self, effect: &str) -> Self {
         ErrorKind::Unavailable.because(format!("{effect}, but {self}"))

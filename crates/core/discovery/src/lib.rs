@@ -6,7 +6,7 @@
 //! ```text
 //!  request --wire--> kv, sessions, registry --- transaction ---> keyspace
 //!                              ^                     ^              |
-//!                              |                   upkeep           | watch
+//!                              |               reconciliation       | watch
 //!                              |                     |              v
 //!  answer <--query-------------+---------------------+----------- State
 //! ```
@@ -15,7 +15,7 @@
 //! - [`State`] is a copy of the [`records`] in memory. It lacks the values of [`kv`].
 //! - [`kv`], [`sessions`] and [`registry`] are the writes of clients.
 //! - [`checker`] decides where and when active checks run.
-//! - [`upkeep`] does what no client asks for, such as releasing the locks of an expired session.
+//! - [`reconciliation`] does what no client asks for, such as releasing the locks of an expired session.
 //!
 //! # Architecture invariants
 //!
@@ -36,11 +36,11 @@ pub mod layout;
 mod limits;
 pub mod ops;
 pub mod query;
+pub mod reconciliation;
 pub mod records;
 pub mod registry;
 pub mod sessions;
 mod state;
-pub mod upkeep;
 pub mod wire;
 
 pub use error::{Error, ErrorKind};

@@ -454,7 +454,8 @@ impl Record {
         Ok(record)
     }
 
-    /// Outputs do not count, and a stored record has `slack_bytes` more. So no result can make a registered record invalid.
+    /// Checks the record against the limits. Outputs do not count, and a stored record may be `slack_bytes` larger. So no result can make a
+    /// registered record invalid.
     pub(crate) fn check_limits(&self, slack_bytes: usize, limits: &Limits) -> Result<(), Error> {
         if self.checks.len() > limits.checks_max {
             return Err(Error::over_limit("the number of checks", "checks_max", limits.checks_max));
@@ -575,7 +576,8 @@ impl Session {
     }
 }
 
-/// Lets a node find the locked entries without reading all values. The entry itself decides which session holds it.
+/// The stored lock of an entry. It lets a node find the locked entries without reading all values. The entry itself decides which session
+/// holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lock {
     /// This session has acquired the entry.

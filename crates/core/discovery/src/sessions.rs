@@ -1,8 +1,8 @@
 //! Creates, renews and destroys sessions.
 //!
-//! A session ends when its key is deleted: by its client, by the expiry of its lease, or by the [upkeep](crate::upkeep) after a
-//! check has failed. It can acquire nothing from then on. The upkeep releases its locks afterwards, because they may be more than one
-//! transaction can change. Until then no other session gets them, so the delay is safe.
+//! A session ends when its key is deleted: by its client, by the expiry of its lease, or by the [reconciliation](crate::reconciliation)
+//! after a check has failed. It can acquire nothing from then on. The reconciliation releases its locks afterwards, because they may be
+//! more than one transaction can change. Until then no other session gets them, so the delay is safe.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ pub async fn create(host: &impl Host, session: &Session) -> Result<(), Error> {
     let key = layout::session(&session.id);
     let revision = authorize(host, vec![Span::key(key.clone())], Consistency::Linearizable).await?;
     host.catch_up(revision).await?;
-    // If a check fails from here on, the upkeep ends the session.
+    // If a check fails from here on, the reconciliation ends the session.
     check_health(session, host.state().directory())?;
     host.state().check_space()?;
     let record_of = |id: &String| {

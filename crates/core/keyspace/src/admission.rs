@@ -34,8 +34,8 @@ pub(crate) enum Refusal {
     /// The request would exceed the quota.
     OverQuota,
     /// The history of the deleted keys would not fit on the disk. The client receives this error.
-    NoRoomForDeletion(Error),
-    /// The request is admitted, but this root needs data ranges for it.
+    NoFreeSpaceForDeletion(Error),
+    /// The request is admitted, but this sequencer needs data ranges for it.
     Elsewhere(Box<crate::split::DistributedTxn>),
 }
 

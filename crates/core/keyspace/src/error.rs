@@ -38,7 +38,7 @@ pub enum Code {
     Internal = 13,
     /// The member cannot answer now. Retry later, or use another member.
     Unavailable = 14,
-    /// Data is lost or damaged.
+    /// Data is lost or corrupt.
     DataLoss = 15,
     /// The caller is not authenticated.
     Unauthenticated = 16,
@@ -215,7 +215,7 @@ errors! {
     NoLeader: Unavailable, Later, NotApplied, "etcdserver: no leader";
     /// Only a leader can do this.
     NotLeader: FailedPrecondition, Later, NotApplied, "etcdserver: not leader";
-    /// The leader changed before it could execute the request. A node repeats such a request for a while.
+    /// The leader changed before it could execute the request. A node retries such a request for a while.
     LeaderChanged: Unavailable, Later, NotApplied, "etcdserver: leader changed";
     /// The version of the cluster does not support the request.
     NotCapable: FailedPrecondition, Never, NotApplied, "etcdserver: not capable";
@@ -274,7 +274,7 @@ errors! {
     /// The connection is older than a keyspace that has the name of a deleted one.
     ConnectionOutdated: Unavailable, Later, NotApplied, "quorate: this connection is older than the keyspace, which has the name of a deleted one: connect again";
     /// A copy or an import has not ended yet, or was interrupted.
-    KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: see `quorate job list --all`, and wait for its copy or restore, or repeat it";
+    KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: see `quorate job list --all`, and wait for its copy or restore, or retry it";
     /// The name would be invalid in a host name.
     KeyspaceNameInvalid: InvalidArgument, Never, NotApplied, "quorate: the name of a keyspace must have 1 to 63 lowercase letters, digits and inner hyphens";
     /// The keyspace `default` always exists.
@@ -294,20 +294,21 @@ errors! {
     /// An administrator has cancelled the job, or has deleted its keyspace.
     JobCancelled: FailedPrecondition, Never, NotApplied, "quorate: the job was cancelled";
     /// The data of a restore came from a client, so no other node can continue.
-    LoadInterrupted: FailedPrecondition, Later, NotApplied, "quorate: the node that loaded the data has stopped, or its client has: repeat the command";
+    LoadInterrupted: FailedPrecondition, Later, NotApplied, "quorate: the node that loaded the data has stopped, or its client has: retry the command";
     /// A node has not published the current feature level.
     UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: the previous version cannot do this: upgrade all members, and run `quorate upgrade finalize`";
     /// The request names an earlier generation of its range. The catalog has the current descriptor.
     RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
-    /// A request of a backup names another version of its keyspace's protection. Clients never see this error.
-    ProtectionChanged: FailedPrecondition, Never, NotApplied, "quorate: the state of the backup has changed: read it again";
+    /// A request of a backup names another version of its keyspace's protected revision. Clients never see this error.
+    ProtectedRevisionChanged: FailedPrecondition, Never, NotApplied, "quorate: the state of the backup has changed: read it again";
     /// Only the source of this keyspace accepts writes. The node has not heard of that yet, or it would have passed the call on.
     KeyspaceIsCopy: Unavailable, Later, NotApplied, "quorate: the keyspace follows another store, which decides on its writes";
     /// The keyspace is no copy, or a later epoch has written to it. Clients never see this error.
     ReplayDeposed: FailedPrecondition, Never, NotApplied, "quorate: another node has taken over the job of the keyspace";
     /// A replayed event does not fit the state of the copy. Clients never see this error.
     ReplayDiverged: FailedPrecondition, Never, NotApplied, "quorate: an event of the source does not fit the copy";
-    /// Other ranges must check permissions or fencing tokens for this write. The node sends it to the root, so clients never see this error.
+    /// Other ranges must check permissions or fencing tokens for this write. The node sends it to the sequencer, so clients never see this
+    /// error.
     NeedsCoordinator: Unavailable, Later, NotApplied, "quorate: the request concerns several ranges";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts
     /// the call, and at the end of a stream whose replica has moved.

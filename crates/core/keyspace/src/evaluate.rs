@@ -48,7 +48,7 @@ pub enum Evaluated {
     /// The request needs more than [`Limits::rows_at_once`] or [`Limits::bytes_at_once`]. Nothing has changed;
     /// continue with [`Machine::begin_long`].
     Long(Long),
-    /// This root needs data ranges for the request. Nothing has changed; continue with its [`Coordinator`](split::Coordinator).
+    /// This sequencer needs data ranges for the request. Nothing has changed; continue with its [`Coordinator`](split::Coordinator).
     Coordinate(Box<DistributedTxn>),
 }
 
@@ -71,7 +71,7 @@ impl<E: Engine> Machine<E> {
         self.assert_has_waited(&command.request);
         let view = self.state.view();
         let scope = self.scope(&command.request);
-        // The cache of a data range has the users and alarms of its root. Its own state has none, and would permit everything.
+        // The cache of a data range has the users and alarms of its sequencer. Its own state has none, and would permit everything.
         let bypasses_cache = self.data_range().is_some() && matches!(scope, Scope::Local);
         // broken CachesUsersOfDataRange: let bypasses_cache = false;
         let Some(leading) = self.leading.as_mut() else {
@@ -88,7 +88,7 @@ impl<E: Engine> Machine<E> {
             return Evaluated::Long(Long::Request(Box::new(command)));
         }
         if let Request::SetCommitWait(setting) = request {
-            leading.clock.follow(*setting);
+            leading.clock.handle_setting(*setting);
         }
         let leases = leading.keyspace.facts(now, received, request);
         let evaluation = Evaluation {
@@ -202,7 +202,7 @@ impl<'a> Evaluation<'a> {
         let mut usage = self.usage();
         match self.scope {
             Scope::Local => {}
-            Scope::Root(_) => {
+            Scope::Sequencer(_) => {
                 usage.size_bytes =
                     usage.size_bytes.saturating_add(split::Totals::of(self.view)?.size_bytes)
             }
@@ -216,7 +216,7 @@ impl<'a> Evaluation<'a> {
             if leases.is_expired {
                 checks.check_alarms(&draft, false)?;
             }
-            if let Scope::Root(layout) = self.scope
+            if let Scope::Sequencer(layout) = self.scope
                 && let Some(work) =
                     DistributedTxn::of_request(&draft, layout, command, checks, leases, limits)?
             {
@@ -262,7 +262,7 @@ impl<'a> Evaluation<'a> {
         response: Result<Response, Error>,
         event: Option<LeaseEvent>,
     ) -> Result<Outcome, Error> {
-        if let Scope::Root(_) = self.scope {
+        if let Scope::Sequencer(_) = self.scope {
             split::end_epochs(&mut draft)?;
         }
         let mut write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
@@ -293,7 +293,7 @@ impl Leading {
             Ok(outcome) => outcome,
             Err(Refusal::Invalid(error)) => return Evaluated::Refused(error),
             Err(Refusal::InState(error)) => return Evaluated::Read(Box::new(Err(error))),
-            Err(Refusal::NoRoomForDeletion(error)) => {
+            Err(Refusal::NoFreeSpaceForDeletion(error)) => {
                 self.tombstones.refused_at = Some(now);
                 return Evaluated::Read(Box::new(Err(error)));
             }

@@ -19,7 +19,9 @@ use crate::guards::floor::TokenFloor;
 use crate::keyspace::check::Check;
 use crate::limits::Limits;
 use crate::meta::{self, AuthRow, LeaseRow, UserRow};
-use crate::split::{DataSpan, HOLDERS_BYTES_MAX, Holders, Layout, RangeRow, Totals, rows};
+use crate::split::{
+    DataSpan, LEASED_RANGES_BYTES_MAX, Layout, LeasedRanges, RangeRow, Totals, rows,
+};
 use crate::timelines::Lineage;
 
 /// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
@@ -86,9 +88,11 @@ pub fn check_state(
     expected: Expected<'_>,
     pause: &dyn Fn(),
 ) -> Result<(), StateError> {
-    let is_resized = view.span_version() > 0;
+    let was_split_or_merged = view.span_version() > 0;
     let has_role = view.meta_get(rows::LAYOUT)?.or(view.meta_get(rows::SPAN)?).is_some();
-    require(!is_resized || has_role, || "it has a version of a span, but no span".to_owned())?;
+    require(!was_split_or_merged || has_role, || {
+        "it has a version of a span, but no span".to_owned()
+    })?;
     if let Some(staged) = view.staged() {
         let span = DataSpan::of(view).map_err(|_| malformed(rows::SPAN))?;
         let follows_span = span.is_some_and(|span| span.keys().end.as_ref() == Some(&staged.from));
@@ -122,7 +126,9 @@ pub fn check_state(
         }
     }
     if expected.origin == Origin::Outside {
-        require(view.kept() == view.compacted(), || "it has compacted history".to_owned())?;
+        require(view.protected_from() == view.compacted(), || {
+            "it has compacted history".to_owned()
+        })?;
         let mut leased = 0;
         for record in view.scan(&KeySpan::all(), view.revision())? {
             leased += u64::from(record?.lease.is_some());
@@ -186,18 +192,24 @@ impl Checker<'_> {
                 self.role_bytes.insert(name.to_vec(), bytes);
             }
             named("role", name, &decode::<authpb::Role>(key, value)?.name)
-        } else if key.starts_with(rows::HOLDERS) {
-            let is_short =
-                value.len() <= HOLDERS_BYTES_MAX && rows::lease_of_holders(key).is_some();
-            if is_short && decode::<Holders>(key, value)?.is_valid() {
+        } else if key.starts_with(rows::LEASED_RANGES) {
+            let is_short = value.len() <= LEASED_RANGES_BYTES_MAX
+                && rows::lease_of_leased_ranges(key).is_some();
+            if is_short && decode::<LeasedRanges>(key, value)?.is_valid() {
                 Ok(())
             } else {
                 Err(malformed(key))
             }
         } else if key.starts_with(rows::PREFIX) && self.expected.origin == Origin::Cluster {
             self.split(key, value)
-        } else if key.starts_with(mvcc::kept::PREFIX) && self.expected.origin == Origin::Cluster {
-            if crate::protection::is_valid_row(key, value) { Ok(()) } else { Err(malformed(key)) }
+        } else if key.starts_with(mvcc::protected::PREFIX)
+            && self.expected.origin == Origin::Cluster
+        {
+            if crate::protected_revision::is_valid_row(key, value) {
+                Ok(())
+            } else {
+                Err(malformed(key))
+            }
         } else if key == meta::COPY && self.expected.origin == Origin::Cluster {
             decode::<u64>(key, value).map(drop)
         } else if key == meta::GUARDS {
@@ -265,8 +277,10 @@ impl Checker<'_> {
             })
         } else if key == rows::SPAN {
             let span: DataSpan = decode(key, value)?;
-            let is_root = self.view.meta_get(rows::LAYOUT)?.is_some();
-            require(!is_root && !span.keys().is_empty(), || "its span is impossible".to_owned())
+            let is_sequencer = self.view.meta_get(rows::LAYOUT)?.is_some();
+            require(!is_sequencer && !span.keys().is_empty(), || {
+                "its span is impossible".to_owned()
+            })
         } else if key == rows::TOTALS {
             let Totals { epoch, layout_version, .. } = decode(key, value)?;
             self.number("the version of the layout", layout_version)?;
@@ -467,7 +481,7 @@ mod tests {
                 ),
                 "no room",
             ),
-            (garbage(&rows::holders_key(LEASE)), "malformed"),
+            (garbage(&rows::leased_ranges_key(LEASE)), "malformed"),
         ] {
             for origin in [Origin::Cluster, Origin::Outside] {
                 let error = check(origin, 2, std::slice::from_ref(&row));

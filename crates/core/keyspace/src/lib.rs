@@ -38,7 +38,7 @@
 //! - [`times`]: when each revision was written.
 //! - [`timelines`]: which history a keyspace has, and how it begins a new one.
 //! - [`guards`]: prefixes that only the holder of a lock can write.
-//! - [`protection`]: what a keyspace keeps for its backup.
+//! - [`protected_revision`]: what a keyspace keeps for its backup.
 //! - [`replay`]: the writes of a keyspace that follows another store.
 //! - [`split`]: a keyspace in many ranges.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
@@ -97,7 +97,7 @@ mod long;
 mod machine;
 mod meta;
 mod preview;
-pub mod protection;
+pub mod protected_revision;
 mod read;
 pub mod replay;
 mod replicas;

@@ -58,7 +58,7 @@ impl Monitor for Allowance {
     }
 }
 
-/// The leader's hold on its latest evaluation. Dropping it ends the evaluation.
+/// The leader's handle for its latest evaluation. Dropping it ends the evaluation.
 pub(crate) struct Running(Arc<Allowance>);
 
 impl Drop for Running {
@@ -74,7 +74,7 @@ pub struct LongDone {
     result: Result<Outcome, Refusal>,
     /// The encoding of the write batch, if there is one.
     encoded: Bytes,
-    /// The search for one of them may be what has taken long, so the leader must not lose them.
+    /// The lock holders that the evaluation has found. Searching for them may be what has taken long, so the leader must keep them.
     lock_holders: LockHolders,
 }
 
@@ -164,7 +164,7 @@ impl<E: Engine> Machine<E> {
             return Evaluated::Long(done.long);
         };
         match (&done.long, &done.result) {
-            (Long::End(id), Err(Refusal::NoRoomForDeletion(_))) => {
+            (Long::End(id), Err(Refusal::NoFreeSpaceForDeletion(_))) => {
                 leading.keyspace.check_at(*id, now + crate::kv::tombstones::RETRY_EXPIRY_AFTER);
             }
             (Long::End(id), Err(_)) => leading.keyspace.postpone(now, *id),

@@ -72,13 +72,13 @@ pub struct Applied {
     pub changes_users: bool,
     /// Whether the entry had no effect because its write batch was evaluated in another term.
     pub stale: bool,
-    /// In a data range: the decision of the root, if the entry is a write.
+    /// In a data range: the decision of the sequencer, if the entry is a write.
     pub decision: Option<Decision>,
-    /// In a root: the data ranges whose rows have changed.
+    /// In a sequencer: the data ranges whose rows have changed.
     pub ranges: Vec<split::RangeId>,
-    /// In a root: whether users, guards or alarms have changed, which concerns all data ranges.
+    /// In a sequencer: whether users, guards or alarms have changed, which concerns all data ranges.
     pub ends_epochs: bool,
-    /// In a root: the new layout.
+    /// In a sequencer: the new layout.
     layout: Option<Arc<split::Layout>>,
     /// The revision that the leader has given to the write batch. It is provisional in a data range.
     proposed: Option<Revision>,
@@ -115,10 +115,10 @@ impl Applied {
 /// Where the revision of an entry comes from.
 pub(crate) enum Numbering {
     /// The entry has the next one.
-    Dense,
-    /// The entry of a root has the last of the revisions that it assigns.
-    Root,
-    /// The root decides on it. The view is the state before the entry.
+    SingleRange,
+    /// The entry of a sequencer has the last of the revisions that it assigns.
+    Sequencer,
+    /// The sequencer decides on it. The view is the state before the entry.
     Data(Option<Decision>, View),
 }
 
@@ -158,8 +158,8 @@ pub(crate) fn batch_of(
         Applied { proposed: write_batch.revision(), evaluated: true, ..Applied::default() };
     applied.time_ms = write_batch.time_ms;
     match &numbering {
-        Numbering::Dense => {}
-        Numbering::Root => {
+        Numbering::SingleRange => {}
+        Numbering::Sequencer => {
             applied.ranges =
                 write_batch.rows.iter().filter_map(|row| split::rows::range_of(&row.0)).collect();
             applied.ends_epochs = write_batch.rows.iter().any(|row| meta::governs_writes(&row.0));
@@ -174,7 +174,7 @@ pub(crate) fn batch_of(
             split::provisional::settle(&mut write_batch, *decision, view)?;
         }
     }
-    write_batch.check(newest, !matches!(numbering, Numbering::Dense))?;
+    write_batch.check(newest, !matches!(numbering, Numbering::SingleRange))?;
     let mut batch = write_batch.into_batch(index, term);
     batch.meta.extend(row);
     let applied = applied.with_changes_of(&batch);
@@ -187,7 +187,7 @@ pub(crate) fn add_journal(
     applied: &Applied,
     before: impl FnOnce() -> View,
 ) -> Result<(), MalformedWriteBatch> {
-    crate::protection::extend_batch(batch, applied, before)
+    crate::protected_revision::extend_batch(batch, applied, before)
         .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))
 }
 
@@ -198,7 +198,7 @@ pub struct Expired {
     pub write_batches: Vec<Bytes>,
     /// A revocation that takes long; see [`Machine::begin_long`]. There are no write batches then.
     pub long: Option<Long>,
-    /// In a root: the revocations that need data ranges. A later call returns them again if they fail.
+    /// In a sequencer: the revocations that need data ranges. A later call returns them again if they fail.
     pub coordinated: Vec<DistributedTxn>,
     /// The guarded locks whose old keys these operations delete, after a restore or a recovery.
     pub cleared_locks: Vec<Bytes>,
@@ -246,13 +246,13 @@ impl<E: Engine> Machine<E> {
         }
     }
 
-    /// The multi-version state, for reads, checkpoints and snapshots.
+    /// The multi-version state, for reads, memtable flushes and snapshots.
     #[must_use]
     pub fn state(&self) -> &State<E> {
         &self.state
     }
 
-    /// The multi-version state, for checkpoints, or to replace it by a snapshot while the member is a follower. Do not
+    /// The multi-version state, for memtable flushes, or to replace it by a snapshot while the member is a follower. Do not
     /// apply batches to it directly.
     pub fn state_mut(&mut self) -> &mut State<E> {
         &mut self.state
@@ -300,7 +300,7 @@ impl<E: Engine> Machine<E> {
     }
 
     /// Sets how many recoveries the keyspace has had, including one that forces this range now. A data range accepts no fencing token
-    /// until its root has bumped the revision for all of them.
+    /// until its sequencer has bumped the revision for all of them.
     pub fn set_recoveries(&mut self, count: u64) {
         self.recoveries = count;
     }
@@ -451,8 +451,8 @@ impl<E: Engine> Machine<E> {
 
     pub(crate) fn numbering(&mut self, index: u64, term: u64) -> Numbering {
         match &mut self.role {
-            Role::Whole => Numbering::Dense,
-            Role::Root(_) => Numbering::Root,
+            Role::Whole => Numbering::SingleRange,
+            Role::Sequencer(_) => Numbering::Sequencer,
             Role::Data(data) => {
                 Numbering::Data(data.take_decision(WriteId { term, index }), self.state.view())
             }
@@ -468,7 +468,7 @@ impl<E: Engine> Machine<E> {
     /// Updates what is kept apart from the state. If this member is the leader of `term`, the entry is its oldest proposal.
     pub(crate) fn entry_applied(&mut self, now: Duration, term: u64, applied: &Applied) {
         if let Some(layout) = &applied.layout {
-            self.role = Role::Root(Arc::clone(layout));
+            self.role = Role::Sequencer(Arc::clone(layout));
         }
         let numbered = applied.decision.and(applied.proposed).zip(applied.commit.as_ref());
         if let (Role::Data(data), Some((provisional, commit))) = (&mut self.role, numbered) {
@@ -542,14 +542,14 @@ impl<E: Engine> Machine<E> {
             leading.keyspace.pause_expiries(now);
         }
         let mut bytes = 0;
-        // A root has no keys, so none of its revocations takes long.
-        let budget = (!matches!(self.role, Role::Root(_))).then(|| Budget::new(limits));
+        // A sequencer has no keys, so none of its revocations takes long.
+        let budget = (!matches!(self.role, Role::Sequencer(_))).then(|| Budget::new(limits));
         while expired.write_batches.len() + expired.coordinated.len() < limits.max_expiries_at_once
             && bytes < limits.write_batch_bytes_max
             && leading.overlay.len() < limits.max_proposals_in_flight
             && let Some(id) = leading.keyspace.next_expired(now)
         {
-            if let Role::Root(layout) = &self.role {
+            if let Role::Sequencer(layout) = &self.role {
                 match DistributedTxn::of_expiry(
                     &Draft::new(&view, Some(&leading.overlay)),
                     layout,
@@ -592,7 +592,7 @@ impl<E: Engine> Machine<E> {
                 }
                 // The lease was revoked while its grant was in flight, and the revocation was not applied yet.
                 Err(Refusal::InState(Error::LeaseNotFound)) => leading.keyspace.postpone(now, id),
-                Err(Refusal::NoRoomForDeletion(_)) => {
+                Err(Refusal::NoFreeSpaceForDeletion(_)) => {
                     leading.tombstones.refused_at = Some(now);
                     leading.keyspace.check_at(id, now + tombstones::RETRY_EXPIRY_AFTER);
                 }
@@ -618,7 +618,7 @@ impl<E: Engine> Machine<E> {
 }
 
 impl Leading {
-    /// The revision of the next write in *dense mode*: the log of this range assigns the revisions, without gaps.
+    /// The revision of the next write in *single-range mode*: the log of this range assigns the revisions, without gaps.
     pub(crate) fn next_revision(&self, view: &View) -> Revision {
         self.overlay.revision().unwrap_or_else(|| view.revision()).next()
     }

@@ -48,9 +48,8 @@ impl<E: Engine> Machine<E> {
     /// A write batch that separates the state from the replicas that it had, and removes the results of their checks.
     /// Only the single replica of a range may apply it. `term` is the term of its entry.
     ///
-    /// A new keyspace also loses its alarms, the key for simple tokens, and its source. Its guards refuse the
-    /// fencing tokens of the original. If it gets a password for
-    /// `root`, authentication is enabled, and a new user replaces the old one.
+    /// A new keyspace also loses its alarms, the key for simple tokens, and its source. Its guards refuse the fencing tokens of the
+    /// original. If it gets a password for `root`, authentication is enabled, and a new user replaces the old one.
     ///
     /// # Errors
     /// If the state cannot be read, or the hash is invalid.

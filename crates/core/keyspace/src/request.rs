@@ -22,7 +22,7 @@ pub struct Command {
     pub caller: Caller,
     /// What to do.
     pub request: Request,
-    /// With which it may write [guarded](crate::guards) keys.
+    /// The fencing tokens with which the request may write [guarded](crate::guards) keys.
     pub fencing_tokens: FencingTokens,
 }
 
@@ -127,8 +127,8 @@ pub enum Request {
     /// Counts the hash of a replica for that check.
     ReportHash(HashReport),
     /// Changes what the keyspace keeps for its backup.
-    Protect(crate::protection::ProtectRequest),
-    /// Removes some obsolete records of the [journal](crate::protection::journal).
+    Protect(crate::protected_revision::ProtectRequest),
+    /// Removes some obsolete records of the [journal](crate::protected_revision::journal).
     TrimJournal,
     /// Changes a keyspace that follows a source.
     Replay(crate::replay::Replay),
@@ -232,7 +232,7 @@ impl Request {
     /// Whether executing this request twice has the same effect as executing it once. A member sends such a request
     /// again if it does not know whether it was executed.
     #[must_use]
-    pub fn may_be_repeated(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Request::LeaseKeepAlive(_)
             | Request::Range(_)
@@ -282,7 +282,7 @@ impl Request {
             | Request::Replay(_)
             | Request::Protect(_)
             | Request::Alarm(_) => false,
-            Request::Subrequest(subrequest) => !subrequest.is_part(),
+            Request::Subrequest(subrequest) => !subrequest.is_intent(),
         }
     }
 

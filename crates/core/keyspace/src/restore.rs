@@ -1,7 +1,7 @@
 //! The rows of a state that is built from other data, such as a snapshot of etcd.
 //!
-//! The restored state belongs to a new cluster. Its leases have their whole TTL again. The functions of this module return the rows, so that the caller
-//! does not depend on their format.
+//! The restored state belongs to a new cluster. Its leases have their whole TTL again. The functions of this module return the rows, so
+//! that the caller does not depend on their format.
 //!
 //! All members of the new cluster must build the same state, byte for byte.
 

@@ -37,7 +37,7 @@ use crate::guards::floor;
 use crate::keyspace::{Executed, LeaseEvent, auth};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
-use crate::{Response, meta, protection, restore};
+use crate::{Response, meta, protected_revision, restore};
 
 /// 2026-01-01, in milliseconds since 1970.
 pub const CLOCK_ORIGIN_MS: u64 = 1_767_225_600_000;
@@ -129,7 +129,7 @@ impl Lineage {
 
     /// Whether this history has all that the timeline `id` had at `revision`.
     ///
-    /// Only a promotion proves that across a fork. A recovery of a split keyspace can lose writes below the revision of its root.
+    /// Only a promotion proves that across a fork. A recovery of a split keyspace can lose writes below the revision of its sequencer.
     #[must_use]
     pub fn contains(&self, id: u64, revision: i64) -> bool {
         let Some(forks) = self.timelines.iter().position(|one| one.id == id) else { return false };
@@ -267,7 +267,7 @@ impl Fork {
                 draft.set(key, Some(row));
             }
         }
-        protection::begin_gap(draft)?;
+        protected_revision::begin_gap(draft)?;
         // broken ForkKeepsTokenKey: return Ok(revision);
         auth::change_token_key(draft, self.nonce)?;
         Ok(revision)

@@ -7,13 +7,13 @@ use proto::mvccpb::{Event, KeyValue};
 use crate::job::Revisions;
 use crate::source;
 
-/// Stands for the limit of a job, which no input of the fuzzer would reach.
+/// Replaces the limit of a job, which is so high that no input of the fuzzer would reach it.
 const DECODED_BYTES_MAX: usize = 128 << 10;
 
 /// A response of the watch, which a job collects and a gate passes on.
 ///
 /// # Panics
-/// If one of them holds more memory than it counts.
+/// If the job or the gate holds more memory than it accounts for.
 #[must_use]
 pub fn source_events(data: &[u8]) -> bool {
     let received = || bytes::Bytes::from([&[0; source::PREFIX_BYTES], data].concat());

@@ -1,7 +1,8 @@
-//! Passes the calls of clients on to the source, until the keyspace takes over.
+//! Forwards the calls of clients to the source, until the cutover.
 //!
-//! A promotion needs no agreement of the gates. A write that meets the alarm has had no effect, so its gate holds it until the catalog
-//! shows the takeover or the abort. The gate does not use the copy, so it also works while that is replaced.
+//! A promotion needs no agreement of the gates. A write that the source refuses because of the alarm has had no effect, so its gate holds
+//! it until the catalog shows the cutover or the abort. The gate does not use the copy, so it also works while a snapshot replaces the
+//! copy.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,14 +20,14 @@ use crate::record::{Follow, Position, Stage};
 use crate::source::{self, CallError, Connection, Credentials, Dialer, Head, UnaryCalls};
 use crate::time::{Clock, until};
 
-/// For how long a call searches a member of the source that serves it, and the pause after it has tried all.
+/// How long a call looks for a member of the source that serves it, and the pause after each round over all members.
 const SEARCH_MAX: Duration = Duration::from_secs(4);
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// For how long a call waits for the end of a freeze.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 
-/// A longer header could make the source close the connection, which other clients use, too.
+/// The maximum size of a client's token. A longer header could make the source close the connection, which other clients share.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 
 /// A token that no server has issued.
@@ -34,40 +35,41 @@ const NO_TOKEN: &[u8] = b"anonymous";
 
 /// What a node knows about the record of a job.
 pub trait Observer: Clock {
-    /// A position that was current at some moment during this call.
+    /// Returns a position that was current at some moment during this call, like a linearizable read.
     ///
     /// # Errors
     /// If the catalog has no quorum, or the keyspace was given up.
     async fn confirm(&self) -> Result<Position, CallError>;
 
-    /// Waits until the position in this node's catalog, which may be old, passes a test.
+    /// Waits until the position in this node's copy of the catalog passes `test`, and returns it. That position may be stale.
     ///
     /// # Errors
     /// If the keyspace was given up.
     async fn wait(&self, test: impl Fn(Position) -> bool) -> Result<Position, CallError>;
 }
 
-/// What a gate may do with a call.
+/// The kind of a call, which decides how a gate forwards and retries it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
-    /// It may be repeated at any time.
+    /// It may be retried at any time.
     Read,
     /// It changes keys or leases, so the alarm stops it.
     Write,
     /// It changes users or alarms, which the alarm does not stop.
     Administration,
-    /// A stream, or a call that waits in the queue of a lock. It continues in the keyspace after the takeover.
+    /// A stream, or a call that waits in the queue of a lock. It continues in the keyspace after the cutover.
     Lasting,
 }
 
-/// The way to one source, for the clients of one thread.
+/// Forwards the calls of one thread's clients to one source.
 pub struct Gate<O> {
     /// Where the gate learns of the promotion.
     pub observer: O,
     dialer: Arc<dyn Dialer>,
-    /// Only its source and its identity are current.
+    /// The record of the job when the gate was created. Only its source and its identity are still current.
     record: Follow,
-    /// A member can limit the streams of a connection, so those that last must not keep the others out.
+    /// Long-lived calls have their own connection. A member can limit the streams of a connection, and these calls must not use them all
+    /// up.
     for_lasting: Link,
     for_others: Link,
     has_refused_no_token: Cell<bool>,
@@ -86,7 +88,7 @@ impl<O: Observer> Gate<O> {
         }
     }
 
-    /// Whether it passes calls to the source of this record.
+    /// Whether this gate forwards to the source that `record` names.
     pub fn fits(&self, record: &Follow) -> bool {
         self.record.source == record.source && self.record.identity == record.identity
     }
@@ -95,11 +97,11 @@ impl<O: Observer> Gate<O> {
         &self.record.source
     }
 
-    /// Makes a call of a client with this `token` at the source, by calling `send` once or several times. Returns `None` if the keyspace
-    /// has taken over, and must serve the call.
+    /// Forwards a client's call with this `token` to the source, by calling `send` one or more times. Returns `None` if the cutover has
+    /// happened, so that the keyspace itself must serve the call.
     ///
     /// # Errors
-    /// What the client must receive.
+    /// The error to return to the client.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub async fn pass<T>(
         &self,
@@ -108,7 +110,7 @@ impl<O: Observer> Gate<O> {
         send: impl AsyncFn(&Rc<dyn Connection>, Credentials) -> Result<T, CallError>,
     ) -> Result<Option<T>, CallError> {
         loop {
-            // 1. M5.
+            // 1. Confirm the stage first. A frozen source still answers reads, with stale data if the cutover has already happened (M5).
             let before = self.observer.confirm().await?;
             // broken TrustsOldStage: let before = self.observer.wait(|_| true).await?;
             match before.stage() {
@@ -123,15 +125,17 @@ impl<O: Observer> Gate<O> {
                 Stage::Promoted | Stage::Retiring => return self.served().await.map(|()| None),
             }
 
-            // 2. A frozen source never answers some calls, such as the renewal of a lease that it cannot expire. But the outcome of a
-            //    write must be awaited (M6).
+            // 2. Send the call. A frozen source never answers some calls, such as the renewal of a lease that it cannot expire, so the
+            //    cutover cancels reads and long-lived calls. A write is never cancelled, because it cannot be retried without knowing its
+            //    outcome (M6).
             let sent = self.search(kind, token, &send);
             let outcome = match kind {
                 CallKind::Write | CallKind::Administration => Some(sent.await),
-                CallKind::Read | CallKind::Lasting => until(self.takeover(), sent).await,
+                CallKind::Read | CallKind::Lasting => until(self.cutover(), sent).await,
             };
 
-            // 3. Only the alarm of this job is hidden from the client.
+            // 3. If this job's alarm has refused the call, wait for the end of the freeze and retry. Any other alarm is an error for the
+            //    client.
             match outcome {
                 None => {}
                 Some(Err(error)) if error.is(&Error::Corrupt) => {
@@ -149,23 +153,23 @@ impl<O: Observer> Gate<O> {
         }
     }
 
-    /// Waits until this node knows that the takeover is decided.
+    /// Waits until this node knows that the cutover is decided.
     ///
     /// # Errors
     /// If the keyspace was given up.
-    pub async fn takeover(&self) -> Result<Position, CallError> {
+    pub async fn cutover(&self) -> Result<Position, CallError> {
         self.observer.wait(|position| position.stage() >= Stage::Promoted).await
     }
 
-    /// After the [takeover](Self::takeover): waits until the keyspace serves calls.
+    /// Waits, after the [cutover](Self::cutover), until the keyspace serves calls.
     ///
     /// # Errors
-    /// If that takes long.
+    /// If the keyspace does not serve within 30 s, or was given up.
     pub async fn served(&self) -> Result<(), CallError> {
         self.hold(|position| position.stage() == Stage::Retiring).await
     }
 
-    /// A call on this connection has failed. If its member is the reason, later calls use another one.
+    /// Reports that a call on this connection has failed. If the member is to blame, later calls use another member.
     pub fn failed(&self, connection: &Rc<dyn Connection>, error: &CallError) {
         if error.is_of_member() {
             self.for_lasting.give_up(connection);
@@ -180,12 +184,13 @@ impl<O: Observer> Gate<O> {
         waited.ok_or_else(stuck)?.map(drop)
     }
 
-    /// Whether the job may have compared the users for the last time before the source has applied a change.
+    /// Whether a change of users that the source has just applied may have come after the job's last comparison, so that the copy may lack
+    /// it.
     async fn may_miss_change(&self) -> bool {
         !self.observer.confirm().await.is_ok_and(|position| position.stage() < Stage::Freezing)
     }
 
-    /// Tries the members of the source in turn.
+    /// Sends a call to the members of the source in turn, until one serves it or a retry is not safe (M6).
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn search<T>(
         &self,
@@ -219,7 +224,7 @@ impl<O: Observer> Gate<O> {
                 },
             };
             let is_safe = kind == CallKind::Read || error.is_without_effect();
-            // broken RepeatsLostWriteAtSource: let is_safe = true;
+            // broken RetriesLostWriteAtSource: let is_safe = true;
             if !is_safe || !error.is_of_member() || self.observer.now() >= deadline {
                 return Err(error);
             }
@@ -230,8 +235,10 @@ impl<O: Observer> Gate<O> {
         }
     }
 
-    /// M7. etcd logs a warning for each [anonymous](Credentials::Anonymous) call with a certificate. So the frequent calls have an invalid
-    /// token instead, as long as the source ignores it: recent versions do that while authentication is disabled.
+    /// Chooses the credentials for a client's call, which must never be those of the node (M7).
+    ///
+    /// etcd logs a warning for each [anonymous](Credentials::Anonymous) call that comes with a certificate. So frequent calls without a
+    /// token get an invalid token instead, as long as the source ignores it. Recent versions do so while authentication is disabled.
     fn credentials(&self, kind: CallKind, token: Option<&[u8]>) -> Credentials {
         let is_frequent = matches!(kind, CallKind::Read | CallKind::Write);
         let has_certificate = !self.source().cert_file.is_empty();
@@ -244,11 +251,11 @@ impl<O: Observer> Gate<O> {
         }
     }
 
-    /// M7. Old versions of etcd serve some methods without a user, and rely on TLS to keep strangers out. So before such a call gets the
-    /// node's certificate, a read shows whether the source knows its caller.
+    /// Checks with a small read that the source accepts the caller, before a call is forwarded with the node's certificate (M7). Old
+    /// versions of etcd serve some methods without a user, and rely on TLS alone to keep unauthenticated clients out.
     ///
     /// # Errors
-    /// If it does not, or cannot be asked.
+    /// If the source does not accept the caller, or cannot be reached.
     pub async fn check_caller(
         &self,
         connection: &dyn Connection,
@@ -286,7 +293,7 @@ impl<O: Observer> Gate<O> {
     }
 }
 
-/// M10. The source refuses writes by itself.
+/// Refuses reads while another keyspace may have replaced the source (M10). Writes need no check, because the frozen source refuses them.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn check_primary(position: Position, kind: CallKind) -> Result<(), CallError> {
     // broken ReadsSupersededSource: return Ok(());
@@ -297,7 +304,7 @@ fn check_primary(position: Position, kind: CallKind) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Whether the freeze that `frozen` shows has ended, in one way or the other. `now` may be the older position.
+/// Whether the freeze that `frozen` shows has ended, by a cutover or an abort. `now` may be stale, and even older than `frozen`.
 fn has_thawed(frozen: Position, now: Position) -> bool {
     now.stage() >= Stage::Promoted
         || now.frozen_in > frozen.frozen_in

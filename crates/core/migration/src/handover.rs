@@ -1,10 +1,10 @@
 //! Ends the watch stream of a client at the frozen source, so that the keyspace can continue it.
 //!
-//! Each watch could continue after its last event. But that of an idle watch may be compacted, and its client would have to list again.
-//! So the node asks the source to confirm that the stream has all events up to the last revision.
+//! Each watch could resume after its last event. But for an idle watch, that revision may be compacted, and its client would have to list
+//! again. So the node sends a progress request, by which the source confirms that the stream has all events up to the last revision.
 //!
-//! Caveat: before 3.4.31 and 3.5.13, etcd answers at once, even if a watch still catches up. It does that every 100 ms. So the answer
-//! counts only if no event follows for [`QUIET`].
+//! Caveat: before 3.4.31 and 3.5.13, etcd answers at once, even if a watch is still catching up. Such a watch gets its next events within
+//! 100 ms. So the answer counts only if no event follows for [`QUIET`].
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use crate::time::{Clock, until};
 /// See the [module](self).
 pub const QUIET: Duration = Duration::from_millis(300);
 
-/// After this time, the watches continue after their last events.
+/// The time limit for the confirmation. Without one, each watch resumes after its last event.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The id in the answer to a request for progress.
@@ -42,21 +42,21 @@ pub(crate) fn progress_of(response: &WatchResponse) -> Option<i64> {
     if is_progress { Some(response.header?.revision) } else { None }
 }
 
-/// The state of one stream. Its owner keeps reading the responses while [`Handover::run`] asks.
+/// The handover of one watch stream. Its owner must keep reading the responses while [`Handover::run`] sends requests.
 #[derive(Default)]
 pub struct Handover(RefCell<State>);
 
 #[derive(Default)]
 struct State {
     has_begun: bool,
-    /// The watches that only the source must forget.
+    /// The watches that the handover has cancelled at the source. For the client, they still exist.
     cancelled: BTreeSet<i64>,
     /// The revision that the source has confirmed, and when. Any other response withdraws it.
     confirmed: Option<(i64, Duration)>,
 }
 
 impl Handover {
-    /// Notes a response. Returns false if it is not for the client.
+    /// Records a response of the source. Returns whether to forward it to the client.
     pub fn received(&self, now: Duration, response: &WatchResponse) -> bool {
         let mut state = self.0.borrow_mut();
         if !state.has_begun {
@@ -64,19 +64,20 @@ impl Handover {
         }
         if let Some(revision) = progress_of(response) {
             state.confirmed = Some((revision, now));
-            // If the client has asked, too, the keyspace answers it.
+            // If the client has sent a progress request too, the keyspace answers that one after the handover.
             return false;
         }
 
         !state.cancelled.contains(&response.watch_id)
     }
 
-    /// A response begins to arrive. It may have to wait for the client or for memory.
+    /// Withdraws the confirmation as soon as another response begins to arrive. Reading that response may have to wait for the client or
+    /// for memory.
     pub fn arriving(&self) {
         self.0.borrow_mut().confirmed = None;
     }
 
-    /// Advances the bookmarks to `last`, the last revision of the source, if that confirms it in time.
+    /// Advances the bookmarks to `last`, the last revision of the source, if the source confirms in time that it has sent all events.
     pub async fn run(
         &self,
         clock: &impl Clock,
@@ -101,8 +102,8 @@ impl Handover {
         until(clock.sleep(PATIENCE), ask).await;
     }
 
-    /// Cancels the watches that need no further event, because etcd does not answer while one begins in the future. Returns whether others
-    /// remain.
+    /// Cancels the watches that already have all events up to `last`, because etcd ignores progress requests while a watch starts at a
+    /// future revision. Returns whether any other watches remain.
     async fn cancel_complete(
         &self,
         requests: &dyn Requests,

@@ -4,7 +4,7 @@ use keyspace::timelines::Lineage;
 use prost::Message;
 use proto::quoratepb::{KeyspaceSettings, TimelinesResponse};
 
-/// No valid settings are longer.
+/// The maximum size of encoded settings. Valid settings are never longer.
 const SETTINGS_BYTES_MAX: usize = 4096;
 
 /// What the record of a job knows about its source. For an etcd, all three numbers are its cluster id.
@@ -16,17 +16,17 @@ pub struct Identity {
     /// The id of the cluster that takes its writes.
     #[prost(fixed64, tag = "2")]
     pub cluster_id: u64,
-    /// Its timeline. A planned promotion keeps that.
+    /// Its timeline, which a planned promotion does not change.
     #[prost(fixed64, tag = "3")]
     pub timeline: u64,
 }
 
-/// What a source says about itself now. If it follows another store, this describes that store.
+/// What a source currently says about itself. If the source is itself a copy of another store, this describes that other store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     /// See [`Identity`].
     pub identity: Identity,
-    /// Its timeline, and the ancestors of that.
+    /// Its timeline, and the ancestors of that timeline.
     pub lineage: Lineage,
     /// Its settings, which are not validated yet. An etcd has none.
     pub settings: KeyspaceSettings,
@@ -40,7 +40,8 @@ impl History {
 
     pub(crate) fn of_keyspace(response: TimelinesResponse) -> Self {
         let TimelinesResponse { header, mut timelines, cluster_id, settings } = response;
-        // In each cluster, `default` begins with the timeline 0. Only the cluster tells these apart.
+        // In every cluster, `default` begins with the timeline 0. Use the cluster id instead, so that the timelines of different clusters
+        // differ.
         for timeline in timelines.iter_mut().filter(|timeline| timeline.id == 0) {
             timeline.id = cluster_id;
         }
@@ -55,7 +56,8 @@ impl History {
         Self { identity, lineage, settings }
     }
 
-    /// Whether this is the known source or a successor of it, and not a stranger that has taken its address. It may have lost data.
+    /// Whether this is the known source or a successor of it, and not an unrelated cluster that has taken over its address. A related
+    /// source may still have lost data.
     #[must_use]
     pub fn is_related_to(&self, known: Identity) -> bool {
         self.identity.cluster_id == known.cluster_id

@@ -20,13 +20,13 @@
 //! | | rule | reason |
 //! |---|---|---|
 //! | M1 | The catalog records a freeze before the job raises the alarm. | The next job, and a gate that meets the alarm, must know of it. |
-//! | M2 | Each session of the job has a new epoch, and its alarm has the epoch in its id. A new epoch aborts the freeze of an older one. | The catalog thus decides once between takeover and abort. |
-//! | M3 | A session lifts only the alarms of earlier epochs, and only if it began before the takeover. | A deposed job must not lift the alarm of its successor. |
-//! | M4 | Under the alarm, the copy reaches the revision, leases, users and compaction of the source. Only then does the job record the takeover. | No acknowledged write may be missing. |
-//! | M5 | A gate confirms the stage with a read index after a call has arrived, and before it passes the call on. | A frozen source still answers reads. If the takeover comes later, its state was current at some moment of the call. |
-//! | M6 | A gate repeats a write only if the source has certainly not applied it. | etcd's requests have no ids. |
+//! | M2 | Each session of the job has a new epoch, and its alarm has the epoch in its id. A new epoch aborts the freeze of an older one. | The catalog thus decides once between cutover and abort. |
+//! | M3 | A session lifts only the alarms of earlier epochs, and only if it began before the cutover. | A deposed job must not lift the alarm of its successor. |
+//! | M4 | Under the alarm, the copy reaches the revision, leases, users and compaction of the source. Only then does the job record the cutover. | No acknowledged write may be missing. |
+//! | M5 | A gate confirms the stage with a read index after a call has arrived, and before it passes the call on. | A frozen source still answers reads. If the cutover comes later, its state was current at some moment of the call. |
+//! | M6 | A gate retries a write only if the source has certainly not applied it. | etcd's requests have no ids. |
 //! | M7 | A call without a valid token never has the identity or the access of the node's certificate. | That may name the user that copies. |
-//! | M8 | After a recovery or a restore, the job lifts no alarm from before, and promotes only on a new request. | The lost entries may have recorded a takeover. |
+//! | M8 | After a recovery or a restore, the job lifts no alarm from before, and promotes only on a new request. | The lost entries may have recorded a cutover. |
 //! | M9 | The job copies only from a source whose [history](History) contains that of the copy. | The copy may have the last of the data that the source has lost. |
 //! | M10 | While the source has a freeze that the job does not own, the gates refuse reads. | Another keyspace may have taken over, and has later writes. |
 //! | M11 | A node passes on no password and no token of an administrator of its cluster, except to the source of `default`. | A tenant may run the source. |

@@ -12,7 +12,7 @@ use crate::record::Follow;
 use crate::source::{self, CallError, Connection, Credentials, Dialer, Head, UnaryCalls};
 use crate::time::{Clock, until};
 
-/// The memory that a call of a client can take at a node without being read.
+/// The flow-control window of a client's call: how much of the source's responses a node buffers before they are read.
 pub const WINDOW_BYTES: u32 = 256 << 10;
 
 /// For how long a call waits while others try to connect.
@@ -29,7 +29,8 @@ pub(crate) struct AnyResponse {
 }
 
 impl AnyResponse {
-    /// The address of a member can pass to another etcd. Some headers name no cluster.
+    /// Whether another cluster than the source has sent the response, because it has taken over a member's address. A header without a
+    /// cluster id is accepted.
     pub(crate) fn is_of_other_cluster(self, record: &Follow) -> bool {
         ![0, record.identity.client_cluster_id]
             .contains(&self.header.unwrap_or_default().cluster_id)
@@ -47,7 +48,7 @@ impl Link {
         Self { connection: RefCell::default(), next_endpoint: Mutex::new(first_endpoint) }
     }
 
-    /// Later calls use the next member, unless they do so already. Running calls continue.
+    /// Stops using `connection`, unless it was already replaced, so that later calls go to the next member. Running calls continue.
     pub(crate) fn give_up(&self, connection: &Rc<dyn Connection>) {
         self.connection.borrow_mut().take_if(|current| Rc::ptr_eq(current, connection));
     }
@@ -89,8 +90,8 @@ impl Link {
     }
 }
 
-/// Asks for any response without a user. The version of the member decides which call permits that. If none does, the check of each
-/// response must suffice.
+/// Asks the member for a response header, to learn its cluster id. Which call works without a user depends on its version. If none works,
+/// this returns no header, and only the check of each later response finds a wrong cluster.
 async fn greet(connection: &dyn Connection) -> Result<AnyResponse, CallError> {
     for path in [maintenance::STATUS, auth::STATUS] {
         let head = Head::new(path, Credentials::Anonymous);

@@ -13,7 +13,7 @@ use proto::quoratepb::{KeyspaceSettings, Source};
 
 use crate::Identity;
 
-/// The trouble of a job whose source [is superseded](Position::is_superseded).
+/// The text in `trouble` for a job whose source [is superseded](Position::is_superseded).
 pub const SUPERSEDED: &str = "the source is frozen, so another keyspace may have taken over. Follow that one with `quorate keyspace follow`. \
     If it is lost, run `quorate keyspace promote --force`. If there was none, run `etcdctl alarm disarm` at the source";
 
@@ -32,9 +32,9 @@ pub enum Stage {
     Following = 1,
     /// A promotion has begun, and the source still writes.
     Comparing = 2,
-    /// The job raises the alarm, and replays the rest.
+    /// The job raises the alarm, and replays the remaining events.
     Freezing = 3,
-    /// The takeover is decided. Calls wait until the copy is an ordinary keyspace.
+    /// The cutover is decided. Calls wait until the copy is an ordinary keyspace.
     Promoted = 4,
     /// The keyspace serves the clients. The job watches the former source, until an administrator ends that.
     Retiring = 5,
@@ -68,7 +68,7 @@ pub struct Position {
     /// The epoch of the last freeze.
     #[prost(uint64, optional, tag = "2")]
     pub frozen_in: Option<u64>,
-    /// Whether the alarm of that freeze may stand on the source.
+    /// Whether the alarm of that freeze may still be active on the source.
     #[prost(bool, tag = "3")]
     pub may_be_frozen: bool,
     /// The revision at which the keyspace has taken over. A forced promotion has none.
@@ -88,7 +88,7 @@ pub struct Follow {
     /// What the source is. The timeline is the one that the copy follows.
     #[prost(message, required, tag = "2")]
     pub identity: Identity,
-    /// A random number. The alarm of an epoch has the sum of both as its member id.
+    /// A random number. The member id of an epoch's alarm is this number plus the epoch.
     #[prost(fixed64, tag = "3")]
     pub alarm_base: u64,
     /// The node that runs the job, or 0.
@@ -106,7 +106,7 @@ pub struct Follow {
     /// The revision of the source at the last report.
     #[prost(int64, tag = "8")]
     pub source_revision: i64,
-    /// The long step that the job takes, if any.
+    /// A description of the long step that is running, or empty.
     #[prost(string, tag = "9")]
     pub activity: String,
     /// Why the job does not keep up, or what is wrong with a retiring source.
@@ -121,7 +121,7 @@ pub struct Follow {
     /// The number of promotions that have begun.
     #[prost(uint64, tag = "13")]
     pub promotions: u64,
-    /// The source has another history than the copy. So the job copies nothing any more.
+    /// Whether the history of the source has diverged from that of the copy. The job then stops copying.
     #[prost(bool, tag = "14")]
     pub is_halted: bool,
     /// The job owns only the alarms from this epoch on (M8).
@@ -178,7 +178,7 @@ pub struct Change {
 pub enum Action {
     /// Begins a promotion, unless one has begun.
     Promote = 0,
-    /// Decides the takeover without the source.
+    /// Decides the cutover without the source.
     Force = 1,
     /// Gives up a promotion that is not decided yet.
     Withdraw = 2,
@@ -194,12 +194,12 @@ pub enum Action {
     GiveUp = 7,
     /// See [`Follow::is_halted`].
     Halt = 8,
-    /// No alarm of an earlier epoch stands on the source.
+    /// No alarm of an earlier epoch is active on the source any more.
     Lifted = 9,
     /// The session will raise its alarm (M1).
     Freeze = 10,
     /// Both sides are equal under the alarm (M4).
-    TakeOver = 11,
+    Cutover = 11,
     /// The copy has become an ordinary keyspace.
     Serve = 12,
     /// The source is deleted, so the job is done.
@@ -231,7 +231,7 @@ impl Follow {
         self.alarm_base.wrapping_add(epoch)
     }
 
-    /// The endpoints of the source, for people.
+    /// Returns the endpoints of the source, for display.
     #[must_use]
     pub fn shown_source(&self) -> String {
         let endpoints = self.source.endpoints.join(",");
@@ -267,7 +267,8 @@ impl Follow {
         self.end_session();
     }
 
-    /// M8: The record or the copy may have gone back in time. `epoch` must be above all that the job may have used.
+    /// Takes over the record after a recovery or a restore, which may have rolled back the record or the copy (M8). `epoch` must be above
+    /// all epochs that the job may have used.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn inherit(&mut self, epoch: u64) {
         self.epoch = epoch;
@@ -278,15 +279,15 @@ impl Follow {
             Stage::Following | Stage::Comparing | Stage::Freezing => {
                 self.fail("a recovery has interrupted the promotion".to_owned(), true);
                 self.position.may_be_frozen = false;
-                // The next session finds out.
+                // Assume the worst, until the next session has looked at the alarms of the source.
                 self.position.is_superseded = true;
             }
-            // The keyspace may have served, and lost those writes.
+            // The keyspace may have served writes that are now lost, so treat the promotion as a forced one.
             Stage::Promoted => self.position.last_revision = None,
         }
     }
 
-    /// Continues with another store, whose history contains that of the copy. The next session checks that again.
+    /// Switches to another source, whose history must contain that of the copy. The next session checks that again.
     pub fn change_store(&mut self, identity: Identity) {
         self.identity = Identity { timeline: self.identity.timeline, ..identity };
         self.source_revision = self.revision;
@@ -328,10 +329,10 @@ impl Follow {
         Ok(())
     }
 
-    /// A restore can bring any record. So this checks only what a change has done to it.
+    /// Asserts the invariants of a transition. It does not check the whole record, because a restore can bring in any record.
     fn assert_transition(&self, before: Stage, change: &Change) {
         let stage = self.stage();
-        assert!(before < Stage::Promoted || stage >= before, "M2: a takeover is final");
+        assert!(before < Stage::Promoted || stage >= before, "M2: a cutover is final");
         if stage == Stage::Freezing && before != stage {
             let Position { frozen_in, may_be_frozen, .. } = self.position;
             assert!(may_be_frozen, "M1: the record shows that an alarm may stand");
@@ -339,7 +340,7 @@ impl Follow {
         }
         if stage == Stage::Promoted && before != stage && change.action() != Action::Force {
             assert_eq!(before, Stage::Freezing, "M4: the job takes over under the alarm");
-            assert!(self.position.last_revision.is_some(), "M4: a takeover has its revision");
+            assert!(self.position.last_revision.is_some(), "M4: a cutover has its revision");
         }
     }
 
@@ -378,7 +379,7 @@ impl Follow {
                 self.is_halted |= action == Action::Halt;
                 self.trouble.clone_from(&text);
                 self.fail(text, action != Action::Retry);
-                // Its requests may still be on their way.
+                // Begin a new epoch, because requests of the failed session may still be in flight.
                 self.end_session();
             }
             (Action::Lifted, Stage::Following | Stage::Comparing) => {
@@ -389,13 +390,13 @@ impl Follow {
                 self.position.frozen_in = Some(self.epoch);
                 self.position.may_be_frozen = true;
             }
-            (Action::TakeOver, Stage::Freezing) => {
+            (Action::Cutover, Stage::Freezing) => {
                 self.position.set_stage(Stage::Promoted);
                 self.position.last_revision = Some(change.revision);
                 self.revision = change.revision;
                 self.source_revision = change.revision;
             }
-            // After a recovery of the catalog, the keyspace can be ahead of the record. So each stage permits this.
+            // Every stage permits this, because after a recovery of the catalog, the keyspace may already serve while the record is older.
             (Action::Serve, _) => {
                 self.position.set_stage(Stage::Retiring);
                 self.trouble = text;
@@ -413,7 +414,7 @@ impl Follow {
         self.failure.clear();
     }
 
-    /// M2: the session can no longer take over.
+    /// Begins a new epoch, so that the current session can no longer record a cutover. This aborts a freeze (M2).
     fn end_session(&mut self) {
         self.epoch += 1;
         self.activity.clear();

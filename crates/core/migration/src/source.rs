@@ -1,4 +1,4 @@
-//! The way to a source: gRPC without its transport. Requests are encoded messages, and responses also have gRPC's prefix.
+//! The interface to a source: gRPC calls without their transport. Requests are encoded messages. Responses also have gRPC's length prefix.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl CallError {
         matches!(self, Self::Status { code, .. } if *code == wanted)
     }
 
-    /// Whether another member may do better.
+    /// Whether the error is specific to this member, so that another member may succeed.
     pub(crate) fn is_of_member(&self) -> bool {
         !matches!(self, Self::Status { .. })
             || self.has_code(Code::Unavailable)
@@ -88,7 +88,7 @@ pub enum Credentials {
     OfNode,
 }
 
-/// What precedes the requests of a call.
+/// The method and the metadata of a call.
 #[derive(Clone, Debug)]
 pub struct Head {
     /// The method: `/package.Service/Method`.
@@ -99,7 +99,7 @@ pub struct Head {
     pub requires_leader: bool,
     /// The time that the client has left. The caller enforces it.
     pub timeout: Option<Duration>,
-    /// Those of the client, for the guards of a source that is a Quorate cluster.
+    /// The client's fencing tokens, which the guards check if the source is a Quorate cluster.
     pub fencing_tokens: FencingTokens,
 }
 
@@ -148,7 +148,7 @@ pub trait Connection {
 
 /// The requests of a stream.
 pub trait Requests {
-    /// Queues a request, and waits while the queue is full. If the call has ended, its responses have the reason.
+    /// Queues a request, and waits while the queue is full. If the call has ended, the response stream reports why.
     fn send(&self, request: Bytes) -> LocalBoxFuture<'_, ()>;
 }
 
@@ -188,7 +188,7 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Result<(u32, &'a [u8]), CallError> {
     Ok((number, &before[..before.len() - rest.len()]))
 }
 
-/// The value of a field among the first few of a nested message, which has its length before it.
+/// Returns the encoded value of the field `number` in a length-prefixed message. Only the first eight fields are searched.
 fn find_field(mut nested: &[u8], number: u32) -> Option<&[u8]> {
     encoding::decode_varint(&mut nested).ok()?;
     let mut fields = (0..8).map_while(|_| take_field(&mut nested).ok());
@@ -212,7 +212,8 @@ pub fn decode_header(response: &Bytes) -> Result<Option<pb::ResponseHeader>, Cal
 
 /// Decodes the response of a watch for a gate. Of its events, only the revision of the last one remains.
 ///
-/// Gates run on shared threads, where decoding millions of empty events would take seconds. So this only steps over them.
+/// Gates run on shared threads, where decoding millions of empty events would take seconds. So this function skips the events without
+/// decoding them.
 ///
 /// # Errors
 /// If it is malformed.
@@ -264,13 +265,13 @@ pub fn ended() -> CallError {
 /// The maximum size of a response for the job. Its decoded form may need as much again.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// The same for a response that a gate needs for itself. Each client can cause one.
+/// The maximum size of a response that a gate decodes for its own use. It is small, because every client can cause one.
 pub(crate) const SMALL_BYTES_MAX: usize = 16 << 10;
 
 /// The lowest key, which also stands for "no end".
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// The next response of a call, which may have `bytes_max`, and as much again when it is decoded.
+/// Receives and decodes the next response of a call. `bytes_max` limits its encoded size, and separately the memory for decoding it.
 pub(crate) async fn receive<M: Message + Default>(
     responses: &mut dyn Responses,
     bytes_max: usize,
@@ -287,7 +288,7 @@ pub(crate) fn smallest_read() -> pb::RangeRequest {
     pb::RangeRequest { key: FIRST_KEY, count_only: true, ..Default::default() }
 }
 
-/// A job receives a response up to this size without asking its node. Decoded, it can be fifty times as large.
+/// A job receives responses up to this size without reserving memory at its node. Decoded, they can be fifty times as large.
 pub(crate) const MODEST_BYTES_MAX: usize = 256 << 10;
 
 /// A limit for the responses that arrive at the same time. Its clones share it, also between threads.
@@ -297,7 +298,7 @@ pub struct ArrivalLimit {
     arriving_bytes: Arc<AtomicUsize>,
 }
 
-/// A response of this size, which counts until this value is dropped.
+/// The reservation for one arriving response. Dropping it releases the bytes.
 struct Arriving<'a> {
     limit: &'a ArrivalLimit,
     bytes: usize,
@@ -329,7 +330,8 @@ impl ArrivalLimit {
 
 /// Makes calls with one request and one response.
 ///
-/// A response that finds no room fails at once. If it waited, the source could fill the window of each waiting call meanwhile.
+/// A response that exceeds the memory limit fails at once. If it waited instead, the source could meanwhile fill the flow-control window of
+/// every waiting call.
 pub(crate) struct UnaryCalls {
     own: ArrivalLimit,
     /// For the large responses of all jobs.
@@ -360,7 +362,7 @@ impl UnaryCalls {
             _ => None,
         };
         let response = responses.next().await?.ok_or_else(ended)?;
-        // The source can delay the end of the call, so the response is only expanded afterwards.
+        // Wait for the end of the call before decoding. The source can delay that end, and the decoded response takes much more memory.
         responses.next_len().await?;
         decode(&response, self.own.bytes_max)
     }

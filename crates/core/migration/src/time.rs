@@ -31,7 +31,7 @@ pub(crate) async fn until<T>(end: impl Future, work: impl Future<Output = T>) ->
     race(async { Some(work.await) }, ended).await
 }
 
-/// Spaces out a task that repeats, so that it takes at most a tenth of the time, however large the source is.
+/// Schedules a periodic task so that it takes at most a tenth of the time, however large the source is.
 pub(crate) struct Schedule {
     pause_min: Duration,
     due: Duration,

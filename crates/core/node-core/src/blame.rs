@@ -1,6 +1,6 @@
 //! Tells for which range a thread works, so that the driver can record it when the thread crashes.
 //!
-//! No decision of the core depends on this value. See `cluster::isolation` for what follows from a record.
+//! No decision of the core depends on this value. See `cluster::quarantine` for what follows from a record.
 
 use std::cell::Cell;
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catalog::{Catalog as _, FoundingMember, SYSTEM_RANGE};
+use catalog::{Catalog as _, InitialMember, SYSTEM_RANGE};
 use multiraft::RangeId;
 use multiraft::liveness::Record;
 use mvcc::OpenError;
@@ -30,7 +30,7 @@ pub use crate::stored_membership;
 pub enum BootError {
     /// The log and the state contradict each other, or contain invalid data.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The log cannot be written.
     #[error("{0}")]
     Log(String),
@@ -41,12 +41,12 @@ pub enum BootError {
 
 impl From<crate::MembershipError> for BootError {
     fn from(error: crate::MembershipError) -> Self {
-        Self::Damaged(error.to_string())
+        Self::Corrupt(error.to_string())
     }
 }
 
-fn damaged(error: impl std::fmt::Display) -> BootError {
-    BootError::Damaged(error.to_string())
+fn corrupt(error: impl std::fmt::Display) -> BootError {
+    BootError::Corrupt(error.to_string())
 }
 
 fn log_error(error: impl std::fmt::Display) -> BootError {
@@ -70,7 +70,7 @@ impl LivenessLog {
     /// Reads the last record, if there is one.
     ///
     /// # Errors
-    /// Returns [`BootError::Damaged`] if the record cannot be read. Also if it is missing although replicas support a
+    /// Returns [`BootError::Corrupt`] if the record cannot be read. Also if it is missing although replicas support a
     /// leader, because a store must not forget what it has promised.
     pub fn open<D: Disk>(
         log: &Log<D>,
@@ -80,17 +80,17 @@ impl LivenessLog {
         let last = found.last_index;
         if last == found.truncated.index {
             if groups.values().any(|group| group.hard_state.leader_support.is_some()) {
-                return Err(damaged(
+                return Err(corrupt(
                     "the liveness record is missing, but replicas support a leader",
                 ));
             }
             return Ok((LivenessLog { last }, None));
         }
-        let entries = log.reader().entries(LIVENESS, last, last, usize::MAX).map_err(damaged)?;
+        let entries = log.reader().entries(LIVENESS, last, last, usize::MAX).map_err(corrupt)?;
         let [Entry { payload: Payload::Data(bytes), .. }] = &entries[..] else {
-            return Err(damaged("the liveness record is not at its position in the log"));
+            return Err(corrupt("the liveness record is not at its position in the log"));
         };
-        Ok((LivenessLog { last }, Some(Record::decode(bytes).map_err(damaged)?)))
+        Ok((LivenessLog { last }, Some(Record::decode(bytes).map_err(corrupt)?)))
     }
 
     /// Returns the write that replaces the record.
@@ -111,42 +111,43 @@ impl LivenessLog {
 /// `administrators` are those of a restored keyspace `default`.
 ///
 /// # Errors
-/// Returns [`BootError::Damaged`] if the engine fails or a member has the id 0, and [`BootError::DiskFull`].
-pub fn write_founding_state<E: Engine>(
+/// Returns [`BootError::Corrupt`] if the engine fails or a member has the id 0, and [`BootError::DiskFull`].
+pub fn write_bootstrap_state<E: Engine>(
     engine: &Arc<E>,
-    members: &[FoundingMember],
+    members: &[InitialMember],
     administrators: Option<keyspace::Administrators>,
 ) -> Result<(), BootError> {
-    write_founding_records(engine, members, |txn| {
-        catalog::found_cluster(txn, members, administrators)
+    write_bootstrap_records(engine, members, |txn| {
+        catalog::bootstrap_cluster(txn, members, administrators)
     })
 }
 
-/// The same with the records that `found` writes.
-pub(crate) fn write_founding_records<E: Engine>(
+/// Like `write_bootstrap_state`, with the records that `bootstrap` writes.
+pub(crate) fn write_bootstrap_records<E: Engine>(
     engine: &Arc<E>,
-    members: &[FoundingMember],
-    found: impl FnOnce(&mut keyspace::Transaction<'_>) -> Result<(), keyspace::Error>,
+    members: &[InitialMember],
+    bootstrap: impl FnOnce(&mut keyspace::Transaction<'_>) -> Result<(), keyspace::Error>,
 ) -> Result<(), BootError> {
     let voters: Option<Vec<_>> = members.iter().map(|member| ReplicaId::new(member.id)).collect();
     let row = membership_row(&Membership::of_voters(
-        voters.ok_or_else(|| damaged("a member with id 0"))?,
+        voters.ok_or_else(|| corrupt("a member with id 0"))?,
     ));
-    let state = open_range(engine, SYSTEM_RANGE, mvcc::Limits::default()).map_err(damaged)?;
-    let LogPosition { index, term } = Restored::FOUNDED_AT;
-    let write_batch = keyspace::transact_alone(&state.view(), term.0, found).map_err(damaged)?;
+    let state = open_range(engine, SYSTEM_RANGE, mvcc::Limits::default()).map_err(corrupt)?;
+    let LogPosition { index, term } = Restored::BOOTSTRAPPED_AT;
+    let write_batch =
+        keyspace::transact_alone(&state.view(), term.0, bootstrap).map_err(corrupt)?;
     let mut machine = keyspace::Machine::open(
         state,
         keyspace::Config { member_id: 0, limits: keyspace::Limits::default(), seed: 0 },
     );
     machine
         .apply_with(std::time::Duration::ZERO, index.0, term.0, &write_batch, Some(row))
-        .map_err(damaged)?;
+        .map_err(corrupt)?;
     let state = machine.state_mut();
     if let Some(job) = state.freeze() {
         let done = job.run().map_err(|error| match error {
             EngineError::Full { .. } => BootError::DiskFull(error.to_string()),
-            error => damaged(error),
+            error => corrupt(error),
         })?;
         drop(state.finish(done));
     }
@@ -159,7 +160,7 @@ pub(crate) const TOMBSTONE: LogPosition = LogPosition::new(1 << 61, 1 << 61);
 /// What a member finds on its disks for the range of a keyspace.
 #[derive(Clone, Debug)]
 pub enum Recovered {
-    /// A replica. Its membership is empty if it has no state, because only the list of keyspaces names the founders.
+    /// A replica. Its membership is empty if it has no state, because only the list of keyspaces names the initial members.
     Replica(Box<Restored>),
     /// The remains of a deleted keyspace, or of a replica that has moved.
     Deleted,
@@ -185,7 +186,7 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
     for range in ranges {
         let found = groups.remove(&range.group());
         let is_tombstone = found.as_ref().is_some_and(|found| found.truncated == TOMBSTONE);
-        if is_tombstone || has_left(system, node, range).map_err(damaged)? {
+        if is_tombstone || has_left(system, node, range).map_err(corrupt)? {
             recovered.insert(range, Recovered::Deleted);
             continue;
         }
@@ -193,8 +194,10 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
         let (applied, membership) = match (state.transpose()?.flatten(), &found) {
             (Some(state), _) => state,
             (None, None) => continue,
-            (None, Some(blank)) if blank.truncated.index == LogIndex(0) => Default::default(),
-            (None, Some(_)) => (Restored::FOUNDED_AT, Membership::default()),
+            (None, Some(uninitialized)) if uninitialized.truncated.index == LogIndex(0) => {
+                Default::default()
+            }
+            (None, Some(_)) => (Restored::BOOTSTRAPPED_AT, Membership::default()),
         };
         let restored = fit(log, range.group(), found.unwrap_or_default(), applied, membership)?;
         recovered.insert(range, Recovered::Replica(Box::new(restored)));
@@ -222,7 +225,7 @@ fn last_applied<E: Engine>(
     range: RangeId,
     limits: mvcc::Limits,
 ) -> Result<Option<(LogPosition, Membership)>, BootError> {
-    let state = open_range(engine, range, limits).map_err(damaged)?;
+    let state = open_range(engine, range, limits).map_err(corrupt)?;
     let applied = LogPosition::new(state.applied().index, state.applied().term);
     if applied.index == LogIndex(0) {
         return Ok(None);
@@ -231,10 +234,10 @@ fn last_applied<E: Engine>(
     Ok(Some((applied, membership)))
 }
 
-/// Completes a founding replica that has no state yet.
-pub fn with_founders(mut restored: Restored, founders: Membership) -> Restored {
+/// Completes the replica of an initial member that has no state yet.
+pub fn with_initial_members(mut restored: Restored, initial_members: Membership) -> Restored {
     if restored.membership.voters.is_empty() && restored.applied > LogIndex(0) {
-        restored.membership = founders;
+        restored.membership = initial_members;
     }
     restored
 }
@@ -248,7 +251,7 @@ pub fn beginning_at(position: LogPosition, membership: Membership) -> Restored {
         truncated: position,
         last_index: index,
         applied: index,
-        ..Restored::blank()
+        ..Restored::uninitialized()
     }
 }
 
@@ -272,7 +275,7 @@ pub(crate) fn range_of(partition: u64) -> RangeId {
 
 /// The partitions of all ranges that contain data.
 pub(crate) fn partitions_held<E: Engine>(engine: &Arc<E>) -> Result<BTreeSet<u64>, BootError> {
-    Ok(Partition::numbers(&**engine).map_err(damaged)?.into_iter().collect())
+    Ok(Partition::numbers(&**engine).map_err(corrupt)?.into_iter().collect())
 }
 
 /// Opens the state of a range. It is empty if nothing was written to it.
@@ -301,12 +304,12 @@ pub fn open_range<E: Engine>(
     furthest.ok_or(OpenError::ImportUnfinished)
 }
 
-/// Makes the log consistent with the state. The state may be ahead of the log, because checkpoints do not wait for a
+/// Makes the log consistent with the state. The state may be ahead of the log, because memtable flushes do not wait for a
 /// log that is full, and because a snapshot replaces the state before it resets the log. Then the log restarts after
 /// the applied index. This is safe because everything in the state is committed.
 ///
 /// # Errors
-/// Returns [`BootError::Damaged`] if entries between the state and the log are missing, and [`BootError::Log`] if the
+/// Returns [`BootError::Corrupt`] if entries between the state and the log are missing, and [`BootError::Log`] if the
 /// log cannot be written.
 pub fn reconcile<D: Disk, E: Engine>(
     log: &mut Log<D>,
@@ -333,7 +336,7 @@ fn fit<D: Disk>(
     let log_term = found.terms.last().map_or(found.truncated.term, |&(_, term)| term);
     if log_term > hard_state.term {
         let error = RestoreError::VoteLost { log: log_term, stored: hard_state.term };
-        return Err(damaged(format!("group {}: {error}", group.0)));
+        return Err(corrupt(format!("group {}: {error}", group.0)));
     }
     if hard_state.term < applied.term {
         hard_state = HardState {
@@ -363,7 +366,7 @@ fn fit<D: Disk>(
     };
     if !holds {
         if found.truncated.index > applied.index {
-            return Err(BootError::Damaged(format!(
+            return Err(BootError::Corrupt(format!(
                 "the log begins after {}, the state ends at {applied}: files are missing",
                 found.truncated
             )));
@@ -431,7 +434,7 @@ mod tests {
         let (group, applied) = (GroupId(7), LogPosition::new(2, 5));
         let entry = Entry { index: applied.index, term: applied.term, payload: Payload::Empty };
         let write = |hard_state| GroupWrite {
-            reset: Some(Restored::FOUNDED_AT),
+            reset: Some(Restored::BOOTSTRAPPED_AT),
             hard_state: Some(hard_state),
             entries: vec![entry.clone()],
             ..GroupWrite::new(group)
@@ -451,12 +454,12 @@ mod tests {
 
     /// A member that crashes while it receives the first snapshot of a range starts with an empty range.
     #[test]
-    fn a_crash_in_the_first_import_of_a_range_leaves_it_as_founded() {
+    fn a_crash_in_the_first_import_of_a_range_leaves_it_as_bootstrapped() {
         let disk = SimDisk::new(1);
         let (mut log, _) = open(&disk);
         let engine = Arc::new(mvcc::engine::mem::MemEngine::new());
         let (range, limits) = (RangeId(2), mvcc::Limits::default());
-        log.append(&[begin_log(range, Restored::FOUNDED_AT)]).unwrap();
+        log.append(&[begin_log(range, Restored::BOOTSTRAPPED_AT)]).unwrap();
         log.close().unwrap();
         let target = Partition::new(Arc::clone(&engine), partitions_of(range)[1]);
         let begun =
@@ -467,7 +470,7 @@ mod tests {
         let found =
             recover_keyspaces(&mut log, groups, &engine, (&system, multiraft::NodeId(1)), limits)
                 .unwrap();
-        let founded = Recovered::Replica(Box::new(Restored::founding(Membership::default())));
-        assert_eq!(format!("{:?}", found[&range]), format!("{founded:?}"));
+        let bootstrapped = Recovered::Replica(Box::new(Restored::bootstrap(Membership::default())));
+        assert_eq!(format!("{:?}", found[&range]), format!("{bootstrapped:?}"));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use multiraft::{NodeId, RangeId};
 
 use super::ShardCount;
-use super::{AutoCompaction, CheckSchedule, CheckpointConfig, Crashes, RangeLimits};
+use super::{AutoCompaction, CheckSchedule, Crashes, MemtableFlushConfig, RangeLimits};
 
 /// What an operator can choose for the core.
 #[derive(Clone, Copy, Debug)]
@@ -23,8 +23,8 @@ pub struct CoreSettings {
     pub auto_compaction: AutoCompaction,
     /// When the leaders of ranges begin corruption checks.
     pub checks: CheckSchedule,
-    /// A keyspace frees most of its memory when it has not been used for this time, and has had a checkpoint.
-    pub range_sleep_after: Duration,
+    /// A keyspace frees most of its memory when it has not been used for this time, and has had a memtable flush.
+    pub range_hibernate_after: Duration,
     /// The maximum number of requests of one keyspace that the member processes before it continues with others.
     pub requests_at_once: u64,
     /// While other keyspaces have clients, the writes of a keyspace wait if it has this many bytes in flight.
@@ -56,7 +56,7 @@ impl Default for CoreSettings {
             catalog_limits: catalog::Limits::default(),
             auto_compaction: AutoCompaction::Off,
             checks: CheckSchedule::default(),
-            range_sleep_after: Duration::from_secs(10),
+            range_hibernate_after: Duration::from_secs(10),
             requests_at_once: 32,
             bytes_at_once: 1 << 20,
             apply_at_once: 4096,
@@ -86,7 +86,7 @@ pub struct CoreConfig {
     pub normal_priority: RangeLimits,
     /// The settings for the replicas of keyspaces. The core replaces the id, and derives their seeds from the seed.
     pub replica: raft::Config,
-    /// The same for a keyspace with a high priority.
+    /// Like `replica`, for a keyspace with a high priority.
     pub high_replica: raft::Config,
     /// The memory of a keyspace's entries, responses and transactions in flight, from which its requests wait. All keyspaces together
     /// get four times as much.
@@ -99,8 +99,8 @@ pub struct CoreConfig {
     /// The size of the longest payload that the log accepts, as returned by [`raft::Payload::size_bytes`]. The core
     /// never proposes a longer one.
     pub entry_bytes_max: usize,
-    /// When checkpoints are due.
-    pub checkpoints: CheckpointConfig,
+    /// When memtable flushes are due.
+    pub memtable_flushes: MemtableFlushConfig,
     /// What an operator has told this node while it was stopped.
     pub relocation: catalog::Relocation,
 }
@@ -115,7 +115,7 @@ impl CoreConfig {
             heartbeat_interval: self.replica.fortify.then_some(self.replica.heartbeat_interval),
             election_timeout: self.replica.election_timeout,
             request_timeout: self.settings.request_timeout,
-            checkpoints: self.checkpoints,
+            memtable_flushes: self.memtable_flushes,
         }
     }
 
@@ -125,9 +125,9 @@ impl CoreConfig {
         self.replica.heartbeat_interval / 5
     }
 
-    /// By how much the memtables of a shard may change before it tells the others. All shards together then hide at most a small checkpoint.
+    /// By how much the memtables of a shard may change before it tells the others. All shards together then hide at most a small flush.
     pub(super) fn memtable_tolerance_bytes(&self) -> usize {
-        self.checkpoints.bytes_min / (2 * self.settings.shards.get())
+        self.memtable_flushes.bytes_min / (2 * self.settings.shards.get())
     }
 }
 

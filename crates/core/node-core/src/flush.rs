@@ -28,19 +28,19 @@ impl<E: Engine> Shard<E> {
     ///    need the catalog as phase 1 has left it.
     /// 3. **Advance** again, if phase 2 has marked a range. No later phase gives a replica an input that has output.
     /// 4. **Settle.** Each range that was used checks its invariants, and reports its deadline, its memory and its status.
-    /// 5. **Plan writes.** Imports, checkpoints and pauses depend on the memory from phase 4.
-    /// 6. **Send.** Frames, bulletins and reports show this node's condition from phase 5.
+    /// 5. **Plan writes.** Imports, memtable flushes and pauses depend on the memory from phase 4.
+    /// 6. **Send.** Frames, node state updates and reports show this node's condition from phase 5.
     ///
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
     pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
         self.advance(now)?;
         self.check_catch_up(now);
-        self.follow_checkpoints(now);
-        self.follow_catalog(now)?;
+        self.handle_memtable_flushes(now);
+        self.handle_catalog(now)?;
         self.run_control(now)?;
         self.move_replicas(now)?;
-        self.tend_loans(now)?;
+        self.reconcile_loans(now)?;
         self.run_queries(now)?;
         self.run_jobs(now)?;
         self.run_backups(now)?;
@@ -48,17 +48,17 @@ impl<E: Engine> Shard<E> {
             self.advance(now)?;
         }
         self.start_job_tasks(now)?;
-        self.continue_routines(now);
+        self.continue_coroutines(now);
         self.unpin_stepped(now)?;
         self.settle(now);
         self.schedule_imports(now);
         self.plan_writes(now)?;
 
         self.report_node(now);
-        self.shared.output.crashes = self.isolation.flush();
+        self.shared.output.crashes = self.quarantine.flush();
         if self.shared.node.is_first() {
             self.shared.output.replayed_alone =
-                self.isolation.replayed_alone(now, self.shared.others.replay);
+                self.quarantine.replayed_alone(now, self.shared.others.replay);
         }
         self.shared.turn += 1;
         self.shared.ranges_awake = self.groups.len() + self.shared.others.ranges_awake;
@@ -86,12 +86,12 @@ impl<E: Engine> Shard<E> {
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
                 let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
-                // Writes without a decision do not count. They may wait until this node takes over their root.
+                // Writes without a decision do not count. They may wait until this node takes over their sequencer.
                 let is_behind = unapplied > self.shared.config.settings.apply_at_once as u64
                     && !group.applying.lacks_decision()
                     && !group.applying.waits_for_time();
                 let is_applying = unapplied > 0 && !group.applying.lacks_decision();
-                self.isolation.observe(
+                self.quarantine.observe(
                     now,
                     (range, group.first_range()),
                     replica.raft().applied(),
@@ -121,7 +121,7 @@ impl<E: Engine> Shard<E> {
             let output = self.shared.store.flush();
             let idle = output == multiraft::Output::default();
             self.take(now, output)?;
-            self.follow_catalog(now)?;
+            self.handle_catalog(now)?;
             if idle && !self.has_touched_ranges() {
                 return Ok(());
             }
@@ -157,7 +157,7 @@ impl<E: Engine> Shard<E> {
         let memberships = self.take_events(now, output.events)?;
         for (range, entries) in output.committed {
             self.shared.subscriptions.commit(now, range, |node| self.shared.outbox.hurry(node));
-            if self.apply_while_asleep(now, range, &entries)? {
+            if self.apply_while_hibernating(now, range, &entries)? {
                 continue;
             }
             let known = memberships.get(&range);
@@ -203,10 +203,10 @@ impl<E: Engine> Shard<E> {
             // All nodes act on the catalog.
             _ if *range == SYSTEM_RANGE => Urgency::Now,
             // A learner adds nothing to a quorum, and can use an entry only when it is committed.
-            Some(RangeRole::Root(_)) if !is_notice && is_learner() => Urgency::Later,
+            Some(RangeRole::Sequencer(_)) if !is_notice && is_learner() => Urgency::Later,
             Some(_) if !is_notice && is_busy() => Urgency::Paced,
             _ if !is_notice => Urgency::Now,
-            // The followers learn from their roots that a write is committed. But they must soon know that a term has begun.
+            // The followers learn from their sequencers that a write is committed. But they must soon know that a term has begun.
             Some(RangeRole::Data(_)) if group.is_some_and(|group| group.serving) => Urgency::Later,
             // Its clients may expect that the members of an etcd apply a write at about the same time.
             Some(RangeRole::Whole) if self.shared.store.priority(*range) == RangePriority::High => {
@@ -243,7 +243,7 @@ impl<E: Engine> Shard<E> {
                 }
             }
             if self.ranges.observe(range, &of_range) {
-                self.moves.unsettled.insert(range);
+                self.moves.unconverged.insert(range);
             }
             if of_range.iter().any(|event| matches!(event, raft::Event::Membership { .. })) {
                 self.wake(now, range)?;
@@ -256,10 +256,10 @@ impl<E: Engine> Shard<E> {
         Ok(memberships)
     }
 
-    /// A sleeping replica applies no entry, so only its events tell the router of a new leader.
+    /// A hibernating replica applies no entry, so only its events tell the router of a new leader.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn show_election_to_router(&mut self, range: RangeId, events: &[raft::Event]) {
-        // broken RouterSleepsThroughElection: return;
+        // broken RouterHibernatesThroughElection: return;
         if events.iter().any(|event| matches!(event, raft::Event::Role { leader: Some(_), .. })) {
             self.shared.writes.router.term_begins(range);
         }
@@ -281,8 +281,8 @@ impl<E: Engine> Shard<E> {
                     Fatal::State(format!("range {range} installs a snapshot, but is not awake"))
                 })?;
                 turn.install(snapshot)?;
-                let root = turn.group.range_role.data().map(|data| data.root);
-                self.connect_range(now, group.range, root)?;
+                let sequencer = turn.group.range_role.data().map(|data| data.sequencer);
+                self.connect_range(now, group.range, sequencer)?;
             }
         }
         let mut frames = AfterSync::new(FramesOut::default());

@@ -20,8 +20,8 @@ use super::{ShardId, ShardMessage, SnapshotOut, Task, Token};
 pub enum Input<E: Engine> {
     /// A request of a local client to a range.
     Client(RangeRef, Token, Command),
-    /// The same for the root of this split keyspace, in any shard. That of the [data range](ShardCount::of_data_range) with its keys
-    /// does the least work for it.
+    /// A request of a local client to the sequencer of this split keyspace. Any shard accepts it, but the shard of the
+    /// [data range](ShardCount::of_data_range) with its keys does the least work for it.
     Write(catalog::KeyspaceId, RangeRef, Token, Command),
     /// One of the [`Output::redirects`] of another shard.
     Redirected(Token, super::Redirect),

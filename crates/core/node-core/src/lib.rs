@@ -26,7 +26,7 @@
 //! | `range` | one replica: routing, reads, applying, snapshots. All ranges use this code, and share the core fairly |
 //! | `split` | keyspaces with many ranges: their writes, queries, splits and merges |
 //! | `cluster` | the life cycle of replicas, their moves and their recovery |
-//! | `disk` | what is written to the engine next, pauses for checkpoints, the queue of the log |
+//! | `disk` | what is written to the engine next, pauses for memtable flushes, the queue of the log |
 //! | `backpressure` | delays writes while watches, backups, expiries or splits lag |
 //! | `jobs` | writes copies and restores; corruption checks, automatic compaction |
 //! | `backups` | continuous backups, and the requests to their stores |
@@ -35,7 +35,7 @@
 //! | `shards` | the messages between shards, and how the first one runs [`control`] |
 //! | `timers` | the table of all regular duties |
 //! | [`boot`] | prepares the log and the states before the shards open |
-//! | [`routing`] | which node serves a call, and when a call may be repeated |
+//! | [`routing`] | which node serves a call, and when a call may be retried |
 //! | [`wire`] | the format of the messages between nodes |
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
@@ -83,9 +83,9 @@ use raft::Stopped;
 use boot::Recovered;
 use cluster::catch_up::CatchUp;
 use cluster::erase::Erasures;
-use cluster::isolation::Isolation;
 use cluster::lifecycle::{CatalogChanges, Lifecycle};
 use cluster::moves::Moves;
+use cluster::quarantine::ReplicaQuarantine;
 use disk::backlog::{Backlog, Held};
 use disk::growth::Growth;
 use disk::throttle::Throttle;
@@ -107,12 +107,12 @@ use timers::{Timer, Timers};
 pub use backpressure::{Lag, LagMeter, Queue, QueueCounts};
 pub use backups::StoreCall;
 pub use blame::Blame;
-pub use cluster::isolation::{Crashes, DEATHS_MAX};
+pub use cluster::quarantine::{Crashes, DEATHS_MAX};
 pub use cluster::recovery::SKIPPED_TERMS;
 pub use config::{CoreConfig, CoreSettings, Reads};
 pub use control::{
-    CLOCK_ERROR_MAX, CheckpointConfig, ClockBound, DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk,
-    LoadError, MissingMember, Problem, ProblemKind, QuorumReport,
+    CLOCK_ERROR_MAX, ClockBound, DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, LoadError,
+    MemtableFlushConfig, MissingMember, Problem, ProblemKind, QuorumReport,
 };
 pub use disk::log_queue::{Appended, LogQueue};
 pub use imported::check_imported;
@@ -126,14 +126,14 @@ pub use peers::incoming::ImportTarget;
 pub use peers::inspect::FrameContents;
 pub use peers::urls::addresses;
 pub use range::apply::{MembershipError, membership_row, stored_membership};
-pub use range::replicas::founders;
+pub use range::replicas::initial_members;
 pub use range::snapshot::{SnapshotViewError, snapshot_message};
 pub use range::table::RangeLimits;
 pub(crate) use shards::address::Address;
 pub use shards::address::{SHARDS_MAX, ShardCount, ShardId};
 pub use shards::status::FirstShard;
 pub use shards::{Counts, ShardMessage};
-pub use split::resize::{READING_INTERVAL, heir_state};
+pub use split::split_or_merge::{READING_INTERVAL, right_hand_state};
 pub use split::write::Redirect;
 pub use task::{Task, TaskKind};
 
@@ -151,14 +151,14 @@ pub enum Fatal {
         "found data inconsistency with peers: the catalog on this node differs from that of a majority. Restore it from \
          the others with `quorate repair`"
     )]
-    Damaged,
+    Corrupt,
     /// A peer has found that this node has lost what it had synced (N2). Even its keyspaces with one replica must not continue.
     #[error(
         "the disk of this node has returned to an older state, so it lacks votes and acknowledged writes. Run `quorate repair`. Without \
          a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
     )]
     RolledBack,
-    /// The driver has passed an input for the first shard to another one, or a bulletin to the first shard.
+    /// The driver has passed an input for the first shard to another one, or a node state update to the first shard.
     #[error("a shard has received an input that is meant for another shard")]
     WrongShard,
 }
@@ -186,7 +186,7 @@ pub struct Shard<E: Engine> {
     ranges: Ranges,
     lifecycle: Lifecycle,
     erasures: Erasures,
-    isolation: Isolation,
+    quarantine: ReplicaQuarantine,
     moves: Moves,
 
     jobs: Jobs,
@@ -199,7 +199,7 @@ pub struct Shard<E: Engine> {
     queues: backpressure::Measured,
     growth: Growth,
     held: Option<Held<E>>,
-    /// A task for which the state engine had no space, and when to repeat it.
+    /// A task for which the state engine had no space, and when to retry it.
     refused: Option<(Duration, Task<E>)>,
     incoming: Incoming,
     outgoing: Outgoing,
@@ -235,7 +235,7 @@ impl<E: Engine> Shard<E> {
     /// Returns [`Fatal::State`] if a state cannot be opened.
     ///
     /// # Panics
-    /// Panics if the store belongs to another node, or if the limit of the memtables is too low for the size of checkpoints.
+    /// Panics if the store belongs to another node, or if the limit of the memtables is too low for the size of flushes.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn open_all(
         now: Duration,
@@ -272,29 +272,29 @@ impl<E: Engine> Shard<E> {
         first.lifecycle.recovered = keyspaces;
         first.open_ranges(now)?;
 
-        // 2. Each other shard begins with a bulletin.
+        // 2. Each other shard begins with a node state update.
         let mut all = Vec::new();
         let report = first.report(now);
-        for (id, bulletin) in first.due_bulletins(&report) {
-            let role = ShardRole::new_other(config, &bulletin.common);
+        for (id, update) in first.due_node_state_updates(&report) {
+            let role = ShardRole::new_other(config, &update.common);
             let mut shard = Self::new(
                 now,
                 ShardState::new(id, config, first.shared.store.sibling(), role),
                 engine,
             );
-            shard.follow_bulletin(now, bulletin)?;
-            first.follow_report(now, id, shard.report(now), 0)?;
+            shard.handle_node_state_update(now, update)?;
+            first.handle_report(now, id, shard.report(now), 0)?;
             all.push(shard);
         }
         all.insert(0, first);
-        assert_eq!(all.len(), config.settings.shards.get(), "a new shard gets a bulletin");
+        assert_eq!(all.len(), config.settings.shards.get(), "a new shard gets a node state update");
         Ok(all)
     }
 
     fn new(now: Duration, shared: ShardState<E>, engine: &Arc<E>) -> Self {
         let config = &shared.config;
         Self {
-            isolation: Isolation::new(config.crashes.clone()),
+            quarantine: ReplicaQuarantine::new(config.crashes.clone()),
             outgoing_queries: split::query::OutgoingQueries::new(
                 config.query_timeouts(),
                 config.settings.shards,
@@ -365,31 +365,31 @@ impl<E: Engine> Shard<E> {
         Ok(Some(turn))
     }
 
-    /// The same for a new request, which a replica refuses if its range has removed it.
+    /// Like `turn_for_request`, for a new request. A replica refuses that request if its range has removed it.
     fn turn_for_new(
         &mut self,
         now: Duration,
         range: RangeId,
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
         // A client may already have seen the creation of the keyspace.
-        self.follow_catalog(now)?;
+        self.handle_catalog(now)?;
         if self.erasures.is_running(range) { Ok(None) } else { self.turn_for_request(now, range) }
     }
 
-    /// Admits a new request that names a generation of its range. A damaged replica serves no client of its node.
+    /// Admits a new request that names a generation of its range. A corrupt replica serves no client of its node.
     fn admit(
         &mut self,
         now: Duration,
         range: RangeRef,
         origin: Origin,
     ) -> Result<Result<Turn<'_, E>, Error>, Fatal> {
-        self.follow_catalog(now)?;
+        self.handle_catalog(now)?;
         self.wake(now, range.id)?;
         let is_local = matches!(origin, Origin::Local(_) | Origin::Router(_));
         let refusal = match self.groups.get(range.id) {
             None => self.absent(range.id, origin),
             Some(_) if self.erasures.is_running(range.id) => self.absent(range.id, origin),
-            Some(group) if group.is_damaged && is_local => Error::NoReplica,
+            Some(group) if group.is_corrupt && is_local => Error::NoReplica,
             Some(group) if range.is_older_than(group.generation) => Error::RangeChanged,
             Some(_) => {
                 return Ok(self.turn_for_request(now, range.id)?.ok_or(Error::NoReplica));
@@ -422,7 +422,7 @@ impl<E: Engine> Shard<E> {
     /// Returns [`Fatal`] if a replica has stopped.
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
         self.has_begun = true;
-        self.follow_nodes(now)?;
+        self.handle_nodes(now)?;
         let membership = stored_membership(&self.catalog())?;
         let voters = membership.voters.iter().map(|voter| NodeId(voter.get()));
         if voters.eq([self.shared.config.node]) && !membership.is_joint() {
@@ -446,7 +446,7 @@ impl<E: Engine> Shard<E> {
     /// When the driver must send [`Input::Tick`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        if self.isolation.has_released()
+        if self.quarantine.has_released()
             || self.shared.flight.can_resume()
             || self.slots.has_requests()
         {
@@ -481,14 +481,14 @@ impl<E: Engine> Shard<E> {
             Input::Client(range, token, request) => {
                 self.request(now, range, Origin::Local(token), request)?;
             }
-            Input::Write(keyspace, root, token, command) => {
-                self.write(now, keyspace, root, token, command)?
+            Input::Write(keyspace, sequencer, token, command) => {
+                self.write(now, keyspace, sequencer, token, command)?
             }
             Input::Redirected(token, redirect) => self.redirected(now, token, redirect)?,
             Input::ReadIndex(range, token) => self.read_index(now, range, token)?,
             Input::Query(range, token, query) => self.query(now, range, token, query)?,
             Input::Open(range, token) => {
-                self.follow_catalog(now)?;
+                self.handle_catalog(now)?;
                 let is_confirmed = !self.ranges.unconfirmed.contains(&range);
                 match self.admit(now, RangeRef::current(range), Origin::Local(token))? {
                     Ok(mut turn) => turn.open(now, token, is_confirmed),
@@ -555,7 +555,7 @@ impl<E: Engine> Shard<E> {
     ) -> Result<(), Fatal> {
         let admitted = self.admit(now, range, origin)?;
         match admitted
-            .and_then(|turn| turn.check_clock_of_root(now, &command.request).map(|()| turn))
+            .and_then(|turn| turn.check_clock_of_sequencer(now, &command.request).map(|()| turn))
         {
             Ok(mut turn) => match turn.route_to_data_range(now, origin, command) {
                 Some(_) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
@@ -645,18 +645,18 @@ impl<E: Engine> Shard<E> {
                 let partners = self.shared.store.partners(now).clone();
                 self.notify(now, shards::Notice::Partners(partners));
             }
-            Timer::TendCatalog => {
+            Timer::ReconcileCatalog => {
                 if let Some(control) = self.informed_control(now) {
-                    control.tend_catalog(now).map_err(state_error)?;
+                    control.reconcile_catalog(now).map_err(state_error)?;
                 }
             }
-            Timer::TendJobs => self.tend_jobs(now)?,
+            Timer::ReconcileJobs => self.reconcile_jobs(now)?,
             Timer::MeasureLoad => self.measure_load(now)?,
             Timer::VisitRanges => self.visit_ranges(now)?,
             Timer::SettleWrites => self.settle_writes(now)?,
-            Timer::RequestResizes => self.request_resizes(now)?,
+            Timer::RequestSplitsAndMerges => self.request_splits_and_merges(now)?,
             Timer::CancelStalledMoves => self.cancel_stalled_moves(now),
-            Timer::TendIndexes => self.tend_indexes(now),
+            Timer::ReconcileIndexes => self.reconcile_indexes(now),
             Timer::MeasureQueues => self.measure_queues(now)?,
             Timer::ReportProblems => self.report_problems(now)?,
             Timer::FindProblems => {
@@ -664,8 +664,8 @@ impl<E: Engine> Shard<E> {
                     control.find_problems(now);
                 }
             }
-            Timer::Sleep => {
-                self.put_idle_ranges_to_sleep(now)?;
+            Timer::Hibernate => {
+                self.hibernate_idle_ranges(now)?;
                 self.shared.flight.forget_idle();
             }
         }
@@ -682,7 +682,7 @@ impl<E: Engine> ShardState<E> {
             node,
             others: Usage::default(),
             writes: split::write::Writes::new(shard, config),
-            resizing: split::resize::Resizing::default(),
+            split_merge: split::split_or_merge::SplitMergeState::default(),
             last_id: (u64::from(config.process) << 32) + shard.0 as u64,
             turn: 1,
             wakes: 0,

@@ -108,11 +108,11 @@ pub struct RangeReport {
     pub calls: u64,
     /// Their recent rate.
     pub calls_per_s: u64,
-    /// The size that counts for the quota, in bytes. A root includes its data ranges, as their leaders have last reported them.
+    /// The size that counts for the quota, in bytes. A sequencer includes its data ranges, as their leaders have last reported them.
     pub size_bytes: u64,
     /// The newest revision.
     pub revision: i64,
-    /// The number of keys. A root counts those of its data ranges.
+    /// The number of keys. A sequencer counts those of its data ranges.
     pub keys: u64,
     /// The backup of the keyspace, if this member writes it. The driver adds it.
     pub backup: Option<backup::Status>,

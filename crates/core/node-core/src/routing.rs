@@ -1,4 +1,4 @@
-//! Decides which node serves a call, when to try another one, and when a call may be repeated. Frontends and the simulator
+//! Decides which node serves a call, when to try another one, and when a call may be retried. Frontends and the simulator
 //! both follow these decisions. Nothing here does I/O or reads a clock.
 //!
 //! A node forwards a call if it has no replica of the keyspace, or if its replica has no leader. The other node never forwards
@@ -12,7 +12,7 @@
 //!
 //! A replica does not refuse a call that *insists*. The call waits there for the next leader, like that of a local client.
 //!
-//! INVARIANT: A node repeats a call only if it has certainly had no effect, or if it has none at all.
+//! INVARIANT: A node retries a call only if the attempt has certainly had no effect, or if the call never has one.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use keyspace::{Effect, Error};
 use placement::{Health, Node, Placement};
 use random::Backoff;
 
-/// The first and the longest pause before a call is repeated.
+/// The first and the longest pause before a call is retried.
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(100));
 
 /// The number of election timeouts for which a node tries to get a call served.
@@ -71,13 +71,13 @@ pub fn streams_leave(leaderless_timeouts: u32) -> bool {
 /// because the first attempt may have included a long pause of the process.
 #[must_use]
 #[cfg_attr(feature = "broken", broken::variants)]
-pub fn repeat_after(
+pub fn retry_after(
     error: &Error,
     elapsed: Duration,
     election_timeout: Duration,
 ) -> Option<Duration> {
     let is_safe = *error == Error::LeaderChanged && error.effect() == Effect::NotApplied;
-    // broken RepeatsAfterLostConnection: let is_safe = is_safe || *error == Error::TimeoutDueToConnectionLost;
+    // broken RetriesAfterLostConnection: let is_safe = is_safe || *error == Error::TimeoutDueToConnectionLost;
     if is_safe { pause(elapsed, election_timeout) } else { None }
 }
 
@@ -87,7 +87,7 @@ fn pause(elapsed: Duration, election_timeout: Duration) -> Option<Duration> {
 
 /// What a node does next with a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RouteStep {
     /// Sends it to a node, which may be this one.
     Ask {
         /// The node.
@@ -123,17 +123,17 @@ impl Search {
     }
 
     /// The next step, `elapsed` after the search has begun. The [`candidates`] may differ each time.
-    pub fn next(&mut self, elapsed: Duration, candidates: &[u64]) -> Step {
+    pub fn next(&mut self, elapsed: Duration, candidates: &[u64]) -> RouteStep {
         let is_new = |node: &&u64| self.refused.iter().all(|(other, _)| other != *node);
         if let Some(&node) = candidates.iter().find(is_new) {
-            return Step::Ask { node, insists: false };
+            return RouteStep::Ask { node, insists: false };
         }
         let waits = |&&(node, why): &&_| why == Refusal::NoLeader && candidates.contains(&node);
         if let Some(&(node, _)) = self.refused.iter().find(waits) {
-            return Step::Ask { node, insists: true };
+            return RouteStep::Ask { node, insists: true };
         }
         self.refused.clear();
-        pause(elapsed, self.election_timeout).map_or(Step::GiveUp, Step::Pause)
+        pause(elapsed, self.election_timeout).map_or(RouteStep::GiveUp, RouteStep::Pause)
     }
 }
 
@@ -148,19 +148,19 @@ mod tests {
         let mut search = Search::new(SECOND);
         let mut steps = Vec::new();
         for refusal in [Refusal::Absent, Refusal::NoLeader, Refusal::Absent] {
-            let Step::Ask { node, insists } = search.next(SECOND, &[1, 2]) else { panic!() };
+            let RouteStep::Ask { node, insists } = search.next(SECOND, &[1, 2]) else { panic!() };
             steps.push((node, insists));
             search.refused(node, refusal);
         }
         assert_eq!(steps, [(1, false), (2, false), (2, true)]);
-        assert_eq!(search.next(SECOND, &[1, 2]), Step::Pause(BACKOFF.max()));
-        assert_eq!(search.next(SECOND, &[1, 2]), Step::Ask { node: 1, insists: false });
-        assert_eq!(search.next(5 * SECOND, &[]), Step::GiveUp);
+        assert_eq!(search.next(SECOND, &[1, 2]), RouteStep::Pause(BACKOFF.max()));
+        assert_eq!(search.next(SECOND, &[1, 2]), RouteStep::Ask { node: 1, insists: false });
+        assert_eq!(search.next(5 * SECOND, &[]), RouteStep::GiveUp);
     }
 
     #[test]
     fn the_leader_is_first_unless_its_link_is_broken() {
-        let placement = Placement::founded(&[3, 1, 2]);
+        let placement = Placement::bootstrapped(&[3, 1, 2]);
         let mut nodes: Vec<_> = (1..=4).map(|id| Node { id, ..Node::default() }).collect();
         assert_eq!(candidates(&placement, &nodes, 4, false), [3, 1, 2]);
         (nodes[2].relay, nodes[0].health) = (2, Health::Silent);
@@ -168,10 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_request_without_effect_is_repeated() {
+    fn only_a_request_without_effect_is_retried() {
         let errors = [Error::LeaderChanged, Error::Timeout, Error::TimeoutDueToConnectionLost];
-        let repeats = errors.map(|error| repeat_after(&error, SECOND, SECOND).is_some());
-        assert_eq!(repeats, [true, false, false]);
-        assert_eq!(repeat_after(&Error::LeaderChanged, 5 * SECOND, SECOND), None);
+        let retries = errors.map(|error| retry_after(&error, SECOND, SECOND).is_some());
+        assert_eq!(retries, [true, false, false]);
+        assert_eq!(retry_after(&Error::LeaderChanged, 5 * SECOND, SECOND), None);
     }
 }

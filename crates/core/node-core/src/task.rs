@@ -25,15 +25,15 @@ pub enum TaskKind {
     /// Inserts an entry with many changes into the memtable. Later entries of the range wait.
     Apply,
     /// Writes memtables to the state engine.
-    Checkpoint,
+    MemtableFlush,
     /// Removes obsolete rows from the state engine.
     Collect,
     /// Moves received snapshots to the spans of their ranges.
     Move,
     /// Applies an entry that splits or merges a range. Later entries of the range wait.
-    Resize,
-    /// Merges files of the state engine.
-    Merge,
+    SplitOrMerge,
+    /// Combines files of the state engine.
+    LsmCompaction,
     /// Replaces old snapshots of the state engine.
     Reload,
     /// Frees memory.
@@ -68,7 +68,7 @@ pub struct Task<E: Engine> {
 }
 
 impl<E: Engine> Task<E> {
-    /// A task of the whole member. The core repeats `work` while the disk is full.
+    /// A task of the whole member. The core retries `work` while the disk is full.
     pub(super) fn new(
         kind: TaskKind,
         mut work: impl FnMut() -> Result<Then<E>, EngineError> + Send + 'static,

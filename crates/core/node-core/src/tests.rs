@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{FoundingMember, SYSTEM_RANGE};
+use catalog::{InitialMember, SYSTEM_RANGE};
 use keyspace::{Error, Request, Response};
 use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::mem::MemEngine;
@@ -32,9 +32,9 @@ use raft::{Membership, Raft, ReplicaId, Restored, Synced};
 
 use super::NodeInput;
 use super::{
-    AutoCompaction, CheckSchedule, CheckpointConfig, CoreConfig, DiskSpace, FullDisk, ImportTarget,
-    Input, QuorumReport, RangeLimits, Reads, Shard, SnapshotOut, Task, TaskKind, Token,
-    snapshot_message,
+    AutoCompaction, CheckSchedule, CoreConfig, DiskSpace, FullDisk, ImportTarget, Input,
+    MemtableFlushConfig, QuorumReport, RangeLimits, Reads, Shard, SnapshotOut, Task, TaskKind,
+    Token, snapshot_message,
 };
 use crate::wire::pb;
 
@@ -132,25 +132,25 @@ fn shards_on(
     raft: &raft::Config,
     ranges: u64,
 ) -> Vec<Shard<MemEngine>> {
-    let members = NODES.map(|id| FoundingMember {
+    let members = NODES.map(|id| InitialMember {
         id,
         name: format!("n{id}"),
         peer_urls: vec![format!("http://n{id}:1")],
     });
     let engine = Arc::new(MemEngine::new());
-    let found = |txn: &mut keyspace::Transaction<'_>| {
-        catalog::found_cluster(txn, &members, None)?;
+    let bootstrap = |txn: &mut keyspace::Transaction<'_>| {
+        catalog::bootstrap_cluster(txn, &members, None)?;
         for number in 0..ranges {
             let placement =
-                placement::Placement { leader: 0, ..placement::Placement::founded(&NODES) };
+                placement::Placement { leader: 0, ..placement::Placement::bootstrapped(&NODES) };
             let mut keyspace = catalog::Keyspace::default();
             keyspace.name = format!("k{number}");
-            catalog::found_keyspace(txn, keyspace, placement)?;
+            catalog::bootstrap_keyspace(txn, keyspace, placement)?;
         }
         Ok(())
     };
-    crate::boot::write_founding_records(&engine, &members, found).unwrap();
-    let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
+    crate::boot::write_bootstrap_records(&engine, &members, bootstrap).unwrap();
+    let restored = Restored::bootstrap(Membership::of_voters(NODES.map(replica)));
     let system = Raft::new(Duration::ZERO, raft.clone(), restored).unwrap();
     let config = CoreConfig { replica: raft.clone(), high_replica: raft.clone(), ..config };
     Shard::open_all(Duration::ZERO, &config, store, &engine, system, BTreeMap::new()).unwrap()
@@ -169,7 +169,7 @@ fn config(node: u64, limits: keyspace::Limits) -> CoreConfig {
             catalog_limits: catalog::Limits::default(),
             auto_compaction: AutoCompaction::Off,
             checks: CheckSchedule::default(),
-            range_sleep_after: Duration::from_secs(1000),
+            range_hibernate_after: Duration::from_secs(1000),
             requests_at_once: u64::MAX,
             bytes_at_once: usize::MAX,
             apply_at_once: 4096,
@@ -197,7 +197,7 @@ fn config(node: u64, limits: keyspace::Limits) -> CoreConfig {
         log_caches_bytes_max: usize::MAX,
         process: PROCESS + u32::try_from(node).unwrap(),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
-        checkpoints: CheckpointConfig {
+        memtable_flushes: MemtableFlushConfig {
             bytes_min: 1 << 20,
             bytes_max: 1 << 20,
             memtable_bytes_max: usize::MAX,
@@ -462,9 +462,9 @@ fn a_blocked_range_does_not_delay_others() {
     }
 }
 
-/// Checkpoints of several ranges are one write, and truncate the logs of these ranges.
+/// Memtable flushes of several ranges are one write, and truncate the logs of these ranges.
 #[test]
-fn checkpoints_of_several_ranges_are_one_write() {
+fn memtable_flushes_of_several_ranges_are_one_write() {
     let mut cluster = Cluster::with_ranges();
     cluster.elect(1, &NODES);
     for (token, range) in (0..).zip(RANGES) {
@@ -473,8 +473,8 @@ fn checkpoints_of_several_ranges_are_one_write() {
     }
     assert!(cluster.cores[&1].memtable_bytes() > 0);
     cluster.cores[&1].engine().fail_writes_after(Some(1));
-    assert_eq!(cluster.persist(1), [TaskKind::Checkpoint]);
-    assert_eq!(cluster.persist(1), [], "a checkpoint began without new data");
+    assert_eq!(cluster.persist(1), [TaskKind::MemtableFlush]);
+    assert_eq!(cluster.persist(1), [], "a memtable flush began without new data");
     let core = &cluster.cores[&1];
     assert_eq!(core.memtable_bytes(), 0);
     for range in [SYSTEM_RANGE.0, DEFAULT.0].into_iter().chain(RANGES) {
@@ -484,9 +484,9 @@ fn checkpoints_of_several_ranges_are_one_write() {
 }
 
 #[test]
-fn a_range_that_keeps_asking_for_checkpoints_starves_no_other() {
+fn a_range_that_keeps_asking_for_memtable_flushes_starves_no_other() {
     let mut cluster = Cluster::with_ranges();
-    cluster.cores.get_mut(&1).unwrap().shared.config.checkpoints.bytes_max = 1;
+    cluster.cores.get_mut(&1).unwrap().shared.config.memtable_flushes.bytes_max = 1;
     let mut cluster = cluster.and_ranges();
     cluster.elect(1, &NODES);
     let other = DEFAULT.0 + 1;
@@ -593,7 +593,7 @@ fn a_read_on_a_former_leader_continues_on_the_next_one() {
 /// A request for a read index is lost with the connection, but the leader stays the same. The member sends the request
 /// again.
 #[test]
-fn a_lost_request_for_a_read_index_is_repeated() {
+fn a_lost_request_for_a_read_index_is_retried() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(1)));
@@ -605,7 +605,7 @@ fn a_lost_request_for_a_read_index_is_repeated() {
     cluster.handle(2, Input::Tick);
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.ready.get(&1), Some(&Ok(())));
-    // Repeated requests do not extend the deadline.
+    // Retried requests do not extend the deadline.
     cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(2)));
     for _ in 0..13 {
         cluster.take_frames(2, 1);
@@ -659,11 +659,11 @@ fn a_response_that_depends_on_lost_proposals_is_not_sent() {
     assert!(!confirmation.is_empty());
     cluster.frames.clear();
     cluster.elect(3, &[2, 3]);
-    let news = cluster.take_frames(3, 1);
+    let from_new_leader = cluster.take_frames(3, 1);
     for frame in confirmation {
         cluster.step(1, Input::Frame(NodeId(2), frame));
     }
-    for frame in news {
+    for frame in from_new_leader {
         cluster.step(1, Input::Frame(NodeId(3), frame));
     }
     cluster.flush(1);

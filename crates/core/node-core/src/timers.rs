@@ -15,28 +15,28 @@ const GROWTH_BYTES: usize = 4 << 20;
 pub(super) enum Timer {
     /// Asks the driver for the free space and the wall-clock time.
     MeasureDisks,
-    /// Sends bulletins, and notices stuck shards.
+    /// Sends node state updates, and notices stalled shards.
     WatchShards,
     /// Judges the health of all nodes.
     WatchNodes,
     /// Tells control whose support the ranges need.
     ReportPartners,
     /// On the leader of the catalog: removes empty nodes, advances jobs, compacts, and chooses the voters.
-    TendCatalog,
+    ReconcileCatalog,
     /// Keeps the description of the node and the administrators in the catalog, and ends abandoned restores.
-    TendJobs,
+    ReconcileJobs,
     /// Reports the busiest and the largest ranges, and splits hot ones.
     MeasureLoad,
     /// Checks quotas, and begins corruption checks and compactions.
     VisitRanges,
-    /// Lets data ranges report their sizes, and follow compactions.
+    /// Lets data ranges report their sizes, and apply the compactions of their sequencers.
     SettleWrites,
     /// Asks for the splits of large ranges, and the merges of idle ones.
-    RequestResizes,
+    RequestSplitsAndMerges,
     /// Cancels the moves that make no progress.
     CancelStalledMoves,
     /// Reports the progress of backups, and writes their indexes.
-    TendIndexes,
+    ReconcileIndexes,
     /// Measures the lags of backups, expiries and splits.
     MeasureQueues,
     /// Tells control what is wrong with the ranges.
@@ -44,7 +44,7 @@ pub(super) enum Timer {
     /// Updates the problems of the node.
     FindProblems,
     /// Closes the states of idle ranges.
-    Sleep,
+    Hibernate,
 }
 
 /// Which shards run a timer.
@@ -68,18 +68,18 @@ const TABLE: [(Timer, Scope, Rhythm); 16] = [
     (Timer::WatchShards, Scope::FirstShard, Rhythm::Heartbeat),
     (Timer::WatchNodes, Scope::FirstShard, Rhythm::WithGrowth),
     (Timer::ReportPartners, Scope::EachShard, Rhythm::Every(REGULAR)),
-    (Timer::TendCatalog, Scope::FirstShard, Rhythm::Every(REGULAR)),
-    (Timer::TendJobs, Scope::FirstShard, Rhythm::Every(REGULAR)),
+    (Timer::ReconcileCatalog, Scope::FirstShard, Rhythm::Every(REGULAR)),
+    (Timer::ReconcileJobs, Scope::FirstShard, Rhythm::Every(REGULAR)),
     (Timer::MeasureLoad, Scope::EachShard, Rhythm::Every(control::LOAD_INTERVAL)),
     (Timer::VisitRanges, Scope::EachShard, Rhythm::WithGrowth),
     (Timer::SettleWrites, Scope::EachShard, Rhythm::WithGrowth),
-    (Timer::RequestResizes, Scope::EachShard, Rhythm::WithGrowth),
+    (Timer::RequestSplitsAndMerges, Scope::EachShard, Rhythm::WithGrowth),
     (Timer::CancelStalledMoves, Scope::EachShard, Rhythm::Every(REGULAR)),
-    (Timer::TendIndexes, Scope::EachShard, Rhythm::Every(REGULAR)),
+    (Timer::ReconcileIndexes, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::MeasureQueues, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::ReportProblems, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::FindProblems, Scope::FirstShard, Rhythm::Every(REGULAR)),
-    (Timer::Sleep, Scope::EachShard, Rhythm::Every(REGULAR)),
+    (Timer::Hibernate, Scope::EachShard, Rhythm::Every(REGULAR)),
 ];
 
 /// When each timer of a shard is due.
@@ -164,7 +164,7 @@ mod tests {
         timers.observe_memtables(REGULAR, GROWTH_BYTES + 1);
         assert_eq!(
             due(&mut timers, REGULAR),
-            [Timer::VisitRanges, Timer::SettleWrites, Timer::RequestResizes]
+            [Timer::VisitRanges, Timer::SettleWrites, Timer::RequestSplitsAndMerges]
         );
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct Misfit {
 }
 
 impl Misfit {
-    /// The part that the rules demand.
+    /// Returns the fields that measure violations of the rules. Closeness is not a rule.
     pub(crate) fn of_rules(self) -> (usize, usize) {
         (self.crowded, self.leader_rank)
     }
@@ -37,7 +37,8 @@ pub(crate) fn spare(replicas: usize) -> usize {
     replicas.saturating_sub(1) / 2
 }
 
-/// A node that lacks the tier could be anywhere, so it always counts.
+/// Counts the replicas that must move, so that the range survives the loss of the tier `rules.survive`. A node that lacks this tier could
+/// be anywhere, so it always counts.
 fn crowded(rules: &Rules, nodes: &[&Node]) -> usize {
     if rules.survive.is_empty() {
         return 0;

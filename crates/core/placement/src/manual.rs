@@ -16,7 +16,7 @@ pub fn move_manually(
     let (rules, mut next, name) = (&range.rules, range.voting().placement.clone(), to.label());
     let require = |holds: bool, problem: &str| if holds { Ok(()) } else { Err(problem.to_owned()) };
     require(
-        !rules.follows_members,
+        !rules.replicated_on_all_members,
         "the range has a replica on each member: use `quorate move-leader`, or give its keyspace rules",
     )?;
     require(next.has_quorum(nodes), "the range has no quorum")?;
@@ -44,7 +44,7 @@ pub fn move_manually(
         next.set_reason(Reason::Operator);
     } else {
         require(
-            to.health != Health::Doubted,
+            to.health != Health::Suspect,
             &format!("node {name} is slow, or has failed repeatedly"),
         )?;
         let is_preferred =

@@ -9,7 +9,7 @@ pub struct Node {
     pub name: String,
     /// Tiers of the form `key=value`, the widest first.
     pub locality: Vec<String>,
-    /// What the operator wants it to have.
+    /// Whether the node may have replicas and leaders.
     pub duty: Duty,
     /// Whether it can be reached.
     pub health: Health,
@@ -25,7 +25,7 @@ pub struct Node {
     pub is_learner: bool,
     /// The node through which the observer reaches it while their own link is broken, or 0.
     pub relay: u64,
-    /// The nodes from which it has last reported that no message arrives directly.
+    /// The nodes whose messages do not reach this node directly, according to its last report.
     pub unheard: Vec<u64>,
 }
 
@@ -51,7 +51,7 @@ pub enum Health {
     Steady,
     /// It is reachable, but its disk is slow, or it has failed repeatedly of late. It receives only the work that no steady
     /// node can take.
-    Doubted,
+    Suspect,
     /// It has just become reachable, or is still catching up.
     Returned,
     /// It has just become unreachable.

@@ -8,8 +8,8 @@
 //! 4. The nodes have similar amounts of data in large ranges, similar loads in the other data ranges of busy keyspaces, and
 //!    similar numbers of replicas.
 //!
-//! A leader is on a node that is available, is not [doubted](Health::Doubted), and passes the best preference. Among these nodes, the leaders of busy ranges
-//! are balanced by their load, and all others by their number. The module `split` adds the needs of split keyspaces.
+//! A leader is on a node that is available, is not [suspect](Health::Suspect), and passes the best preference. Among these nodes, the
+//! leaders of busy ranges are balanced by their load, and all others by their number. The module `split` adds the needs of split keyspaces.
 //!
 //! A move for balance needs a margin, so that the sum of the squares of all counts decreases. So the moves end as long as
 //! nodes and load stay the same.
@@ -54,17 +54,19 @@ pub struct Range {
 }
 
 impl Range {
-    /// The range without the learners that it has as a root.
+    /// The range without the learners that it has as a sequencer.
     pub(crate) fn voting(&self) -> Cow<'_, Self> {
         match self.role {
-            Role::Root => Cow::Owned(Self { placement: self.placement.voting(), ..self.clone() }),
+            Role::Sequencer => {
+                Cow::Owned(Self { placement: self.placement.voting(), ..self.clone() })
+            }
             _ => Cow::Borrowed(self),
         }
     }
 
     /// The whole placement, given a new one for [`Self::voting`].
     pub(crate) fn with_voting(&self, planned: Placement) -> Placement {
-        if self.role == Role::Root { self.placement.with_voting(&planned) } else { planned }
+        if self.role == Role::Sequencer { self.placement.with_voting(&planned) } else { planned }
     }
 }
 
@@ -81,7 +83,7 @@ pub fn first_placement(id: u64, rules: &Rules, nodes: &[Node]) -> Option<Placeme
     let trouble =
         |node: &Node| (!node.is_up(), node.duty != Duty::Serving, node.disk == Disk::Full);
     let as_leader =
-        |node: &Node| (trouble(node), is_doubted(node), rules.leader_rank(node), node.disk);
+        |node: &Node| (trouble(node), is_suspect(node), rules.leader_rank(node), node.disk);
     let best = left.iter().map(|node| as_leader(node)).min()?;
     let leaders: Vec<&Node> = left.iter().copied().filter(|node| as_leader(node) == best).collect();
     let mut chosen = vec![leaders[usize::try_from(id % leaders.len() as u64).unwrap_or(0)]];
@@ -89,12 +91,12 @@ pub fn first_placement(id: u64, rules: &Rules, nodes: &[Node]) -> Option<Placeme
         left.retain(|node| chosen.iter().all(|other| other.id != node.id));
         let rate = |node: &&&Node| {
             let misfit = Misfit::of(rules, &exchange(&chosen, None, Some(node)));
-            (trouble(node), misfit, is_doubted(node), node.disk, mixed(id, node.id))
+            (trouble(node), misfit, is_suspect(node), node.disk, mixed(id, node.id))
         };
         let Some(next) = left.iter().min_by_key(rate) else { break };
         chosen.push(next);
     }
-    Some(Placement::founded(&chosen.iter().map(|node| node.id).collect::<Vec<_>>()))
+    Some(Placement::bootstrapped(&chosen.iter().map(|node| node.id).collect::<Vec<_>>()))
 }
 
 /// Changes the placements of some ranges, but not their generations. Returns the positions of these ranges.
@@ -107,7 +109,7 @@ pub fn plan(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
     plan_with(nodes, ranges, &passes)
 }
 
-/// Like [`plan`], but moves no replica. Roots still receive the learners without which their data ranges cannot work.
+/// Like [`plan`], but moves no replica. Sequencers still receive the learners without which their data ranges cannot work.
 pub fn plan_leaders(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
     plan_with(nodes, ranges, &[|p, range| p.lead(range)])
 }
@@ -115,33 +117,38 @@ pub fn plan_leaders(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
 /// Returns the next placement of a range, if it should change.
 type Pass = fn(&Planner<'_>, &Range) -> Option<Placement>;
 
-fn is_doubted(node: &Node) -> bool {
-    node.health == Health::Doubted
+fn is_suspect(node: &Node) -> bool {
+    node.health == Health::Suspect
 }
 
-fn busy_roots(ranges: &[Range]) -> BTreeSet<u64> {
-    let is_busy =
-        |range: &&Range| range.role == Role::Root && range.placement.saturated_at_per_s.is_some();
-    ranges.iter().filter(is_busy).map(|root| root.id).collect()
+fn busy_sequencers(ranges: &[Range]) -> BTreeSet<u64> {
+    let is_busy = |range: &&Range| {
+        range.role == Role::Sequencer && range.placement.saturated_at_per_s.is_some()
+    };
+    ranges.iter().filter(is_busy).map(|sequencer| sequencer.id).collect()
 }
 
 fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize> {
-    let mut planner =
-        Planner { nodes, usage: BTreeMap::new(), roots: BTreeMap::new(), busy: busy_roots(ranges) };
+    let mut planner = Planner {
+        nodes,
+        usage: BTreeMap::new(),
+        sequencers: BTreeMap::new(),
+        busy: busy_sequencers(ranges),
+    };
     ranges.iter().for_each(|range| planner.count(range, 1));
     let mut changed = Vec::new();
     for pass in passes {
         for (at, range) in ranges.iter_mut().enumerate() {
             if changed.len() < CHANGES_MAX
                 && let Some(placement) = planner.without_removed_nodes(range).or_else(|| {
-                    let planned =
-                        (!range.rules.follows_members).then(|| pass(&planner, &range.voting()));
+                    let planned = (!range.rules.replicated_on_all_members)
+                        .then(|| pass(&planner, &range.voting()));
                     Some(range.with_voting(planned??))
                 })
             {
                 planner.count(range, -1);
                 range.placement = placement;
-                if !range.rules.follows_members {
+                if !range.rules.replicated_on_all_members {
                     range.placement.leader = planner.leader_of(&range.voting());
                 }
                 planner.count(range, 1);
@@ -150,24 +157,25 @@ fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize
         }
     }
     changed.extend(chain::pass_leaders_on(&mut planner, ranges));
-    changed.extend(follow_data_ranges(nodes, ranges).take(CHANGES_MAX));
+    changed.extend(adapt_to_data_ranges(nodes, ranges).take(CHANGES_MAX));
     changed.sort_unstable();
     changed.dedup();
     changed
 }
 
-/// Adapts the learners of the roots, and yields the position of each root that changes.
-fn follow_data_ranges(nodes: &[Node], ranges: &mut [Range]) -> impl Iterator<Item = usize> {
+/// Adapts the learners of the sequencers, and yields the position of each sequencer that changes.
+fn adapt_to_data_ranges(nodes: &[Node], ranges: &mut [Range]) -> impl Iterator<Item = usize> {
     let mut needed = BTreeMap::<u64, BTreeSet<u64>>::new();
     for Range { role, placement, .. } in &*ranges {
-        if let Role::Data { root } = *role {
+        if let Role::Data { sequencer } = *role {
             let listed =
                 placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
-            needed.entry(root).or_default().extend(listed.map(|one| one.node));
+            needed.entry(sequencer).or_default().extend(listed.map(|one| one.node));
         }
     }
-    ranges.iter_mut().enumerate().filter_map(move |(at, root)| {
-        root.placement = plan_learners(&root.placement, needed.get(&root.id)?, nodes)?;
+    ranges.iter_mut().enumerate().filter_map(move |(at, sequencer)| {
+        sequencer.placement =
+            plan_learners(&sequencer.placement, needed.get(&sequencer.id)?, nodes)?;
         Some(at)
     })
 }
@@ -177,24 +185,24 @@ fn follow_data_ranges(nodes: &[Node], ranges: &mut [Range]) -> impl Iterator<Ite
 struct Usage {
     replicas: usize,
     joining: usize,
-    /// The ranges that it leads, without data ranges, and the data ranges.
+    /// The number of ranges that the node leads. Data ranges count only in `data_leaders`.
     leaders: usize,
     data_leaders: usize,
-    /// The load of all ranges that it leads, and that of the roots among them.
+    /// The load of all ranges that it leads, and that of the sequencers among them.
     load: u64,
-    root_load: u64,
+    sequencer_load: u64,
     /// The load of all ranges of which it has a replica.
     replicated_load: u64,
     bytes: u64,
 }
 
 impl Usage {
-    /// The number of leaders and the load with which the leader of such a range is balanced. A root ignores the data ranges,
-    /// because they would follow it from node to node.
+    /// Returns the leader count and the load by which the leader of a range with this role is balanced. For a sequencer, they exclude the
+    /// data ranges, because their leaders would follow the sequencer from node to node.
     fn leading(self, role: Role) -> (usize, u64) {
         match role {
             Role::Whole => (self.leaders, self.load),
-            Role::Root => (self.leaders, self.root_load),
+            Role::Sequencer => (self.leaders, self.sequencer_load),
             Role::Data { .. } => (self.leaders + self.data_leaders, self.load),
         }
     }
@@ -205,17 +213,17 @@ impl Usage {
 struct LeaderRank {
     /// The reasons for which the node cannot or must not lead, the gravest first.
     need: [bool; 4],
-    is_doubted: bool,
+    is_suspect: bool,
     preference: usize,
-    is_away_from_root: bool,
+    is_away_from_sequencer: bool,
 }
 
 struct Planner<'a> {
     nodes: &'a [Node],
     usage: BTreeMap<u64, Usage>,
-    /// The placements of the roots, by their ids.
-    roots: BTreeMap<u64, Placement>,
-    /// The roots of the busy keyspaces.
+    /// The placements of the sequencers, by their ids.
+    sequencers: BTreeMap<u64, Placement>,
+    /// The sequencers of the busy keyspaces.
     busy: BTreeSet<u64>,
 }
 
@@ -262,23 +270,23 @@ impl<'a> Planner<'a> {
         add(&mut usage.load, range.load);
         match range.role {
             Role::Whole => count(&mut usage.leaders),
-            Role::Root => {
+            Role::Sequencer => {
                 count(&mut usage.leaders);
-                add(&mut usage.root_load, range.load);
-                self.roots.entry(range.id).or_default().clone_from(&range.placement);
+                add(&mut usage.sequencer_load, range.load);
+                self.sequencers.entry(range.id).or_default().clone_from(&range.placement);
             }
             Role::Data { .. } => count(&mut usage.data_leaders),
         }
     }
 
     /// `None` unless this is a data range.
-    fn root_of(&self, range: &Range) -> Option<&Placement> {
-        let Role::Data { root } = range.role else { return None };
-        self.roots.get(&root)
+    fn sequencer_of(&self, range: &Range) -> Option<&Placement> {
+        let Role::Data { sequencer } = range.role else { return None };
+        self.sequencers.get(&sequencer)
     }
 
     fn is_in_busy_keyspace(&self, range: &Range) -> bool {
-        matches!(range.role, Role::Data { root } if self.busy.contains(&root))
+        matches!(range.role, Role::Data { sequencer } if self.busy.contains(&sequencer))
     }
 
     fn moves_for_load(&self, range: &Range) -> bool {
@@ -312,13 +320,13 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether a range has a reason to wait for a node that takes a replica. The locality of a starting node is not known yet.
+    /// Whether a node may soon be able to take a replica of the range. Any starting node counts, because its locality is not known yet.
     fn expects_new_node(&self, range: &Range) -> bool {
         self.candidates(range).next().is_some() || self.nodes.iter().any(Node::is_starting)
     }
 
-    /// The best node for a new replica instead of the one on `old`, among those that `may`. Returns `None` if the range
-    /// should wait for that node, because a worse choice would cause a second move.
+    /// Returns the best node that passes the filter `may`, for a new replica that replaces the one on `old`. Returns `None` if there is no
+    /// such node, or if it cannot take the replica yet. The range then waits, because a worse choice would cause a second move.
     fn best_node(
         &self,
         range: &Range,
@@ -332,19 +340,20 @@ impl<'a> Planner<'a> {
                 || self.usage(node.id).joining >= JOINING_MAX
         };
         let rate = |node| (Misfit::of(&range.rules, &exchange(&wanted, old, Some(node))), node);
-        let is_damaged =
-            |node: &Node| range.placement.on(node.id).is_some_and(|own| own.is_damaged);
+        let is_corrupt =
+            |node: &Node| range.placement.on(node.id).is_some_and(|own| own.is_corrupt);
         let usable =
-            |node: &&Node| node.is_up() && node.disk < Disk::Full && !is_damaged(node) && may(node);
+            |node: &&Node| node.is_up() && node.disk < Disk::Full && !is_corrupt(node) && may(node);
         let best = self.candidates(range).filter(usable).map(rate).min_by_key(|&(misfit, node)| {
             let lacks_data = state_on(node) != Some(ReplicaState::Leaving);
-            let (trouble, hash) = ((is_doubted(node), node.disk), mixed(range.id, node.id));
+            let (trouble, hash) = ((is_suspect(node), node.disk), mixed(range.id, node.id));
             (misfit, lacks_data, trouble, self.fullness(range, node), hash)
         });
         best.filter(|(_, node)| !is_busy(node))
     }
 
-    /// The amount by which a range is balanced: bytes for a large one, load for a busy data range, and the number of replicas for others.
+    /// Returns the node's usage in the measure that balances this range: bytes for a large range, load for a busy data range, and the
+    /// number of replicas for others.
     fn fullness(&self, range: &Range, node: &Node) -> u64 {
         let usage = self.usage(node.id);
         match self.balanced_bytes(range) {
@@ -354,19 +363,20 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether a move improves the balance by more than the margin, and which one.
+    /// Returns the reason for a move from `old` to `new`, if that move improves the balance by more than the margin.
     fn balances(&self, range: &Range, old: &Node, new: &Node) -> Option<Reason> {
         let (from, to) = (self.usage(old.id), self.usage(new.id));
         match self.balanced_bytes(range) {
-            // A root is small, and its nodes usually need a learner anyway.
-            _ if range.placement.is_manual || range.role == Role::Root => None,
+            // A sequencer is small, and its nodes usually need a learner anyway.
+            _ if range.placement.is_manual || range.role == Role::Sequencer => None,
             _ if range.awaits_split => None,
-            // The range is idle, or its load is not measured yet. A move by number could undo one for load.
+            // The range is idle, or its load is not measured yet. A move that balances the replica counts could undo one that balanced the
+            // load.
             0 if self.is_in_busy_keyspace(range) && range.load == 0 => None,
             0 if self.moves_for_load(range) => {
                 // Measurements vary. But with three equal ranges for each node, a node with four must give one to a node with two.
                 let margin = (range.load / 2).max(from.replicated_load / 10);
-                // A count of n random requests varies by about its root. At low rates, that alone would keep a range moving.
+                // A count of n random requests varies by about the square root of n. At low rates, that alone would keep a range moving.
                 let noise = (from.replicated_load + to.replicated_load).isqrt();
                 (to.replicated_load + range.load + margin + noise < from.replicated_load)
                     .then_some(Reason::Load)
@@ -407,7 +417,8 @@ impl<'a> Planner<'a> {
         (may_begin && !range.rules.allow(&node.locality)).then_some(Reason::Constraint)
     }
 
-    /// A removed node never reports that it has erased its replica.
+    /// Drops the removed replicas of removed nodes from the placement, because such a node never reports that it has erased its replica.
+    /// Returns `None` if there are none.
     fn without_removed_nodes(&self, Range { placement, .. }: &Range) -> Option<Placement> {
         let is_gone = |replica: &Replica| {
             replica.state() == ReplicaState::Removed && self.node(replica.node).is_none()
@@ -418,7 +429,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// The first goal.
+    /// Plans a change for goal 1 of the module's list: the range has enough replicas, and each of them can stay on its node.
     fn repair(&self, range: &Range) -> Option<Placement> {
         let placement = &range.placement;
         // A new replica would hide that the range needs a backup.
@@ -441,7 +452,7 @@ impl<'a> Planner<'a> {
         let old = wanted.iter().min_by_key(|old| {
             let misfit = Misfit::of(&range.rules, &exchange(&wanted, Some(old.id), None));
             (
-                old.is_up() && !placement.is_isolated_on(old.id),
+                old.is_up() && !placement.is_quarantined_on(old.id),
                 misfit,
                 std::cmp::Reverse(self.usage(old.id).replicas),
             )
@@ -460,7 +471,7 @@ impl<'a> Planner<'a> {
         let is_surplus = count > range.rules.target();
         let new = self.best_node(range, Some(old.node), |_| !is_surplus).map(|(_, node)| node);
         let new = new.or_else(|| self.drained_survivor(range));
-        // The only candidate may have a damaged replica, which it cannot erase while the range wants a removed node.
+        // The only candidate may have a corrupt replica, which it cannot erase while the range wants a removed node.
         let is_final = self.node(old.node).is_none()
             || (reason == Reason::NodeLeaves && !self.expects_new_node(range));
         let may_shrink =
@@ -468,29 +479,29 @@ impl<'a> Planner<'a> {
         (new.is_some() || may_shrink).then(|| changed(range, Some(old.node), new, reason))
     }
 
-    /// A drained node receives no replicas. But if a recovery has removed the nodes of all wanted ones, it keeps its leaving
-    /// replica, because the move could never end.
+    /// Returns a draining node that should keep its leaving replica. Such a node usually receives no replicas. But if a recovery has
+    /// removed the nodes of all wanted replicas, the move could never end.
     fn drained_survivor(&self, range: &Range) -> Option<&'a Node> {
         if !self.wanted_nodes(range).is_empty() {
             return None;
         }
-        let intact = range.placement.with(ReplicaState::Leaving).filter(|one| !one.is_damaged);
+        let intact = range.placement.with(ReplicaState::Leaving).filter(|one| !one.is_corrupt);
         intact.filter_map(|one| self.node(one.node)).find(|node| {
             node.duty == Duty::Draining && node.is_up() && range.rules.allow(&node.locality)
         })
     }
 
-    /// The other goals. They wait while a node of the range is unavailable.
+    /// Plans a change for goals 2 to 4 of the module's list. Plans none while a node of the range is unavailable.
     fn improve(&self, range: &Range) -> Option<Placement> {
         let wanted = self.wanted_nodes(range);
-        let is_calm = |node: &&Node| node.health <= Health::Doubted && node.duty != Duty::Leaving;
+        let is_calm = |node: &&Node| node.health <= Health::Suspect && node.duty != Duty::Leaving;
         if wanted.len() != range.placement.wanted().count() || !wanted.iter().all(is_calm) {
             return None;
         }
         let is_erasing = |old: &Replica| self.node(old.node).is_some_and(Node::is_up);
         // A move could carry the cause of a crash to another node.
         if range.placement.is_moving()
-            || range.placement.has_isolated()
+            || range.placement.has_quarantined()
             || range.placement.with(ReplicaState::Removed).any(is_erasing)
         {
             return None;
@@ -532,23 +543,23 @@ impl<'a> Planner<'a> {
     /// others leave.
     fn leader_rank(&self, range: &Range, node: &Node) -> LeaderRank {
         let Range { rules, placement, .. } = range;
-        let root = self.root_of(range);
-        let lacks_root = root.is_some_and(|root| !root.is_active_on(node.id));
+        let sequencer = self.sequencer_of(range);
+        let lacks_sequencer = sequencer.is_some_and(|sequencer| !sequencer.is_active_on(node.id));
         let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
         let need = [
-            node.health >= Health::Down || placement.is_isolated_on(node.id),
+            node.health >= Health::Down || placement.is_quarantined_on(node.id),
             is_unfit,
             !placement.is_active_on(node.id),
-            lacks_root,
+            lacks_sequencer,
         ];
-        let is_home = root.is_some_and(|root| root.leader == node.id)
+        let is_home = sequencer.is_some_and(|sequencer| sequencer.leader == node.id)
             && !self.is_in_busy_keyspace(range)
             && (node.health == Health::Steady || node.id == placement.leader);
         LeaderRank {
             need,
-            is_doubted: is_doubted(node),
+            is_suspect: is_suspect(node),
             preference: rules.leader_rank(node),
-            is_away_from_root: placement.is_manual || !is_home,
+            is_away_from_sequencer: placement.is_manual || !is_home,
         }
     }
 
@@ -576,7 +587,7 @@ impl<'a> Planner<'a> {
         let is_better = rank(new) < rank(old) || (rank(new) == rank(old) && is_overloaded);
         let is_ready = match new.health {
             Health::Steady => true,
-            Health::Doubted => rank(new).need < rank(old).need,
+            Health::Suspect => rank(new).need < rank(old).need,
             _ => new.is_up() && old.health >= Health::Down,
         };
         (new.id != old.id && is_better && is_ready).then_some(new.id)

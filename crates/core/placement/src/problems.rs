@@ -14,9 +14,9 @@ pub enum Problem {
     /// The node with this name has a replica, but cannot be reached.
     NodeDown(String),
     /// The replica on the node with this name has wrong data.
-    Damaged(String),
-    /// The node with this name does not run its replica, because that has crashed it.
-    Isolated(String),
+    Corrupt(String),
+    /// The node with this name does not start its replica, because the replica has crashed the node.
+    Quarantined(String),
     /// The range has fewer replicas than its rules demand.
     TooFew {
         /// The number of replicas.
@@ -48,8 +48,8 @@ impl fmt::Display for Problem {
         match self {
             Self::Lost => write!(f, "all replicas are lost"),
             Self::NodeDown(node) => write!(f, "node {node} is down"),
-            Self::Damaged(node) => write!(f, "the replica on node {node} has wrong data"),
-            Self::Isolated(node) => write!(f, "the replica on node {node} is isolated"),
+            Self::Corrupt(node) => write!(f, "the replica on node {node} has wrong data"),
+            Self::Quarantined(node) => write!(f, "the replica on node {node} is quarantined"),
             Self::TooFew { has, needs, nodes } if nodes < needs => {
                 write!(f, "has {has} of {needs} replicas: only {nodes} nodes are suitable")
             }
@@ -89,9 +89,9 @@ pub fn problems(rules: &Rules, placement: &Placement, leader: u64, nodes: &[Node
         let name = || node.name.clone();
         let is_stuck = node.duty == Duty::Leaving && suitable.clone().next().is_none();
         problems.extend((!node.is_up()).then(|| Problem::NodeDown(name())));
-        let is_damaged = placement.on(node.id).is_some_and(|replica| replica.is_damaged);
-        problems.extend(is_damaged.then(|| Problem::Damaged(name())));
-        problems.extend(placement.is_isolated_on(node.id).then(|| Problem::Isolated(name())));
+        let is_corrupt = placement.on(node.id).is_some_and(|replica| replica.is_corrupt);
+        problems.extend(is_corrupt.then(|| Problem::Corrupt(name())));
+        problems.extend(placement.is_quarantined_on(node.id).then(|| Problem::Quarantined(name())));
         problems.extend((!rules.allow(&node.locality)).then(|| Problem::Constraint(name())));
         problems.extend(is_stuck.then(|| Problem::NoSuccessor(name())));
     }

@@ -34,7 +34,7 @@ pub struct Placement {
     pub created: u64,
     /// The number of replicas with which the range began. They have the first ids.
     #[prost(uint64, tag = "4")]
-    pub founders: u64,
+    pub initial_members: u64,
     /// The node that should lead. Another one leads while this node cannot. With 0, the elected leader remains.
     #[prost(fixed64, tag = "5")]
     pub leader: u64,
@@ -44,7 +44,7 @@ pub struct Placement {
     /// Whether an operator has moved the range. It then moves only for its rules, for failures and for disk space.
     #[prost(bool, tag = "7")]
     pub is_manual: bool,
-    /// Only for the root of a *busy* keyspace, whose data ranges spread by their load: the most requests per second that one of
+    /// Only for the sequencer of a *busy* keyspace, whose data ranges spread by their load: the most requests per second that one of
     /// its nodes has led while it was saturated. The controller sets and removes it.
     #[prost(uint64, optional, tag = "8")]
     pub saturated_at_per_s: Option<u64>,
@@ -62,23 +62,24 @@ pub struct Replica {
     /// How far its move has come.
     #[prost(enumeration = "ReplicaState", tag = "3")]
     pub state: i32,
-    /// Whether it should have no vote. Only roots, and ranges that [follow the members](crate::Rules::follows_members), have
-    /// learners.
+    /// Whether it should have no vote. Only sequencers, and ranges that are
+    /// [replicated on all members](crate::Rules::replicated_on_all_members), have learners.
     #[prost(bool, tag = "4")]
     pub is_learner: bool,
     /// Whether its data differs from that of a majority. It serves no client, and leaves.
     #[prost(bool, tag = "5")]
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
     /// Whether it has made no progress in joining for too long. Another node should take its place.
     #[prost(bool, tag = "6")]
     pub is_stalled: bool,
-    /// Whether this replica of a root is gaining or losing its vote. `is_learner` is its future role.
+    /// Whether this replica of a sequencer is gaining or losing its vote. `is_learner` is its future role.
     #[prost(bool, tag = "7")]
     pub changes_role: bool,
-    /// Whether its node does not run it, because it has crashed that node. It keeps its data and its vote, and serves no client.
+    /// Whether its node does not start this replica, because the replica has crashed the node. The replica keeps its data and its vote, and
+    /// serves no client.
     #[prost(bool, tag = "8")]
-    pub is_isolated: bool,
-    /// How often an administrator has asked its node to start it after an isolation.
+    pub is_quarantined: bool,
+    /// How often an administrator has asked its node to start it after a quarantine.
     #[prost(uint32, tag = "9")]
     pub retries: u32,
 }
@@ -99,7 +100,7 @@ pub enum ReplicaState {
 /// Why the replicas of a range change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum Reason {
-    /// They do not.
+    /// The replicas are not changing.
     None = 0,
     /// A node has been unreachable for too long.
     NodeDown = 1,
@@ -109,7 +110,7 @@ pub enum Reason {
     Constraint = 3,
     /// The range has fewer replicas than its rules demand.
     TooFew = 4,
-    /// It has more.
+    /// The range has more replicas than its rules demand.
     TooMany = 5,
     /// Another node is in a better location.
     Locality = 6,
@@ -118,14 +119,14 @@ pub enum Reason {
     /// A node has more replicas than another one.
     Balance = 8,
     /// A replica has wrong data.
-    Damage = 9,
+    Corruption = 9,
     /// A member was added or promoted.
     Members = 10,
     /// The previous move has made no progress.
     Stalled = 11,
     /// A node has more data than another one.
     Size = 12,
-    /// A root needs a replica on exactly the nodes of its data ranges, in addition to its voters.
+    /// A sequencer needs a replica on exactly the nodes of its data ranges, in addition to its voters.
     DataReplicas = 13,
     /// A node replicates more writes than another one.
     Load = 14,
@@ -145,7 +146,7 @@ impl fmt::Display for Reason {
             Self::Locality => "better location",
             Self::DiskSpace => "disk space",
             Self::Balance => "balance",
-            Self::Damage => "damaged replica",
+            Self::Corruption => "corrupt replica",
             Self::Members => "members changed",
             Self::Stalled => "move without progress",
             Self::Size => "balance of bytes",
@@ -177,9 +178,9 @@ impl Placement {
     /// # Panics
     /// If there are no nodes, or if one occurs twice.
     #[must_use]
-    pub fn founded(nodes: &[u64]) -> Self {
-        let (founders, leader) = (nodes.len() as u64, nodes[0]);
-        let mut placement = Self { generation: 1, founders, leader, ..Self::default() };
+    pub fn bootstrapped(nodes: &[u64]) -> Self {
+        let (initial_members, leader) = (nodes.len() as u64, nodes[0]);
+        let mut placement = Self { generation: 1, initial_members, leader, ..Self::default() };
         nodes.iter().for_each(|&node| placement.push(node, ReplicaState::Active));
         placement
     }
@@ -195,8 +196,8 @@ impl Placement {
 
     /// The ids of the replicas with which the range began.
     #[must_use]
-    pub fn founder_ids(&self) -> std::ops::Range<u64> {
-        FIRST_REPLICA_ID..FIRST_REPLICA_ID + self.founders
+    pub fn initial_member_ids(&self) -> std::ops::Range<u64> {
+        FIRST_REPLICA_ID..FIRST_REPLICA_ID + self.initial_members
     }
 
     /// The replica on a node.
@@ -221,32 +222,32 @@ impl Placement {
         let (active, leaving) = (self.with(ReplicaState::Active), self.with(ReplicaState::Leaving));
         let leaving = leaving.filter(|one| !one.is_learner);
         let are_needed = active.clone().count() <= leaving.clone().count();
-        let all = active.chain(leaving.filter(move |one| are_needed && !one.is_damaged));
-        all.filter(|one| !one.is_isolated)
+        let all = active.chain(leaving.filter(move |one| are_needed && !one.is_corrupt));
+        all.filter(|one| !one.is_quarantined)
     }
 
-    /// Whether the replica on a node is isolated.
+    /// Whether the replica on a node is quarantined.
     #[must_use]
-    pub fn is_isolated_on(&self, node: u64) -> bool {
-        self.on(node).is_some_and(|own| own.is_isolated)
+    pub fn is_quarantined_on(&self, node: u64) -> bool {
+        self.on(node).is_some_and(|own| own.is_quarantined)
     }
 
-    /// Whether a replica is isolated that the range has not removed.
+    /// Whether a replica is quarantined that the range has not removed.
     #[must_use]
-    pub fn has_isolated(&self) -> bool {
-        self.replicas.iter().any(|one| one.is_isolated && one.state() != ReplicaState::Removed)
+    pub fn has_quarantined(&self) -> bool {
+        self.replicas.iter().any(|one| one.is_quarantined && one.state() != ReplicaState::Removed)
     }
 
-    /// Records the isolation of a replica. Returns whether that is new.
-    pub fn mark_isolated(&mut self, id: u64) -> bool {
+    /// Records the quarantine of a replica. Returns whether that is new.
+    pub fn mark_quarantined(&mut self, id: u64) -> bool {
         let replica = self.replicas.iter_mut().find(|one| one.id == id);
-        replica.is_some_and(|replica| !std::mem::replace(&mut replica.is_isolated, true))
+        replica.is_some_and(|replica| !std::mem::replace(&mut replica.is_quarantined, true))
     }
 
-    /// Asks the nodes of all isolated replicas to start them.
+    /// Asks the nodes of all quarantined replicas to start them.
     pub fn retry(&mut self) {
-        for replica in self.replicas.iter_mut().filter(|one| one.is_isolated) {
-            (replica.is_isolated, replica.retries) = (false, replica.retries.saturating_add(1));
+        for replica in self.replicas.iter_mut().filter(|one| one.is_quarantined) {
+            (replica.is_quarantined, replica.retries) = (false, replica.retries.saturating_add(1));
         }
     }
 
@@ -267,7 +268,7 @@ impl Placement {
         let own = voters
             .chain(self.wanted().filter(|one| are_lost && one.is_joining()))
             .filter_map(node_of);
-        let runs = |node: &&Node| counts(node) && !self.is_isolated_on(node.id);
+        let runs = |node: &&Node| counts(node) && !self.is_quarantined_on(node.id);
         2 * own.clone().filter(runs).count() > own.count()
     }
 
@@ -278,8 +279,9 @@ impl Placement {
         !listed.any(|replica| nodes.iter().any(|node| node.id == replica.node))
     }
 
-    /// A recovery has found no data on the remaining `nodes`. Their replicas would wait for it for ever, so the range is lost.
-    /// An active replica without data is different: it belongs to a range that has not begun yet.
+    /// Marks the replicas on the remaining `nodes` as removed, after a recovery has found no data there. They would wait for the data for
+    /// ever, so the range is lost. Does nothing if one of them is active: an active replica without data belongs to a range that has not
+    /// begun yet.
     pub fn give_up(&mut self, nodes: &[Node]) {
         let remains = |replica: &Replica| nodes.iter().any(|node| node.id == replica.node);
         if !self.with(ReplicaState::Active).any(remains) {
@@ -323,7 +325,7 @@ impl Placement {
     }
 
     /// Records that the members of the range are exactly the wanted replicas. Those with the ids in `behind` lack data.
-    pub fn settle(&mut self, behind: &[u64]) {
+    pub fn converge(&mut self, behind: &[u64]) {
         for replica in &mut self.replicas {
             replica.set_state(match replica.is_wanted() {
                 true if behind.contains(&replica.id) => ReplicaState::Joining,
@@ -337,15 +339,16 @@ impl Placement {
         }
     }
 
-    /// Lets a replica with wrong data leave. Returns its node, unless that was known, or the range has no other voter.
-    pub fn mark_damaged(&mut self, id: u64) -> Option<u64> {
+    /// Marks a replica as corrupt and leaving, and returns its node. Returns `None` and changes nothing if the replica is unknown, removed
+    /// or already marked, or if the range has no other voter.
+    pub fn mark_corrupt(&mut self, id: u64) -> Option<u64> {
         self.wanted().find(|other| other.id != id && !other.is_learner)?;
         let is_it = |one: &&mut Replica| one.id == id && one.state() != ReplicaState::Removed;
-        let replica = self.replicas.iter_mut().find(is_it).filter(|one| !one.is_damaged)?;
-        replica.is_damaged = true;
+        let replica = self.replicas.iter_mut().find(is_it).filter(|one| !one.is_corrupt)?;
+        replica.is_corrupt = true;
         replica.set_state(ReplicaState::Leaving);
         let node = replica.node;
-        self.set_reason(Reason::Damage);
+        self.set_reason(Reason::Corruption);
         Some(node)
     }
 
@@ -358,7 +361,7 @@ impl Placement {
 
     /// Gives each node that stays a replica with the role of its member, as etcd does. A new voter counts for the quorum
     /// before its node has started.
-    pub fn follow_members(&mut self, nodes: &[Node]) {
+    pub fn replicate_on_all_members(&mut self, nodes: &[Node]) {
         let before = self.replicas.clone();
         let staying = || nodes.iter().filter(|node| node.duty != Duty::Leaving);
         for node in staying() {
@@ -381,8 +384,8 @@ impl Placement {
         }
     }
 
-    /// Prepares a placement that has followed the members for ordinary rules, which know no learners.
-    pub fn stop_following(&mut self) {
+    /// Prepares a placement that was replicated on all members for ordinary rules, which know no learners.
+    pub fn stop_replicating_on_all_members(&mut self) {
         for learner in self.replicas.iter_mut().filter(|one| one.is_learner && one.is_wanted()) {
             learner.set_state(ReplicaState::Leaving);
         }

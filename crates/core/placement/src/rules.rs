@@ -32,7 +32,7 @@ pub struct Rules {
     pub survive: String,
     /// Whether each member has a replica with its role, as in etcd. No other rule applies then.
     #[prost(bool, tag = "5")]
-    pub follows_members: bool,
+    pub replicated_on_all_members: bool,
 }
 
 impl Rules {

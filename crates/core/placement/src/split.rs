@@ -1,20 +1,20 @@
 //! What the ranges of a split keyspace need from each other.
 //!
-//! A data replica applies its writes as the local replica of the *root* decides them. So the root has a learner on each node
-//! that has a data replica, but no voter of the root. For example, a data replica moves from d to e:
+//! A data replica applies its writes as the local replica of the *sequencer* decides them. So the sequencer has a learner on each node
+//! that has a data replica, but no voter of the sequencer. For example, a data replica moves from d to e:
 //!
-//! | step | data range | learners of the root |
+//! | step | data range | learners of the sequencer |
 //! |---|---|---|
 //! | one plan | d leaves, e joins | d, and e joins |
-//! | the root settles | e may vote from now on | d, e |
-//! | the data range settles | d is removed | d, e |
+//! | the sequencer converges | e may vote from now on | d, e |
+//! | the data range converges | d is removed | d, e |
 //! | the next plan | | e, and d leaves |
 //!
-//! The rules of the root apply only to its voters, so the planner sees [`Placement::voting`]. A voter that it removes becomes
+//! The rules of the sequencer apply only to its voters, so the planner sees [`Placement::voting`]. A voter that it removes becomes
 //! a learner first, and a learner becomes a voter in place. Both serve clients meanwhile.
 //!
-//! A write crosses the network four times if one node leads both its data range and the root, and otherwise six times. So the
-//! data leaders stay with the leader of the root until the keyspace is [busy](Placement::saturated_at_per_s).
+//! A write crosses the network four times if one node leads both its data range and the sequencer, and otherwise six times. So the
+//! data leaders stay with the leader of the sequencer until the keyspace is [busy](Placement::saturated_at_per_s).
 
 use std::collections::BTreeSet;
 
@@ -26,17 +26,17 @@ pub enum Role {
     /// The only range.
     #[default]
     Whole,
-    /// The root of a split keyspace.
-    Root,
+    /// The sequencer of a split keyspace.
+    Sequencer,
     /// A data range.
     Data {
-        /// The id of its root.
-        root: u64,
+        /// The id of its sequencer.
+        sequencer: u64,
     },
 }
 
 impl Placement {
-    /// The voters of a root as an ordinary placement. A replica joins or leaves it when it gains or loses its vote.
+    /// The voters of a sequencer as an ordinary placement. A replica joins or leaves it when it gains or loses its vote.
     #[must_use]
     pub fn voting(&self) -> Self {
         let as_voter = |one: &Replica| {
@@ -53,7 +53,7 @@ impl Placement {
         Self { replicas: self.replicas.iter().filter_map(as_voter).collect(), ..*self }
     }
 
-    /// This placement of a root, with the changes that were planned for its [voters](Self::voting).
+    /// This placement of a sequencer, with the changes that were planned for its [voters](Self::voting).
     pub(crate) fn with_voting(&self, planned: &Self) -> Self {
         let (leader, reason, is_manual) = (planned.leader, planned.reason, planned.is_manual);
         let mut all = Self { leader, reason, is_manual, ..self.clone() };
@@ -80,43 +80,45 @@ impl Replica {
     }
 }
 
-/// The next placement of a root whose data ranges have replicas on the nodes in `needed`, if it should change.
+/// The next placement of a sequencer whose data ranges have replicas on the nodes in `needed`, if it should change.
 pub(crate) fn plan_learners(
-    root: &Placement,
+    sequencer: &Placement,
     needed: &BTreeSet<u64>,
     nodes: &[Node],
 ) -> Option<Placement> {
-    if root.voting().is_lost(nodes) {
-        return promote_survivor(root, nodes);
+    if sequencer.voting().is_lost(nodes) {
+        return promote_survivor(sequencer, nodes);
     }
-    let (mut next, needed) = (root.clone(), nodes.iter().filter(|node| needed.contains(&node.id)));
-    for learner in root.wanted().filter(|one| one.is_learner && !one.changes_role) {
+    let (mut next, needed) =
+        (sequencer.clone(), nodes.iter().filter(|node| needed.contains(&node.id)));
+    for learner in sequencer.wanted().filter(|one| one.is_learner && !one.changes_role) {
         if needed.clone().all(|node| node.id != learner.node) {
             next.remove(learner.node);
         }
     }
-    for node in needed.filter(|node| node.duty != Duty::Leaving && root.on(node.id).is_none()) {
+    for node in needed.filter(|node| node.duty != Duty::Leaving && sequencer.on(node.id).is_none())
+    {
         next.add(node.id);
         next.replicas.last_mut().expect("it was added").is_learner = true;
     }
-    if next == *root {
+    if next == *sequencer {
         return None;
     }
-    if !root.is_moving() {
+    if !sequencer.is_moving() {
         next.set_reason(Reason::DataReplicas);
     }
     Some(next)
 }
 
 /// A recovery has left only learners. One of them gets a vote, and the planner then adds the other voters.
-fn promote_survivor(root: &Placement, nodes: &[Node]) -> Option<Placement> {
+fn promote_survivor(sequencer: &Placement, nodes: &[Node]) -> Option<Placement> {
     let stays =
         |id| nodes.iter().any(|node| node.id == id && node.is_up() && node.duty != Duty::Leaving);
-    let mut next = root.clone();
+    let mut next = sequencer.clone();
     let usable = next
         .replicas
         .iter_mut()
-        .filter(|one| stays(one.node) && !one.is_damaged && one.state() != ReplicaState::Removed);
+        .filter(|one| stays(one.node) && !one.is_corrupt && one.state() != ReplicaState::Removed);
     let best = usable.min_by_key(|one| one.state)?;
     best.change_role();
     if !best.is_wanted() {

@@ -51,7 +51,7 @@ impl Model {
                 return created(&self.ranges) - before;
             }
             for Range { placement, .. } in &mut self.ranges {
-                placement.settle(&[]);
+                placement.converge(&[]);
                 placement.replicas.retain(Replica::is_wanted);
             }
         }
@@ -243,10 +243,10 @@ fn choose_voters(nodes: &mut [Node], leader: u64, tiers: &str) {
 
 #[test]
 fn the_system_range_has_fewer_voters_if_only_that_survives_a_region() {
-    for (founders, leader) in [(1, 1), (3, 2), (5, 3), (5, 4)] {
+    for (initial_members, leader) in [(1, 1), (3, 2), (5, 3), (5, 4)] {
         let one = |(id, region)| Node {
-            is_voter: id <= founders,
-            has_joined: id > founders,
+            is_voter: id <= initial_members,
+            has_joined: id > initial_members,
             ..node(id, &format!("region={region}"))
         };
         let mut nodes: Vec<Node> = (1..).zip(["eu", "eu", "eu", "us", "ap"]).map(one).collect();
@@ -255,38 +255,42 @@ fn the_system_range_has_fewer_voters_if_only_that_survives_a_region() {
         for tiers in ["region", "rack,region,zone"] {
             choose_voters(&mut nodes, leader, tiers);
             let voters = |part: &[Node]| part.iter().filter(|node| node.is_voter).count();
-            assert_eq!((voters(&nodes[..3]), voters(&nodes[3..])), (1, 2), "{founders}, {tiers}");
+            assert_eq!(
+                (voters(&nodes[..3]), voters(&nodes[3..])),
+                (1, 2),
+                "{initial_members}, {tiers}"
+            );
         }
     }
 }
 
 #[test]
-fn a_placement_follows_the_members_and_their_roles() {
+fn a_placement_on_all_members_has_their_roles() {
     let Model { mut nodes, mut ranges } = Model::plain(3, 1);
     let placement = &mut ranges[0].placement;
     let on = |all: &Placement, node| all.on(node).map(|one| (one.state(), one.is_learner));
     nodes.push(node(4, ""));
     for is_learner in [true, false] {
         nodes[3].is_learner = is_learner;
-        placement.follow_members(&nodes);
+        placement.replicate_on_all_members(&nodes);
         assert_eq!(on(placement, 4), Some((ReplicaState::Joining, is_learner)));
-        placement.settle(&[]);
+        placement.converge(&[]);
         assert_eq!(on(placement, 4), Some((ReplicaState::Active, is_learner)));
     }
-    placement.follow_members(&nodes[1..]);
+    placement.replicate_on_all_members(&nodes[1..]);
     assert_eq!(on(placement, 1), Some((ReplicaState::Leaving, false)));
 }
 
 #[test]
-fn a_damaged_replica_is_replaced_unless_it_is_the_only_one() {
-    assert_eq!(Model::plain(1, 1).ranges[0].placement.mark_damaged(FIRST_REPLICA_ID), None);
+fn a_corrupt_replica_is_replaced_unless_it_is_the_only_one() {
+    assert_eq!(Model::plain(1, 1).ranges[0].placement.mark_corrupt(FIRST_REPLICA_ID), None);
     let mut model = Model::plain(3, 1);
     let placement = &mut model.ranges[0].placement;
     let id = placement.on(2).unwrap().id;
-    assert_eq!([placement.mark_damaged(id), placement.mark_damaged(id)], [Some(2), None]);
+    assert_eq!([placement.mark_corrupt(id), placement.mark_corrupt(id)], [Some(2), None]);
     assert!(placement.serving().all(|replica| replica.id != id));
     // In the model, only a change of the plan completes a move.
-    placement.settle(&[]);
+    placement.converge(&[]);
     placement.replicas.retain(Replica::is_wanted);
     assert_eq!((model.rest(), model.replicas(2)), (1, 1));
     assert_eq!(model.problems(), []);
@@ -320,9 +324,9 @@ fn malformed_rules_and_localities_are_refused() {
 }
 
 #[test]
-fn a_doubted_node_loses_its_leaders_unless_it_is_the_last_one() {
+fn a_suspect_node_loses_its_leaders_unless_it_is_the_last_one() {
     let mut model = Model::plain(3, 30);
-    model.nodes[0].health = Health::Doubted;
+    model.nodes[0].health = Health::Suspect;
     assert_eq!((model.rest(), model.leaders(1), model.replicas(1)), (0, 0, 30));
     (model.nodes[1].duty, model.nodes[2].duty) = (Duty::Draining, Duty::Draining);
     assert_eq!((model.rest(), model.leaders(1)), (0, 30));
@@ -351,7 +355,7 @@ fn a_stalled_move_is_cancelled_if_another_node_can_take_it() {
     for (nodes, duty, is_cancelled) in
         [(4, Duty::Serving, true), (4, Duty::Leaving, false), (5, Duty::Leaving, true)]
     {
-        let placement = Placement::founded(&[1, 2, 3]);
+        let placement = Placement::bootstrapped(&[1, 2, 3]);
         let mut ranges = [Range { placement, ..Range::default() }];
         let mut nodes: Vec<_> = (1..=nodes).map(|id| node(id, "")).collect();
         nodes[0].duty = duty;

@@ -36,8 +36,8 @@ fn can_survive(mut left: Vec<&Node>, target: usize, tiers: &BTreeSet<String>) ->
     misfit(&chosen, target, tiers).0 == 0
 }
 
-/// The number of voters, and those of the `wanted` tiers whose loss they can survive. A tier that the nodes do not permit
-/// must not cost the others. Wider tiers have precedence.
+/// Returns the number of voters to aim for, and those of the `wanted` tiers whose loss they can survive. A tier that the nodes cannot
+/// satisfy is skipped, so that the others still apply. Wider tiers have precedence.
 fn goal(nodes: &[&Node], usual: usize, wanted: &BTreeSet<String>) -> (usize, BTreeSet<String>) {
     let depth = |tier: &str| nodes.iter().filter_map(|node| Some(node.tiers_to(tier)?.len())).min();
     let mut known: Vec<_> = wanted.iter().filter_map(|tier| Some((depth(tier)?, tier))).collect();
@@ -71,7 +71,7 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
     let target = *target;
     let voters: Vec<&Node> = alive.clone().filter(|node| node.is_voter).collect();
     let misfit = |old, new| misfit(&exchange(&voters, old, new), target, tiers);
-    let learners = alive.filter(|node| !node.is_voter && node.health <= Health::Doubted);
+    let learners = alive.filter(|node| !node.is_voter && node.health <= Health::Suspect);
     if voters.len() < target {
         let new = learners.min_by_key(|new| (misfit(None, Some(new)), new.health))?;
         return Some(VoterChange::Promote(new.id));
@@ -83,7 +83,7 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
     if let Some(dead) = nodes.iter().filter(stays).find(is_dead) {
         return (voters.len() >= 3).then_some(VoterChange::Demote(dead.id));
     }
-    if voters.iter().any(|voter| voter.health > Health::Doubted) {
+    if voters.iter().any(|voter| voter.health > Health::Suspect) {
         return None;
     }
     let others = voters.iter().filter(|voter| voter.id != leader);

@@ -42,7 +42,7 @@ pub(crate) async fn activity(
     let columns = heat::Columns::new(now, request.window_s.into());
     let keyspace = first.keyspace.id().0;
     let start_s = columns.start_s;
-    // A node that has lost its replica still has the samples of earlier calls.
+    // Ask all running nodes, because a node that has lost its replica still has the samples of earlier calls.
     let limit =
         SAMPLES_MAX / u32::try_from(first.range.placement.replicas.len().max(1)).unwrap_or(1);
     let asked = nodes.iter().filter(|node| node.is_up());
@@ -67,14 +67,14 @@ pub(crate) async fn activity(
             ..describe(&handle, &census, &first, request.skip as usize)
         }
     };
-    own.pools.run(own.party(), compute).await
+    own.pools.run(own.tenant_id(), compute).await
 }
 
 fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb::ActivityResponse {
     let all = overview::select(handle, census, |one| one.keyspace.id() == first.keyspace.id());
     let figures = all.first().map(|&(_, figures)| figures).unwrap_or_default();
     let page = all.iter().skip(1).skip(skip).take(RANGES_AT_ONCE);
-    // Each node of a data range has a replica of the root.
+    // The placement of the first range names all nodes of the keyspace, because each node of a data range has a replica of the sequencer.
     let nodes = handle.nodes();
     let nodes = nodes.iter().filter(|node| first.range.placement.on(node.id).is_some());
     pb::ActivityResponse {

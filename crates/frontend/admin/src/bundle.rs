@@ -41,7 +41,7 @@ pub(crate) async fn bundle(
     let mut events =
         status::events(own(), pb::EventListRequest { after: None, limit: u32::MAX }).await?.events;
     let describe = move || {
-        let first = overview::select(&handle, &census, |one| one.range.root().is_none());
+        let first = overview::select(&handle, &census, |one| one.range.sequencer().is_none());
         first.iter().map(|one| overview::describe(&handle, one)).collect::<Vec<_>>()
     };
     let mut ranges = run_blocking(describe).await?;
@@ -62,7 +62,8 @@ pub(crate) async fn bundle(
     Ok(pb::BundleResponse { status: Some(status), events, placement, jobs, ranges, dumps })
 }
 
-/// Removes all text between double quotes, which is how messages show keys. An automatic boundary is a key of a client.
+/// Removes all text between double quotes, which is how messages show keys. Even the boundary of a range can be a client's key, if the
+/// range was split automatically.
 fn hide_keys(text: &mut String) {
     let mut is_quoted = false;
     let mut is_escaped = false;

@@ -1,6 +1,6 @@
-//! The last report of each node, and the descriptors of all ranges.
+//! The *census*: a cache of the last report of each node, and of the descriptors of all ranges.
 //!
-//! A node that fails keeps its last report here. Its numbers then have an age, and its problems and leaderships no longer count.
+//! The last report of a failed node is kept. Its numbers are then shown with their age, and its problems and leaderships are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use catalog::Placed;
 use placement::Node;
 use proto::quoratepb::{PeerCensusRequest, PeerCensusResponse, ReplicaFigures};
 
-/// The time between two rounds of reports is the sum of these, however many clients ask.
+/// The minimum time between two rounds of reports is `INTERVAL_MIN` plus `INTERVAL_PER_RANGE` for each range, however many clients ask.
 const INTERVAL_MIN: Duration = Duration::from_millis(400);
 const INTERVAL_PER_RANGE: Duration = Duration::from_micros(300);
 /// A report is stale if the latest round has begun this long after the round that should have replaced it.
@@ -29,15 +29,15 @@ pub(crate) struct Report {
 /// The state of a range, according to all reports.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct RangeFigures {
-    /// A node, or 0.
+    /// The id of the node that leads the range, or 0 if there is none.
     pub(crate) leader: u64,
     pub(crate) calls_per_s: u64,
     pub(crate) newest: ReplicaFigures,
-    /// For a root, the number of its data ranges without a leader.
+    /// For a sequencer, the number of its data ranges without a leader.
     pub(crate) leaderless_ranges: u32,
 }
 
-/// A clone shares the reports and the descriptors.
+/// The cached reports and descriptors. A clone is cheap, because it shares them.
 #[derive(Clone, Default)]
 pub(crate) struct Census {
     /// All ranges in the order of their names and keys, as of this revision of the catalog.
@@ -62,7 +62,7 @@ impl Census {
         self.asked_at.is_none_or(|at| now >= at + self.interval())
     }
 
-    /// Returns the requests for the nodes that are up and have answered the previous one.
+    /// Begins a round of reports. Returns a request for each node that is up and has no request in flight.
     pub(crate) fn begin_round(
         &mut self,
         now: Instant,
@@ -83,7 +83,7 @@ impl Census {
         requests
     }
 
-    /// A request has ended.
+    /// Records the end of the request to a node. `report` is `None` if the request has failed.
     pub(crate) fn answered(&mut self, now: Instant, node: u64, report: Option<PeerCensusResponse>) {
         self.unanswered.remove(&node);
         let Some(mut content) = report else { return };
@@ -110,7 +110,8 @@ impl Census {
         (self.asked_at < Some(report.received_at + self.interval() + STALE_AFTER)).then_some(report)
     }
 
-    /// The figures of each of the [`Census::ranges`]. If its planned leader is up but has not reported, the plan counts.
+    /// Returns the figures of each of the [`Census::ranges`], in the same order. If no node reports that it leads a range, and the leader
+    /// of its placement is up but has no fresh report, that node is assumed to lead.
     pub(crate) fn figures(&self, nodes: &[Node]) -> Vec<RangeFigures> {
         let mut all = BTreeMap::<u64, RangeFigures>::new();
         for node in nodes {
@@ -138,11 +139,13 @@ impl Census {
             if is_unknown { RangeFigures { leader: plan.leader, ..found } } else { found }
         };
         let mut figures = self.ranges.iter().map(of_range).collect::<Vec<_>>();
-        let mut root = 0;
+        let mut sequencer = 0;
         for (at, Placed { range, .. }) in self.ranges.iter().enumerate() {
-            match range.root() {
-                None => root = at,
-                Some(_) => figures[root].leaderless_ranges += u32::from(figures[at].leader == 0),
+            match range.sequencer() {
+                None => sequencer = at,
+                Some(_) => {
+                    figures[sequencer].leaderless_ranges += u32::from(figures[at].leader == 0)
+                }
             }
         }
         figures

@@ -27,7 +27,7 @@ fn limit_of(requested: u32) -> u32 {
     if requested == 0 { ENTRIES_DEFAULT } else { requested.min(ENTRIES_MAX) }
 }
 
-/// One question to all nodes.
+/// The requests of one call to all nodes, and the nodes that have not answered.
 struct Survey<'a> {
     api: &'a Rc<Api>,
     catalog: Handle,
@@ -82,7 +82,7 @@ impl<'a> Survey<'a> {
         responses
     }
 
-    /// Names the `mentioned` nodes, and the missing ones.
+    /// Returns the ids of the nodes that have not answered, and the names of those and of the `mentioned` nodes.
     fn coverage(self, mentioned: impl Iterator<Item = u64>) -> pb::Coverage {
         let named: BTreeSet<_> = mentioned.chain(self.missing.iter().copied()).collect();
         let mut nodes = Vec::new();
@@ -93,7 +93,10 @@ impl<'a> Survey<'a> {
     }
 }
 
-/// The first round finds the lags of forwarded watches, so that each node can sort its connections by them in the second.
+/// Lists the connections of all nodes, in two rounds:
+///
+/// 1. Collect the lags of forwarded watches, which only the serving nodes know.
+/// 2. Send these lags to each node, so that it can sort its own connections by them and return the first ones.
 pub(crate) async fn list(
     context: Rc<Context>,
     request: pb::ClientListRequest,
@@ -125,7 +128,7 @@ pub(crate) async fn list(
         all.ranking = ledger::merge(all.ranking, order, limit as usize);
         all
     };
-    let mut all = context.keyspace.pools.run(context.keyspace.party(), merge).await?;
+    let mut all = context.keyspace.pools.run(context.keyspace.tenant_id(), merge).await?;
     all.coverage = Some(survey.coverage(all.connections.iter().map(|entry| entry.node)));
     Ok(all)
 }
@@ -191,7 +194,7 @@ pub(crate) async fn renewals(
     let parts: BTreeMap<_, pb::RenewalListResponse> =
         survey.ask(Call::PeerRenewals, question).await;
     let mut renewals: Vec<_> = parts.into_values().flat_map(|part| part.renewals).collect();
-    // Ages need no common clock.
+    // Keep the newest renewal of each lease. Comparing ages instead of times needs no synchronized clocks.
     renewals.sort_by_key(|renewal| (renewal.lease, renewal.age_ms));
     renewals.dedup_by_key(|renewal| renewal.lease);
     Ok(pb::RenewalListResponse { renewals, coverage: Some(survey.coverage(std::iter::empty())) })

@@ -54,7 +54,7 @@ fn problem(clock: pb::NodeClock) -> Option<String> {
         Some(error) if error >= CLOCK_ERROR_MAX => {
             Some(format!("may be wrong by {error:?}, and the limit is {CLOCK_ERROR_MAX:?}"))
         }
-        Some(_) if clock.is_refuted => Some("contradicts those of its peers".to_owned()),
+        Some(_) if clock.exceeds_clock_offset => Some("contradicts those of its peers".to_owned()),
         Some(_) => None,
     }
 }

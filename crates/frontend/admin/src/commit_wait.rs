@@ -8,7 +8,8 @@ use keyspace::{Caller, Code, Command, Error, Request};
 use node::Handle;
 use proto::quoratepb as pb;
 
-/// Returns when the present and all later leaders of a keyspace follow what the catalog says about commit-wait.
+/// Returns once the current leader of a keyspace, and all later ones, apply the catalog's setting for commit-wait. It asks the nodes of the
+/// keyspace in turn to write the setting to the keyspace's log.
 pub(crate) async fn put_commit_wait_into_effect(
     api: &Rc<Api>,
     catalog: &Handle,

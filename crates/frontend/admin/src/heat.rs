@@ -25,7 +25,7 @@ pub(crate) fn rank(samples: &[Sample], now: Duration, top: usize) -> Vec<Rate> {
         *calls += u64::from(sample.weight);
         first_s = first_s.min(sample.time_s);
     }
-    // Among many rare keys, some are sampled once or twice by chance.
+    // Drop keys with only one or two samples, unless there are few keys. Among many rare keys, some are sampled by chance.
     let are_few = sums.len() <= top;
     sums.retain(|_, (count, _)| *count > 2 || are_few);
     let seconds = (now - Duration::from_secs(first_s)).as_secs_f64().max(1.0);
@@ -76,8 +76,8 @@ impl Columns {
     }
 }
 
-/// Bisects sorted keys where neighbours differ earliest, so that rows follow the structure of the keys. Rows with equal numbers
-/// of samples would all have the same colour.
+/// Returns the first key of each row of the heat map. It bisects the sorted keys where neighbours have the shortest common prefix, so that
+/// rows follow the structure of the keys. Dividing the samples evenly would give all rows the same colour.
 fn row_starts(keys: &[&Bytes]) -> BTreeSet<Bytes> {
     let mut starts = BTreeSet::from_iter(keys.first().copied().cloned());
     let mut spans = VecDeque::from([keys]);

@@ -1,6 +1,6 @@
 //! `KeyspaceImport`: creates a keyspace from states that a client sends, or refills a lost range with one.
 //!
-//! The node of the client stores the first state: the whole keyspace, or its root. The job assigns each data range to a node that
+//! The node of the client stores the first state: the whole keyspace, or its sequencer. The job assigns each data range to a node that
 //! its rules allow. The node of the client passes the chunks on to that node, in a call of its own, and stores none of them.
 
 use std::rc::Rc;
@@ -74,7 +74,7 @@ pub(crate) async fn import(
     if first.replace_incomplete {
         remove_incomplete(&handle, caller.clone(), &request.name).await?;
     }
-    // The job needs this node to begin the load, even if the client disconnects meanwhile.
+    // Run this in a task of its own, so that it is not cancelled if the client disconnects: the job needs this node to begin the load.
     let node = handle.clone();
     let (sender, chunks) = queue();
     let begun = tokio::task::spawn_local(async move {
@@ -112,7 +112,7 @@ impl Incoming<'_> {
         Ok(next.unwrap_or_default().chunk)
     }
 
-    /// Passes one state to a loader. If that fails, the job has the reason.
+    /// Passes the chunks of one state to a loader. A failure of the loader is not returned here, because the job reports it.
     async fn pass_to(&mut self, loader: mpsc::Sender<Bytes>) -> Result<(), Failure> {
         loop {
             let chunk = self.next().await?;

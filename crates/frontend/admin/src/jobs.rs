@@ -11,7 +11,8 @@ use serde_json::json;
 
 use crate::keyspaces::{administer, administer_locally};
 
-/// Lists the jobs that this node knows. An operator needs them most when there is no quorum.
+/// Lists the jobs from this node's copy of the catalog. It does not need a quorum, because an operator needs the list most when there is
+/// none.
 pub(crate) async fn list(
     context: Rc<Context>,
     pb::JobListRequest { ended, id }: pb::JobListRequest,

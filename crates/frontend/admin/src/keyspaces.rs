@@ -63,7 +63,7 @@ pub(crate) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
 
 /// Adds each setting to the arguments for the audit log.
 fn with_settings(mut arguments: Value, mut settings: pb::KeyspaceSettings) -> Value {
-    // The caller is not authorized yet, and only a valid list has a bounded length.
+    // Truncate an invalid list of networks. The caller is not authorized yet, and only a valid list has a bounded length.
     if settings.check_networks().parse::<catalog::Networks>().is_err() {
         settings.check_networks = Some(short(settings.check_networks()));
     }
@@ -85,8 +85,13 @@ fn checked(rules: Option<pb::Rules>) -> Result<Option<Rules>, Failure> {
     let Some(pb::Rules { replicas, constraints, leader_preferences, survive, .. }) = rules else {
         return Ok(None);
     };
-    let rules =
-        Rules { replicas, constraints, leader_preferences, survive, follows_members: false };
+    let rules = Rules {
+        replicas,
+        constraints,
+        leader_preferences,
+        survive,
+        replicated_on_all_members: false,
+    };
     rules
         .check()
         .map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))?;
@@ -122,7 +127,7 @@ fn checked_settings(settings: pb::KeyspaceSettings) -> Result<pb::KeyspaceSettin
     Ok(settings)
 }
 
-/// The name and the settings of a new keyspace.
+/// Validates a request for a new keyspace, and converts it into a change of the catalog.
 pub(crate) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
     Ok(KeyspaceChange {
         settings: checked_settings(request.settings())?,
@@ -141,7 +146,8 @@ pub(crate) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceCh
     })
 }
 
-/// A cluster with authentication must not become open to everyone by accident.
+/// Returns the access control for a new keyspace. In a cluster with authentication, the keyspace must have authentication too, unless the
+/// request says `anonymous`. So no keyspace becomes open to everyone by accident.
 pub(crate) async fn access(
     context: &Context,
     request: &pb::KeyspaceCreateRequest,
@@ -169,7 +175,7 @@ pub(crate) async fn create(
             return Err(with_name(Error::KeyspaceNotReady, copy_of));
         }
         source = Some(original.id());
-        // Data that is pinned to a region must not leave it by accident.
+        // The copy inherits the placement rules, so that data that is pinned to a region does not leave it by accident.
         change.rules = change.rules.or(Some(original.rules));
         change.prefix_rules.splice(..0, original.prefix_rules);
         change.settings =
@@ -177,7 +183,7 @@ pub(crate) async fn create(
     }
     crate::clocks::check(&context, &change).await?;
     complete_boundaries(&mut change)?;
-    // The catalog decides on a bump, which needs a job.
+    // The catalog decides whether to bump the revision. A bump needs a job, so use one whenever a bump is possible.
     let may_bump = change
         .bump_revision
         .map_or(change.had_clients || change.reuse_name || name == DEFAULT_KEYSPACE, |bump| {
@@ -222,7 +228,7 @@ pub(crate) async fn get(
     }
     let mut keyspace =
         crate::ranges::describe_boundaries(&context.api, &handle, &request.name).await?;
-    // An operator needs the rest most when no replica answers.
+    // The timelines are optional, because an operator needs the rest of the description most when no replica answers.
     if keyspace.is_ready && keyspace.revision > 0 {
         let replica = api::Dispatcher::of_node(&context.api, &request.name);
         if let Ok(Ok(found)) = tokio::time::timeout(REPORT_TIMEOUT, replica.timelines()).await {
@@ -303,7 +309,7 @@ pub(crate) async fn delete(
     Ok(pb::KeyspaceDeleteResponse {})
 }
 
-/// Asks the nodes to start the isolated replicas of a keyspace.
+/// Asks the nodes to start the quarantined replicas of a keyspace.
 pub(crate) async fn retry(
     context: Rc<Context>,
     pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
@@ -346,7 +352,8 @@ pub(crate) fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
     with_range(handle, found.ok_or_else(|| with_name(Error::KeyspaceNotFound, name))?)
 }
 
-/// A keyspace that waits for its data gets a descriptor without replicas.
+/// Adds the descriptor of the first range to a keyspace. A keyspace that still waits for its data gets an empty descriptor, without
+/// replicas.
 fn with_range(handle: &Handle, keyspace: catalog::Keyspace) -> Result<Placed, Failure> {
     Ok(Placed { range: handle.view().first_range(&keyspace)?.unwrap_or_default(), keyspace })
 }

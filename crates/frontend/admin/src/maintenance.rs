@@ -95,12 +95,12 @@ pub(crate) async fn snapshot(
     administer(&context, json!({})).await?;
     let keyspace = &context.keyspace;
     if context.client().is_node {
-        // A backup must not be older than its command.
+        // Catch up first, because a backup must contain all writes that were acknowledged before its command began.
         linearizable_view(keyspace).await?;
     }
-    let slot = keyspace.pools.snapshot(keyspace.party(), context.client().is_node).await;
+    let slot = keyspace.pools.snapshot(keyspace.tenant_id(), context.client().is_node).await;
     let status = keyspace.sized_status().await?;
-    let (cancel, view) = keyspace.pools.running.begin(keyspace.party(), &keyspace.node.view());
+    let (cancel, view) = keyspace.pools.running.begin(keyspace.tenant_id(), &keyspace.node.view());
     let header = keyspace.header(view.revision());
     let members = context.api.keyspaces.catalog().node.view().members()?;
     let description = etcd_snapshot::Description {
@@ -154,7 +154,7 @@ pub(crate) async fn snapshot(
         let mut chunks =
             etcd_snapshot::chunks(&source.view, pages, description, chunk_bytes, scratch)
                 .map_err(failure_of)?;
-        // The views prevent the state engines from freeing disk space.
+        // Drop the views before sending, because they prevent the state engines from freeing disk space.
         drop(source);
         chunks.try_for_each(|chunk| send(chunk.map_err(|error| failure_of(error.into()))?))
     };
@@ -178,7 +178,7 @@ fn failure_of(error: SnapshotError) -> Failure {
     }
 }
 
-/// Reports a client that has lost the slot for its snapshot.
+/// Counts and logs a snapshot that was aborted because its client stopped reading. Returns the failure for that client.
 fn stalled(context: &Context, after: std::time::Duration) -> Failure {
     let keyspace = context.keyspace.node.keyspace_name();
     let peer = context.client().peer;

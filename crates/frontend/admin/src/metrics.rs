@@ -54,9 +54,10 @@ pub async fn text(node: &Handle, budget: &Budget) -> Result<String, Error> {
     let catalog = node.catalog().view();
     let read = tokio::task::spawn_blocking(move || catalog.all_placed());
     let mut keyspaces = read.await.map_err(|_| Error::Stopped)??;
-    // A root reports the size and the keys of its data ranges.
-    keyspaces
-        .retain(|placed| placed.range.root().is_none() && placed.range.placement.on(own).is_some());
+    // A sequencer reports the size and the keys of its data ranges.
+    keyspaces.retain(|placed| {
+        placed.range.sequencer().is_none() && placed.range.placement.on(own).is_some()
+    });
     let ranges: Vec<RangeId> = keyspaces.iter().map(|placed| placed.range.id()).collect();
     let usage = budget.usage_by_keyspace();
     let row = |(Placed { keyspace, .. }, (_, report)): (Placed, (RangeId, RangeReport))| {

@@ -28,19 +28,20 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the members may take to publish that they have finalized the upgrade.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limits for the times of the placement controller. A node counts as down only after two election timeouts.
+/// The bounds for the timeouts of the placement controller. The minimum is two election timeouts, because a node counts as down only after
+/// that time.
 const PATIENCE_MIN_TIMEOUTS: u32 = 2;
 const PATIENCE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The number of backups whose ages the status shows.
 const OLDEST_BACKUPS: usize = 10;
 
-/// What the records of all keyspaces say.
+/// A summary of the catalog records of all keyspaces.
 #[derive(Default)]
 struct Survey {
     counts: pb::NodeListResponse,
     replicas: BTreeMap<u64, u64>,
-    unsettled: Vec<Placed>,
+    unconverged: Vec<Placed>,
 }
 
 fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
@@ -54,15 +55,15 @@ fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
         let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready;
         let is_troubled = !placed.problems(placement.leader, nodes).is_empty();
         let counts = &mut survey.counts;
-        counts.keyspaces += u64::from(placed.range.root().is_none());
+        counts.keyspaces += u64::from(placed.range.sequencer().is_none());
         counts.moving += u64::from(placement.is_moving());
         counts.troubled += u64::from(is_troubled);
         counts.under_replicated += u64::from(is_ready && placed.lacks_replicas(nodes));
         if placement.is_moving() || is_troubled {
-            survey.unsettled.push(placed);
+            survey.unconverged.push(placed);
         }
     }
-    keep_top(&mut survey.unsettled, top, |placed| placed.range.placement.is_moving().into());
+    keep_top(&mut survey.unconverged, top, |placed| placed.range.placement.is_moving().into());
     Ok(survey)
 }
 
@@ -74,7 +75,7 @@ pub(crate) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
         Duty::Leaving => "leaving",
     };
     let health = match node.health {
-        Health::Steady | Health::Doubted | Health::Returned => "up",
+        Health::Steady | Health::Suspect | Health::Returned => "up",
         Health::Silent | Health::Down => "down",
         Health::Overdue | Health::Dead => "dead",
     };
@@ -91,7 +92,7 @@ pub(crate) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
     pb::Node { id, name, locality, is_voter, duty, health, has_joined, disk: disk.into(), ..own }
 }
 
-/// The keyspaces with the highest of these ages, which are by range.
+/// Returns the keyspaces whose backups are the oldest. `ages_ms` has the age of each backup by range id.
 fn oldest_backups(
     catalog: &View,
     ages_ms: BTreeMap<u64, u64>,
@@ -128,7 +129,7 @@ pub(crate) async fn list(
     let view = handle.view();
     let all = handle.nodes();
     let members = view.members()?;
-    let Survey { counts, replicas, unsettled } =
+    let Survey { counts, replicas, unconverged } =
         run_blocking(move || survey(&view, &all, top)).await??;
     let describe = |node: &Node| pb::Node {
         replicas: replicas.get(&node.id).copied().unwrap_or(0),
@@ -157,7 +158,7 @@ pub(crate) async fn list(
         nodes,
         problems: status::merge_problems(status::own_problems(&handle), problems),
         observer: Some(status::observer(&handle)),
-        unsettled: crate::ranges::describe(&context.api, &handle, unsettled).await,
+        unconverged: crate::ranges::describe(&context.api, &handle, unconverged).await,
         largest: rank_keyspaces(&context, &handle, ranking(sizes, top)).await,
         busiest: rank_keyspaces(&context, &handle, ranking(rates, top)).await,
         busiest_keys: rank_keys(reports.values().flat_map(|report| &report.busiest_keys), top),
@@ -289,7 +290,7 @@ pub(crate) async fn token(
     Ok(pb::NodeTokenResponse { token })
 }
 
-/// Changes nothing unless all nodes run this version.
+/// Finalizes an upgrade on all nodes, and waits until the catalog shows it. Changes nothing unless all nodes respond and run this version.
 pub(crate) async fn finalize(
     context: Rc<Context>,
     request: pb::UpgradeFinalizeRequest,

@@ -21,12 +21,12 @@ use crate::peer::{self, RANGES_AT_ONCE, REPORT_TIMEOUT};
 use crate::state::Admin;
 use crate::{nodes, ranges, status};
 
-/// How long a call waits for other nodes. A later report serves the next call.
+/// How long a call waits for the reports of other nodes. A report that arrives later is stored for the next call.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(600);
 /// A chart ends with the last point that all nodes have reported, but no longer ago than this.
 const CHART_DELAY_MAX_S: u64 = 10;
 
-/// The census, after a new round if one is due. `handle` is that of the catalog.
+/// Returns the census, after a new round of reports if one is due. `handle` is that of the catalog.
 pub(crate) async fn census(
     admin: Arc<Admin>,
     api: &Rc<Api>,
@@ -34,7 +34,8 @@ pub(crate) async fn census(
 ) -> Result<Census, Failure> {
     let api = Rc::clone(api);
     let handle = handle.clone();
-    // The round continues without its caller. Otherwise cancelled calls could read the catalog again and again.
+    // The round runs in its own task, and holds the lock even if its call is cancelled. Otherwise cancelled calls could read the catalog
+    // again and again.
     let turn = admin.census_turn.clone().lock_owned().await;
     let round = tokio::task::spawn_local(async move {
         let _turn = turn;
@@ -52,9 +53,9 @@ async fn renew(admin: &Arc<Admin>, api: &Rc<Api>, handle: &Handle) -> Result<(),
     let revision = view.revision().0;
     let read = move || {
         let mut all = view.all_placed()?;
-        all.retain(|one| one.keyspace.resizes.reserved() != Some(one.range.id()));
+        all.retain(|one| one.keyspace.splits_and_merges.reserved() != Some(one.range.id()));
         all.sort_by_cached_key(|Placed { keyspace, range }| {
-            (keyspace.name.clone(), range.root(), range.start.clone())
+            (keyspace.name.clone(), range.sequencer(), range.start.clone())
         });
         Ok::<_, Error>(all.into())
     };
@@ -155,7 +156,7 @@ fn summarize(
         }
         counts.entry(figures.leader).or_default().1 += 1;
         sums.ranges += 1;
-        sums.keyspaces += u32::from(range.root().is_none());
+        sums.keyspaces += u32::from(range.sequencer().is_none());
         sums.moving += u32::from(range.placement.is_moving());
     }
     let describe = |node: &Node| {
@@ -200,7 +201,8 @@ pub(crate) async fn search(
     let census = census(admin, &context.api, &handle).await?;
     let search = move || {
         let mut all = select(&handle, &census, |Placed { keyspace, range }| {
-            keyspace.name.contains(&request.text) && (request.data_ranges || range.root().is_none())
+            keyspace.name.contains(&request.text)
+                && (request.data_ranges || range.sequencer().is_none())
         });
         match request.order() {
             pb::RangeOrder::Name => {}

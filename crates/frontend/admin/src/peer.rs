@@ -19,7 +19,7 @@ use proto::quoratepb as pb;
 
 use crate::heat;
 
-/// The number of replicas that the core describes between two turns.
+/// The number of replicas that the core describes in one request, so that it is not blocked for long.
 pub(crate) const RANGES_AT_ONCE: usize = 256;
 
 /// How long a node may take to report.
@@ -51,7 +51,7 @@ where
     calls.join_all().await.into_iter().collect()
 }
 
-/// The ranges of these keyspaces of which a node should have a replica.
+/// Returns the ids of those of these ranges that are placed on `node`.
 pub(crate) fn ranges_on(keyspaces: &[Placed], node: &placement::Node) -> Vec<u64> {
     let ranges = keyspaces.iter().map(|placed| &placed.range);
     ranges.filter(|range| range.placement.on(node.id).is_some()).map(|range| range.id().0).collect()
@@ -81,7 +81,7 @@ pub(crate) async fn ask_for_replicas(
     (reports, failure)
 }
 
-/// The name of the keyspace of a range that still exists. The catalog has none here, because operators rank their keyspaces.
+/// Returns the name of a range's keyspace. `None` if the range no longer exists, and for the catalog, which rankings leave out.
 fn name_of(handle: &Handle, range: u64) -> Option<String> {
     Some(handle.view().placed(RangeId(range)).ok()??.keyspace.name)
 }
@@ -93,14 +93,14 @@ pub(crate) fn node_of(context: &Context) -> Result<&Handle, Failure> {
     Ok(&context.keyspace.node)
 }
 
-/// Reports on replicas of this node, without blocking its core for long. The report is empty for a range in a stuck shard.
+/// Reports on replicas of this node, without blocking its core for long. The report is empty for a range in a stalled shard.
 pub(crate) async fn describe(
     handle: &Handle,
     ranges: &[RangeId],
 ) -> Result<Vec<(RangeId, RangeReport)>, Error> {
     let mut reports = Vec::new();
     for some in ranges.chunks(RANGES_AT_ONCE) {
-        for (&range, report) in some.iter().zip(handle.describe_unless_stuck(some).await?) {
+        for (&range, report) in some.iter().zip(handle.describe_unless_stalled(some).await?) {
             reports.push((range, report.unwrap_or_default()));
         }
     }
@@ -141,7 +141,8 @@ pub(crate) async fn replicas(
         let (last_term, last_index) = last.map_or((0, 0), |last| (last.term.0, last.index.0));
         pb::ReplicaReport { keyspace: Some(keyspace), last_term, last_index, has_quorum }
     };
-    // A stuck shard makes this call fail, because a recovery would conclude from an empty report that this node has no data.
+    // A stalled shard makes this call fail, instead of giving an empty report. From that, a recovery would conclude that this node has no
+    // data.
     let handle = node_of(&context)?;
     let mut replicas = Vec::new();
     for some in ranges.chunks(RANGES_AT_ONCE) {
@@ -168,7 +169,7 @@ pub(crate) async fn report(
     for (node, lag) in led.iter().flat_map(|(_, report)| &report.lags) {
         *lag_entries.entry(node.0).or_default() += lag;
     }
-    // The leadership of the catalog only counts while an operator waits for its end.
+    // The leadership of the catalog is counted only on a node that is not serving, because an operator then waits for the count to reach 0.
     let must_hand_over = |node: &placement::Node| {
         node.id == handle.member_id() && node.duty != placement::Duty::Serving
     };
@@ -183,8 +184,8 @@ pub(crate) async fn report(
 
     keep_top(&mut rates, top, |&(_, rate)| rate);
 
-    // The size of a root includes its data ranges.
-    let is_first = |&(range, _): &(u64, u64)| matches!(handle.view().descriptor(RangeId(range)), Ok(Some(found)) if found.root().is_none());
+    // Rank only the first range of each keyspace, because the size of a sequencer includes its data ranges.
+    let is_first = |&(range, _): &(u64, u64)| matches!(handle.view().descriptor(RangeId(range)), Ok(Some(found)) if found.sequencer().is_none());
     let searched = if request.largest_keys { &sizes[..] } else { &[] };
     let backup_age = |(range, report): &(RangeId, RangeReport)| {
         let status = report.backup.as_ref().filter(|status| status.revision.is_some())?;
@@ -210,19 +211,19 @@ pub(crate) fn own_node(handle: &Handle) -> pb::Node {
         calls_per_s: handle.busy_ranges().iter().map(|&(_, rate)| rate).sum(),
         disk_used_bytes,
         disk_free_bytes,
-        shards: shard_loads(handle),
+        core_threads: shard_loads(handle),
         clock: Some(handle.wall_clock()),
         ..pb::Node::default()
     }
 }
 
-fn shard_loads(handle: &Handle) -> Vec<pb::ShardLoad> {
-    let convert = |(shard, load): (usize, node::ShardLoad)| pb::ShardLoad {
+fn shard_loads(handle: &Handle) -> Vec<pb::CoreThreadLoad> {
+    let convert = |(shard, load): (usize, node::ShardLoad)| pb::CoreThreadLoad {
         busy_percent: load.busy_percent,
         queued_events: load.queued as u64,
         replicas: load.ranges as u64,
         leaders: load.ranges_led as u64,
-        is_stuck: handle.is_stuck(ShardId(shard)),
+        is_stalled: handle.is_stalled(ShardId(shard)),
     };
     handle.shard_loads().into_iter().enumerate().map(convert).collect()
 }
@@ -244,7 +245,8 @@ fn busiest_keys(handle: &Handle, monitor: &Monitor, top: usize) -> Vec<pb::Ranke
     all.into_iter().filter_map(ranked).collect()
 }
 
-/// Reads the ranges, the largest first, until the next one is smaller than all keys in the ranking.
+/// Returns the `top` keys with the largest values. Scans the ranges, the largest first, and stops at one that is too small to contain a key
+/// for the ranking.
 async fn largest_keys(
     handle: &Handle,
     sizes: &[(u64, u64)],
@@ -267,11 +269,11 @@ async fn largest_keys(
     Ok(ranking)
 }
 
-/// The state of this node's replica of a range with keys.
+/// Returns a view of the local replica of a data range, or of the only range of a keyspace.
 async fn view_of(keyspace: &Handle, range: u64) -> Option<View> {
     let view = keyspace.view();
     let Ok(layout) = keyspace.layout(&view) else { return Some(view) };
-    // A read opens the replica. No key is empty.
+    // Read one key, to wake the replica if it hibernates. The key must not be empty.
     let key = layout.range(RangeId(range))?.start.clone().max("\0".into());
     let read = proto::etcdserverpb::RangeRequest {
         key,

@@ -37,7 +37,7 @@ impl Ports {
         self.states.send_replace(states);
     }
 
-    /// Returns when a call waits for a port that the server has not tried.
+    /// Waits until a call asks for a port that the server has not tried to open yet.
     pub async fn asked(&self) {
         self.asked.notified().await;
     }
@@ -72,7 +72,7 @@ pub(crate) async fn report(
 /// Waits until all running nodes have tried the port of a keyspace, unless it is 0.
 ///
 /// # Errors
-/// If none of them listens. Nodes on one host cannot all have the port, so the others only report a problem.
+/// If no node listens. One is enough, because nodes on the same host cannot all bind the port. The others only report a problem.
 pub(crate) async fn wait_until_open(
     api: &Rc<Api>,
     handle: &Handle,

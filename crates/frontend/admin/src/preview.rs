@@ -7,7 +7,7 @@ use api::monitor::unix_time;
 use api::pool::run_blocking;
 use api::{Context, Failure};
 use bytes::Bytes;
-use catalog::{Catalog as _, Dependents, Facts, Placed, RangeMove, ResizeRequest, Survey};
+use catalog::{Catalog as _, Dependents, Facts, Placed, RangeMove, SplitMergeRequest, Survey};
 use keyspace::{Code, Error, Request, Transaction};
 use node::{Access, Handle, RangeId};
 use placement::{Node, Reason};
@@ -47,7 +47,7 @@ pub(crate) async fn preview(
         }
         Change::Split(pb::BoundaryRequest { name, key }) => {
             let keyspace = find(&handle, name)?.keyspace.id().0;
-            ResizeRequest { keyspace, key: key.clone(), ..Default::default() }.into()
+            SplitMergeRequest { keyspace, key: key.clone(), ..Default::default() }.into()
         }
     };
     let census = overview::census(admin, &context.api, &handle).await?;
@@ -101,7 +101,7 @@ fn evaluate(
     Ok(preview.response)
 }
 
-/// Writes the sentences. Its methods receive the catalog `after` the change.
+/// Collects the consequences and warnings of a preview. The parameter `after` of its methods is the catalog with the change applied.
 struct Preview<'a> {
     nodes: &'a [Node],
     before: &'a [(&'a Placed, RangeFigures)],

@@ -21,7 +21,7 @@ use crate::peer::{self, RANGES_AT_ONCE};
 
 /// The description of a keyspace has at most this many problems of its data ranges.
 const DATA_PROBLEMS_MAX: usize = 5;
-/// It names at most this many data ranges that fail.
+/// The description of a keyspace names at most this many failing data ranges.
 const FAILING_RANGES_MAX: usize = 16;
 
 pub(crate) async fn list(
@@ -71,7 +71,7 @@ pub(crate) async fn refill(
 }
 
 /// Queues a split or a merge.
-pub(crate) async fn resize<const IS_MERGE: bool>(
+pub(crate) async fn split_or_merge<const IS_MERGE: bool>(
     context: Rc<Context>,
     pb::BoundaryRequest { name, key }: pb::BoundaryRequest,
 ) -> Result<pb::Keyspace, Failure> {
@@ -79,7 +79,7 @@ pub(crate) async fn resize<const IS_MERGE: bool>(
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let keyspace = find(&handle, &name)?.keyspace.id().0;
     let request =
-        catalog::ResizeRequest { keyspace, key, is_merge: IS_MERGE, ..Default::default() };
+        catalog::SplitMergeRequest { keyspace, key, is_merge: IS_MERGE, ..Default::default() };
     handle.execute_as(Command::new(caller, request.into())).await?;
     describe_boundaries(&context.api, &handle, &name).await
 }
@@ -101,12 +101,14 @@ pub(crate) async fn describe_boundaries(
         split_at: view.boundaries(keyspace)?,
         automatic_boundaries: automatic.map(|range| range.start).collect(),
         queued_boundaries: keyspace
-            .resizes
+            .splits_and_merges
             .queue
             .iter()
             .map(|request| request.key.clone())
             .collect(),
-        queue_waits_for: keyspace.resize_waits_for(&view, &handle.nodes())?.unwrap_or_default(),
+        queue_waits_for: keyspace
+            .split_or_merge_waits_for(&view, &handle.nodes())?
+            .unwrap_or_default(),
         ..describe_keyspaces(api, handle, vec![found]).await?.remove(0)
     })
 }
@@ -136,16 +138,16 @@ pub(crate) fn add_data_problems(handle: &Handle, first: &mut pb::Keyspace) {
 }
 
 fn add_data_ranges(view: &View, first: &mut pb::Keyspace, nodes: &[Node]) -> Result<(), Error> {
-    let Some(root) = view.placed(RangeId(first.range))? else { return Ok(()) };
+    let Some(sequencer) = view.placed(RangeId(first.range))? else { return Ok(()) };
     let mut ranges = Vec::new();
-    for range in view.ranges_of(&root.keyspace)?.into_iter().skip(1) {
-        let placed = Placed { keyspace: root.keyspace.clone(), range };
+    for range in view.ranges_of(&sequencer.keyspace)?.into_iter().skip(1) {
+        let placed = Placed { keyspace: sequencer.keyspace.clone(), range };
         let found = placed.problems(placed.range.placement.leader, nodes);
         ranges.push((placed.state(nodes), placed.range.id().0, found));
     }
     ranges.sort_by_key(|&(state, ..)| state);
     if let Some(&(worst, ..)) = ranges.first()
-        && worst < root.state(nodes)
+        && worst < sequencer.state(nodes)
     {
         first.set_state(shown_state(worst));
         let failing = ranges.iter().take_while(|&&(state, ..)| state == worst);
@@ -157,7 +159,7 @@ fn add_data_ranges(view: &View, first: &mut pb::Keyspace, nodes: &[Node]) -> Res
     let mut problems: Vec<_> = problems.collect();
     if problems.len() > DATA_PROBLEMS_MAX {
         let more = problems.split_off(DATA_PROBLEMS_MAX).len();
-        problems.push(format!("{more} more: see `quorate range list --unsettled`"));
+        problems.push(format!("{more} more: see `quorate range list --unconverged`"));
     }
     first.problems.extend(problems);
     Ok(())
@@ -167,7 +169,7 @@ fn shown_state(state: KeyspaceState) -> pb::KeyspaceState {
     match state {
         KeyspaceState::Incomplete => pb::KeyspaceState::Incomplete,
         KeyspaceState::Lost => pb::KeyspaceState::Lost,
-        KeyspaceState::Isolated => pb::KeyspaceState::Isolated,
+        KeyspaceState::Quarantined => pb::KeyspaceState::Quarantined,
         KeyspaceState::NoQuorum => pb::KeyspaceState::NoQuorum,
         KeyspaceState::Corrupt => pb::KeyspaceState::Corrupt,
         KeyspaceState::NoCommitTime => pb::KeyspaceState::NoCommitTime,
@@ -207,7 +209,7 @@ pub(crate) async fn describe(
     keyspaces.into_iter().map(describe).collect()
 }
 
-/// The catalog has no record of itself. Every node has a replica of it.
+/// Describes the system range from the reports of all running nodes, because the catalog has no record of itself.
 pub(crate) async fn describe_catalog(api: &Rc<Api>, handle: &Handle) -> pb::Keyspace {
     let ranges_on = |node: &Node| Vec::from_iter(node.is_up().then_some(SYSTEM_RANGE.0));
     let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
@@ -228,13 +230,13 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
     pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
 }
 
-/// Combines what the catalog wants of a backup with what its leader has reported.
+/// Combines the backup configuration in the catalog with the status that the leader of the keyspace has reported.
 fn backup_status(
     handle: &Handle,
     placed: &Placed,
     reported: Option<pb::BackupStatus>,
 ) -> Option<pb::BackupStatus> {
-    if placed.range.root().is_some() {
+    if placed.range.sequencer().is_some() {
         return None;
     }
     let backups = catalog::Backups::of_keyspace(&handle.catalog().view(), &placed.keyspace).ok()?;
@@ -271,17 +273,17 @@ fn followed_source(handle: &Handle, keyspace: &catalog::Keyspace) -> Option<Stri
 pub(crate) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
     let mut problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-    // The job of an incomplete keyspace says what it waits for.
+    // Show no problems for an incomplete keyspace, because its job already says what it waits for.
     if placed.state(&handle.nodes()) == KeyspaceState::Incomplete {
         problems.clear();
     }
-    if placed.is_root() && placed.keyspace.owes_bump() {
+    if placed.is_sequencer() && placed.keyspace.owes_bump() {
         problems.push(catalog::OWES_BUMP.to_owned());
     }
     let backup = backup_status(handle, &placed, state.backup);
     let follows = followed_source(handle, &placed.keyspace).unwrap_or_default();
     let own_state = shown_state(placed.state(&handle.nodes()));
-    // A root shows the moves of its learners only while its voters remain.
+    // A sequencer shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
     let Placed { keyspace, range } = placed;
     let id = keyspace.id().0;
@@ -304,23 +306,25 @@ pub(crate) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         origin,
         is_ready,
         state: own_state.into(),
-        isolated: range
+        quarantined: range
             .placement
             .replicas
             .iter()
             .map(|one| one.node)
-            .filter(|&node| range.placement.is_isolated_on(node))
+            .filter(|&node| range.placement.is_quarantined_on(node))
             .collect(),
         rules: Some(catalog::shown_rules(rules)),
         data_ranges,
         is_manual: placement.is_manual,
 
-        prefix_rules: if range.root().is_none() {
+        prefix_rules: if range.sequencer().is_none() {
             prefix_rules.into_iter().map(of_prefix).collect()
         } else {
             Vec::new()
         },
-        span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
+        span: range
+            .sequencer()
+            .map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
         problems,
         backup,
         follows,

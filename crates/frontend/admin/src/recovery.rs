@@ -5,7 +5,7 @@
 //!    a job is a record in this range.
 //! 3. The call begins the [job](catalog::Recovery), and waits for its end.
 //!
-//! After an interruption, the call can be repeated.
+//! After an interruption, the call can be retried.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,7 +37,8 @@ pub(crate) async fn recover(
     if !dry_run {
         check_lost(&handle, &lost)?;
     }
-    // A remaining node must respond even if it is down by then, because it may have the most recent replica.
+    // Ask every node that is not declared lost, even if it is down by now. The call must fail without its answer, because it may have the
+    // most recent replica.
     let remains = |node: &Node| if dry_run { node.is_up() } else { !lost.contains(&node.id) };
     let system = [(SYSTEM_RANGE.0, SYSTEM_KEYSPACE, false)];
     let on = |node: &Node| Vec::from_iter(remains(node).then_some(SYSTEM_RANGE.0));
@@ -63,7 +64,7 @@ pub(crate) async fn recover(
     Ok(pb::RecoverResponse { ranges })
 }
 
-/// The nodes that refuse this one seem to be down, but they run, and have the right data.
+/// Fails if other nodes refuse this node. They then only seem to be down: they are running, and have the correct data.
 fn check_not_refused(handle: &Handle) -> Result<(), Failure> {
     match handle.problems().iter().find(|problem| problem.is_refusal_of(&handle.label())) {
         None => Ok(()),
@@ -74,7 +75,8 @@ fn check_not_refused(handle: &Handle) -> Result<(), Failure> {
     }
 }
 
-/// A node that is only down may have more recent replicas than the reachable ones.
+/// Fails unless `lost` names exactly the nodes that are down. A node that is down but not lost may have more recent replicas than the
+/// reachable nodes.
 fn check_lost(handle: &Handle, lost: &[u64]) -> Result<(), Failure> {
     let nodes = handle.nodes();
     let problem = match nodes.iter().find(|node| node.is_up() == lost.contains(&node.id)) {
@@ -90,7 +92,8 @@ fn check_lost(handle: &Handle, lost: &[u64]) -> Result<(), Failure> {
     Err(Failure::new(Code::FailedPrecondition, format!("quorate: {problem}")))
 }
 
-/// Those of these ranges that have no quorum. Each comes with the name of its keyspace, and whether that is split.
+/// Returns those of `ranges` that have no quorum, each with its most recent replica. An item of `ranges` has the id of a range, the name of
+/// its keyspace, and whether that keyspace is split.
 async fn without_quorum(
     context: &Context,
     handle: &Handle,

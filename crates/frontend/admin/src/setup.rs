@@ -1,6 +1,6 @@
 //! What a node sets up in its cluster because its options ask for it, without a command of an administrator.
 //!
-//! All nodes may do this at the same time, and any of them may crash. So each step can be repeated.
+//! All nodes may do this at the same time, and any of them may crash. So each step is idempotent.
 
 use api::{Failure, Passwords};
 use catalog::DEFAULT_KEYSPACE;
@@ -21,8 +21,8 @@ pub fn hash_password(password: &str, cost: u32) -> Result<String, Failure> {
     Passwords::hash_here(password, cost)
 }
 
-/// Creates the user `root` in `default` unless it exists, and enables authentication. Succeeds when this node demands it from clients.
-/// If it does so already, this needs no quorum, because a recovery must remain possible.
+/// Creates the user `root` in `default` unless it exists, and enables authentication. Returns `Ok` once this node enforces authentication.
+/// If it already does, this function needs no quorum, because a recovery must remain possible.
 ///
 /// # Errors
 /// Those of the requests. The caller should try again.
@@ -31,7 +31,7 @@ pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<
     let default = match catalog.keyspace(DEFAULT_KEYSPACE).await {
         Ok(default) if is_enabled(catalog)? && is_enabled(&default)? => return Ok(()),
         Ok(default) => default,
-        // Clients cannot read an old replica on this node either.
+        // `default` cannot be opened here, so clients cannot read an old replica without authentication either.
         Err(_) if is_enabled(catalog)? => return Ok(()),
         Err(Error::NoReplica) => {
             let text = "only a node with a replica of default can enable it: restart one, or run `quorate auth enable`";
@@ -59,7 +59,7 @@ pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<
             Err(error) => return Err(error.into()),
         }
     }
-    // If another node was first, the requests have written nothing that this node had to apply.
+    // Check again: if another node was first, the requests have written nothing, so this node may not have applied the change yet.
     if is_enabled(catalog)? && is_enabled(&default)? {
         Ok(())
     } else {

@@ -33,7 +33,8 @@ pub(crate) fn own_problems(handle: &Handle) -> Vec<pb::Problem> {
     handle.problems().iter().map(convert).collect()
 }
 
-/// The problem of a node that sends heartbeats, but no report. The thread that would tell its problems may be the stuck one.
+/// Returns the problem for a node that sends heartbeats, but no report. The node cannot report this itself, because the thread that would
+/// do so may be the stalled one.
 pub(crate) fn mute_node(node: &placement::Node) -> pb::Problem {
     pb::Problem {
         kind: ProblemKind::StuckThread.name().to_owned(),
@@ -64,7 +65,7 @@ pub(crate) fn merge_problems<'a>(
     all.into_values().collect()
 }
 
-/// Who answers, and how old its knowledge is.
+/// Describes the node that answers: its name, its time, and for how long its catalog has been out of date.
 pub(crate) fn observer(handle: &Handle) -> pb::Observer {
     let lost_at = handle.status().catalog_lost_at;
     pb::Observer {
@@ -102,7 +103,7 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
     let catalog = handle.catalog().view();
     let nodes = handle.nodes();
     let name = nodes.iter().find(|node| node.id == id).ok_or(Error::MemberNotFound)?.label();
-    let will_run = |node: &Node| node.health <= Health::Doubted && node.duty != Duty::Draining;
+    let will_run = |node: &Node| node.health <= Health::Suspect && node.duty != Duty::Draining;
     let describe = |node: &Node| match node.health {
         _ if node.id == id => None,
         _ if will_run(node) => {
@@ -110,7 +111,7 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
             node.unheard.iter().any(is_up).then(|| format!(", {} has a broken link", node.label()))
         }
         _ if node.name.is_empty() => Some(format!(", {} has not started yet", node.label())),
-        Health::Steady | Health::Doubted => Some(format!(", {} is drained", node.label())),
+        Health::Steady | Health::Suspect => Some(format!(", {} is drained", node.label())),
         Health::Returned => Some(format!(", {} is catching up", node.label())),
         _ => Some(format!(", {} is down", node.label())),
     };

@@ -1,7 +1,8 @@
-//! What a call must pass before it runs, and what it is charged afterwards: the memory for its request, the number of streams
-//! of its keyspace, and the rate limit.
+//! Admission control: the limits that a call must pass before it runs, and the charges for its work afterwards. The limits cover the memory
+//! for the request, the number of streams of the keyspace, and the rate of calls.
 //!
-//! The limits of a keyspace count only the calls of its *tenant*. Otherwise a stranger could use them up.
+//! The limits of a keyspace count only the calls of its *tenant*: its users, or all clients if it has no authentication. Otherwise an
+//! unauthenticated client could use the limits up.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,13 +24,13 @@ use crate::protocol::Requests;
 /// The longest wait for a rate limit. Clients of etcd usually give up after five seconds.
 const RATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// A request that needs less memory is only charged for it.
+/// A smaller request is charged to the memory budget, but does not wait for a reservation.
 const RESERVED_BYTES_MIN: usize = 16 << 10;
 
 /// The memory of a decoded operation or comparison. A growing list is up to twice as large as its content.
 const OPERATION_BYTES: usize = 2 * size_of::<proto::etcdserverpb::RequestOp>();
 
-/// What a call holds until it ends.
+/// The resources that an admitted call holds until it ends.
 #[derive(Default)]
 pub(crate) struct Admitted {
     request: Option<Box<Reservation>>,
@@ -39,8 +40,8 @@ pub(crate) struct Admitted {
 }
 
 impl Context {
-    /// Whether the caller is a user of the keyspace, or the keyspace has no authentication. The connection then counts for
-    /// this keyspace in the memory budget, unless it already counts for another one.
+    /// Returns whether the caller is a user of the keyspace, or the keyspace has no authentication. If so, the memory budget assigns the
+    /// connection to this keyspace, unless the connection is already assigned to another one.
     pub(crate) async fn is_tenant(&self) -> bool {
         if self.is_remote() || matches!(self.call, Call::HealthCheck | Call::HealthWatch) {
             return false;
@@ -55,7 +56,7 @@ impl Context {
         is_tenant
     }
 
-    /// Counts a stream, or a call that may wait for other clients.
+    /// Counts a stream, or a call that may wait for other clients, against the stream limit of its keyspace. Fails at the limit.
     pub(crate) async fn open_stream(&self) -> Result<(), Failure> {
         if !self.is_tenant().await || self.client().is_node || self.call.concerns_cluster() {
             let at_source = self.at_source().filter(|call| call.is_of_tenant());
@@ -79,8 +80,15 @@ impl Context {
         Ok(())
     }
 
-    /// Reads the message of a call that has exactly one. Decoding it is a separate step, so that the code that waits for a
-    /// message is compiled once, and not for each type.
+    /// Reads the only request of a call, and returns it, still encoded, once the limits allow the call to run.
+    ///
+    /// 1. Authenticate a new connection first, so that its memory counts for its own keyspace.
+    /// 2. Reserve memory for a large message before receiving it, so that half-received requests stay within the budget.
+    /// 3. Raise the reservation if the decoded request needs much more memory than its encoding.
+    /// 4. Wait for the rate limit.
+    /// 5. If the call may wait without a time limit, replace its reservation by a charge, so that it does not block other requests.
+    ///
+    /// Decoding is a separate step, so that this function is not compiled again for each type of message.
     pub(crate) async fn admit_request(
         &self,
         messages: &mut impl Requests,
@@ -121,7 +129,7 @@ impl Context {
         Ok(request)
     }
 
-    /// The memory that decoding a request adds. Keys and values are not copied.
+    /// Estimates the additional memory that the decoded request needs. Keys and values do not count, because decoding does not copy them.
     fn decoded_bytes(&self, request: &[u8]) -> Result<usize, Failure> {
         match self.call {
             Call::Txn if request.len() / 2 * OPERATION_BYTES < RESERVED_BYTES_MIN => Ok(0),
@@ -131,7 +139,7 @@ impl Context {
             }
             Call::Range | Call::Put | Call::DeleteRange => Ok(0),
             call if call.concerns_cluster() => {
-                // No item of a list is shorter, or needs more memory, than an empty operation.
+                // The worst case is a list of empty operations: no other item has a shorter encoding, or needs more memory when decoded.
                 Ok(request.len() + REQUEST_LISTS_BYTES_MAX.min(request.len() / 2 * OPERATION_BYTES))
             }
             _ => Ok(request.len()),
@@ -147,7 +155,8 @@ impl Context {
         Ok(())
     }
 
-    /// Refuses a large request for the catalog before it takes memory. The handlers check small ones, so that the audit log has their arguments.
+    /// Fails unless the caller is a cluster administrator. This refuses a large request for the catalog before it takes memory. Small
+    /// requests are checked by their handlers instead, so that the audit log contains their arguments.
     async fn require_administrator(&self) -> Result<(), Failure> {
         if self.require(Need::Root).await.is_ok() {
             return Ok(());
@@ -158,7 +167,8 @@ impl Context {
         self.require(Need::Root).await
     }
 
-    /// Raises the reservation to `bytes`. A call that waits holds none, so only its message counts meanwhile.
+    /// Raises the reservation of the request to `bytes`. If that needs a wait, the call first releases its reservation, because waiting
+    /// while holding one could deadlock. Meanwhile it is charged only for the encoded message.
     async fn reserve_decoded(&self, message_bytes: usize, bytes: usize) -> Result<(), Failure> {
         let grow = |all: &mut Box<Reservation>| all.try_grow(bytes - all.bytes());
         if !self.admitted.borrow_mut().request.as_mut().is_some_and(grow) {
@@ -186,7 +196,7 @@ impl Context {
         }
     }
 
-    /// The node, if the keyspace has a rate limit for this client.
+    /// Returns the handle of the keyspace if the keyspace has a rate limit that applies to this call.
     pub(crate) fn rate_limit(&self) -> Option<&Handle> {
         let node = &self.keyspace.node;
         let is_limited =
@@ -194,7 +204,7 @@ impl Context {
         is_limited.then_some(node)
     }
 
-    /// The node, if this call is charged for its work.
+    /// Returns the handle of the keyspace if the work of this call counts against its rate limit.
     pub fn rate_limited(&self) -> Option<&Handle> {
         if self.admitted.borrow().is_charged { self.rate_limit() } else { None }
     }
@@ -213,7 +223,8 @@ impl Context {
         lane: Lane,
         bytes: usize,
     ) -> Result<(), Failure> {
-        // Whether a login is that of a user is known only afterwards, so it only waits for the earlier ones.
+        // A login is known to come from a real user only after its password check. So it is not charged in advance, and only waits for the
+        // cost of earlier logins.
         let cost = match lane {
             Lane::Logins => Cost::NONE,
             _ if self.is_tenant().await => Cost::CALL + Cost::of_bytes(bytes),
@@ -227,8 +238,8 @@ impl Context {
         self.within_rate_wait(node.keyspace_name(), node.rate().admit(lane, cost)).await
     }
 
-    /// Waits until this call may begin a large read. Only one runs at a time in a keyspace with a rate limit, because its
-    /// cost is unknown before.
+    /// Waits until this call may begin a large read. A keyspace with a rate limit runs only one at a time, because the cost of a read is
+    /// not known in advance. Returns the permit to hold during the read, or `None` if no rate limit applies.
     pub(crate) async fn turn_to_read(&self) -> Result<Option<node::ReadTurn>, Failure> {
         let Some(node) = self.rate_limited() else { return Ok(None) };
         self.enter(Phase::RateLimit);

@@ -5,8 +5,8 @@ use proto::etcdserverpb::{self as pb, AlarmType};
 
 use crate::keyspace::Keyspace;
 
-/// The active alarms, as far as this member has applied them. Unlike the call `Alarm`, does not include full disks of other
-/// members, because this member still works. Its own disk counts only for `default`: other keyspaces may not depend on it.
+/// Returns the active alarms that this member has applied. Unlike the call `Alarm`, it omits the full disks of other members, because they
+/// do not stop this member. A full local disk is reported only for `default`, because other keyspaces may not depend on this disk.
 pub fn alarms(keyspace: &Keyspace) -> Result<Vec<pb::AlarmMember>, Error> {
     let request = Request::Alarm(pb::AlarmRequest::default());
     match keyspace::read(&keyspace.node.view(), &request, &keyspace.config.limits)? {
@@ -21,8 +21,8 @@ pub fn alarms(keyspace: &Keyspace) -> Result<Vec<pb::AlarmMember>, Error> {
     }
 }
 
-/// Reports a full disk like an exceeded quota, as etcd's tools expect. This alarm is not part of the replicated state.
-/// So it forbids nothing to other members, and ends when there is free space.
+/// Adds a `NOSPACE` alarm for a member with a full disk, as etcd's tools expect. The alarm is not part of the replicated state, so it does
+/// not restrict other members, and it ends as soon as there is free space.
 pub(crate) fn add_full_disk(member_id: u64, alarms: &mut Vec<pb::AlarmMember>) {
     let alarm = pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
     if !alarms.contains(&alarm) {

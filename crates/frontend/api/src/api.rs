@@ -24,7 +24,7 @@ use crate::forward::{ForwardedClient, Forwarder};
 use crate::keyspace::Keyspaces;
 use crate::metrics::{ClientCounters, Metrics};
 use crate::monitor::Monitor;
-use crate::pool::{Party, Pools};
+use crate::pool::{Pools, TenantId};
 use crate::reuse::Age;
 
 /// Becomes true when the node stops serving clients.
@@ -75,8 +75,8 @@ impl ApiResources {
         }
     }
 
-    /// Ends the work of clients that holds too much memory. Call it a few times in a second. `lacks_memory` says whether the process has
-    /// almost all that it may use, although the limits should prevent that.
+    /// Enforces the memory limits by cancelling large reads and closing connections. Call it a few times per second. `lacks_memory` means
+    /// that the process is close to its total memory limit, although the individual limits should prevent that.
     pub fn limit_memory(&self, lacks_memory: bool) {
         self.pools.running.enforce_limit(lacks_memory);
         if lacks_memory && self.budget.is_in_use() {
@@ -110,7 +110,7 @@ pub struct Api {
     pub(crate) client_counters: RefCell<ClientCounters>,
     /// What the console shows about the calls of this node.
     pub monitor: Arc<Monitor>,
-    /// Who does what on this node.
+    /// Statistics of the connections and calls of each client of this node.
     pub attribution: Arc<Attribution>,
     pub(crate) drain: Drain,
     pub(crate) loopback: Loopback,
@@ -148,7 +148,7 @@ impl Api {
         api
     }
 
-    /// A client that connects now. `keyspace` is that of its listener.
+    /// Creates the state for a new client connection. `keyspace` is the keyspace to which its listener is bound, if any.
     pub fn new_client(&self, peer: Remote, tls: bool, keyspace: Option<Arc<str>>) -> Client {
         let age = Rc::new(Age::new(self.next_keyspace_id()));
         let account = self.budget.open(peer);
@@ -158,7 +158,7 @@ impl Api {
         client
     }
 
-    /// A client of another node, or that node itself.
+    /// Creates the state for a client whose calls another node forwards. The client can also be that node itself.
     pub(crate) fn forwarded_client(&self, described: ForwardedClient) -> Client {
         let peer = described.address.parse().map_or(Remote::Unix, Remote::Tcp);
         let age = Rc::new(Age::new(described.next_keyspace_id));
@@ -172,7 +172,7 @@ impl Api {
         client
     }
 
-    /// This node, as a client of itself and of others.
+    /// Returns the client with which this node makes its own calls, locally or to other nodes.
     pub fn own_client(&self) -> Rc<Client> {
         let mut own = self.own_client.borrow_mut();
         own.take_if(|own| own.account.is_closed());
@@ -186,12 +186,12 @@ impl Api {
         Rc::clone(own.get_or_insert_with(create))
     }
 
-    /// The id of the next keyspace. Connections only become [outdated](Api::is_outdated) when it changes.
+    /// Returns the id that the next new keyspace will get. A connection can only become [outdated](Api::is_outdated) when this id changes.
     pub fn next_keyspace_id(&self) -> u64 {
         self.keyspaces.catalog().node.view().counts().map_or(0, |counts| counts.last_keyspace + 1)
     }
 
-    /// Whether a connection is for a keyspace that was deleted and created again since it began.
+    /// Whether the keyspace of a connection was deleted and created again after the connection was opened.
     pub fn is_outdated(&self, client: &Client) -> bool {
         client.age.is_outdated(&client.selector, &self.keyspaces.catalog().node.view())
     }
@@ -211,19 +211,21 @@ impl Api {
         Ok(client.selector.select_or(domain, host, named, fallback)?.name.into_owned())
     }
 
-    /// Whether this node passes the calls for a keyspace on to its source.
+    /// Whether this node forwards the calls for a keyspace to the source that the keyspace follows. False until the first copy has caught
+    /// up.
     pub fn passes_on(&self, name: &str) -> bool {
         let gate = self.gates.get(self.keyspaces.catalog(), name);
         gate.is_ok_and(|gate| gate.is_some_and(|gate| gate.observer.has_caught_up()))
     }
 
-    /// Whose turn it takes to convert a response. The keyspace of the call may have no replica here, so the connection decides.
-    pub(crate) fn party_of(&self, account: &Account) -> Party {
+    /// Returns the tenant under which the work of a connection is scheduled in the thread pools. It comes from the connection, because the
+    /// keyspace of the call may have no replica on this node.
+    pub(crate) fn tenant_id_of(&self, account: &Account) -> TenantId {
         let open = account.tenant().and_then(|tenant| self.keyspaces.get(&tenant.name));
-        open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party())
+        open.map_or(TenantId::Keyspace(u64::MAX), |keyspace| keyspace.tenant_id())
     }
 
-    /// Runs long work for a connection on another thread, on which keyspaces take turns.
+    /// Runs long work for a connection in a thread pool that is shared fairly among keyspaces, and returns its result.
     ///
     /// # Errors
     /// If that thread fails.
@@ -232,10 +234,10 @@ impl Api {
         account: &Account,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        self.keyspaces.catalog().pools.run(self.party_of(account), work).await
+        self.keyspaces.catalog().pools.run(self.tenant_id_of(account), work).await
     }
 
-    /// Waits until a connection may send a large response. The result holds the reservation.
+    /// Waits until there is memory for a large response. The returned buffer holds the reservation until it is dropped.
     ///
     /// # Errors
     /// If there is no memory in time.
@@ -260,10 +262,10 @@ impl Api {
         measure: impl FnOnce() -> Result<usize, Failure> + Send + 'static,
         convert: impl FnOnce(usize) -> Result<Bytes, Failure> + Send + 'static,
     ) -> Result<Bytes, Failure> {
-        let party = self.party_of(account);
+        let tenant_id = self.tenant_id_of(account);
         let pools = &self.keyspaces.catalog().pools;
-        let bytes = pools.run(party, measure).await??;
+        let bytes = pools.run(tenant_id, measure).await??;
         let meter = Meter::reserved(account, bytes, self.config.memory_wait_max).await?;
-        pools.run(party, move || Ok(meter.hold(convert(bytes)?))).await?
+        pools.run(tenant_id, move || Ok(meter.hold(convert(bytes)?))).await?
     }
 }

@@ -36,11 +36,11 @@ pub struct AuditRecord {
     pub error: Option<String>,
 }
 
-/// A client can send much longer texts, even without credentials.
+/// Texts in a record are truncated to this length, because a client can send very long ones, even without credentials.
 const TEXT_CHARACTERS_MAX: usize = 256;
 const URLS_MAX: usize = 8;
 
-/// The beginning of a text.
+/// Truncates a text to the maximum length for the audit log.
 pub fn short(text: &str) -> String {
     text.chars().take(TEXT_CHARACTERS_MAX).collect()
 }

@@ -26,7 +26,7 @@ pub struct CallHead<'a> {
     pub options: Result<CallOptions, Failure>,
 }
 
-/// The credentials and wishes of a client for one call.
+/// The credentials and options that a client has sent with one call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallOptions {
     /// The token. It is a copy, because a call may last for days, and must not keep a whole buffer in memory.
@@ -41,7 +41,7 @@ pub struct CallOptions {
     pub staleness_max: Option<Duration>,
     /// A read without a revision shows this time, and such a watch begins after it. Milliseconds since 1970.
     pub time_ms: Option<u64>,
-    /// With which the call may write guarded keys.
+    /// The fencing tokens that allow the call to write guarded keys.
     pub fencing_tokens: FencingTokens,
 }
 
@@ -359,20 +359,21 @@ impl Call {
         matches!(self, Call::ClientList | Call::SlowCallList | Call::RenewalList)
     }
 
-    /// The lane of the rate limit in which this call waits before it begins. Above the limit, monitoring must keep working, and
-    /// clients must be able to log in, to keep their leases and to release their locks. Streams wait for each request.
+    /// Returns the lane of the rate limit in which this call waits before it begins, or `None` if it does not wait. Some calls have no lane
+    /// or a separate one: above the limit, monitoring must keep working, and clients must be able to log in, renew their leases and release
+    /// their locks. Streams wait before each request instead.
     pub(crate) fn lane(self) -> Option<Lane> {
         match self {
             Call::Status | Call::HealthCheck | Call::HealthWatch => None,
             Call::Watch | Call::LeaseKeepAlive => None,
-            Call::LeaseRevoke | Call::Unlock | Call::Resign => Some(Lane::Upkeep),
+            Call::LeaseRevoke | Call::Unlock | Call::Resign => Some(Lane::Leases),
             Call::Authenticate => Some(Lane::Logins),
             _ => Some(Lane::Calls),
         }
     }
 
     /// Whether a second execution of this call does no harm, so that another node may serve it after the loss of a connection.
-    pub(crate) fn is_repeatable(self) -> bool {
+    pub(crate) fn is_retryable(self) -> bool {
         use Call::*;
         matches!(
             self,

@@ -30,7 +30,7 @@ pub struct Client {
     pub certificate: Option<Arc<Identity>>,
     /// The memory that it holds.
     pub account: Arc<Account>,
-    /// Whether its calls come from another node. They are never forwarded again.
+    /// Whether another node has forwarded the calls of this client. Such calls are never forwarded again.
     pub(crate) is_forwarded: bool,
     /// Whether this is a node itself, which has all permissions.
     pub is_node: bool,
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    /// What another node must know to serve the calls of this client, encoded.
+    /// Returns the encoded description of this client, which another node needs to serve its forwarded calls.
     pub(crate) fn description(&self) -> Bytes {
         self.description.get_or_init(|| self.describe().encode_to_vec().into()).clone()
     }

@@ -99,10 +99,10 @@ impl Default for ApiConfig {
 }
 
 impl ApiConfig {
-    /// What connects to the sources of keyspaces.
+    /// Returns the dialer that connects to the sources of keyspaces.
     ///
     /// # Errors
-    /// If this node has nothing for that.
+    /// If this node has no dialer.
     pub fn source_dialer(&self) -> Result<Arc<dyn migration::source::Dialer>, keyspace::Error> {
         self.dialer.clone().ok_or(keyspace::Error::NotCapable)
     }

@@ -80,7 +80,7 @@ async fn run_unary(
     form: UnaryForm,
     requests: &mut impl Requests,
 ) -> Result<Bytes, Failure> {
-    // Without the pin, the future of each call would have space for two of these.
+    // Pin the future here. If it were moved into the closure, the future of every call would reserve space for two copies of it.
     let mut call =
         pin!(async { dispatch(context, form, context.admit_request(requests).await?).await });
     let mut has_waited = false;
@@ -180,15 +180,16 @@ async fn state_request(
             // The replica has moved meanwhile.
             return Box::pin(context.forward_unary(message)).await;
         }
-        if !context.pause_before_repeat(&failure).await {
+        if !context.pause_before_retry(&failure).await {
             return Err(failure);
         }
     }
 }
 
-/// Runs a call that has a handler of its own. If its replica moves meanwhile, another node may begin it again.
+/// Runs a call that has a handler of its own. If the local replica moves away meanwhile, the call is retried on another node when that is
+/// safe.
 ///
-/// The box keeps the future small that every call needs.
+/// The future is boxed, so that it does not enlarge the future of every call.
 fn unary(
     context: &Rc<Context>,
     handler: Unary,
@@ -202,7 +203,7 @@ fn unary(
         let has_one_step =
             matches!(context.call, Call::Unlock | Call::Resign | Call::Proclaim | Call::Alarm);
         if !failure.is_no_replica()
-            || !(has_one_step || context.call.is_repeatable() || context.is_resumable.get())
+            || !(has_one_step || context.call.is_retryable() || context.is_resumable.get())
         {
             return Err(failure.after_other_steps());
         }
@@ -231,8 +232,9 @@ fn server_stream<'a>(
 ) -> LocalFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
         if !context.is_remote() {
-            // If the replica moves, another node begins the call again. A list or a snapshot forbids that before its first response.
-            context.is_resumable.set(context.call.is_repeatable());
+            // If the replica moves away, another node restarts the call. A handler that streams a list or a snapshot clears this flag
+            // before its first response, because a restart would send data twice.
+            context.is_resumable.set(context.call.is_retryable());
             match handler(context, message.clone(), open).await {
                 Err(failure) if context.is_resumable.get() && context.may_forward(&failure) => {}
                 outcome => return outcome,

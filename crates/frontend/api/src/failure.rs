@@ -24,8 +24,8 @@ impl Failure {
         Failure { code, message: message.into(), is_without_effect: false }
     }
 
-    /// The failure of a call that consists of several requests. If the last one had no effect, earlier ones may have had
-    /// one.
+    /// Marks the effect as unknown, for a call that consists of several requests. Even if the failed request had no effect, earlier ones
+    /// may have had one.
     pub fn after_other_steps(self) -> Failure {
         Failure { is_without_effect: false, ..self }
     }
@@ -52,7 +52,7 @@ impl Failure {
         }
     }
 
-    /// The reverse.
+    /// The inverse of `of_refusal`. Returns `None` if this failure is not a refusal.
     pub(crate) fn refusal(&self) -> Option<Refusal> {
         [Refusal::Absent, Refusal::NoLeader].into_iter().find(|&one| *self == Self::of_refusal(one))
     }
@@ -66,7 +66,7 @@ impl Failure {
         )
     }
 
-    /// Whether this or another node has failed with `error`.
+    /// Whether this failure is `error`. It also recognizes an error that another node has returned.
     pub fn is(&self, error: Error) -> bool {
         self.code == error.code() && *self == error.into()
     }
@@ -99,7 +99,7 @@ impl From<BackupError> for Failure {
         match error {
             BackupError::State(error) => error.into(),
             BackupError::Absent(text) => Failure::new(Code::NotFound, format!("quorate: {text}")),
-            // With `Unavailable`, a client would blame this node for the store.
+            // Not `Unavailable`: a client would conclude that this node has failed, rather than the backup store.
             error => Error::Unsafe(error.to_string()).into(),
         }
     }
@@ -112,7 +112,7 @@ impl From<CallError> for Failure {
             CallError::Status { code, message, .. } => Failure::new(code, message),
             CallError::Lost(_) => Error::TimeoutDueToConnectionLost.into(),
             CallError::NoMemory => Error::Timeout.into(),
-            // Only administrators learn the addresses and files of a source.
+            // Log the reason instead of returning it, because only administrators may see the addresses and files of a source.
             CallError::NotSent(reason) => {
                 tracing::warn!(reason, "cannot pass a call on to the source of its keyspace");
                 let text = "quorate: the keyspace follows a source that does not serve this node: see `quorate status`";

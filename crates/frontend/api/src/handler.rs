@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::message::decode;
 use crate::protocol::{LocalFuture, OpenStream, RequestStream, ResponseStream};
 
-/// Provides the handlers of administrative methods. The crate `admin` implements it, so that this crate cannot depend on them.
+/// Provides the handlers of administrative methods. The crate `admin` implements this trait, so this crate does not depend on `admin`.
 pub trait Administration: Send + Sync {
     /// The handler for one call. It must have the [kind](crate::Call::kind) of its method, and must check the caller itself.
     fn handler(self: Arc<Self>, call: AdminCall) -> Handler;
@@ -36,7 +36,7 @@ pub(crate) enum Form {
     Unary(UnaryForm),
     ServerStream(ServerStream),
     BothStream(BothStream),
-    /// A watch stream decides itself what happens when its node stops.
+    /// A watch stream has its own form, because it handles the shutdown of its node itself.
     Watch,
 }
 
@@ -46,7 +46,7 @@ pub(crate) enum UnaryForm {
 }
 
 impl Handler {
-    /// A handler with one request and one response. If the call may wait for other clients, it ends with its keyspace.
+    /// A handler with one request and one response. A call that waits for other clients fails when its keyspace is deleted or moves away.
     pub fn unary<Q, A, F>(run: impl FnOnce(Rc<Context>, Q) -> F + 'static) -> Self
     where
         Q: Message + Default + 'static,

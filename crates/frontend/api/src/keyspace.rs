@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId};
-use keyspace::split::RootCache;
+use keyspace::split::SequencerCache;
 use keyspace::{Error, Permissions};
 use mvcc::Revision;
 use node::retry::{self, Backoff};
@@ -30,7 +30,7 @@ use crate::failure::Failure;
 use crate::forward::Queries;
 use crate::metrics::Metrics;
 use crate::monitor::samples::Countdown;
-use crate::pool::{Party, Pools};
+use crate::pool::{Pools, TenantId};
 use crate::read_index::ReadIndexBatch;
 use crate::renewals::Renewals;
 use crate::status::{RaftStatus, ReplicaStatus};
@@ -42,11 +42,11 @@ const LEADERLESS_TICKS_MAX: u32 = 3;
 /// The number of election timeouts without a call after which a keyspace is closed.
 const UNUSED_TICKS_MAX: u32 = 5;
 
-/// A keyspace, as one frontend thread uses it.
+/// The state of one keyspace on one frontend thread.
 pub struct Keyspace {
-    /// This node, and its replica of the keyspace.
+    /// The handle of the local replica of the keyspace.
     pub node: Handle,
-    /// Whether a deleted keyspace had its name, so that old connections must not use it.
+    /// Whether a deleted keyspace had the same name. If so, connections that are older than this keyspace must not use it.
     pub(crate) reuses_name: bool,
     /// The settings of the API.
     pub config: Arc<ApiConfig>,
@@ -57,18 +57,18 @@ pub struct Keyspace {
     pub permissions: RefCell<Permissions>,
     pub(crate) watches: Watches,
     pub(crate) read_index: ReadIndexBatch,
-    /// The way to the core, for writes.
+    /// Sends writes to the core thread, in batches.
     pub(crate) batcher: Rc<Batcher>,
     pub(crate) queries: Rc<Queries>,
-    /// If the keyspace is split: what reads have looked up in its root.
-    pub(crate) root_cache: RefCell<RootCache>,
+    /// For a split keyspace: caches what reads have looked up in the sequencer.
+    pub(crate) sequencer_cache: RefCell<SequencerCache>,
     /// The threads for long work, which all keyspaces share.
     pub pools: Arc<Pools>,
     pub(crate) tenant: Arc<Tenant>,
     pub(crate) renewals: RefCell<Renewals>,
     pub(crate) next_sample: Countdown,
     pub(crate) activity_turn: tokio::sync::Mutex<()>,
-    /// Starts the task that follows the commits. See [`Keyspace::follow`].
+    /// Sending the first feed starts the task that passes commits to the watches. See [`Keyspace::follow`].
     first_feed: Cell<Option<oneshot::Sender<Feed>>>,
     /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
     interruption: Notify,
@@ -173,7 +173,7 @@ pub(crate) fn fill_header(node: &Handle, header: &mut ResponseHeader) {
     header.raft_term = range.term;
 }
 
-/// Converts an error, and names the keyspace in it if it is about one.
+/// Converts an error into a failure. If the error is about a keyspace, puts the name of the keyspace into the message.
 pub fn with_name(error: Error, name: &str) -> Failure {
     let is_about_name = matches!(
         error,
@@ -225,7 +225,7 @@ impl Open {
             watches: Watches::new(watch_config, revision, raft_status.term, slow, &tenant),
             read_index: ReadIndexBatch::default(),
             batcher,
-            root_cache: RefCell::default(),
+            sequencer_cache: RefCell::default(),
             pools: Arc::clone(&resources.pools),
             tenant,
             renewals: RefCell::default(),
@@ -238,14 +238,14 @@ impl Open {
             unused_ticks: Cell::new(0),
         });
         let tasks = [
-            spawn_local(Rc::clone(&keyspace).follow_commits(feed, resources.drain.clone()))
+            spawn_local(Rc::clone(&keyspace).handle_commits(feed, resources.drain.clone()))
                 .abort_handle(),
             spawn_local(crate::watch::drive(Rc::clone(&keyspace))).abort_handle(),
         ];
         Self { keyspace, tasks }
     }
 
-    /// Counts one tick.
+    /// Returns whether the keyspace should stay open. Call it once per tick, because it also counts the ticks without a call.
     fn is_needed(&self) -> bool {
         if self.keyspace.node.ended().is_some() {
             self.keyspace.interruption.notify_waiters();
@@ -274,7 +274,8 @@ impl Keyspace {
         ReplicaStatus::of(&self.node)
     }
 
-    /// The status with the size and the quota of the keyspace. If it follows the members, the size is that of the whole node.
+    /// Returns the status with the size and the quota of the keyspace. For a keyspace that is replicated on all members, the size is that
+    /// of the whole node.
     pub async fn sized_status(&self) -> Result<ReplicaStatus, Error> {
         let mut status = self.status();
         let handle = &self.node;
@@ -283,7 +284,7 @@ impl Keyspace {
         };
         status.quota_bytes =
             Some(record.effective_quota(handle.limits())).filter(|&bytes| bytes > 0);
-        if !record.rules.follows_members {
+        if !record.rules.replicated_on_all_members {
             let bytes = handle.describe(vec![handle.range()]).await?.remove(0).size_bytes;
             status.db_size_bytes = bytes;
             status.db_in_use_bytes = bytes;
@@ -301,16 +302,20 @@ impl Keyspace {
         self.node.keyspace_id() == KeyspaceId::SYSTEM
     }
 
-    /// The record of this keyspace, unless every member has a replica with its role, as in etcd.
+    /// Returns the catalog record and the placement of this keyspace. `None` if it is replicated on all members, as in etcd.
     pub(crate) fn placed(&self) -> Result<Option<catalog::Placed>, Error> {
         let node = &self.node;
         let found = node.catalog().view().placed(node.range())?;
-        Ok(found.filter(|found| !found.keyspace.rules.follows_members))
+        Ok(found.filter(|found| !found.keyspace.rules.replicated_on_all_members))
     }
 
-    /// The party that the clients of this keyspace belong to in pools.
-    pub fn party(&self) -> Party {
-        if self.is_reserved() { Party::Default } else { Party::Tenant(self.node.keyspace_id().0) }
+    /// The tenant under which the work of this keyspace is scheduled in the thread pools.
+    pub fn tenant_id(&self) -> TenantId {
+        if self.is_reserved() {
+            TenantId::Default
+        } else {
+            TenantId::Keyspace(self.node.keyspace_id().0)
+        }
     }
 
     /// The header of a response that is based on `revision`.
@@ -327,7 +332,7 @@ impl Keyspace {
 
     /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.
     pub(crate) async fn interrupted(&self, require_leader: bool) -> Failure {
-        // The end of the feed is the first sign of a deletion or move.
+        // Subscribe to the commits, because the end of their feed is the first sign of a deletion or a move.
         self.follow();
         loop {
             if let Some(reason) = self.node.ended() {
@@ -340,9 +345,10 @@ impl Keyspace {
         }
     }
 
-    /// Waits up to an election timeout for a leader. A keyspace that follows the members fails at once, as in etcd. The leaders of
-    /// other keyspaces move together with their replicas, just when clients open their watches again, and etcd's clients
-    /// give up a watch after this error.
+    /// Waits up to an election timeout for a leader, and otherwise fails with `NoLeader`.
+    ///
+    /// A keyspace that is replicated on all members fails at once, as in etcd. Other keyspaces wait, because their leader can move together
+    /// with a replica, just when the clients of that replica reopen their watches. etcd's clients give up a watch after `NoLeader`.
     pub(crate) async fn wait_for_leader(&self) -> Result<(), Error> {
         const CHECKS: u32 = 50;
         for _ in 0..self.placed()?.map_or(0, |_| CHECKS) {
@@ -369,8 +375,8 @@ impl Keyspace {
         }
     }
 
-    /// Lets this thread receive all commits from now on, until it closes the keyspace. Only streams and waiting requests need
-    /// them, and each commit wakes the thread.
+    /// Subscribes this thread to all further commits, until it closes the keyspace. The subscription is made on demand, because each commit
+    /// wakes the thread, and only streams and waiting requests need the commits.
     pub(crate) fn follow(&self) {
         if let Some(task) = self.first_feed.take() {
             // The task has ended if the keyspace was closed.
@@ -385,7 +391,7 @@ impl Keyspace {
     }
 
     /// Passes the commits of the keyspace to its watches.
-    async fn follow_commits(self: Rc<Self>, first: oneshot::Receiver<Feed>, drain: Drain) {
+    async fn handle_commits(self: Rc<Self>, first: oneshot::Receiver<Feed>, drain: Drain) {
         let Ok(mut feed) = first.await else { return };
         let mut pauses = retry::pauses(Backoff::constant(Duration::from_millis(10)));
         loop {

@@ -1,6 +1,6 @@
-//! What a call means: its caller, its permissions, its limits, and the node that serves it.
+//! Executes the calls of clients: authenticates the caller, checks permissions and limits, and finds the node that serves the call.
 //!
-//! This crate knows no protocol of clients. A *frontend* speaks one, and sets the API up like this:
+//! This crate is independent of the clients' wire protocols. A *frontend* implements a protocol, and sets the API up like this:
 //!
 //! ```text
 //! once:                 ApiResources::new
@@ -23,7 +23,7 @@
 //!            +-- a write:          passes the request and its caller to the node, whose leader checks them
 //! ```
 //!
-//! Imports point down this list:
+//! Each module imports only from the same level or a later one:
 //!
 //! 1. `server` and `dispatcher` are the interfaces to frontends, and `dispatch` runs a call.
 //! 2. `service` has the handlers for applications. `service::reading` drives the reads of all keyspaces, with one range or with

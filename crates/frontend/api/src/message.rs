@@ -20,7 +20,8 @@ use crate::failure::Failure;
 /// The size of the prefix of each message.
 pub const PREFIX_BYTES: usize = 5;
 
-/// A decoded message may refer to a buffer with this many bytes more than twice its size.
+/// A decoded message may keep its buffer alive if that is at most twice the size of the message plus this many bytes. Otherwise the message
+/// is copied.
 const WASTED_BYTES_MAX: usize = 512;
 
 /// The maximum size of a response message in grpc-go.
@@ -29,7 +30,8 @@ const SEND_BYTES_MAX: usize = i32::MAX as usize;
 /// The memory for the lists of a request other than a transaction. It suffices for 65,000 keys or texts.
 pub(crate) const REQUEST_LISTS_BYTES_MAX: usize = 4 << 20;
 
-/// The same for a response of a node, whose keys a tenant has chosen. It suffices for 130,000 events, or four times as many keys.
+/// The memory for the lists in a response from another node. It needs a limit, because a tenant has chosen the keys. It suffices for
+/// 130,000 events, or four times as many keys.
 const RESPONSE_LISTS_BYTES_MAX: usize = 50 << 20;
 
 /// Decodes a request without its prefix.
@@ -50,10 +52,11 @@ fn decode_within<M: Message + Default>(
     lists_bytes_max: usize,
 ) -> Result<M, Failure> {
     let bytes = message.len();
-    // Texts are copied.
+    // Add the size of the message to the limit, because decoding copies strings.
     let bytes_max = bytes.saturating_add(lists_bytes_max);
     let decoded: M = bounded::decode(message, bytes_max)?;
-    // Most of the message may consist of unknown or repeated fields.
+    // Most of the message may consist of unknown or duplicate fields. Encode it again, so that the result does not keep the large buffer
+    // alive.
     if bytes > WASTED_BYTES_MAX && 2 * decoded.encoded_len() + WASTED_BYTES_MAX < bytes {
         return Ok(bounded::decode(decoded.encode_to_vec().into(), bytes_max)?);
     }
@@ -117,8 +120,8 @@ pub fn check_request_size(bytes: usize, bytes_max: usize) -> Result<(), Failure>
     Err(Failure::new(Code::ResourceExhausted, text))
 }
 
-/// Copies the parts of encoded responses, and charges for the copy. This ends their reservation of memory. A frontend that
-/// converts them or makes further calls may have to wait for another reservation, and must hold none meanwhile.
+/// Copies the parts of encoded responses into one buffer, and charges for the copy. This releases their memory reservation. A frontend that
+/// converts responses or makes further calls may have to wait for another reservation, and holding one meanwhile could deadlock.
 ///
 /// # Errors
 /// If the account is closed, for example because of this charge.
@@ -142,7 +145,7 @@ pub(crate) fn decoder_of(call: StateCall) -> ReadRequest {
     match call {
         StateCall::Range => |message| decode(message).map(EtcdRequest::Range),
         StateCall::Put => |message| decode(message).map(EtcdRequest::Put),
-        // Its operations were counted before, because etcd has an error for too many of them.
+        // No limit is needed here: admission has already counted the operations, in order to return etcd's error for too many of them.
         StateCall::Txn => |message| decode_within(message, usize::MAX).map(EtcdRequest::Txn),
         StateCall::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
         StateCall::Compact => |message| decode(message).map(EtcdRequest::Compact),

@@ -36,7 +36,7 @@ const OVERTAKEN_WATCHES: &str =
 const DIRECT_QUERIES: &str =
     "Reads of data ranges that other nodes have answered without their core threads";
 const FORWARDED_CALLS: &str =
-    "Calls that this node has sent to other nodes, including repeated ones";
+    "Calls that this node has sent to other nodes, including retried ones";
 const CONTINUED_STREAMS: &str =
     "Watch streams that have left their replica, to continue at another one";
 const REFUSED_STREAMS: &str =
@@ -127,7 +127,7 @@ struct CallCounters {
     seconds: Option<Histogram>,
 }
 
-/// The counters of client versions that one thread has used. To find them in [`Metrics`] takes two locks that all threads share.
+/// A per-thread cache of the counters of client versions. Looking them up in [`Metrics`] takes two locks that all threads share.
 #[derive(Default)]
 pub(crate) struct ClientCounters(Vec<(ClientVersion, Counter)>);
 

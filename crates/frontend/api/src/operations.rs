@@ -1,4 +1,4 @@
-//! Counts the operations of a transaction before it is decoded. An empty one has two bytes, but needs hundreds in memory.
+//! Counts the operations of a transaction before it is decoded. An empty operation has two bytes on the wire, but needs hundreds in memory.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
@@ -27,7 +27,7 @@ pub(crate) fn count(request: &[u8], max: usize) -> Option<usize> {
     Some(count)
 }
 
-/// The fields of a message that have a length, up to the first malformed one.
+/// Yields the number and the content of each length-delimited field of a message, up to the first malformed field.
 fn nested_messages(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {

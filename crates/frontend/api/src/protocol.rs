@@ -17,7 +17,7 @@ use crate::failure::Failure;
 /// The memory of a running call without its messages.
 pub(crate) const CALL_BYTES: usize = 6 << 10;
 
-/// A client that holds a thread must take this much to count as reading.
+/// A client whose stream occupies a thread must receive this many bytes within the stall timeout.
 const PROGRESS_BYTES: usize = 256 << 10;
 
 /// The result of an asynchronous method of a trait object.
@@ -50,7 +50,7 @@ impl<R: Requests> RequestStream for R {
     }
 }
 
-/// The way back to the client of a call that may last for ever.
+/// The protocol's side of a stream or a waiting call: it opens the stream of responses, and reports interruptions.
 pub trait Responder {
     /// Begins a stream of responses. The API calls this at most once, when it has accepted the call.
     fn open(&self) -> Rc<dyn ResponseStream>;
@@ -85,8 +85,8 @@ impl dyn ResponseStream + '_ {
         self.put(message, None);
     }
 
-    /// Runs `work` on a new thread, and sends the messages that it produces. At most `queue_len` messages are queued
-    /// between the threads. A thread of the pool would be missing for other calls while the client does not read.
+    /// Runs `work` on a new thread, and sends the messages that it produces. At most `queue_len` messages are queued between the threads.
+    /// It does not use the pool, because a client that stops reading would block a thread that other calls need.
     ///
     /// # Errors
     /// If the messages wait for `stall_max` in total, before the client has taken another 256 KiB.

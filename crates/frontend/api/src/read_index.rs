@@ -36,10 +36,11 @@ use mvcc::View;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
 
-/// A ReadIndex request that takes longer is slow. etcd repeats it after this time.
+/// A ReadIndex request that takes longer is slow. etcd retries it after this time.
 const SLOW: Duration = Duration::from_millis(500);
 
-/// A request waits for further reads as long as this many arrive at a time. It costs as much as dozens of them.
+/// A ReadIndex request is delayed as long as at least this many further reads arrive at a time, because it costs as much as dozens of
+/// reads.
 const BURST_MIN: usize = 4;
 
 /// The linearizable reads of a frontend that wait for the next ReadIndex request.
@@ -114,7 +115,7 @@ impl ReadIndexBatch {
         now: impl Fn() -> Duration,
         request: impl AsyncFnOnce() -> Result<T, Error>,
     ) -> (Result<(), Error>, Duration) {
-        // The response may be delayed, and lacks the writes of this delay.
+        // Measure from the time of sending. The response may be delayed, and does not cover the writes during that delay.
         let sent_at = now();
         let outcome = request().await.map(drop);
         if outcome.is_ok() {

@@ -1,4 +1,4 @@
-//! Tells the keep-alives that a lease needs from those that a rate limit may delay.
+//! Distinguishes the keep-alives that a lease needs to survive from those that a rate limit may delay.
 //!
 //! The first renewal of a lease in each sixth of its time to live is *due*, and never waits. etcd's clients renew a lease after
 //! a third. So a tenant above its limit keeps all its leases, but cannot flood the leader with renewals.
@@ -18,7 +18,7 @@ pub(crate) struct Renewals {
 }
 
 impl Renewals {
-    /// Counts a renewal of an existing lease. Returns `None` if it is due, and otherwise when the next one is.
+    /// Records a renewal of an existing lease. Returns `None` if this renewal is due, and otherwise the time at which the next one will be.
     pub(crate) fn count(&mut self, lease: i64, ttl: Duration, now: Instant) -> Option<Instant> {
         if let Some(due) = self.next_due.get(&lease).filter(|due| **due > now) {
             return Some(*due);
@@ -27,7 +27,7 @@ impl Renewals {
             self.next_due.retain(|_, due| *due > now);
             self.kept = self.next_due.len();
         }
-        // The entry of a revoked lease must disappear soon.
+        // At most a minute, so that the entry of a revoked lease is removed soon.
         self.next_due.insert(lease, now + (ttl / DUE_PER_TTL).min(Duration::from_secs(60)));
         None
     }

@@ -1,4 +1,4 @@
-//! Ends the connections that are older than a keyspace which has the name of a deleted one.
+//! Closes old connections to a keyspace that was deleted and then created again with the same name.
 //!
 //! A node checks a certificate only in the handshake, and a firewall checks only new connections. So without this rule:
 //!
@@ -6,8 +6,8 @@
 //! 2. The administrator deletes `a`, revokes the certificate, and creates `a` for another owner.
 //! 3. The first owner uses the new keyspace on the old connection.
 //!
-//! Ids of keyspaces increase, so they serve as a clock. A connection notes the next id before its handshake. If its node
-//! lags, it only seems older than it is.
+//! Keyspace ids increase, so they serve as a clock. A connection records the next keyspace id before its handshake. If its node lags, the
+//! connection only seems older than it is, which is safe.
 //!
 //! INVARIANT: The node that serves a call makes the check, against the keyspace that it really uses. Forwarded connections
 //! carry the age of the client's connection.
@@ -20,7 +20,7 @@ use mvcc::View;
 
 use crate::select::Selector;
 
-/// When a client has connected.
+/// When a client connected, relative to the creation of keyspaces.
 #[derive(Debug)]
 pub(crate) struct Age {
     /// Keyspaces from this id on are newer than the connection.
@@ -38,7 +38,7 @@ impl Age {
         if reusing_id.0 < self.next_keyspace_id { Ok(()) } else { Err(Error::ConnectionOutdated) }
     }
 
-    /// Notes that a call has failed this check, on any node.
+    /// Marks the connection for closing, because one of its calls has failed `check` on this node or another one.
     pub(crate) fn end(&self) {
         self.must_end.set(true);
     }
@@ -47,8 +47,8 @@ impl Age {
         self.must_end.get()
     }
 
-    /// Whether the address or the certificate of the connection names a keyspace that it may not use. The connections of
-    /// administrators and of other tenants continue.
+    /// Whether the address or the certificate of the connection names a keyspace that reuses a name and is newer than the connection. False
+    /// for the connections of administrators and of other tenants, which stay open.
     pub(crate) fn is_outdated(&self, selector: &Selector, catalog: &View) -> bool {
         let is_too_new = |name: &str| {
             let found = catalog.keyspace_named(name).ok().flatten();

@@ -16,7 +16,7 @@ use keyspace::Code;
 
 use crate::failure::Failure;
 
-/// What a connection determines about the keyspaces of its calls.
+/// The properties of a connection that select or restrict the keyspace of its calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selector {
     /// The keyspace that the listener or the server name selects.

@@ -7,9 +7,10 @@
 //! A stream may buffer [`UNRESERVED_BYTES`] of messages, which are only charged to its connection. For more it needs a
 //! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
 //!
-//! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events. This thread reads the events of local replicas itself.
-//! The hub of a keyspace with one range takes the events from the commits instead. A query would add a read of
-//! the state to each event. Only the hub knows this difference: the feed, the streams and their limits are the same.
+//! In a split keyspace, the commits of the sequencer only wake the hub, which then queries the data ranges for their events. This thread
+//! reads the events of local replicas itself. In a single-range keyspace, the hub takes the events directly from the commits, because a
+//! query would add a read of the state to each event. Only the hub knows this difference: the feed, the streams and their limits are the
+//! same.
 //!
 //! Caveat: old events are read on the frontend thread. If the disk is slow, this delays all clients of the thread.
 
@@ -42,7 +43,8 @@ const UNRESERVED_BYTES: usize = 64 << 10;
 /// events, a copy is cheaper than an additional DATA frame.
 pub(crate) const SHARED_BYTES_MIN: usize = 4096;
 
-/// After this many commits, the connections can send the events before their queues fill up.
+/// The number of commits that are published in one step. The task then yields, so that connections can send the events before their queues
+/// fill up.
 const COMMITS_AT_ONCE: usize = 128;
 
 /// If more commits wait for the hub, they are dropped, and the watchers read them from a view.
@@ -51,10 +53,10 @@ const BACKLOG_BYTES_MAX: usize = 8 << 20;
 /// The memory of a change in addition to its key and record.
 const CHANGE_BYTES: usize = 256;
 
-/// The work of the hub that takes as long as reading one row.
+/// This many units of the hub's work are charged like reading one row.
 const WORK_PER_ROW: usize = 16;
 
-/// Other work runs when the thread has read pages of events for this time.
+/// The thread yields to other tasks after it has read pages of events for this time.
 const READING_TURN: Duration = Duration::from_millis(2);
 
 /// Commits, in the order in which this node applies them: see [`node::Handle::subscribe`].
@@ -63,7 +65,7 @@ pub(crate) type Feed = mpsc::Receiver<Arc<Commit>>;
 /// The memory of a stream, and the signals that wake its task. A signal stays set until the task has waited for it.
 struct Signals {
     account: Arc<Account>,
-    /// Receives the lag of the stream.
+    /// The statistics of the connection, in which the lag of the stream is recorded.
     client: Option<Arc<ClientUsage>>,
     /// The memory of the stream's watchers, and of the messages that `reservation` does not cover.
     charge: RefCell<Charge>,
@@ -91,7 +93,7 @@ impl Memory for Signals {
 }
 
 impl Signals {
-    /// Returns the memory that the stream no longer needs, and charges for the rest.
+    /// Releases the reserved memory that the stream no longer needs, and charges for the memory that no reservation covers.
     fn update(&self, usage: Usage) {
         let mut reservation = self.reservation.borrow_mut();
         let bytes = usage.buffered_bytes + usage.promised_bytes;
@@ -146,10 +148,10 @@ pub(crate) struct Watches {
     generation: Cell<u64>,
     /// Wakes the task that drives the hub.
     wake: Notify,
-    /// The slow watchers of all frontends, and how many of them this one has added.
+    /// `slow` counts the slow watchers of all frontend threads, and `added` is this thread's share of it.
     slow: Gauge,
     added: Cell<i64>,
-    /// How many of the tenant's watches this frontend has added.
+    /// The tenant counts the watches of all frontend threads, and `watches` is this thread's share of that count.
     tenant: Arc<Tenant>,
     watches: Cell<usize>,
     /// The clients whose lag is not zero.
@@ -222,8 +224,8 @@ impl Watches {
         }
     }
 
-    /// Passes the commits of a feed to all watches, until it ends. It empties the feed in each turn, because the feed has
-    /// no limit in bytes.
+    /// Passes the commits of a feed to all watches, until the feed ends. Each iteration moves the whole feed into a backlog with a size
+    /// limit, because the feed itself has no limit in bytes.
     pub(crate) async fn publish_all(keyspace: &Keyspace, feed: &mut Feed) {
         let mut received = Vec::new();
         let mut backlog = VecDeque::new();
@@ -265,7 +267,8 @@ impl Watches {
         watches.notify(keyspace, published);
     }
 
-    /// The hub has spent this time on new commits. Only the share of one watcher can slow the writers.
+    /// Reports the time that the hub has spent on new commits, so that the node can slow the writers if watches fall behind. The time is
+    /// divided by the fan-out, so that many watchers of the same keys do not slow the writers.
     fn has_published(&self, keyspace: &Keyspace, took: Duration) {
         let mut hub = self.hub.borrow_mut();
         self.lag.borrow_mut().worked(&keyspace.node, hub.revision().0, took / hub.take_fan_out());
@@ -280,7 +283,7 @@ impl Watches {
         watches.notify(keyspace, observed);
     }
 
-    /// Tells each client the lag of its slowest stream.
+    /// Records the lag of each connection's slowest stream in the statistics of the connection.
     pub(crate) fn measure_lags(&self) {
         let mut lagging = self.lagging.borrow_mut();
         for client in lagging.drain(..) {
@@ -439,7 +442,7 @@ async fn send_queries(keyspace: &Rc<Keyspace>) -> bool {
         } else {
             let keyspace = Rc::clone(keyspace);
             tokio::task::spawn_local(async move {
-                // The hub repeats a failed query, and the core reports a range that keeps failing.
+                // Ignore the error: the hub retries a failed query, and the core reports a range that keeps failing.
                 let answer = keyspace.queries.ask(range, query).await.ok();
                 receive(&keyspace, generation, id, answer);
             });
@@ -486,7 +489,7 @@ impl Stream {
         }
     }
 
-    /// Shows the hub the newest state, which the client may know already.
+    /// Passes the newest view to the hub, because the client may already have seen that revision in another response.
     fn observe(&self) -> Result<(), HubReset> {
         let Keyspace { watches, node, .. } = &*self.keyspace;
         let observed = watches.hub.borrow_mut().observe(&node.view());
@@ -541,7 +544,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Tells the node that forwards the stream how far it has come, unless that is the revision `told`.
+    /// Queues a progress message for the node that forwards the stream. `told` is the last reported revision: nothing is sent while the hub
+    /// is still at that revision.
     pub(crate) fn tell_progress(&self, told: &mut Revision) {
         let mut hub = self.keyspace.watches.hub.borrow_mut();
         if self.check().is_ok()

@@ -23,8 +23,8 @@ use crate::caller::{Caller, error_of};
 use crate::datacenter::Datacenter;
 use crate::subscriptions::Subscription;
 
-/// An answer that processes up to this much is encoded at once. Up to the second size, it takes turns with the others of its
-/// keyspace. Larger ones are encoded on another thread.
+/// An answer that processes up to `SMALL_WORK_BYTES` is encoded at once. Up to `LARGE_WORK_BYTES`, it takes turns with the other answers of
+/// its keyspace. Larger ones are encoded on another thread.
 const SMALL_WORK_BYTES: usize = 8 << 10;
 const LARGE_WORK_BYTES: usize = 2 << 20;
 

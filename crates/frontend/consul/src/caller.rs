@@ -92,7 +92,7 @@ pub(crate) struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    /// A client. Without a `secret`, its certificate may name its user.
+    /// Creates the caller for a client. Without a `secret`, the client's certificate may name its user.
     pub(crate) fn of_client(
         consul: &'a Rc<Consul>,
         keyspace: &'a str,
@@ -105,7 +105,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// This node, which has all permissions. Its account may be closed for lack of memory, so a task needs a new one for each round.
+    /// Creates the caller for this node, which has all permissions. Its account may be closed for lack of memory, so a task needs a new
+    /// caller for each round.
     pub(crate) fn of_node(consul: &'a Rc<Consul>, keyspace: &'a str, mirror: &Rc<Mirror>) -> Self {
         let dispatcher = Dispatcher::of_node(&consul.api, keyspace);
         Self { mirror: Rc::clone(mirror).into(), ..Self::new(consul, keyspace, dispatcher) }
@@ -124,7 +125,7 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Opens the keyspace. A call must have succeeded before, so that strangers cannot make the node load anything.
+    /// Opens the keyspace. A call must have succeeded before, so that unauthenticated clients cannot make the node load anything.
     pub(crate) fn datacenter(&self) -> Result<&Rc<Datacenter>, Error> {
         if let Some(open) = self.datacenter.get() {
             return Ok(open);
@@ -154,7 +155,7 @@ impl<'a> Caller<'a> {
         call: impl AsyncFn(Dispatcher) -> Result<T, Failure>,
     ) -> Result<T, Error> {
         let login = self.secret.map(|secret| (LoginId::new(self.keyspace, secret), secret));
-        let mut may_repeat = true;
+        let mut may_retry = true;
         loop {
             let token = match login {
                 Some((id, secret)) => {
@@ -165,9 +166,9 @@ impl<'a> Caller<'a> {
             let dispatcher =
                 self.dispatcher.clone().with_options(CallOptions { timeout, ..Default::default() });
             match (call(dispatcher.with_token(token.as_deref().map(str::as_bytes))).await, login) {
-                (Err(failure), Some((id, _))) if may_repeat && needs_login(&failure, &token) => {
+                (Err(failure), Some((id, _))) if may_retry && needs_login(&failure, &token) => {
                     self.consul.tokens.forget(id, &token);
-                    may_repeat = false;
+                    may_retry = false;
                 }
                 (result, _) => return result.map_err(|failure| error_of(&failure)),
             }

@@ -239,7 +239,7 @@ impl Consul {
     }
 }
 
-/// The body, unless it is the value of an entry.
+/// Returns the body if it should be JSON. Returns no bytes for `/v1/kv/`, where the body is the value of an entry.
 fn json_in(head: &Parts, body: &Bytes) -> Bytes {
     if head.uri.path().starts_with("/v1/kv/") { Bytes::new() } else { body.clone() }
 }
@@ -369,7 +369,7 @@ async fn transact(
             choose_consistency(caller, options);
         }
         if let Some(span) = kv::large_read(operations) {
-            // A stranger must neither open the keyspace nor take its turns.
+            // An unauthenticated client must neither open the keyspace nor take its turns.
             authorize(&*caller, vec![span], caller.consistency).await?;
             _turn = Some(caller.datacenter()?.large_reads.acquire().await);
         }
@@ -447,7 +447,7 @@ async fn change(caller: &Caller<'_>, change: &Change) -> Result<(), Error> {
     // In Consul, a failing check ends its sessions at once. So the client should find them gone, and their locks released.
     let mirror = caller.mirror().await?;
 
-    let _the_upkeep_goes_on =
+    let _the_reconciliation_goes_on =
         mirror.until(SESSION_END_MAX, |state| !state.is_ending_sessions(caller.now())).await;
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use api::Dispatcher;
 use catalog::{Keyspace, KeyspaceId, KeyspaceSettings, Owner};
 use discovery::ops::Span;
-use discovery::upkeep::Upkeep;
+use discovery::reconciliation::Reconciliation;
 use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
 use node::retry::{self, Backoff};
 use node::{Problem, ProblemKind};
@@ -28,8 +28,8 @@ use crate::pace::Pace;
 const REPLAYED_REVISIONS: i64 = 10_000;
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// A new mirror waits up to this time for the upkeep. No node may have had the keyspace open when a heartbeat expired.
-const FIRST_UPKEEP_MAX: Duration = Duration::from_secs(1);
+/// A new mirror waits up to this time for the reconciliation. No node may have had the keyspace open when a heartbeat expired.
+const FIRST_RECONCILIATION_MAX: Duration = Duration::from_secs(1);
 
 /// The pause before a mirror is loaded again: after a failure, and after it has exceeded a limit.
 const RELOAD_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(250));
@@ -159,7 +159,8 @@ impl Datacenter {
         self.replaced.notify_waiters();
     }
 
-    /// Sets or clears a problem for the status and the log: its text, which follows the names of the node and the keyspace, and its remedy.
+    /// Sets or clears a problem for the status and the log. `problem` is its text and its remedy. The status prefixes the text with the
+    /// names of the node and the keyspace.
     pub(crate) fn report(&self, subject: &'static str, problem: Option<(String, String)>) {
         let mut reports = self.reports.borrow_mut();
         let old = reports.remove(subject);
@@ -235,7 +236,7 @@ impl Datacenter {
         let work = async {
             mirror.catch_up(current, REPLAY_TIME_MAX).await?;
             tokio::select! {
-                never = self.run_upkeep(consul, &mirror) => Ok(never),
+                never = self.run_reconciliation(consul, &mirror) => Ok(never),
                 never = self.confirm(consul, &mirror) => Ok(never),
                 never = self.serve(consul, &mirror) => Ok(never),
             }
@@ -249,9 +250,10 @@ impl Datacenter {
     /// Lets clients see a new mirror, and runs its active checks.
     async fn serve(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
         let now = consul.node().now();
-        let is_tidy = |state: &_| Upkeep::default().next_time(state).is_none_or(|time| time > now);
+        let is_tidy =
+            |state: &_| Reconciliation::default().next_time(state).is_none_or(|time| time > now);
         let is_ready = |state: &_| is_tidy(state) && mirror.confirmed().is_some();
-        let _or_has_no_quorum = mirror.until(FIRST_UPKEEP_MAX, is_ready).await;
+        let _or_has_no_quorum = mirror.until(FIRST_RECONCILIATION_MAX, is_ready).await;
         if let Some(old) = self.complete.replace(self.loading.take()) {
             old.end(ErrorKind::Unavailable.because("the services were loaded again"));
         }
@@ -261,11 +263,11 @@ impl Datacenter {
         crate::checks::run(consul, self, mirror).await
     }
 
-    async fn run_upkeep(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
-        let mut upkeep = Upkeep::default();
-        self.report("upkeep", None);
+    async fn run_reconciliation(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
+        let mut reconciliation = Reconciliation::default();
+        self.report("reconciliation", None);
         loop {
-            let Some(time) = upkeep.next_time(&mirror.state()) else {
+            let Some(time) = reconciliation.next_time(&mirror.state()) else {
                 mirror.changed().await;
                 continue;
             };
@@ -274,13 +276,13 @@ impl Datacenter {
                 let _or_is_due = tokio::time::timeout(wait, mirror.changed()).await;
                 continue;
             }
-            let problem = upkeep.run(&host).await.err().map(|error| {
-                consul.metrics.upkeep_failures.inc();
+            let problem = reconciliation.run(&host).await.err().map(|error| {
+                consul.metrics.reconciliation_failures.inc();
                 let text =
                     format!("cannot expire TTL checks or release the locks of sessions: {error}");
                 (text, "let the keyspace accept writes again: see its other problems".to_owned())
             });
-            self.report("upkeep", problem);
+            self.report("reconciliation", problem);
             tokio::task::yield_now().await;
         }
     }

@@ -57,7 +57,7 @@ impl Drop for Open {
 pub(crate) struct Datacenters {
     open: RefCell<BTreeMap<String, Open>>,
     always_open: RefCell<BTreeSet<String>>,
-    /// The version of the catalog with which both agree.
+    /// The version of the catalog that `open` and `always_open` reflect.
     version: Cell<Option<u64>>,
 }
 
@@ -124,7 +124,7 @@ impl Datacenters {
         let own = &consul.datacenters;
         let mut reported = Vec::new();
         loop {
-            own.follow_catalog(&consul);
+            own.handle_catalog(&consul);
             own.open
                 .borrow_mut()
                 .retain(|name, open| own.always_open.borrow().contains(name) || !open.is_idle());
@@ -141,7 +141,7 @@ impl Datacenters {
         }
     }
 
-    fn follow_catalog(&self, consul: &Rc<Consul>) {
+    fn handle_catalog(&self, consul: &Rc<Consul>) {
         let version = Some(consul.node().catalog_version());
         if self.version.replace(version) == version {
             return;

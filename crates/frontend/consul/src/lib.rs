@@ -9,7 +9,7 @@
 //!              |                                                  | one watch, as the node
 //!              +-----> answers <--- subscriptions <--- mirror <---+
 //!                                                        |
-//!                                               DNS, checks, upkeep
+//!                                       DNS, checks, reconciliation
 //! ```
 //!
 //! - `calls` serves a request. `caller` calls the keyspace as the user of that request. `tokens` caches the logins.

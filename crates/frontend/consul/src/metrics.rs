@@ -22,7 +22,7 @@ pub struct Metrics {
     pub(crate) sessions: Gauge,
     pub(crate) invalid_keys: Gauge,
     pub(crate) mirror_failures: Counter,
-    pub(crate) upkeep_failures: Counter,
+    pub(crate) reconciliation_failures: Counter,
     instances: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
@@ -49,7 +49,11 @@ impl Metrics {
         for (name, help, counter) in [
             ("encoded_answers", "Answers that were encoded, and not shared", &all.encoded_answers),
             ("mirror_failures", "Failures to load or watch a keyspace", &all.mirror_failures),
-            ("upkeep_failures", "Failures to expire checks or release locks", &all.upkeep_failures),
+            (
+                "reconciliation_failures",
+                "Failures to expire checks or release locks",
+                &all.reconciliation_failures,
+            ),
         ] {
             registry.register(name, help, counter.clone());
         }

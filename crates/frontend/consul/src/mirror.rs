@@ -27,7 +27,7 @@ use crate::subscriptions::{Subscription, Subscriptions};
 /// The keys that one request loads.
 const PAGE_LEN: i64 = 128;
 
-/// A watch that is behind ignores a request for its progress. The mirror repeats it, and doubles the delay each time.
+/// A watch that is behind ignores a request for its progress. The mirror resends it, and doubles the delay each time.
 const PROGRESS_BACKOFF: Backoff =
     Backoff::doubling(Duration::from_millis(2), Duration::from_millis(250));
 

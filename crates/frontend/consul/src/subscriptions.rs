@@ -23,7 +23,7 @@ pub(crate) struct Subscription {
 }
 
 impl Subscriptions {
-    /// `revision` is that of the mirror.
+    /// Returns the subscription to a topic, and creates it if necessary. `revision` is the current revision of the mirror.
     pub(crate) fn subscribe(&self, topic: Topic, revision: i64) -> Rc<Subscription> {
         let mut all = self.0.borrow_mut();
         if let Some(existing) = all.get(&topic).and_then(Weak::upgrade) {
@@ -40,7 +40,7 @@ impl Subscriptions {
         new
     }
 
-    /// Publishes the changes of one revision. That of a key also reaches all its prefixes.
+    /// Publishes the changes of one revision. The change of a key also notifies the subscriptions to all its prefixes.
     ///
     /// It needs at most one lookup for each subscription and a few for each key, however many prefixes the keys share.
     pub(crate) fn publish(&self, topics: &BTreeSet<Topic>, revision: i64) {
@@ -70,7 +70,8 @@ impl Subscriptions {
         }
     }
 
-    /// The mirror has ended, so nothing is known to be unchanged. Stale readers may subscribe again, and then wait for the next call.
+    /// Notifies and removes all subscriptions. The mirror has ended, so no topic is known to be unchanged. Stale readers may subscribe
+    /// again, and then wait for the next call.
     pub(crate) fn end(&self) {
         for subscription in self.0.take().values() {
             notify(subscription, i64::MAX);

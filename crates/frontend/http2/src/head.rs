@@ -30,7 +30,7 @@ struct Place {
 }
 
 impl Place {
-    /// No text has this place.
+    /// Marks a missing value. No real value has this place.
     const ABSENT: Place = Place { start: u32::MAX, end: 0 };
 }
 

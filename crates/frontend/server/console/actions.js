@@ -1,7 +1,7 @@
 // The changes that an administrator can make. Each has three steps: its fields, the node's preview, and its result.
 //
-// An action has a `title`, optional `fields`, a function from their values to its `request`, the name of this `change` in a
-// preview (or else a fixed `preview`), and the `path` of its call. `waitsFor` returns what is still missing after the call, and `done` is the result.
+// An action has a `title`, optional `fields`, a function from their values to its `request`, the name of this `change` in a preview (or
+// else a fixed `preview`), and the `path` of its call. `waitsFor` returns what is still missing after the call, and `done` is the result.
 
 import { administer } from './api.js';
 import { parseKey, toWire } from './bytes.js';
@@ -50,7 +50,7 @@ export const createKeyspace = () => ({
   done: 'The keyspace is ready.',
 });
 
-/** Sends only what the visitor has changed: the quota is shown rounded, and any rules end "follows the members". */
+/** Sends only what the visitor has changed: the quota is shown rounded, and any rules end the replication on all members. */
 export const updateKeyspace = (keyspace, before = settingsOf(keyspace)) => ({
   title: `Change keyspace ${keyspace.name}`,
   fields: settingsFields(before, 'none'),

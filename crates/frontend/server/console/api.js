@@ -70,7 +70,7 @@ async function callOnce(keyspace, path, request, signal, bytesMax) {
   return bytesMax ? readJson(response, bytesMax) : response.json().catch(lost);
 }
 
-/** Makes a call. It is only repeated if its token had expired. */
+/** Makes a call. It is only retried if its token had expired. */
 export async function call(keyspace, path, request = {}, signal = null, bytesMax = null) {
   try {
     return await callOnce(keyspace, path, request, signal, bytesMax);

@@ -40,7 +40,7 @@ export function time(unixSeconds) {
 
 /** The keys of a range of the API. */
 export function span(range) {
-  if (!range.span) return range.data_ranges ? 'root' : 'all keys';
+  if (!range.span) return range.data_ranges ? 'sequencer' : 'all keys';
   const bound = (key, open) => (key ? `"${cut(showKey(fromWire(key)), 60)}"` : open);
   return `${bound(range.span.start, 'first')} … ${bound(range.span.end, 'last')}`;
 }

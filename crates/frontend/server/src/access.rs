@@ -93,8 +93,8 @@ impl<'a> Provenance<'a> {
         self.origin.is_none_or(is_own) && matches!(self.site, None | Some(b"same-origin" | b"none"))
     }
 
-    /// Whether the host of an origin is that of the request. Many proxies leave out the port. Something else must then show that the
-    /// page is not on another port.
+    /// Whether the host of an origin equals the host of the request. Many proxies remove the port from `Host`. Then the header
+    /// `quorate-keyspace` or `Sec-Fetch-Site` must show that the page is not on another port.
     fn is_host(&self, of_origin: &[u8]) -> bool {
         let Some(port) = self.host.and_then(|host| of_origin.strip_prefix(host)) else {
             return false;
@@ -187,7 +187,7 @@ impl Access {
         Err(Box::new(if is_own_host { other_site(&origin) } else { unknown_host(name_of(&host)) }))
     }
 
-    /// Whether no other site can have given this name to the node. [`ANY`] has no effect here.
+    /// Whether this host name certainly belongs to the node, so that DNS rebinding is impossible. [`ANY`] has no effect here.
     fn is_own(&self, name: &str) -> bool {
         let matches = |known: &String| {
             (known != ANY && known.eq_ignore_ascii_case(name))

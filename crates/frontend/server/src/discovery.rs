@@ -11,7 +11,8 @@ use http::{Response, StatusCode};
 use crate::grpc::frame::Source;
 use crate::http::error_page;
 
-/// The server reads this many times the largest body before it refuses one. Most clients only read the refusal after they have sent all.
+/// The server reads and discards up to this multiple of the body limit before it refuses a body. Most clients only read the refusal after
+/// they have sent the whole body.
 const DISCARDED_FACTOR: usize = 16;
 
 pub(crate) async fn serve(
@@ -26,7 +27,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Returns `None` if the body is too large.
+/// Reads the whole body. Returns `None` if it is too large.
 async fn read(
     client: &Client,
     mut body: impl Source,

@@ -43,7 +43,7 @@ const CONNECTION_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 96 << 10;
 /// The maximum size of each of the two buffers of HTTP/1, and so of the headers of a request.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
-/// The size for Consul's clients, which need a connection for each blocking query.
+/// The size of the HTTP/1 buffers for Consul's clients, which need a connection for each blocking query.
 const CONSUL_BUFFER_BYTES: usize = 16 << 10;
 
 /// The number of bytes that distinguish HTTP/2 from HTTP/1.
@@ -77,7 +77,7 @@ pub(crate) enum Purpose {
 
 /// The first frame on a connection that a client should open to another node: GOAWAY (RFC 9113, section 6.8), which says
 /// that the server has processed no request. Clients in Go do not use a connection that begins like this, and wait before
-/// they try again. Those in Rust send a request too early, but learn that they can safely repeat it.
+/// they try again. Those in Rust send a request too early, but learn that they can safely retry it.
 const TURNED_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// How often a frontend checks whether its clients should use other nodes. The node measures its disks equally often.

@@ -43,7 +43,7 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// The replicas of the node have what was committed before its start.
+    /// The replicas of the node have caught up with the entries that were committed before its start.
     CaughtUp,
     /// The node reaches another one, to which it can forward calls.
     Forwarding,
@@ -129,7 +129,8 @@ impl Check {
     }
 }
 
-/// A shard that waits for the disk itself cannot report that, so each must also answer in time.
+/// Fails if an access to the disk hangs. A shard that is blocked on the disk cannot report that, so each shard must also answer a ping in
+/// time.
 async fn check_disk(node: &Handle) -> Result<(), String> {
     const PATIENCE_TIMEOUTS: u32 = 3;
     let answer =
@@ -146,10 +147,11 @@ async fn check_disk(node: &Handle) -> Result<(), String> {
     }
 }
 
-/// Whether the readiness of this node is independent of `default`. As long as that follows the members, the node is like one of etcd.
+/// Whether the readiness of this node is independent of the keyspace `default`. While `default` is replicated on all members, readiness
+/// depends on it, as in etcd.
 fn has_own_readiness(frontend: &Frontend) -> bool {
     let default = frontend.api.keyspaces.catalog().node.view().keyspace(KeyspaceId::DEFAULT);
-    default.is_ok_and(|found| found.is_some_and(|one| !one.rules.follows_members))
+    default.is_ok_and(|found| found.is_some_and(|one| !one.rules.replicated_on_all_members))
 }
 
 fn is_default_split(frontend: &Frontend) -> bool {
@@ -159,8 +161,8 @@ fn is_default_split(frontend: &Frontend) -> bool {
 
 /// Why `/health` fails according to the [state](catalog::KeyspaceState) of a keyspace. The reason names no other keyspace.
 ///
-/// The state follows an alarm or an election after about a second. With one range, `default` behaves exactly like etcd, so its own
-/// checks decide on those. They would not notice a data range.
+/// The state shows an alarm or an election only after about a second. A single-range `default` must behave exactly like etcd, so the direct
+/// checks of `/health` decide on those. The direct checks would not notice a problem of a data range.
 fn refusal(frontend: &Frontend, name: &str, query: &Query<'_>) -> Option<String> {
     let problems = frontend.api.keyspaces.catalog().node.problems();
     let counts_space = query.all("exclude").all(|excluded| excluded != "NOSPACE");
@@ -415,7 +417,8 @@ async fn page_or_error(
 
 /// The keyspace that a page shows, or the response if this node cannot open it.
 ///
-/// With `default`, a client also asks about the node itself. If that has no replica, the catalog stands in.
+/// A request for `default` also asks about the node itself. If the node has no replica of `default`, this function returns the catalog
+/// instead.
 async fn keyspace_of_page(
     frontend: &Rc<Frontend>,
     client: &Rc<Client>,

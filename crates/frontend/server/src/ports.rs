@@ -1,7 +1,7 @@
 //! Listens on the ports that the catalog gives to keyspaces, on each host of the client URLs.
 //!
-//! INVARIANT: A port never serves a keyspace that it is not for. Its listener closes before the next one opens, and a connection
-//! keeps the keyspace of its listener.
+//! INVARIANT: A port never serves the wrong keyspace. When a port is reassigned, the old listener closes before the new one opens, and a
+//! connection keeps the keyspace of its listener.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ fn reserve(client_urls: &[Url], port: u16, keyspace: &str) -> std::io::Result<Ve
     Ok(ports)
 }
 
-/// Follows the catalog for ever. `accept` accepts the connections on one address.
+/// Opens and closes listeners as the catalog changes. Never returns. `accept` accepts the connections on one address.
 pub(crate) async fn follow<F: Future<Output = ()> + 'static>(
     node: Handle,
     client_urls: Vec<Url>,

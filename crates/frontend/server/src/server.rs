@@ -348,8 +348,8 @@ struct Frontends {
 }
 
 impl Frontends {
-    /// Assigns a connection to the frontend with the fewest connections. If several have equally many, the first one gets
-    /// it. If descriptors are running out, it displaces other connections.
+    /// Assigns a connection to the frontend with the fewest connections, or to the first of several such frontends. If file descriptors are
+    /// running out, the new connection displaces others.
     async fn assign(&self, descriptor: u64, accepted: Accepted) {
         if let count @ 1.. = node::connections_to_displace(descriptor) {
             self.budget.free_descriptors(count);

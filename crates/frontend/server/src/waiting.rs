@@ -57,7 +57,7 @@ impl WaitingServer {
         Ok(Self { reason, thread: Some(thread) })
     }
 
-    /// Changes the reason. Returns whether it was another one before.
+    /// Sets the reason. Returns whether it has changed.
     pub fn set_reason(&self, reason: &str) -> bool {
         self.reason.send_replace(Some(reason.to_owned())).as_deref() != Some(reason)
     }

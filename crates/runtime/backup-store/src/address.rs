@@ -127,7 +127,8 @@ impl BucketAddress {
     }
 }
 
-/// Returns the rule that a value violates. `object_store` panics if a value does not fit into a URL or a header.
+/// Checks the value of a setting, and returns the violated rule as the error. `object_store` panics on a value that is not valid in a URL
+/// or a header.
 pub(crate) fn check_setting(name: &str, value: &str) -> Result<(), SettingError> {
     if value.is_empty() || !value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
         return Err(SettingError::Unprintable);
@@ -177,7 +178,7 @@ pub(crate) fn is_name(name: &str) -> bool {
         && name.split('/').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
 }
 
-/// Returns how the names in a directory begin.
+/// Returns the common prefix of all names in a directory.
 pub(crate) fn prefix_of(directory: &str) -> String {
     if directory.is_empty() { String::new() } else { format!("{directory}/") }
 }

@@ -17,7 +17,7 @@ use crate::http::{
 };
 use crate::{envelope, secrets};
 
-/// The memory for the names in one directory. It suffices for several times the most keyspaces.
+/// The memory limit for the names in one directory. It suffices for several times the maximum number of keyspaces.
 const DIRECTORIES_BYTES_MAX: usize = 32 << 20;
 /// The number of directories that one request checks for objects at a time.
 const CHECKS_MAX: usize = 8;
@@ -31,7 +31,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Blocks.
+    /// Reads the credentials and the CA file. This call blocks.
     pub(crate) fn read(
         address: &BucketAddress,
         location: &Location,
@@ -140,14 +140,14 @@ impl Bucket {
         format!("{}{name}", self.prefix)
     }
 
-    /// Returns the name of a listed path, unless it is foreign.
+    /// Returns the object name for a listed path, or `None` if the path is not a valid name in `directory`.
     fn name_in<'a>(&self, directory: &str, path: &'a Path) -> Option<&'a str> {
         let name = path.as_ref().strip_prefix(&self.prefix)?;
         (is_name(name) && name.starts_with(&prefix_of(directory))).then_some(name)
     }
 
     async fn create(&self, name: &str, object: Bytes) -> StoreResult {
-        // SeaweedFS would create a mistyped bucket for a put.
+        // Check with a listing that the bucket exists. If its name is mistyped, SeaweedFS would create it on a put.
         if !self.is_known_to_exist.load(Ordering::Relaxed) {
             self.page("", &PaginatedListOptions { max_keys: Some(1), ..Default::default() })
                 .await?;
@@ -207,7 +207,8 @@ impl Bucket {
             let page = self.page(directory, &options).await?;
             for object in &page.result.objects {
                 let Some(name) = self.name_in(directory, &object.location) else { continue };
-                // Some tools mark a directory with an empty object, whose final `/` is lost here.
+                // Some tools mark a directory with an empty object whose name ends with `/`. The listed path has lost that `/`, so a get
+                // tells such a marker from a real empty object.
                 let is_marker = object.size == 0
                     && self.get(name, REPLY_BYTES_MAX).await == Err(StoreError::NotFound);
                 if !is_marker && after.is_none_or(|after| name > after) {
@@ -288,19 +289,21 @@ fn cause(error: &Error) -> Option<&Cause> {
     causes(error).find_map(|cause| cause.downcast_ref::<Failure>()).map(|failure| &failure.cause)
 }
 
-/// The status 404 is not enough: a missing bucket and a proxy without a route also have it.
+/// Whether the error means that the object does not exist. The status 404 is not enough, because a missing bucket and a proxy without a
+/// route also return it.
 fn is_missing(error: &Error) -> bool {
     let Some(Cause::Refused { status, code }) = cause(error) else { return false };
     matches!((status.as_u16(), code.as_deref()), (404, Some("NoSuchKey" | "BlobNotFound")))
 }
 
-/// The status 409 is not enough: S3 uses it for a concurrent put, which may still fail.
+/// Whether the error means that the object already exists. The status 409 is not enough, because S3 also returns it for a concurrent put,
+/// which may still fail.
 fn is_existing(error: &Error) -> bool {
     let Some(Cause::Refused { status, code }) = cause(error) else { return false };
     matches!((status.as_u16(), code.as_deref()), (304 | 412, _) | (409, Some("BlobAlreadyExists")))
 }
 
-/// Never uses the text of `object_store`, which may contain a URL with a token, or parts of a response.
+/// Converts an error of `object_store` without copying its text, which may contain a URL with a token, or parts of a response.
 fn failed(error: &Error) -> StoreError {
     let original = error.to_string();
     let known = causes(error).find(|cause| cause.is::<Failure>() || cause.is::<std::io::Error>());

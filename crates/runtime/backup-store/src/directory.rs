@@ -49,7 +49,7 @@ impl<'a> Directory<'a> {
     pub(crate) fn execute(&self, request: StoreRequest, object_bytes_max: usize) -> StoreResult {
         check_root(self.root)?;
         let result = self.dispatch(request, object_bytes_max);
-        // If the share was unmounted meanwhile, files have only seemed to be missing.
+        // Check again. If the share was unmounted during the request, files that seemed to be missing may exist.
         check_root(self.root)?;
         self.progress.record();
         result.map_err(|error| {
@@ -94,7 +94,7 @@ impl<'a> Directory<'a> {
             }
             Err(error) => return Err(error),
         };
-        // Also what existed before: its creator may have crashed before its own sync.
+        // Sync all parent directories, even if they or the file existed before, because their creator may have crashed before its own sync.
         for parent in parents(name).rev().chain([""]) {
             self.sync(parent)?;
         }
@@ -111,7 +111,7 @@ impl<'a> Directory<'a> {
         Ok(())
     }
 
-    /// Unlike a rename, a link fails if the name exists.
+    /// Gives the temporary file its final name with a hard link. Unlike a rename, a link fails if the name exists.
     fn link(&self, temporary: &Path, name: &str) -> io::Result<()> {
         let attempt = || {
             for parent in parents(name) {
@@ -119,7 +119,7 @@ impl<'a> Directory<'a> {
             }
             fs::hard_link(temporary, self.root.join(name))
         };
-        // A concurrent deletion removes a directory while it is empty.
+        // Retry, because a concurrent deletion can remove a new directory while it is still empty.
         for _ in 1..LINK_ATTEMPTS_MAX {
             if if_present(attempt())?.is_some() {
                 return Ok(());
@@ -175,7 +175,8 @@ impl<'a> Directory<'a> {
         Ok(names)
     }
 
-    /// Reads only the directories that the page needs, and sorts only the page.
+    /// Returns the first `count_max` names after `after`, in order. It reads only the directories that this page needs, and sorts only the
+    /// page.
     fn list(&self, prefix: &str, after: &str, count_max: usize) -> io::Result<Vec<String>> {
         let is_needed = |name: &String| {
             name.as_str() > after || (name.ends_with('/') && after.starts_with(name))

@@ -3,7 +3,7 @@
 //! Each object has its own AES key, which HKDF derives from a random salt of 256 bits. So the nonce can be constant, and the number of
 //! objects has no limit. Random nonces with one key would only be safe for 2³² objects (NIST SP 800-38D §8.3).
 //!
-//! The header has its own checksum, so that damage is not reported as another name or another key.
+//! The header has its own checksum, so that corruption is not reported as a wrong name or a wrong key.
 
 use std::io::Read;
 use std::num::NonZeroU64;
@@ -33,8 +33,8 @@ pub(crate) enum OpenError {
     Foreign,
     #[error("it has an unknown format: use a newer version of Quorate")]
     Newer,
-    #[error("it is damaged")]
-    Damaged,
+    #[error("it is corrupt")]
+    Corrupt,
     #[error("it was written under another name")]
     Renamed,
     #[error("it is encrypted: give the key file")]
@@ -48,7 +48,7 @@ pub(crate) enum OpenError {
 }
 
 impl From<OpenError> for StoreError {
-    /// A lack of memory says nothing about the object, which another node may be able to read.
+    /// A lack of memory is a temporary failure. The object may be intact, and another node may be able to read it.
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::NeedsMemory => Self::Failed(error.to_string()),
@@ -99,12 +99,12 @@ impl Header {
 
     fn decode(object: &[u8]) -> Result<Self, OpenError> {
         let rest = object.strip_prefix(MAGIC).ok_or(OpenError::Foreign)?;
-        let (&version, rest) = rest.split_first().ok_or(OpenError::Damaged)?;
-        let (&key_id, rest) = rest.split_first_chunk().ok_or(OpenError::Damaged)?;
-        let (&name_hash, rest) = rest.split_first_chunk().ok_or(OpenError::Damaged)?;
-        let (&salt_or_hash, rest) = rest.split_first_chunk().ok_or(OpenError::Damaged)?;
+        let (&version, rest) = rest.split_first().ok_or(OpenError::Corrupt)?;
+        let (&key_id, rest) = rest.split_first_chunk().ok_or(OpenError::Corrupt)?;
+        let (&name_hash, rest) = rest.split_first_chunk().ok_or(OpenError::Corrupt)?;
+        let (&salt_or_hash, rest) = rest.split_first_chunk().ok_or(OpenError::Corrupt)?;
         if !rest.starts_with(&hash::<8>(&object[..object.len() - rest.len()])) {
-            return Err(OpenError::Damaged);
+            return Err(OpenError::Corrupt);
         }
         if version != VERSION {
             return Err(OpenError::Newer);
@@ -165,8 +165,8 @@ pub(crate) fn open(
     let (encoded_header, body) = object.split_at_mut(HEADER_BYTES);
     let compressed = match (header.key_id, key) {
         (None, None) if hash(body) == header.salt_or_hash => body,
-        (None, None) => return Err(OpenError::Damaged),
-        // An attacker with access to the store could have written it.
+        (None, None) => return Err(OpenError::Corrupt),
+        // Refuse an unencrypted object if a key is given, because an attacker with access to the store could have written it.
         (None, Some(_)) => return Err(OpenError::NotEncrypted),
         (Some(_), None) => return Err(OpenError::NeedsKey),
         (Some(id), Some(key)) if id != key.id() => return Err(OpenError::OtherKey),
@@ -174,15 +174,16 @@ pub(crate) fn open(
             let (cipher, nonce) = key.for_object(name, &header.salt_or_hash);
             cipher
                 .open_in_place(nonce, Aad::from(encoded_header), body)
-                .map_err(|_| OpenError::Damaged)?
+                .map_err(|_| OpenError::Corrupt)?
         }
     };
-    // `seal` declares the size. An object that lies about it is damaged.
+    // `seal` declares the size in the zstd frame, so an object that is too large for this node is recognized without decompressing it. An
+    // object that exceeds the limit without declaring so is corrupt.
     match zstd::zstd_safe::get_frame_content_size(compressed) {
         Ok(Some(bytes)) if bytes > bytes_max as u64 && bytes <= OBJECT_BYTES_MAX as u64 => {
             Err(OpenError::NeedsMemory)
         }
-        _ => decompress(compressed, bytes_max).ok_or(OpenError::Damaged),
+        _ => decompress(compressed, bytes_max).ok_or(OpenError::Corrupt),
     }
 }
 
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_above_the_limit_of_its_reader_is_not_damaged() {
+    fn an_object_above_the_limit_of_its_reader_is_not_corrupt() {
         let within =
             |bytes| super::open("a", seal("a", &[0; 1000], None).unwrap().into(), None, bytes);
         assert!(within(1000).is_ok());
@@ -248,10 +249,10 @@ mod tests {
         for key in [None, KEY] {
             let object = sealed(key);
             assert_eq!(open("a", object.clone(), key).unwrap(), "content");
-            assert_eq!(open("a", [&object[..], &[0]].concat(), key), Err(OpenError::Damaged));
+            assert_eq!(open("a", [&object[..], &[0]].concat(), key), Err(OpenError::Corrupt));
             for index in 0..object.len() {
                 let expected =
-                    Err(if index < MAGIC.len() { OpenError::Foreign } else { OpenError::Damaged });
+                    Err(if index < MAGIC.len() { OpenError::Foreign } else { OpenError::Corrupt });
                 let mut changed = object.clone();
                 changed[index] ^= 1;
                 assert_eq!(open("a", changed, key), expected);
@@ -274,7 +275,7 @@ mod tests {
         let mut object = sealed(KEY);
         let forged = Header { name_hash: hash(b"b"), ..Header::decode(&object).unwrap() };
         object[..HEADER_BYTES].copy_from_slice(&forged.encode());
-        assert_eq!(open("b", object, KEY), Err(OpenError::Damaged));
+        assert_eq!(open("b", object, KEY), Err(OpenError::Corrupt));
     }
 
     #[test]

@@ -25,15 +25,16 @@ use crate::progress::{CURRENT, Progress};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Below the 20 seconds after which S3 closes an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// An upload makes progress whenever the connection takes this much.
+/// The size of the chunks of an upload. Each chunk that the connection accepts counts as progress.
 const CHUNK_BYTES: usize = 16 << 10;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const CODE_BYTES_MAX: usize = 48;
 const CAUSE_CHARS_MAX: usize = 160;
-/// Where a cloud gives credentials to its machines. `object_store` asks there last.
+/// The metadata services from which cloud machines get credentials. `object_store` tries them last, so an error there means that it has
+/// found no credentials.
 const METADATA_HOSTS: [&str; 2] = ["169.254.169.254", "metadata.google.internal"];
 
-/// The size of a response that is no object. It suffices for a page of the longest names.
+/// The maximum size of a response other than an object. It suffices for a page of the longest names.
 pub(crate) const REPLY_BYTES_MAX: usize = 2 << 20;
 
 tokio::task_local! {
@@ -139,7 +140,7 @@ impl Transport {
                 .http1_only()
         };
         let client = builder().tls_certs_merge(authorities.clone()).build();
-        // A minimal container has no authorities, and needs none for `http://`.
+        // Fall back to the given authorities alone. A minimal container has no system authorities, and needs none for `http://`.
         let client = client.or_else(|_| builder().tls_certs_only(authorities).build());
         client.map(Self).map_err(|_| LocationError::InvalidAuthorities)
     }

@@ -4,7 +4,7 @@
 //! key and the credentials (`secrets`), puts the object into an `envelope`, and goes to the `bucket` or the `directory` that its
 //! URL names (`address`). `docs/reference/object-stores.md` describes URLs, credentials and the envelope.
 //!
-//! Nothing here repeats a failed request. The caller does, so that the simulator can test it.
+//! Nothing here retries a failed request. The caller does, so that the simulator can test it.
 
 mod address;
 mod bucket;
@@ -61,8 +61,8 @@ impl RealStores {
         }
     }
 
-    /// Lets the read of an object above `object_bytes` fail, and the reads of each location share `memory_bytes`. A few compressed
-    /// kilobytes can be an object of any size.
+    /// Limits the memory for reads: reading an object above `object_bytes` fails, and the concurrent reads of each location share
+    /// `memory_bytes`. The limit is needed because a few compressed kilobytes can expand to an object of any size.
     #[must_use]
     pub fn reading_within(self, object_bytes: usize, memory_bytes: usize) -> Self {
         let object_bytes = object_bytes.clamp(1, OBJECT_BYTES_MAX);
@@ -145,13 +145,14 @@ struct Worker {
 
 impl Worker {
     fn start() -> std::io::Result<Self> {
-        // The thread starts first. If that fails, no runtime is dropped here, which would panic in an async caller.
+        // Start the thread before creating the runtime. Otherwise a failure to start it would drop the runtime here, which panics in an
+        // async caller.
         let (give, take) = oneshot::channel::<tokio::runtime::Runtime>();
         let (stop, stopped) = oneshot::channel();
         std::thread::Builder::new().name("objects".to_owned()).spawn(move || {
             let Ok(runtime) = take.blocking_recv() else { return };
             let _dropped = runtime.block_on(stopped);
-            // A call to a file system may never return.
+            // Do not wait for blocking tasks, because a call to a file system may never return.
             runtime.shutdown_background();
         })?;
         let runtime = Builder::new_current_thread()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use backup::store::StoreError;
 use tokio::time::{Instant, timeout_at};
 
-/// Ends work that makes progress, but never finishes.
+/// The time limit for a request that keeps making progress, but never finishes.
 const DURATION_MAX: Duration = Duration::from_secs(15 * 60);
 /// The time in which an upload fills the buffers of its connection.
 const BUFFERING_MAX: Duration = Duration::from_secs(2);
@@ -37,8 +37,8 @@ impl Progress {
         }
     }
 
-    /// Records that a connection has taken bytes. At first its buffers do so even if the store is silent, which must not keep the other
-    /// requests of the location waiting.
+    /// Records that a connection has accepted bytes of an upload. At the start of an upload, the socket buffers accept bytes even if the
+    /// store is silent. That does not count for the location, so that it does not keep the other requests waiting.
     pub(crate) fn record_sent(&self, upload_start: Instant) {
         if upload_start.elapsed() > BUFFERING_MAX {
             self.record();

@@ -14,7 +14,7 @@ use crate::error::{LocationError, RequestError};
 use crate::progress::{CURRENT, Progress};
 use crate::{canceled, envelope, secrets};
 
-/// The number of locations that have requests, or a cached client.
+/// The maximum number of locations that have requests, or a cached client.
 pub(crate) const LOCATIONS_MAX: usize = 256;
 /// The number of requests that run at a time, for each location.
 pub(crate) const RUNNING_MAX: usize = 16;
@@ -63,7 +63,7 @@ pub(crate) struct Queue {
     location: Location,
     address: Address,
     slots: Arc<Semaphore>,
-    /// A get needs one of these, too.
+    /// A get needs one of these slots in addition, which bounds the memory for objects.
     read_slots: Semaphore,
     object_bytes_max: usize,
     progress: Arc<Progress>,
@@ -170,7 +170,8 @@ impl Running {
         }
     }
 
-    /// Runs `work` on another thread. It keeps the slot even after a timeout, so a hung file system takes no further threads.
+    /// Runs `work` on a blocking thread. The work keeps the request's slot even after a timeout, so a hung file system cannot occupy more
+    /// threads than there are slots.
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,

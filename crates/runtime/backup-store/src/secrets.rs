@@ -10,13 +10,13 @@ use crate::address::{Provider, Setting, check_setting};
 use crate::envelope::Key;
 use crate::error::{CredentialsError, LocationError};
 
-/// A bundle of all public certificate authorities fits into it.
+/// The maximum size of a file. Even a bundle of all public certificate authorities is smaller.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a small regular file. `what` names its purpose.
 pub(crate) fn read_file(what: &'static str, path: &str) -> Result<Vec<u8>, LocationError> {
     if !Path::new(path).is_absolute() {
-        // It may be the secret itself.
+        // The error omits the path, because the user may have passed the secret itself instead.
         return Err(LocationError::RelativePath { what });
     }
     let read = || {
@@ -53,7 +53,7 @@ fn parse_key(bytes: &[u8]) -> Option<[u8; 32]> {
         Some(digits) if digits.len() == 64 => {
             Some(std::array::from_fn(|index| digits[2 * index] * 16 + digits[2 * index + 1]))
         }
-        // 32 digits are half of a key, not 32 random bytes.
+        // Refuse any other number of hexadecimal digits. In particular, 32 digits are half of a key, not 32 random bytes.
         Some(_) => None,
         None => bytes.try_into().ok(),
     }
@@ -76,7 +76,7 @@ pub(crate) fn read_credentials(
         .map_err(|fault| LocationError::InvalidCredentials { path: path.to_owned(), fault })
 }
 
-/// Its value is JSON, usually with several lines.
+/// The setting for the key of a Google service account. Its value is JSON, usually with several lines.
 const GOOGLE_KEY: &str = "google_service_account_key";
 
 fn from_environment(provider: Provider) -> Result<Vec<Setting>, LocationError> {

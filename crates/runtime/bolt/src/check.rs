@@ -7,7 +7,7 @@ use crate::read::{Bucket, Entry, Problem, ReadAt, ReadError, Reader, Root};
 /// If the header of a freelist contains this count, the first word of the list contains the number of pages.
 const COUNT_IN_BODY: u16 = 0xFFFF;
 
-/// The memory for the pages above any page, which each reader holds. Those of etcd need kilobytes.
+/// The most memory for the ancestors of a page, which a reader holds while it reads that page. In etcd's files they need kilobytes.
 const ABOVE_BYTES_MAX: u64 = 16 << 20;
 /// The memory for a parsed element, and for its place in the check.
 const ELEMENT_BYTES: u64 = 256;

@@ -31,7 +31,7 @@
 //! - [`Writer`] creates a database from keys in ascending order. It writes each page once, from the beginning to the
 //!   end of the file, and then the two meta pages. It needs memory for one page per level of the tree, and one key with
 //!   its value.
-//! - [`Reader`] reads the buckets of a file that may be damaged or malicious. [`Reader::check`] checks all pages, like
+//! - [`Reader`] reads the buckets of a file that may be corrupt or malicious. [`Reader::check`] checks all pages, like
 //!   `bbolt check`.
 //! - [`sort::Sorter`] sorts keys and values with bounded memory, for sources that are not sorted by key.
 //! - [`etcd`] defines the contents of etcd's buckets.

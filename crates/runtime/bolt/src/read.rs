@@ -1,4 +1,4 @@
-//! Reads databases that may be damaged or malicious.
+//! Reads databases that may be corrupt or malicious.
 //!
 //! Each page is validated when it is loaded (see [`crate::node`]). The code after that can trust its contents.
 
@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 64;
 /// The maximum nesting of buckets. etcd uses one level.
 const NESTING_MAX: usize = 32;
 
-/// The page sizes at which the second meta page is searched for if the first one is damaged, as powers of two.
+/// The page sizes at which the second meta page is searched for if the first one is corrupt, as powers of two.
 const PAGE_SIZE_LOG2: std::ops::RangeInclusive<u32> = 10..=24;
 
 /// A file, or another source that can be read at any offset, also concurrently.
@@ -91,7 +91,7 @@ pub enum ReadError {
     #[error("reading the database failed: {0}")]
     Io(#[from] io::Error),
     /// Both meta pages are invalid.
-    #[error("not a bbolt database of version 2, or both of its meta pages are damaged")]
+    #[error("not a bbolt database of version 2, or both of its meta pages are corrupt")]
     NoValidMeta,
     /// The file is shorter than its meta page requires.
     #[error("the database is cut short: {bytes} bytes of {expected}")]
@@ -101,8 +101,8 @@ pub enum ReadError {
         /// The length according to the meta page.
         expected: u64,
     },
-    /// A page is damaged.
-    #[error("page {} of the database is damaged: {problem}", page.0)]
+    /// A page is corrupt.
+    #[error("page {} of the database is corrupt: {problem}", page.0)]
     Page {
         /// The page. 0 for an inline bucket, which has no page of its own.
         page: PageId,
@@ -145,7 +145,7 @@ pub enum Problem {
     #[error("nested too deeply")]
     TooDeep,
     /// The value of a bucket element is too short.
-    #[error("a damaged bucket element")]
+    #[error("a corrupt bucket element")]
     BucketHeader,
     /// The page is reachable twice, or it is reachable and also in the freelist.
     #[error("in use twice")]
@@ -264,7 +264,7 @@ fn is_plausible(meta: &Meta) -> bool {
 
 /// A bucket of a database.
 ///
-/// In a damaged file, a bucket may be reachable several times. Call [`Reader::check`] before you read all buckets
+/// In a corrupt file, a bucket may be reachable several times. Call [`Reader::check`] before you read all buckets
 /// recursively.
 #[derive(Debug)]
 pub struct Bucket<'a, R> {

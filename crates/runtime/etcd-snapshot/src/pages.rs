@@ -23,7 +23,7 @@ use crate::write::{Description, Pages, chunks};
 
 const SECTOR_BYTES: usize = 512;
 
-/// A page ends with the record at which it is full.
+/// The maximum size of a message. A page can exceed its nominal size by one record.
 const MESSAGE_BYTES_MAX: usize = 2 * mvcc::RECORD_BYTES_MAX;
 
 /// The size of one write of the converted file.
@@ -163,7 +163,7 @@ pub fn snapshot_from_pages(
     Guards::of(&view).map_err(io::Error::other)
 }
 
-/// Writes the rows of a view and a history in etcd's format, in a process that is no node. Blocks.
+/// Writes the rows of a view and a history in etcd's format, for callers outside of a node. Blocks.
 ///
 /// # Errors
 /// If the history cannot be read, or a file cannot be written.

@@ -115,7 +115,7 @@ pub struct ScratchFile<'a> {
 }
 
 impl ScratchFile<'_> {
-    /// The file is read only once, so it should not displace other data from the cache of the operating system.
+    /// Regularly evicts what was read from the page cache. The file is read only once, so it should not displace other data there.
     fn has_read(&self, offset: u64, bytes: usize) {
         let end = offset + bytes as u64;
         if offset / CHECK_INTERVAL_BYTES < end / CHECK_INTERVAL_BYTES {

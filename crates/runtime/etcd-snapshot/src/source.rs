@@ -12,12 +12,12 @@ use tokio::sync::{oneshot, watch};
 
 use crate::write::Pages;
 
-/// The number of ranges that a snapshot asks for their holds at the same time.
+/// The number of ranges that a snapshot asks at the same time to hold their history.
 const HOLDS_AT_ONCE: usize = 16;
 
 /// The state of a snapshot.
 pub struct HistorySource {
-    /// The only range, or the root.
+    /// The only range, or the sequencer.
     pub view: View,
     /// `None` unless the keyspace is split.
     pub ranges: Option<Ranges>,
@@ -29,25 +29,28 @@ pub struct Ranges {
     runtime: tokio::runtime::Handle,
     sources: Vec<Source>,
     recoveries: Option<u64>,
-    /// Tells the task that renews the holds of ranges that splits and merges have created.
+    /// Sends the current list of ranges to the task that renews the holds, so that it also covers ranges that splits and merges have
+    /// created.
     holds: watch::Sender<Vec<Source>>,
 }
 
 impl Ranges {
-    /// Returns `None` unless the view shows a root.
-    pub async fn hold(handle: &Handle, root: &View) -> Result<Option<Self>, Error> {
-        if Layout::of(root)?.is_none() {
+    /// Asks the data ranges to hold the history at the revision of `root`, and keeps renewing the holds. Returns `None` if the view is not
+    /// that of a sequencer.
+    pub async fn hold(handle: &Handle, sequencer: &View) -> Result<Option<Self>, Error> {
+        if Layout::of(sequencer)?.is_none() {
             return Ok(None);
         }
         check_no_range_is_lost(handle)?;
-        let sources = Source::all(root, handle.range())?;
+        let sources = Source::all(sequencer, handle.range())?;
         let recoveries = recoveries(handle)?;
-        let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };
+        let query =
+            HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(sequencer)) };
         let (holds, mut wanted) = watch::channel(sources.clone());
         let node = handle.clone();
         let mut all = sources.clone();
         tokio::spawn(async move {
-            // If a hold fails, so may a later query of the snapshot, which reports that.
+            // Ignore failed renewals. If a hold is lost, a later query of the snapshot fails and reports that.
             while !matches!(tokio::time::timeout(HOLD_TIME / 4, wanted.changed()).await, Ok(Err(_)))
             {
                 all.clone_from(&wanted.borrow());
@@ -63,14 +66,15 @@ impl Ranges {
     /// The ranges that have the keys now. Blocks.
     fn current(&self) -> Option<Vec<Source>> {
         let handle = self.handle.clone();
-        let (sender, root) = oneshot::channel();
+        let (sender, sequencer) = oneshot::channel();
         self.runtime.spawn(async move { drop(sender.send(handle.read_index().await)) });
-        let sources = Source::all(&root.blocking_recv().ok()?.ok()?, self.handle.range()).ok()?;
+        let sources =
+            Source::all(&sequencer.blocking_recv().ok()?.ok()?, self.handle.range()).ok()?;
         self.holds.send_replace(sources.clone());
         Some(sources)
     }
 
-    /// Blocks.
+    /// Reads one page of history from a data range. Blocks.
     fn ask(&self, source: &Source, query: Query) -> Result<HistoryPage, Error> {
         let handle = self.handle.clone();
         let range = source.span.id();
@@ -86,7 +90,7 @@ impl Ranges {
     }
 }
 
-/// A query for such a range would end with a timeout, which does not tell the reason.
+/// Fails if a range has lost all its replicas. A query to such a range would only time out, without telling the reason.
 fn check_no_range_is_lost(handle: &Handle) -> Result<(), Error> {
     let catalog = handle.catalog().view();
     let Some(keyspace) = catalog.keyspace(handle.keyspace_id())? else { return Ok(()) };
@@ -111,7 +115,7 @@ async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Resul
         let queries = some.iter().map(|source| (source.span.id(), source.hold(query))).collect();
         result = result.and(handle.query_all(queries).await.into_iter().try_for_each(|answer| {
             match answer {
-                // The reader finds the ranges that have these keys now.
+                // The range was split or merged. The reader later finds the ranges that have its keys now.
                 Err(Error::RangeChanged | Error::KeyspaceNotFound) => Ok(()),
                 answer => answer.map(drop),
             }
@@ -121,7 +125,7 @@ async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Resul
 }
 
 impl HistorySource {
-    /// The iterator blocks.
+    /// Returns the pages of the history. The iterator blocks.
     pub fn pages<'a>(&'a self, pacer: &'a dyn Pacer) -> Pages<'a> {
         let Some(ranges) = &self.ranges else {
             return Box::new(Reader::pages_of(&self.view, DataSpan::default()));

@@ -88,7 +88,8 @@ pub fn chunks<'a>(
             last = last.max(version.revision.main);
             put(version)
         })?;
-        // The file has the revision of its last version. A transaction that deletes the key that it has created leaves none.
+        // etcd derives the revision of a file from its last version. A transaction that creates a key and deletes it again leaves no
+        // version, so add an empty one.
         if last < view.revision().0 {
             let revision = RevisionKey { main: view.revision().0, sub: 0, tombstone: false };
             put(&Version { revision, encoded: Bytes::new() })?;
@@ -96,7 +97,7 @@ pub fn chunks<'a>(
         Ok::<_, SnapshotError>(())
     })?;
     let mut leases = keyspace::leases(view)?;
-    // A client may choose a negative id. The file has them last.
+    // A client may choose a negative id. The file orders ids as unsigned numbers, so those come last.
     leases.sort_by_key(|(id, _)| id.0.cast_unsigned());
     writer.leases(leases.into_iter().map(|(id, ttl_s)| bolt::etcd::Lease {
         id: id.0,

@@ -61,7 +61,8 @@ pub struct Config {
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is
     /// permanently lost.
     pub force_new_cluster: bool,
-    /// What that adds to the revision of each keyspace. With 0, those with one range and no guards keep theirs.
+    /// The amount that `force_new_cluster` adds to the revision of each keyspace. With 0, single-range keyspaces without guards keep their
+    /// revisions.
     pub forced_bump: u64,
     /// The interval between heartbeats of a leader.
     pub heartbeat_interval: Duration,
@@ -83,12 +84,12 @@ pub struct Config {
     pub core: CoreSettings,
     /// The sizes of caches and memtables.
     pub memory: Memory,
-    /// The maximum time between a change and the checkpoint that includes it.
-    pub checkpoint_interval: Duration,
-    /// The number of entries that remain in the log after a checkpoint, for slow followers.
+    /// The maximum time between a change and the memtable flush that includes it.
+    pub memtable_flush_interval: Duration,
+    /// The number of entries that remain in the log after a memtable flush, for slow followers.
     pub snapshot_catchup_entries: u64,
-    /// The same number for each keyspace other than `default`, if it is lower. There may be many of them, and each entry uses 16
-    /// bytes of memory in addition to its space in the log.
+    /// Like `snapshot_catchup_entries`, for each keyspace other than `default`, if it is lower. There may be many keyspaces, and each entry
+    /// uses 16 bytes of memory in addition to its space in the log.
     pub range_catchup_entries: u64,
     /// The maximum number of changes that one step of garbage collection after a compaction examines.
     pub compaction_batch: usize,
@@ -135,7 +136,7 @@ impl Config {
                 ..CoreSettings::default()
             },
             memory: Memory::of_this_process(),
-            checkpoint_interval: Duration::from_secs(30),
+            memtable_flush_interval: Duration::from_secs(30),
             snapshot_catchup_entries: 5_000,
             range_catchup_entries: 500,
             compaction_batch: mvcc::Limits::default().collect_changes,
@@ -165,7 +166,7 @@ impl Config {
     }
 
     /// Whether the first start creates a new cluster.
-    pub(crate) fn founds_cluster(&self) -> bool {
+    pub(crate) fn bootstraps_cluster(&self) -> bool {
         self.initial_state == InitialState::New && self.join_urls.is_empty() && self.set.is_none()
     }
 
@@ -196,8 +197,10 @@ impl Config {
                 self.heartbeat_interval.as_millis()
             ));
         }
-        if self.memory.checkpoint_bytes > self.memory.memtable_bytes_max / 4 {
-            return Err("memtable_bytes_max must be at least 4 times checkpoint_bytes".to_owned());
+        if self.memory.memtable_flush_bytes > self.memory.memtable_bytes_max / 4 {
+            return Err(
+                "memtable_bytes_max must be at least 4 times memtable_flush_bytes".to_owned()
+            );
         }
         if !(1..=100).contains(&self.core.control.background_percent) {
             return Err("--background-percent must be between 1 and 100".to_owned());

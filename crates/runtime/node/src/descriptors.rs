@@ -7,13 +7,13 @@
 //! | connections of clients | 11/16; then each new one displaces others, and at 3/4 it is refused |
 //! | temporary files of snapshots | while 13/16 are not in use |
 //! | connections of unidentified peers | 1/16 |
-//! | health checks of services | 1/32, and 1/64 for their surveys |
+//! | health checks of services | 1/32, and 1/64 for their connectivity probes |
 //!
 //! A new descriptor has the lowest free number, which shows how many are in use.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The engine keeps its files open, and the usual soft limit is only 1,024.
+/// Raises the soft limit for open files. The engine keeps its files open, and the usual soft limit is only 1,024.
 pub(crate) fn raise_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // macOS refuses an unlimited number, and may refuse more than 10,240.
@@ -23,7 +23,7 @@ pub(crate) fn raise_limit() {
     }
 }
 
-/// So many 64ths of the limit.
+/// Returns `parts` 64ths of the limit.
 fn share(parts: u64) -> u64 {
     getrlimit(Resource::Nofile).current.map_or(u64::MAX, |limit| limit.saturating_mul(parts) / 64)
 }

@@ -69,7 +69,7 @@ pub(crate) struct NodeResources {
     pub(crate) shard_loads: ArcSwap<Vec<crate::ShardLoad>>,
     pub(crate) wall_clock: ArcSwap<proto::quoratepb::NodeClock>,
     pub(crate) in_flight: Arc<Limit>,
-    /// A pending request counts once more for each of these numbers of bytes.
+    /// A pending request counts as one more request for each multiple of this size.
     pub(crate) request_unit_bytes: usize,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) nodes: ArcSwap<Vec<placement::Node>>,
@@ -92,7 +92,7 @@ pub(crate) struct NodeResources {
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) shared: Arc<NodeResources>,
-    /// That of the shard with the range.
+    /// The inbox of the shard that has the range.
     pub(crate) inbox: Inbox,
     served: Arc<Served>,
     name: Arc<str>,
@@ -192,7 +192,8 @@ impl Handle {
         })
     }
 
-    /// The shard whose data range has all keys of a request, unless it is stuck or has the root. An old layout only costs a detour.
+    /// Returns the inbox of the shard whose data range has all keys of a request. Returns `None` if the request must go to the sequencer's
+    /// shard, for example because the other shard is stalled. An outdated layout only costs a detour.
     fn inbox_for(&self, request: &Request) -> Option<Inbox> {
         let shards = self.inbox.shards();
         if shards == node_core::ShardCount::ONE || self.has_lagging_queue() {
@@ -200,7 +201,7 @@ impl Handle {
         }
         let shard = shards.of_data_range(self.served.layout.load().as_ref()?.only_range(request)?);
         let other = (shard != shards.of(self.id)).then(|| self.inbox.of(shard))?;
-        other.stuck_since().is_none().then_some(other)
+        other.stalled_since().is_none().then_some(other)
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -209,7 +210,7 @@ impl Handle {
     /// Returns an error if leadership could not be confirmed in time.
     pub async fn read_index(&self) -> Result<View, Error> {
         self.ask(Reply::Ready, |token| Input::ReadIndex(self.served.reference(), token)).await?;
-        // The core thread no longer updates the view then.
+        // The core thread no longer updates the view of a handle that has ended.
         self.ended().map_or_else(|| Ok(self.view()), Err)
     }
 
@@ -243,11 +244,11 @@ impl Handle {
         **self.shared.wall_clock.load()
     }
 
-    /// The status of this member's replica of the keyspace. In a stuck shard it has no leader, so the frontends try other nodes.
+    /// The status of this member's replica of the keyspace. In a stalled shard it has no leader, so the frontends try other nodes.
     #[must_use]
     pub fn range_status(&self) -> RangeStatus {
         let mut status = self.served.status();
-        if self.inbox.stuck_since().is_some() {
+        if self.inbox.stalled_since().is_some() {
             status.leader = None;
         }
         status
@@ -279,7 +280,7 @@ impl Handle {
     #[must_use]
     pub fn subscribe(&self) -> mpsc::Receiver<Arc<Commit>> {
         let feed = self.served.subscribe();
-        // The core thread ends this when the range has no feed any more, so the feed must exist first.
+        // The core thread marks a range without feeds as unwatched, so the feed must exist first.
         self.inbox.input(Input::Watched(self.served.range, true));
         feed
     }
@@ -334,7 +335,7 @@ impl Handle {
         self.shared.watchdog.register(registry);
     }
 
-    /// What watches the threads, the jobs and the mirrors of this node.
+    /// The watchdog for the threads, the jobs and the mirrors of this node.
     #[must_use]
     pub fn watchdog(&self) -> &crate::Watchdog {
         &self.shared.watchdog
@@ -363,12 +364,13 @@ impl Handle {
         self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// The permits for a request to the shard, which counts `count` times.
+    /// Acquires the permits for a request that counts as `count` pending requests.
     fn permits(&self, count: usize) -> Result<[Permit; 2], Error> {
-        // A stuck shard would keep the request and its permits for ever. One that is only overloaded recovers earlier.
+        // A stalled shard would keep the request and its permits for ever. A shard that is only overloaded recovers before the request
+        // timeout.
         if self
             .inbox
-            .stuck_since()
+            .stalled_since()
             .is_some_and(|since| self.now() >= since + self.shared.request_timeout)
         {
             return Err(Error::NoReplica);

@@ -14,12 +14,12 @@ const ASSUMED_BYTES: usize = 2048 * MIB;
 pub struct Memory {
     /// The maximum size of the state engine's cache.
     pub engine_cache_bytes: usize,
-    /// The size of the memtables at which a checkpoint writes them to the state engine, if the member has little data.
-    pub checkpoint_bytes_min: usize,
-    /// The same with much data.
-    pub checkpoint_bytes: usize,
-    /// The size of the memtables at which writes wait for a checkpoint. They slow down from half of it. At least four
-    /// times `checkpoint_bytes`.
+    /// The size of the memtables at which a flush writes them to the state engine, if the member has little data.
+    pub memtable_flush_bytes_min: usize,
+    /// The size at which a flush writes the memtables if the member has much data.
+    pub memtable_flush_bytes: usize,
+    /// The size of the memtables at which writes wait for a flush. They slow down from half of it. At least four
+    /// times `memtable_flush_bytes`.
     pub memtable_bytes_max: usize,
     /// The size of the newest log entries that a range keeps in memory for its followers.
     pub log_cache_bytes: usize,
@@ -36,7 +36,7 @@ pub struct ImportMemory {
     pub at_once: usize,
     /// The memory in which each one sorts. With less, it needs more passes.
     pub sort_bytes: usize,
-    /// The memory for the leases, users and roles of a backup. The least amount suffices for the default limits of a keyspace.
+    /// The memory for the leases, users and roles of a backup. Its minimum suffices for the default limits of a keyspace.
     pub rows_bytes: usize,
     /// The largest object that the node reads from a store. An object has 4 MiB, and one more key with its value.
     pub object_bytes: usize,
@@ -59,8 +59,8 @@ impl Memory {
         let bytes = bytes.max(Self::BYTES_MIN);
         Memory {
             engine_cache_bytes: (bytes / 8).min(128 * MIB),
-            checkpoint_bytes_min: (bytes / 32).min(6 * MIB),
-            checkpoint_bytes: (bytes / 32).min(32 * MIB),
+            memtable_flush_bytes_min: (bytes / 32).min(6 * MIB),
+            memtable_flush_bytes: (bytes / 32).min(32 * MIB),
             memtable_bytes_max: (bytes / 4).min(512 * MIB),
             log_cache_bytes: MIB,
             client_bytes: bytes / 4,
@@ -80,7 +80,7 @@ impl Memory {
         }
     }
 
-    /// The memory of the process from which it is about to run out. With little memory, the parts of a fixed size count, too.
+    /// The memory use at which the process is about to run out of memory. With little memory, the parts of a fixed size count, too.
     #[must_use]
     pub fn critical_bytes(&self) -> usize {
         (self.total_bytes / 8 * 7).max(self.client_bytes.saturating_add(512 * MIB))

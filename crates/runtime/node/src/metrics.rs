@@ -29,18 +29,18 @@ pub(crate) struct Metrics {
     commit_seconds: Histogram,
     /// The duration of a turn of the core in which it has applied changes of keys, in any keyspace.
     pub(crate) apply_seconds: Histogram,
-    /// Infinite without a bound.
+    /// The bound for the error of the wall clock. Infinite if there is none.
     pub(crate) clock_error_seconds: Gauge<f64, AtomicU64>,
     /// The bytes written to the log.
     pub(crate) log_bytes: Counter,
     known_peers: Family<[(&'static str, Member); 2], Gauge>,
     /// Connections to a peer port that were closed because too many were not identified.
     pub(crate) handshakes_dropped: Counter,
-    /// The duration of a checkpoint.
-    pub(crate) checkpoint_seconds: Histogram,
+    /// The duration of a memtable flush.
+    pub(crate) memtable_flush_seconds: Histogram,
     slow_applies: Counter,
     late_heartbeats: Counter,
-    resizes: Counter,
+    splits_and_merges: Counter,
     raft_messages: Counter,
     allocations: Counter,
     leader_changes: Counter,
@@ -56,7 +56,7 @@ pub(crate) struct Metrics {
     ranges_led: Gauge,
     ranges: Gauge,
     ranges_awake: Gauge,
-    ranges_unsettled: Gauge,
+    ranges_unconverged: Gauge,
     pub(crate) shards: Shards,
     disk_full: Gauge,
     problems: Family<[(&'static str, &'static str); 1], Gauge>,
@@ -146,19 +146,23 @@ pub(crate) struct Shards {
 impl Shards {
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
-            "quorate_shard_busy_seconds",
-            "The time in which the thread of a shard has had work",
+            "quorate_core_thread_busy_seconds",
+            "The time in which a core thread has had work",
             self.busy_seconds.clone(),
         );
         registry.register(
-            "quorate_shard_queued_events",
-            "The events that wait for a shard",
+            "quorate_core_thread_queued_events",
+            "The events that wait for a core thread",
             self.queued.clone(),
         );
-        registry.register("quorate_shard_ranges", "The replicas in a shard", self.ranges.clone());
         registry.register(
-            "quorate_shard_ranges_led",
-            "The ranges that a shard leads",
+            "quorate_core_thread_ranges",
+            "The replicas on a core thread",
+            self.ranges.clone(),
+        );
+        registry.register(
+            "quorate_core_thread_ranges_led",
+            "The ranges that a core thread leads",
             self.ranges_led.clone(),
         );
     }
@@ -222,10 +226,10 @@ impl Metrics {
             log_bytes: Counter::default(),
             known_peers: Family::default(),
             handshakes_dropped: Counter::default(),
-            checkpoint_seconds: seconds(),
+            memtable_flush_seconds: seconds(),
             slow_applies: Counter::default(),
             late_heartbeats: Counter::default(),
-            resizes: Counter::default(),
+            splits_and_merges: Counter::default(),
             raft_messages: Counter::default(),
             allocations: Counter::default(),
             leader_changes: Counter::default(),
@@ -241,7 +245,7 @@ impl Metrics {
             ranges: Gauge::default(),
             ranges_awake: Gauge::default(),
             clock_error_seconds: Gauge::default(),
-            ranges_unsettled: Gauge::default(),
+            ranges_unconverged: Gauge::default(),
             shards: Shards::default(),
             disk_full: Gauge::default(),
             problems: Family::default(),
@@ -285,7 +289,7 @@ impl Metrics {
             (&self.late_heartbeats, status.late_heartbeats),
             (&self.raft_messages, status.counts.raft_messages),
             (&self.allocations, bounded::allocations()),
-            (&self.resizes, status.counts.resizes),
+            (&self.splits_and_merges, status.counts.splits_and_merges),
             (&self.proposals_failed, status.counts.proposals_failed),
             (&self.confirmed_by_lease, status.counts.confirmed_by_lease),
             (&self.confirmed_by_quorum, status.counts.confirmed_by_quorum),
@@ -299,13 +303,13 @@ impl Metrics {
         self.ranges_led.set(signed(status.counts.ranges_led as u64));
         self.ranges.set(signed(status.counts.ranges as u64));
         self.ranges_awake.set(signed(status.ranges_awake as u64));
-        self.ranges_unsettled.set(signed(status.counts.ranges_unsettled as u64));
+        self.ranges_unconverged.set(signed(status.counts.ranges_unconverged as u64));
         self.disk_full.set(i64::from(status.full_disk.is_some_and(FullDisk::is_own)));
     }
 
     pub(crate) fn observe_shards(&self, loads: &[crate::ShardLoad]) {
         for (shard, load) in (0..).zip(loads) {
-            let label = [("shard", shard)];
+            let label = [("core_thread", shard)];
             let busy = load.busy.as_secs_f64().to_bits();
             self.shards.busy_seconds.get_or_create(&label).inner().store(busy, Ordering::Relaxed);
             self.shards.queued.get_or_create(&label).set(signed(load.queued as u64));
@@ -361,9 +365,9 @@ impl Metrics {
             ("quorate_ranges", "Ranges with a replica on this member", &self.ranges),
             ("quorate_ranges_awake", "Ranges whose state is open", &self.ranges_awake),
             (
-                "quorate_ranges_unsettled",
+                "quorate_ranges_unconverged",
                 "Ranges that this member leads, and has yet to adapt to their placements",
-                &self.ranges_unsettled,
+                &self.ranges_unconverged,
             ),
             (
                 "quorate_disk_full",
@@ -382,7 +386,7 @@ impl Metrics {
             ),
             (
                 "quorate_state_file_bytes",
-                "Size of the compressed files with the rows, including replaced rows that no merge has removed yet",
+                "Size of the compressed files with the rows, including replaced rows that no LSM compaction has removed yet",
                 &self.size.file,
             ),
             (
@@ -415,9 +419,9 @@ impl Metrics {
                 &self.apply_seconds,
             ),
             (
-                "quorate_checkpoint_duration_seconds",
-                "Duration of a checkpoint, which writes changes from memory to disk in the background",
-                &self.checkpoint_seconds,
+                "quorate_memtable_flush_duration_seconds",
+                "Duration of a memtable flush, which writes changes from memory to disk in the background",
+                &self.memtable_flush_seconds,
             ),
         ] {
             registry.register(name, help, histogram.clone());
@@ -428,9 +432,9 @@ impl Metrics {
         self.register_commit_wait(registry);
         for (name, help, counter) in [
             (
-                "quorate_range_resizes",
+                "quorate_range_splits_and_merges",
                 "Splits and merges that this member has applied",
-                &self.resizes,
+                &self.splits_and_merges,
             ),
             (
                 "etcd_server_slow_apply",

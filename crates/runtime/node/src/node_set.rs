@@ -6,10 +6,10 @@ use ring::hmac;
 /// Stands for the number of a node in the pattern of the peer URLs.
 const NUMBER: &str = "{}";
 
-/// An applicant asks all nodes at the same time.
+/// The maximum size of a set. It is limited because a joining node asks all nodes at the same time.
 const NODES_MAX: usize = 256;
 
-/// Anyone who sees a signature can try secrets without a limit.
+/// The minimum length of the secret. Anyone who sees a signature can guess secrets offline.
 const SECRET_BYTES_MIN: usize = 16;
 
 /// Nodes whose names and peer URLs differ only in a number, like the pods of a StatefulSet.
@@ -21,7 +21,7 @@ pub struct NodeSet {
     number: usize,
     pattern: String,
     expected: usize,
-    /// Its `Debug` shows only the algorithm.
+    /// The key for signatures. Its `Debug` output shows only the algorithm.
     pub(crate) key: hmac::Key,
 }
 

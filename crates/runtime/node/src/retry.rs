@@ -1,4 +1,4 @@
-//! Repeats an operation that has failed, after a pause with jitter.
+//! Retries an operation that has failed, after a pause with jitter.
 //!
 //! A [`Backoff`] computes the pauses. This module adds what that type leaves out: a random seed, and tokio's clock. Most
 //! loops of a server are [`forever`] or [`within`]. A loop that also waits for other events takes its [`pauses`] from here.

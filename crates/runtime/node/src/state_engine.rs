@@ -22,9 +22,9 @@ pub enum StateEngineError {
         /// The error of the file system.
         error: io::Error,
     },
-    /// The engine contains damaged data.
+    /// The engine contains corrupt data.
     #[error("{}: {error}. {WHAT_TO_DO}", .path.display())]
-    Damaged {
+    Corrupt {
         /// The directory of the engine.
         path: PathBuf,
         /// The error of the engine.
@@ -40,7 +40,7 @@ pub enum StateEngineError {
     },
 }
 
-/// What an operator should do if the state on disk is damaged.
+/// What an operator should do if the state on disk is corrupt.
 pub(crate) const WHAT_TO_DO: &str = "The disk may be failing. The other members have the data: run `quorate repair` \
     on this host, or remove this member from the cluster and add it again with an empty data directory";
 
@@ -78,7 +78,7 @@ pub(crate) fn remove(data: &DataDir<RealDisk>) -> Result<(), StateEngineError> {
 pub(crate) fn failed(path: &Path, error: EngineError) -> StateEngineError {
     let path = path.to_owned();
     match error {
-        EngineError::Corrupted(_) => StateEngineError::Damaged { path, error },
+        EngineError::Corrupted(_) => StateEngineError::Corrupt { path, error },
         error => StateEngineError::Engine { path, error },
     }
 }

@@ -109,7 +109,7 @@ export const actions = {
     act([{ traitor: { node, conduct: lies ? "loyal" : { lies: { per_mille: 600 } } } }], !lies && toleratesNoTraitors() ? warning : "").catch(showError);
   }),
   expire: () => withSelected((node) => act([{ expire: node }]).catch(showError)),
-  blank: () => withSelected((node) => act([{ restart_blank: node }]).catch(showError)),
+  uninitialized: () => withSelected((node) => act([{ restart_uninitialized: node }]).catch(showError)),
   heal: () => act(["heal"]).catch(showError),
   write: () => request(app.about.operations[0]),
 };

@@ -1,4 +1,4 @@
-// Replicas on the map of the console, and the way of each write through the root.
+// Replicas on the map of the console, and the way of each write through the sequencer.
 
 import { html } from "../console/parts/html.js";
 import { ClusterMap, Legend } from "../console/parts/map.js";
@@ -18,7 +18,7 @@ export function Ranges(props) {
     const on = (...roles) => all.filter(({ role }) => roles.includes(role)).map(({ node }) => node);
     const { keys } = all.find(({ role }) => role === "leader") ?? all[0];
     return {
-      ...EMPTY, id, label: id, title: keys ? `${id}: ${keys}` : id, group: groupOf(id), isNamed: named(id === "root" ? id : `range ${id}`),
+      ...EMPTY, id, label: id, title: keys ? `${id}: ${keys}` : id, group: groupOf(id), isNamed: named(id === "sequencer" ? id : `range ${id}`),
       leader: on("leader")[0], voters: on("leader", "follower"), learners: on("learner"),
     };
   });

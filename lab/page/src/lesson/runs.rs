@@ -120,7 +120,7 @@ impl Recorded {
 
     fn of_store(file: &RunFile) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Step {
+        struct RecordedStep {
             at_us: u64,
             node: NodeId,
             text: String,
@@ -144,7 +144,7 @@ impl Recorded {
         };
         let (mut trace, mut end_us) = (Trace::default(), 0);
         for line in include_str!("../../lessons/store.jsonl").lines() {
-            let Step { at_us, node, text, replicas } =
+            let RecordedStep { at_us, node, text, replicas } =
                 serde_json::from_str(line).map_err(|error| error.to_string())?;
             (trace.nodes, end_us) = (trace.nodes.max(node.0 + 1), at_us);
             trace.events.push(Event {

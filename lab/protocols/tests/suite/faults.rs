@@ -178,7 +178,7 @@ fn a_crash_loses_the_memory_and_a_lost_disk_loses_everything() {
     ];
     assert_eq!(vec!["memory 0, disk 2"], inputs(acts.clone())[0]);
     let mut acts = acts;
-    acts[4].what = Action::RestartBlank(N0);
+    acts[4].what = Action::RestartUninitialized(N0);
     assert_eq!(vec!["memory 0, disk 0"], inputs(acts)[0]);
 }
 

@@ -24,7 +24,7 @@ fn no_rule_breaks_if_leaders_change_often() {
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn installing_snapshots_breaks_no_rule() {
-    let knobs = [("founders".to_owned(), 1), ("changes".to_owned(), 80)].into();
+    let knobs = [("initial_members".to_owned(), 1), ("changes".to_owned(), 80)].into();
     clean("raft", &Setup { n: 5, knobs, ..Setup::default() }, 200);
 }
 

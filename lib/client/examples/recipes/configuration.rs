@@ -23,7 +23,7 @@ pub(crate) async fn follow(
         // The watch begins right after the read, so no change falls between them.
         let revision = found.header.unwrap_or_default().revision;
         let watch = Watch::prefix(prefix.to_owned()).from_revision(revision + 1);
-        match follow_events(client, watch, settings, &mut apply).await {
+        match handle_events(client, watch, settings, &mut apply).await {
             // The missed events are gone, so the copy must be replaced.
             Err(WatchError::Compacted { .. }) => {}
             outcome => return Ok(outcome?),
@@ -31,7 +31,7 @@ pub(crate) async fn follow(
     }
 }
 
-async fn follow_events(
+async fn handle_events(
     client: &Client,
     watch: Watch,
     mut settings: Settings,

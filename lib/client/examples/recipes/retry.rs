@@ -10,7 +10,7 @@ pub(crate) async fn pause() {
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
-/// Repeats a call until the cluster answers. A failed write may have been applied, and may even be applied after a later
+/// Retries a call until the cluster answers. A failed write may have been applied, and may even be applied after a later
 /// write. So it must be harmless at any later time.
 pub(crate) async fn retry<T, F>(call: impl Fn() -> F) -> quorate_client::Result<T>
 where

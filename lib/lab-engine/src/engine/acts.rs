@@ -63,7 +63,7 @@ impl<P: Protocol> Simulation<P> {
             | Action::Traitor { node, .. } => Some(*node),
             Action::Crash(node)
             | Action::Restart(node)
-            | Action::RestartBlank(node)
+            | Action::RestartUninitialized(node)
             | Action::Pause(node)
             | Action::Resume(node)
             | Action::Expire(node) => Some(*node),
@@ -79,7 +79,7 @@ impl<P: Protocol> Simulation<P> {
             Action::Heal => self.network.heal(),
             Action::Crash(node) => self.crash(node),
             Action::Restart(node) => self.restart(node, false),
-            Action::RestartBlank(node) => self.restart(node, true),
+            Action::RestartUninitialized(node) => self.restart(node, true),
             Action::Pause(node) => {
                 let node = &mut self.nodes[node.0];
                 node.paused = node.process.is_some();
@@ -125,9 +125,9 @@ impl<P: Protocol> Simulation<P> {
     }
 
     /// Starts a process again. If it is running, it crashes first.
-    fn restart(&mut self, node: NodeId, blank: bool) {
+    fn restart(&mut self, node: NodeId, uninitialized: bool) {
         self.crash(node);
-        if blank {
+        if uninitialized {
             self.nodes[node.0].disk = self.protocol.disk(node);
         }
         self.begin(node, Input::Restart);

@@ -109,11 +109,11 @@ pub use record::{Record, RecordError, Supported};
 /// epochs.
 const EPOCH_JUMP_MAX: u64 = 1 << 32;
 
-/// A requester lets an answer wait if its support lasts for more than this many heartbeat intervals. One passes until the answer
-/// leaves. The others remain for its way, and for pauses of the supporter.
+/// A requester allows a delayed answer if its support lasts for more than this many heartbeat intervals. The delay takes up to one
+/// interval. The others cover the network and pauses of the supporter.
 const SPARE_INTERVALS: u32 = 4;
 
-/// Refuses nothing, and only shows that its sender is up.
+/// A message that only shows that its sender is up. It is a refusal with epoch 0, which refuses nothing.
 const PRESENCE: Message = Message::Refusal { epoch: Epoch(0) };
 
 fn is_plausible(epoch: Epoch, known: Epoch) -> bool {
@@ -533,7 +533,7 @@ impl Liveness {
     /// Adds a heartbeat to `node` to the waiting messages.
     fn ask(&mut self, node: NodeId) {
         if !self.asks || self.distant.contains(&node) {
-            // Two stores that do not ask would otherwise take each other for gone.
+            // Without this message, two stores that do not ask each other for support would consider each other gone.
             self.waiting.entry(node).or_default().heartbeat = Some(PRESENCE);
             return;
         }
@@ -694,7 +694,7 @@ impl Liveness {
         Write { token, record, then: AfterSync::new(self.take_waiting()) }
     }
 
-    /// The heartbeats that were `due` at this time leave now.
+    /// Counts the heartbeats that are sent now as late, if they were `due` more than a heartbeat interval ago.
     fn count_if_late(&mut self, due: Option<Duration>) {
         let is_late = |due: Duration| self.now > due + self.config.heartbeat_interval;
         self.late_heartbeats += u64::from(due.is_some_and(is_late));

@@ -25,9 +25,9 @@ pub struct Record {
     pub supported: BTreeMap<NodeId, Supported>,
 }
 
-/// The stored record is damaged, or a later version has written it.
+/// The stored record is corrupt, or a later version has written it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the liveness record is damaged or of a later version: {0}")]
+#[error("the liveness record is corrupt or of a later version: {0}")]
 pub struct RecordError(&'static str);
 
 const VERSION: u8 = 1;
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_records_are_refused() {
+    fn corrupt_records_are_refused() {
         let bytes = record(2).encode();
         for length in 0..bytes.len() {
             let cut = Record::decode(&bytes[..length]);

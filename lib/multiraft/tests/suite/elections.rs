@@ -30,8 +30,8 @@ fn add(store: &mut Store, range: RangeId, nodes: impl Iterator<Item = u64> + Clo
     let n = store.node().0;
     let mut config = raft::Config::new(id(n), n + 10 * range.0);
     config.fortify = true;
-    let founded = Restored::founding(Membership::of_voters(nodes.clone().map(id)));
-    let raft = Raft::new(Duration::ZERO, config, founded).expect("the initial state is valid");
+    let bootstrapped = Restored::bootstrap(Membership::of_voters(nodes.clone().map(id)));
+    let raft = Raft::new(Duration::ZERO, config, bootstrapped).expect("the initial state is valid");
     store.add(range, raft, nodes.map(|n| (id(n), NodeId(n))).collect());
 }
 
@@ -266,9 +266,9 @@ fn a_failed_leader_is_replaced_soon_although_one_store_rarely_campaigns() {
 }
 
 /// A leader receives no messages, so it ends its leadership. Its followers still support it, because their stores
-/// receive its heartbeats, and the messages that would release them are lost. So the leader must repeat the release.
+/// receive its heartbeats, and the messages that would release them are lost. So the leader must resend the release.
 #[test]
-fn a_leader_that_receives_nothing_repeats_a_lost_release() {
+fn a_leader_that_receives_nothing_resends_a_lost_release() {
     let mut cluster = Cluster::new();
     let (leader, others) = cluster.roles();
     for other in others {
@@ -547,8 +547,8 @@ fn a_new_member_without_peers_can_vote() {
     }
     let mut config = raft::Config::new(id(3), 3);
     config.fortify = true;
-    let new =
-        Raft::new(Duration::ZERO, config, Restored::blank()).expect("the initial state is valid");
+    let new = Raft::new(Duration::ZERO, config, Restored::uninitialized())
+        .expect("the initial state is valid");
     let store = cluster.stores.get_mut(&3).expect("the store exists");
     store.add(RANGE, new, NODES.map(|n| (id(n), NodeId(n))).collect());
     store.set_peers(Duration::ZERO, BTreeSet::new());

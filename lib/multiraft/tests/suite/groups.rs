@@ -238,10 +238,13 @@ impl Cluster {
         for range in (1..=cluster.profile.ranges).map(RangeId) {
             let first = cluster.rng.below(cluster.profile.stores);
             let nodes = (0..3).map(|n| (first + n) % cluster.profile.stores + 1);
-            let founders: Vec<ReplicaId> = nodes.map(|node| replica(node, 1)).collect();
-            let founding = Restored::founding(Membership::of_voters(founders.clone()));
-            for id in founders {
-                disks.entry(node_of(id)).or_default().insert(range, Stored::new(id, &founding));
+            let initial_members: Vec<ReplicaId> = nodes.map(|node| replica(node, 1)).collect();
+            let initial_state = Restored::bootstrap(Membership::of_voters(initial_members.clone()));
+            for id in initial_members {
+                disks
+                    .entry(node_of(id))
+                    .or_default()
+                    .insert(range, Stored::new(id, &initial_state));
             }
         }
         for id in (1..=cluster.profile.stores).map(NodeId) {
@@ -511,18 +514,18 @@ impl Cluster {
         membership: &Membership,
     ) -> Result<(), Violation> {
         for id in membership.members() {
-            let (node, blank) = (node_of(id), Stored::new(id, &Restored::blank()));
+            let (node, uninitialized) = (node_of(id), Stored::new(id, &Restored::uninitialized()));
             if self.nodes[&node].disk.contains_key(&range) || self.nodes[&node].store.is_none() {
                 continue;
             }
             self.tally.add("replica added");
             let now = self.local(node);
             let mut store = self.node(node).store.take().expect("the store is up");
-            self.host(&mut store, now, range, &blank)?;
-            let app = App { applied: blank.truncated, membership: Membership::default() };
+            self.host(&mut store, now, range, &uninitialized)?;
+            let app = App { applied: uninitialized.truncated, membership: Membership::default() };
             let host = self.node(node);
             host.store = Some(store);
-            host.disk.insert(range, blank);
+            host.disk.insert(range, uninitialized);
             host.apps.insert(range, app);
         }
         Ok(())

@@ -282,10 +282,10 @@ fn a_state_matches_one_in_memory<E: Engine>(engine: E, reopen: &mut impl FnMut(E
             reference.apply(batch.clone());
             state.apply(batch);
             if random.below(100) == 0 {
-                checkpoint(&mut state);
+                flush(&mut state);
             }
         }
-        checkpoint(&mut state);
+        flush(&mut state);
         while let Some(job) = state.collect() {
             drop(state.finish(job.run().expect("the engine works")));
         }
@@ -313,7 +313,7 @@ pub(crate) fn check_summaries(view: &View) {
     }
 }
 
-fn checkpoint<E: Engine>(state: &mut State<E>) {
+fn flush<E: Engine>(state: &mut State<E>) {
     if let Some(job) = state.freeze() {
         drop(state.finish(job.run().expect("the engine works")));
     }

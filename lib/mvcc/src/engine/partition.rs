@@ -2,9 +2,9 @@
 //!
 //! A store has thousands of ranges, but only one disk. A [`Partition`] is an [`Engine`] that shows the rows of one range
 //! in another engine, where each key has the number of its partition as its prefix. So erasing a partition never touches
-//! another range. A [split](crate::Resize) gives some rows a new prefix, which the engine does without copying them.
+//! another range. A [split](crate::SplitOrMerge) gives some rows a new prefix, which the engine does without copying them.
 //!
-//! [`run_together`](crate::run_together()) writes the checkpoints of many
+//! [`run_together`](crate::run_together()) runs the flushes of many
 //! partitions in one write, and their states share one snapshot afterwards.
 //!
 //! Caveat: a partition keeps its old snapshot, and with it disk space, until it takes a new one
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn one_write_contains_many_checkpoints() {
+    fn one_write_contains_many_flushes() {
         let inner = Arc::new(MemEngine::new());
         let open = |number| State::open(Arc::new(Partition::new(Arc::clone(&inner), number)));
         let mut states: Vec<_> = (0..3).map(|number| open(number).unwrap()).collect();
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_stores_none_of_the_checkpoints() {
+    fn a_failed_write_stores_none_of_the_flushes() {
         let inner = Arc::new(MemEngine::new());
         let open = |number| State::open(Arc::new(Partition::new(Arc::clone(&inner), number)));
         let mut states: Vec<_> = (0..2).map(|number| open(number).unwrap()).collect();
@@ -427,10 +427,10 @@ mod tests {
                 state.freeze().unwrap().run().unwrap();
             }
             let applied = crate::AppliedMark { index: 9, term: 1 };
-            let heir = crate::Heir { partition: 3, applied, meta: Vec::new() };
-            let keys = crate::MovedKeys::Out("c".into(), Some(heir));
-            let split = crate::Resize { applied, span_version: 1, meta: Vec::new(), keys };
-            open(2).resizer().unwrap().run(&split).unwrap();
+            let right_hand = crate::RightHand { partition: 3, applied, meta: Vec::new() };
+            let keys = crate::MovedKeys::Out("c".into(), Some(right_hand));
+            let split = crate::SplitOrMerge { applied, span_version: 1, meta: Vec::new(), keys };
+            open(2).split_merge_writer().unwrap().run(&split).unwrap();
             crate::clear(&Partition::new(Arc::clone(&inner), erased)).unwrap();
             for (number, key) in (1..).zip(["a", "b", "c"]) {
                 let mut rows = Vec::new();

@@ -41,12 +41,12 @@ impl Oracle {
     }
 
     /// The model in which each compaction stops where it keeps the history.
-    pub(super) fn with_kept_history(&self) -> Self {
-        let mut kept = self.prefix(self.log.len());
-        for batch in &mut kept.log {
+    pub(super) fn with_protected_history(&self) -> Self {
+        let mut protected = self.prefix(self.log.len());
+        for batch in &mut protected.log {
             batch.compact = batch.compact.min(batch.keep_from.or(batch.compact));
         }
-        kept
+        protected
     }
 
     /// All live keys at a revision.

@@ -35,17 +35,17 @@ impl Random {
 pub(super) struct Coverage {
     commits: u64,
     compactions: u64,
-    checkpoints: u64,
-    checkpoints_interrupted: u64,
+    flushes: u64,
+    flushes_interrupted: u64,
     collections: u64,
     crashes: u64,
     opened_with_newer_versions: u64,
     reads_on_old_views: u64,
     reads_below_compacted: u64,
-    reads_of_kept_history: u64,
+    reads_of_protected_history: u64,
     imports: u64,
     imports_interrupted: u64,
-    imports_damaged: u64,
+    imports_corrupt: u64,
     loads_interrupted: u64,
     two_step_inserts: u64,
     keys_in_span_deletions: u64,
@@ -56,17 +56,17 @@ impl Coverage {
         [
             self.commits,
             self.compactions,
-            self.checkpoints,
-            self.checkpoints_interrupted,
+            self.flushes,
+            self.flushes_interrupted,
             self.collections,
             self.crashes,
             self.opened_with_newer_versions,
             self.reads_on_old_views,
             self.reads_below_compacted,
-            self.reads_of_kept_history,
+            self.reads_of_protected_history,
             self.imports,
             self.imports_interrupted,
-            self.imports_damaged,
+            self.imports_corrupt,
             self.loads_interrupted,
             self.two_step_inserts,
             self.keys_in_span_deletions,
@@ -76,17 +76,17 @@ impl Coverage {
     pub(super) fn add(&mut self, other: &Self) {
         self.commits += other.commits;
         self.compactions += other.compactions;
-        self.checkpoints += other.checkpoints;
-        self.checkpoints_interrupted += other.checkpoints_interrupted;
+        self.flushes += other.flushes;
+        self.flushes_interrupted += other.flushes_interrupted;
         self.collections += other.collections;
         self.crashes += other.crashes;
         self.opened_with_newer_versions += other.opened_with_newer_versions;
         self.reads_on_old_views += other.reads_on_old_views;
         self.reads_below_compacted += other.reads_below_compacted;
-        self.reads_of_kept_history += other.reads_of_kept_history;
+        self.reads_of_protected_history += other.reads_of_protected_history;
         self.imports += other.imports;
         self.imports_interrupted += other.imports_interrupted;
-        self.imports_damaged += other.imports_damaged;
+        self.imports_corrupt += other.imports_corrupt;
         self.loads_interrupted += other.loads_interrupted;
         self.two_step_inserts += other.two_step_inserts;
         self.keys_in_span_deletions += other.keys_in_span_deletions;
@@ -98,7 +98,7 @@ impl Coverage {
 }
 
 enum Job {
-    Checkpoint(crate::Job<MemEngine>),
+    Flush(crate::Job<MemEngine>),
     Collect(crate::Job<MemEngine>),
     Done(Done),
 }
@@ -108,7 +108,7 @@ pub(super) struct Simulation {
     limits: Limits,
     engine: Arc<MemEngine>,
     state: State<MemEngine>,
-    /// Applies the same entries, but never writes a checkpoint. It has no span deletions.
+    /// Applies the same entries, but never flushes. It has no span deletions.
     reference: State<MemEngine>,
     oracle: Oracle,
     /// The number of entries that the state has applied. After a crash, it is lower than the length of the log.
@@ -128,7 +128,7 @@ impl Simulation {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random(SplitMix64::new(seed));
         let limits = Limits {
-            checkpoint_write_bytes: [1, 400, 2000, 1 << 30][random.below(4)],
+            flush_write_bytes: [1, 400, 2000, 1 << 30][random.below(4)],
             events_row_bytes: [1, 20, 100][random.below(3)],
             collect_changes: 1 + random.below(6),
             collect_bytes: 8,
@@ -164,7 +164,7 @@ impl Simulation {
         match self.random.below(25) {
             0..=9 => self.write(),
             10 => self.compact(),
-            11..=12 => self.begin_checkpoint(),
+            11..=12 => self.begin_flush(),
             13 => self.begin_collect(),
             14..=16 => self.run_job(),
             17..=18 => self.finish_job(),
@@ -180,7 +180,7 @@ impl Simulation {
     fn step_during_insert(&mut self) {
         match self.random.below(10) {
             0..=2 => self.publish(),
-            3 => self.begin_checkpoint(),
+            3 => self.begin_flush(),
             4 => self.run_job(),
             5 => self.finish_job(),
             6 => self.crash(),
@@ -275,7 +275,7 @@ impl Simulation {
         let mut batch = self.next_batch();
         batch.compact = Some(self.random.between(low, high));
         if self.random.below(2) == 0 {
-            batch.keep_from = Some(self.random.between(self.state.view().kept(), high));
+            batch.keep_from = Some(self.random.between(self.state.view().protected_from(), high));
         }
         self.coverage.compactions += 1;
         self.append(batch.clone(), batch);
@@ -307,10 +307,10 @@ impl Simulation {
         }
     }
 
-    fn begin_checkpoint(&mut self) {
+    fn begin_flush(&mut self) {
         if let Some(job) = self.state.freeze() {
             assert!(self.job.is_none());
-            self.job = Some(Job::Checkpoint(job));
+            self.job = Some(Job::Flush(job));
         }
     }
 
@@ -323,8 +323,8 @@ impl Simulation {
 
     fn run_job(&mut self) {
         self.job = match self.job.take() {
-            Some(Job::Checkpoint(job)) => {
-                self.coverage.checkpoints += 1;
+            Some(Job::Flush(job)) => {
+                self.coverage.flushes += 1;
                 Some(Job::Done(job.run().unwrap()))
             }
             Some(Job::Collect(job)) => {
@@ -346,8 +346,8 @@ impl Simulation {
     fn crash(&mut self) {
         self.engine.fail_writes_after(Some(self.random.below(6) as u64));
         match self.job.take() {
-            Some(Job::Checkpoint(job)) => {
-                self.coverage.checkpoints_interrupted += u64::from(job.run().is_err());
+            Some(Job::Flush(job)) => {
+                self.coverage.flushes_interrupted += u64::from(job.run().is_err());
             }
             Some(Job::Collect(job)) => drop(job.run()),
             _ => {}
@@ -399,13 +399,16 @@ impl Simulation {
         let engine = Arc::new(MemEngine::new());
         let rest = Write::Put(Table::Latest, "left over from another state".into(), "x".into());
         engine.write(&[rest]).unwrap();
-        self.damage(&engine, &mut chunks.clone());
+        self.corrupt(&engine, &mut chunks.clone());
         self.interrupt(&engine, &chunks);
         let imported = import(&engine, self.limits, &chunks).unwrap();
         assert_eq!(imported.applied(), imported.durable());
         let oracle = self.oracle.prefix(applied);
         self.check_view(&imported.view(), &oracle);
-        self.check_view(&imported.view().with_kept_history(), &oracle.with_kept_history());
+        self.check_view(
+            &imported.view().with_protected_history(),
+            &oracle.with_protected_history(),
+        );
         assert_eq!(imported.view().hash().unwrap(), view.hash().unwrap());
         self.coverage.imports += 1;
         let chunks: Vec<Bytes> = view.export_copy().map(Result::unwrap).collect();
@@ -441,8 +444,8 @@ impl Simulation {
         );
     }
 
-    /// Damages, removes or repeats a chunk, and checks that the import fails.
-    fn damage(&mut self, engine: &Arc<MemEngine>, chunks: &mut Vec<Bytes>) {
+    /// Corrupts, removes or repeats a chunk, and checks that the import fails.
+    fn corrupt(&mut self, engine: &Arc<MemEngine>, chunks: &mut Vec<Bytes>) {
         let index = self.random.below(chunks.len());
         match self.random.below(3) {
             0 => {
@@ -455,7 +458,7 @@ impl Simulation {
             _ => chunks.insert(index, chunks[index].clone()),
         }
         assert!(import(engine, self.limits, chunks).is_err());
-        self.coverage.imports_damaged += 1;
+        self.coverage.imports_corrupt += 1;
     }
 
     /// Interrupts an import by a crash, and checks that no state can be opened.
@@ -479,10 +482,10 @@ impl Simulation {
         assert_eq!(self.state.revision(), oracle.revision());
         assert_eq!(self.state.compacted(), oracle.compacted());
         self.check_view(&view, &oracle);
-        assert_eq!(view.kept(), oracle.with_kept_history().compacted());
-        if view.kept() < view.compacted() {
-            self.coverage.reads_of_kept_history += 1;
-            self.check_view(&view.with_kept_history(), &oracle.with_kept_history());
+        assert_eq!(view.protected_from(), oracle.with_protected_history().compacted());
+        if view.protected_from() < view.compacted() {
+            self.coverage.reads_of_protected_history += 1;
+            self.check_view(&view.with_protected_history(), &oracle.with_protected_history());
         }
     }
 
@@ -584,7 +587,10 @@ impl Simulation {
             drop(self.state.finish(job.run().unwrap()));
         }
         assert_eq!(self.state.view().hash().unwrap(), reference.hash().unwrap());
-        assert!(view.kept() < view.compacted() || self.state.kept_row_bytes().unwrap() == 0);
+        assert!(
+            view.protected_from() < view.compacted()
+                || self.state.protected_row_bytes().unwrap() == 0
+        );
     }
 }
 

@@ -1,9 +1,9 @@
-//! Failing engines and damaged rows must cause errors, but never panics or wrong results.
+//! Failing engines and corrupt rows must cause errors, but never panics or wrong results.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::support::{apply, checkpoint, put};
+use crate::support::{apply, flush, put};
 use bytes::Bytes;
 use mvcc::engine::mem::MemEngine;
 use mvcc::engine::{Engine, Snapshot, Table, Write};
@@ -21,9 +21,9 @@ fn filled(engine: &Arc<MemEngine>) -> State<MemEngine> {
     let compact = Some(Revision(2));
     let index = state.applied().index + 1;
     state.apply(Batch { index, term: 1, meta, compact, ..Batch::default() });
-    checkpoint(&mut state);
+    flush(&mut state);
     apply(&mut state, vec![put(b"a", 2, 5, 3, b"3")]);
-    checkpoint(&mut state);
+    flush(&mut state);
     apply(&mut state, vec![put(b"memtable", 6, 6, 1, b"1")]);
     state
 }
@@ -75,12 +75,12 @@ fn reads_fail_only_while_the_engine_fails() {
     assert!(read_everything(&view).iter().all(|(_, result)| result.is_ok()));
 }
 
-/// A large checkpoint leaves a part of its rows if it fails, unless the caller asks for one write.
+/// A large flush leaves a part of its rows if it fails, unless the caller asks for one write.
 #[test]
-fn a_checkpoint_in_one_write_leaves_no_parts() {
+fn a_flush_in_one_write_leaves_no_parts() {
     for in_one_write in [false, true] {
         let engine = Arc::new(MemEngine::new());
-        let limits = Limits { checkpoint_write_bytes: 1, ..Limits::default() };
+        let limits = Limits { flush_write_bytes: 1, ..Limits::default() };
         let mut state = State::open_with(Arc::clone(&engine), limits).unwrap();
         apply(&mut state, vec![put(b"a", 2, 2, 1, b"1"), put(b"b", 2, 2, 1, b"1")]);
         let job = state.freeze().unwrap();
@@ -116,8 +116,8 @@ fn rows(engine: &MemEngine) -> Vec<(Table, Bytes, Bytes)> {
     rows
 }
 
-/// Damages a row so that every read of it must fail.
-fn damaged_rows(value: &Bytes) -> Vec<Bytes> {
+/// Corrupts a row so that every read of it must fail.
+fn corrupt_rows(value: &Bytes) -> Vec<Bytes> {
     let tail = value.slice(..value.len() - 1);
     vec![tail, [&value[..], &[0xff]].concat().into()]
 }
@@ -132,8 +132,8 @@ fn truncated_and_extended_rows_are_detected() {
         if value.is_empty() || is_callers {
             continue;
         }
-        for damaged in damaged_rows(&value) {
-            engine.write(&[Write::Put(table, key.clone(), damaged)]).unwrap();
+        for corrupt in corrupt_rows(&value) {
+            engine.write(&[Write::Put(table, key.clone(), corrupt)]).unwrap();
             let Ok(state) = State::open(Arc::clone(&engine)) else {
                 detected += 1;
                 continue;
@@ -157,9 +157,9 @@ fn flipped_bits_never_cause_a_panic() {
     let mut reads = 0;
     for (table, key, value) in rows(&engine) {
         for bit in 0..value.len() * 8 {
-            let mut damaged = value.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            engine.write(&[Write::Put(table, key.clone(), damaged.into())]).unwrap();
+            let mut corrupt = value.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            engine.write(&[Write::Put(table, key.clone(), corrupt.into())]).unwrap();
             if let Ok(state) = State::open(Arc::clone(&engine)) {
                 reads += read_everything(&state.view()).len();
             }

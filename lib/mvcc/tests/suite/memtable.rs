@@ -146,7 +146,7 @@ fn a_monitor_ends_every_kind_of_read() {
         assert_eq!(view(1000).hash().unwrap(), state.view().hash().unwrap());
         if !is_on_disk {
             assert!(ended(view(50).scan(&all, at).unwrap().find_map(Result::err)), "tombstones");
-            support::checkpoint(&mut state);
+            support::flush(&mut state);
         }
     }
 }

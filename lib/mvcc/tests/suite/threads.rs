@@ -1,4 +1,4 @@
-//! Readers on other threads while the writer applies batches, checkpoints and collects.
+//! Readers on other threads while the writer applies batches, flushes and collects.
 
 #![expect(clippy::disallowed_methods, reason = "readers run in parallel with a writer")]
 
@@ -56,7 +56,7 @@ fn read(reader: &Reader, over: &AtomicBool) -> u64 {
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn every_view_is_consistent_while_the_writer_continues() {
-    let limits = Limits { checkpoint_write_bytes: 4000, ..Limits::default() };
+    let limits = Limits { flush_write_bytes: 4000, ..Limits::default() };
     let mut state = State::open_with(Arc::new(MemEngine::new()), limits).unwrap();
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -72,9 +72,9 @@ fn every_view_is_consistent_while_the_writer_continues() {
         let mut jobs = 0;
         while state.revision().0 < COMMITS {
             // The job runs on another thread while the writer continues.
-            let checkpoint = state.freeze();
-            let collect = if checkpoint.is_none() { state.collect() } else { None };
-            let job = scope.spawn(move || match (checkpoint, collect) {
+            let flush = state.freeze();
+            let collect = if flush.is_none() { state.collect() } else { None };
+            let job = scope.spawn(move || match (flush, collect) {
                 (Some(job), _) => Some(job.run().unwrap()),
                 (None, Some(job)) => Some(job.run().unwrap()),
                 (None, None) => None,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::support::{apply, checkpoint, put};
+use crate::support::{apply, flush, put};
 use bytes::Bytes;
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Batch, CHUNK_BYTES_MAX, Import, ImportError, KeySpan, Limits, Revision, State, View};
@@ -16,7 +16,7 @@ fn large_state() -> State<MemEngine> {
         let value = vec![u8::try_from(key % 251).unwrap(); len];
         apply(&mut state, vec![put(&key.to_be_bytes(), revision, revision, 1, &value)]);
         if key == 150 {
-            checkpoint(&mut state);
+            flush(&mut state);
         }
     }
     let revision = state.revision().next().0;
@@ -72,9 +72,9 @@ fn missing_repeated_swapped_and_foreign_chunks_are_detected() {
         let mut repeated = chunks.clone();
         repeated.insert(index, chunks[index].clone());
         assert!(import(&repeated).is_err(), "chunk {index} is repeated");
-        let mut damaged = chunks.clone();
-        damaged[index] = damaged[index].slice(..damaged[index].len() - 1);
-        assert!(import(&damaged).is_err(), "chunk {index} is cut off");
+        let mut corrupt = chunks.clone();
+        corrupt[index] = corrupt[index].slice(..corrupt[index].len() - 1);
+        assert!(import(&corrupt).is_err(), "chunk {index} is cut off");
         if index > 0 {
             let mut swapped = chunks.clone();
             swapped.swap(index - 1, index);
@@ -98,7 +98,7 @@ fn a_row_above_the_limit_is_rejected_before_it_is_complete() {
 /// Changes one chunk at random; the import must fail without a panic. `QUORATE_FUZZ_CASES` (default 2,000) sets the
 /// number of cases and `QUORATE_FUZZ_SEED` (default 1) the seed.
 #[test]
-fn a_damaged_chunk_is_always_detected() {
+fn a_corrupt_chunk_is_always_detected() {
     let variable = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().unwrap())
     };
@@ -113,9 +113,9 @@ fn a_damaged_chunk_is_always_detected() {
     let chunks = export(&state.view());
     assert!(import(&chunks).is_ok());
     for case in 0..cases {
-        let mut damaged = chunks.clone();
-        let index = random(damaged.len());
-        let mut bytes = damaged[index].to_vec();
+        let mut corrupt = chunks.clone();
+        let index = random(corrupt.len());
+        let mut bytes = corrupt[index].to_vec();
         let at = random(bytes.len());
         match random(4) {
             0 => bytes[at] ^= 1 << random(8),
@@ -126,7 +126,7 @@ fn a_damaged_chunk_is_always_detected() {
         if bytes[..] == chunks[index][..] {
             continue;
         }
-        damaged[index] = bytes.into();
-        assert!(import(&damaged).is_err(), "case {case}: chunk {index} at {at}");
+        corrupt[index] = bytes.into();
+        assert!(import(&corrupt).is_err(), "case {case}: chunk {index} at {at}");
     }
 }

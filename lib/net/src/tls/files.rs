@@ -31,7 +31,7 @@ fn certificates(file: &Path, blocks: &[Pem]) -> Result<Vec<Certificate>, TlsErro
     blocks.iter().map(parse).collect()
 }
 
-/// Reads a trust file, or else the authorities of the operating system.
+/// Reads a trust bundle, or else the authorities of the operating system.
 pub(super) fn trusted(file: Option<&Path>) -> Result<Trusted, TlsError> {
     if let Some(file) = file {
         return certificates(file, &blocks(file)?).map(Trusted);

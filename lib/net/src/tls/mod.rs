@@ -108,7 +108,7 @@ pub enum TlsError {
     /// The settings contradict each other.
     #[error("{0}")]
     Rustls(#[from] rustls::Error),
-    /// There is no trust file, and nothing to replace it.
+    /// There is no trust bundle, and nothing to replace it.
     #[error("the operating system trusts no authority: name a file with trusted authorities")]
     NoAuthorities,
 }

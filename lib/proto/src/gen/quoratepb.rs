@@ -250,7 +250,7 @@ pub struct BackupFailure {
     /// The name of a keyspace, or the description of an archive.
     #[prost(string, tag = "1")]
     pub subject: ::prost::alloc::string::String,
-    /// The reason. It names the object, if one is missing or damaged.
+    /// The reason. It names the object, if one is missing or corrupt.
     #[prost(string, tag = "2")]
     pub error: ::prost::alloc::string::String,
 }
@@ -358,7 +358,7 @@ pub struct BackupWrittenBack {
     #[prost(string, repeated, tag = "5")]
     pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// A keyspace, and one of its ranges as its leader sees it. Calls for keyspaces describe the root of a split keyspace, with
+/// A keyspace, and one of its ranges as its leader sees it. Calls for keyspaces describe the sequencer of a split keyspace, with
 /// the size, the keys and the problems of all its ranges.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Keyspace {
@@ -449,12 +449,12 @@ pub struct Keyspace {
     /// Whether it serves reads and writes, and if not, why. A keyspace has the worst state of its ranges.
     #[prost(enumeration = "KeyspaceState", tag = "29")]
     pub state: i32,
-    /// The data ranges that have this state, unless it is READY or that of the root. At most 16.
+    /// The data ranges that have this state, unless it is READY or that of the sequencer. At most 16.
     #[prost(uint64, repeated, tag = "30")]
     pub failing_ranges: ::prost::alloc::vec::Vec<u64>,
     /// The nodes that do not run their replica of this range, because it has crashed them.
     #[prost(uint64, repeated, tag = "31")]
-    pub isolated: ::prost::alloc::vec::Vec<u64>,
+    pub quarantined: ::prost::alloc::vec::Vec<u64>,
     /// Its continuous backup. A data range has none.
     #[prost(message, optional, tag = "32")]
     pub backup: ::core::option::Option<BackupStatus>,
@@ -612,7 +612,7 @@ pub struct Rules {
     pub survive: ::prost::alloc::string::String,
     /// Whether each member has a replica with its role, as in etcd. Only responses have this field.
     #[prost(bool, tag = "5")]
-    pub follows_members: bool,
+    pub replicated_on_all_members: bool,
 }
 /// Creates a keyspace. Clients can use it when the response comes.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -665,7 +665,7 @@ pub struct KeyspaceImportRequest {
     #[prost(message, optional, tag = "1")]
     pub create: ::core::option::Option<KeyspaceCreateRequest>,
     /// The next part of a state, in the format in which members send snapshots to each other. An empty part ends the state.
-    /// A split keyspace has a state for its root, and then one for each data range, in key order.
+    /// A split keyspace has a state for its sequencer, and then one for each data range, in key order.
     #[prost(bytes = "bytes", tag = "2")]
     pub chunk: ::prost::bytes::Bytes,
     /// Replaces a keyspace with this name that is not ready, and ends its copy or import. Only the first message has this field.
@@ -735,7 +735,7 @@ pub struct KeyspaceUpdateRequest {
 /// The keyspace is deleted. Members free its disk space afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceDeleteResponse {}
-/// Lists the ranges of a keyspace: its only range, or its root and then its data ranges in the order of their keys.
+/// Lists the ranges of a keyspace: its only range, or its sequencer and then its data ranges in the order of their keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RangeListRequest {
     /// The name of the keyspace.
@@ -837,8 +837,8 @@ pub enum KeyspaceState {
     Incomplete = 1,
     /// Nothing: no replica is left.
     Lost = 2,
-    /// Like NO_QUORUM, and some replicas are isolated because they have crashed their nodes.
-    Isolated = 3,
+    /// Like NO_QUORUM, and some replicas are quarantined because they have crashed their nodes.
+    Quarantined = 3,
     /// Only serializable reads: too few replicas run.
     NoQuorum = 4,
     /// Only reads: the keyspace has the alarm CORRUPT.
@@ -860,7 +860,7 @@ impl KeyspaceState {
             Self::Ready => "READY",
             Self::Incomplete => "INCOMPLETE",
             Self::Lost => "LOST",
-            Self::Isolated => "ISOLATED",
+            Self::Quarantined => "QUARANTINED",
             Self::NoQuorum => "NO_QUORUM",
             Self::Corrupt => "CORRUPT",
             Self::NoSpace => "NO_SPACE",
@@ -874,7 +874,7 @@ impl KeyspaceState {
             "READY" => Some(Self::Ready),
             "INCOMPLETE" => Some(Self::Incomplete),
             "LOST" => Some(Self::Lost),
-            "ISOLATED" => Some(Self::Isolated),
+            "QUARANTINED" => Some(Self::Quarantined),
             "NO_QUORUM" => Some(Self::NoQuorum),
             "CORRUPT" => Some(Self::Corrupt),
             "NO_SPACE" => Some(Self::NoSpace),
@@ -991,7 +991,7 @@ pub struct NodeListResponse {
     pub troubled: u64,
     /// Some of the keyspaces that are moving or have problems.
     #[prost(message, repeated, tag = "6")]
-    pub unsettled: ::prost::alloc::vec::Vec<Keyspace>,
+    pub unconverged: ::prost::alloc::vec::Vec<Keyspace>,
     /// The largest keyspaces, in order.
     #[prost(message, repeated, tag = "7")]
     pub largest: ::prost::alloc::vec::Vec<Keyspace>,
@@ -1218,9 +1218,9 @@ pub struct Node {
     /// "ample", "low" (it is almost full, or refuses the keyspaces that have grown most) or "full" (it refuses all writes).
     #[prost(string, tag = "16")]
     pub disk: ::prost::alloc::string::String,
-    /// Its shards, in order. Empty if it has not reported. Of n shards, number (k - 1) mod n has the keyspace with the id k.
+    /// Its core threads, in order. Empty if it has not reported. Of n threads, number (k - 1) mod n has the keyspace with the id k.
     #[prost(message, repeated, tag = "17")]
-    pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+    pub core_threads: ::prost::alloc::vec::Vec<CoreThreadLoad>,
     /// What it knows about its wall clock. Absent if it has not reported.
     #[prost(message, optional, tag = "18")]
     pub clock: ::core::option::Option<NodeClock>,
@@ -1236,18 +1236,18 @@ pub struct NodeClock {
     pub is_declared: bool,
     /// Whether the clocks of its peers contradict the bound. The node then leads no keyspace with commit-wait.
     #[prost(bool, tag = "3")]
-    pub is_refuted: bool,
+    pub exceeds_clock_offset: bool,
 }
 /// The load of one core thread of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShardLoad {
+pub struct CoreThreadLoad {
     /// The share of the last second in which the thread has had work, from 0 to 100.
     #[prost(uint32, tag = "1")]
     pub busy_percent: u32,
     /// The number of events that wait for it.
     #[prost(uint64, tag = "2")]
     pub queued_events: u64,
-    /// The number of its replicas. The first shard also counts that of the catalog.
+    /// The number of its replicas. The first core thread also counts that of the catalog.
     #[prost(uint64, tag = "3")]
     pub replicas: u64,
     /// How many of them lead.
@@ -1255,7 +1255,7 @@ pub struct ShardLoad {
     pub leaders: u64,
     /// Whether it does not answer. The numbers of replicas and leaders are then outdated.
     #[prost(bool, tag = "5")]
-    pub is_stuck: bool,
+    pub is_stalled: bool,
 }
 /// A key in a ranking.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1386,7 +1386,7 @@ pub struct Job {
     /// When it ended, in seconds since 1970. 0: it is running.
     #[prost(uint64, tag = "9")]
     pub ended_s: u64,
-    /// The node that loads the data, the damaged node, the new member of a replacement, or the node that follows a source. 0: none.
+    /// The node that loads the data, the corrupt node, the new member of a replacement, or the node that follows a source. 0: none.
     #[prost(uint64, tag = "10")]
     pub node: u64,
     /// Only for the kind "follow". `done` and `total` are then the revisions of the copy and of the source.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use quorate_raft_driver::{CommandId, Config, Error, Reason, Replica, Subscription};
 use store::{Append, Store};
 
-const USAGE: &str = "expected append KEY TEXT [TIMES], get KEY, get-local KEY, status, found, add ID ADDRESS, remove ID, \
+const USAGE: &str = "expected append KEY TEXT [TIMES], get KEY, get-local KEY, status, bootstrap, add ID ADDRESS, remove ID, \
      lead ID or recover";
 const ATTEMPTS_MAX: u32 = 6;
 
@@ -56,7 +56,7 @@ impl Service {
             ["get", key] => return replica.read(get(key.to_owned())).wait()?,
             ["get-local", key] => return replica.read_local(get(key.to_owned())).wait()?,
             ["status"] => return Ok(format!("{:?}", replica.status())),
-            ["found"] => replica.found().wait()?,
+            ["bootstrap"] => replica.bootstrap().wait()?,
             ["add", id, address] => {
                 replica.add_learner(id.parse()?, address).wait()?;
                 replica.promote(id.parse()?).wait()?;

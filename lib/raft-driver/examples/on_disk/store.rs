@@ -21,7 +21,7 @@ const RESTORE_STEP_BYTES: usize = 8 << 20;
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Appends `text` to the value of `key`, `times` times. A client that repeats this without a session would notice.
+/// Appends `text` to the value of `key`, `times` times. A client that retries this without a session would notice.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Append {
     pub(crate) key: String,

@@ -10,10 +10,11 @@ use super::MEMBERS_MAX;
 use super::wire::{Action, Learner, Proposal, Refusal};
 use crate::config::{NAME_BYTES_MAX, SESSIONS_MAX};
 
-/// The leader remembers this many starts of replicas in a term. Then it passes its leadership on.
+/// The maximum number of processes (starts of replicas) whose tickets a leader tracks in one term. At this limit, it transfers its
+/// leadership.
 const PROCESSES_MAX: usize = 10_000;
 
-/// What the leader of one term knows. It leads no more after a restart, so this needs no disk.
+/// The leader's state for one term. It is not stored, because a replica that restarts never leads in that term again.
 #[derive(Default)]
 pub(super) struct Admission {
     term: raft::Term,
@@ -21,7 +22,7 @@ pub(super) struct Admission {
     tickets: BTreeMap<u64, u64>,
     /// When each member was last heard.
     pub(super) heard: BTreeMap<ReplicaId, Duration>,
-    /// The commit index at the last two ticks. A learner has caught up if it has the older one.
+    /// The commit index at the last two ticks. A learner has caught up if its log reaches the older index.
     committed: [Option<LogIndex>; 2],
 }
 
@@ -41,7 +42,8 @@ impl Admission {
         self.tickets.len() >= PROCESSES_MAX
     }
 
-    /// Whether this replica must append or refuse a proposal. Otherwise a copy of it may be in the log, so it must stay silent.
+    /// Records the ticket, and returns whether this replica must append or refuse the proposal. If not, the replica must not answer,
+    /// because a copy of the proposal may be in the log.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn is_new(&mut self, raft: &Raft, Proposal { ticket, term, .. }: &Proposal) -> bool {
         self.enter(raft);
@@ -75,7 +77,7 @@ impl Admission {
         })
     }
 
-    /// The change of the membership that an action needs. One that has happened before needs none.
+    /// Returns the membership change that an action needs. Returns `None` if it needs none, for example because it has already happened.
     fn step(
         &self,
         now: Duration,
@@ -110,7 +112,7 @@ impl Admission {
         }
     }
 
-    /// Whether a member has the recent entries. Its answers alone would not do, because one with a hanging disk still answers.
+    /// Whether a member responds and has the recent entries. Responses alone are not enough: a member with a hanging disk still responds.
     fn keeps_up(&self, now: Duration, raft: &Raft, id: ReplicaId) -> bool {
         let is_heard =
             self.heard.get(&id).is_some_and(|&at| now < at + raft.config().election_timeout);
@@ -119,8 +121,8 @@ impl Admission {
             || (is_heard && raft.peers().any(|peer| peer.id == id && peer.matched >= wanted))
     }
 
-    /// Begins a transfer of the leadership, if it can succeed: the group takes no proposals meanwhile. The refusal makes the
-    /// proposer try again, which it then does at the new leader.
+    /// Begins a leadership transfer, but only if it can succeed, because the group accepts no proposals during a transfer. Always returns a
+    /// refusal, so that the proposer retries at the new leader.
     fn transfer(&self, now: Duration, raft: &mut Raft, to: ReplicaId) -> Refusal {
         if !raft.membership().is_voter(to) {
             return Refusal::for_good(format!("replica {to} is no voter"));
@@ -154,7 +156,7 @@ impl Admission {
             Ok(Some(MembershipStep::AddVoter(id)))
         } else {
             Err(Refusal::for_now(format!(
-                "learner {id} has not caught up: the status of the leader shows its progress, and this request can be repeated"
+                "learner {id} has not caught up: the status of the leader shows its progress, and this request can be retried"
             )))
         }
     }

@@ -10,7 +10,7 @@ use super::wire::{Action, CheckpointData, Command, FileInfo, Header, Proposal, T
 use super::{Files, Reply};
 use crate::{Config, Encoding as _, Error, Snapshot, StateMachine};
 
-/// Something that the core wants from the state machine.
+/// Work for the state machine.
 pub struct Task(pub(super) TaskKind);
 
 pub(super) enum TaskKind {
@@ -30,15 +30,15 @@ pub(super) enum TaskKind {
 pub(super) struct Capture {
     pub(super) purpose: Purpose,
     pub(super) position: LogPosition,
-    /// The core fills in the members, and the applier the sessions.
+    /// The core fills in the members, and the applier fills in the sessions.
     pub(super) header: Header,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The founder restores a snapshot of its own first state, as all others will. That gives a state on disk an index, by which a
-    /// later start can tell it from an empty one.
-    Founding,
+    /// The initial member restores a snapshot of its own first state, as all other members will. So a state machine on disk gets an index,
+    /// by which a later start can distinguish it from an empty one.
+    Bootstrap,
     Checkpoint,
     Transfer,
 }
@@ -81,7 +81,8 @@ impl<M: StateMachine, D: Disk> Applier<M, D> {
         let sessions = Sessions::new(config.session_bytes_max);
         let mut applier = Self { machine, files, sessions, index: 0, is_on_disk: false };
         if let Some(file) = checkpoint.file {
-            // A state machine on disk has a file only until it has restored and synced it. So it may have crashed halfway.
+            // For a state machine on disk, the checkpoint names a file only until that file is restored and synced. So a crash may have
+            // interrupted the restore.
             applier.files.verify(file)?;
             applier.restore(position, file)?;
             applier.is_on_disk = applier.sync()?;
@@ -144,7 +145,7 @@ impl<M: StateMachine, D: Disk> Applier<M, D> {
         match proposal.action {
             Some(Action::Command(command)) => self.apply_command(index, command),
             Some(Action::OpenSession(count_max)) => {
-                // The index alone would not do, because a recovery or another group can use it again.
+                // The index alone is not unique: it can occur again after a recovery, or in another group.
                 let id = proposal.ticket.process.wrapping_add(index);
                 self.sessions.open(index, id, count_max);
                 Ok(Ok(Reply::Session(id)))
@@ -207,7 +208,7 @@ impl<M: StateMachine, D: Disk> Applier<M, D> {
         Ok(TaskOutcome::Captured(capture, snapshot))
     }
 
-    /// Returns whether the state machine is on disk.
+    /// Syncs the state machine and checks its index. Returns whether the state machine is on disk.
     fn sync(&mut self) -> io::Result<bool> {
         match self.machine.sync().map_err(|error| cannot("sync", &error))? {
             Some(stored) if stored != self.index => Err(io::Error::other(format!(

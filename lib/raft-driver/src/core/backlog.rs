@@ -13,9 +13,9 @@ use super::applier::{Task, TaskKind};
 pub(super) const STALLED_TICKS: u64 = 50;
 
 pub(super) struct Backlog {
-    /// Each task with the entry that must be durable. Raft's limit for delivered entries bounds them.
+    /// Each task, with the index of the entry that must be durable before it runs. Raft's limit for delivered entries bounds this queue.
     waiting: VecDeque<(LogIndex, TaskKind)>,
-    /// Where the state machine will be after all tasks, and where it is.
+    /// The position of the state machine after all tasks (`delivered`), and now (`applied`).
     delivered: LogPosition,
     applied: LogPosition,
     /// The last snapshot from a leader.
@@ -64,9 +64,10 @@ impl Backlog {
             }
             TaskKind::Capture(_) => {}
         }
-        // Raft takes a founder's checkpoint for durable from the start. Only the entry after it proves that.
+        // Raft assumes that the initial member's checkpoint is durable from the start. It is known to be durable only when the entry after
+        // it is.
         let index = self.delivered.index;
-        let needed = if index == Restored::FOUNDED_AT.index { index.next() } else { index };
+        let needed = if index == Restored::BOOTSTRAPPED_AT.index { index.next() } else { index };
         self.waiting.push_back((needed, task));
     }
 

@@ -15,7 +15,7 @@ use crate::{Checkpoint, Config};
 
 /// A checkpoint with which a test can begin the empty logs of several voters. Their state machines must be equal.
 ///
-/// A program must use [`Request::Found`](super::Request::Found): a voter that gets this checkpoint twice has forgotten its promises.
+/// A program must use [`Request::Bootstrap`](super::Request::Bootstrap): a voter that gets this checkpoint twice has forgotten its promises.
 pub fn first_checkpoint(group: NonZeroU64, voters: BTreeMap<u64, String>) -> Checkpoint {
     let membership = Membership::of_voters(voters.keys().copied().filter_map(ReplicaId::new));
     let header = Header {
@@ -25,7 +25,7 @@ pub fn first_checkpoint(group: NonZeroU64, voters: BTreeMap<u64, String>) -> Che
         sessions: Vec::new(),
     };
     let data = CheckpointData { header, file: None, synced: 0 };
-    Checkpoint { position: Restored::FOUNDED_AT, data: data.encode_to_vec().into() }
+    Checkpoint { position: Restored::BOOTSTRAPPED_AT, data: data.encode_to_vec().into() }
 }
 
 pub(super) struct Checkpoints {
@@ -85,7 +85,7 @@ impl Checkpoints {
     pub(super) fn interval_bytes(&self, config: &Config) -> u64 {
         let file_bytes = self.file.map_or(0, |file| file.bytes);
         let least = file_bytes.max(config.checkpoint_after_bytes as u64).max(1);
-        // The replicas differ, so that a majority is rarely busy with a checkpoint.
+        // The interval depends on the replica's id, so that a majority is rarely busy with checkpoints at the same time.
         least.saturating_add(least / 16 * (config.id % 7))
     }
 

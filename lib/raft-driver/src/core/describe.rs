@@ -22,8 +22,8 @@ pub fn describe(frame: Bytes) -> (&'static str, String) {
         Packet::Refusal(one) => ("Refusal", format!("#{}: {}", one.ticket.number, one.reason)),
         Packet::Read(ticket) => ("Read", format!("#{}", ticket.number)),
         Packet::ReadIndex(one) => ("ReadIndex", format!("#{} is {}", one.ticket.number, one.index)),
-        Packet::Inquiry(()) => ("Inquiry", "before a recovery".to_owned()),
-        Packet::Standing(one) => ("Standing", format!("last {}@{}", one.last_index, one.last_term)),
+        Packet::StatusRequest(()) => ("StatusRequest", "before a recovery".to_owned()),
+        Packet::Status(one) => ("Status", format!("last {}@{}", one.last_index, one.last_term)),
         Packet::Chunk(one) if one.data.is_empty() => {
             ("SnapshotProbe", format!("for {} bytes", one.file.bytes))
         }

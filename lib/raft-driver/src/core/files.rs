@@ -25,7 +25,7 @@ const SYNC_STEP_BYTES: u64 = 4 << 20;
 /// More than the sessions can need with any settings.
 const HEADER_BYTES_MAX: u32 = 128 << 20;
 
-/// Something that the core wants from the files of snapshots.
+/// Work on the files of snapshots.
 pub struct Job(pub(super) JobKind);
 
 pub(super) enum JobKind {
@@ -117,19 +117,19 @@ impl<D: Disk> Files<D> {
         Ok(())
     }
 
-    /// Reads a whole file, so that the state machine never sees a damaged one.
+    /// Reads a whole file, so that the state machine never sees a corrupt one.
     pub(super) fn verify(&self, file: FileInfo) -> io::Result<()> {
-        let damaged = |what: &str| {
+        let corrupt = |what: &str| {
             let path = self.path(file.name);
             let remedy = "remove this replica from its group, and add one with a new id";
             io::Error::new(ErrorKind::InvalidData, format!("{} {what}: {remedy}", path.display()))
         };
         let mut reader = match self.stream(FileInfo::empty(file.name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(damaged("is missing")),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(corrupt("is missing")),
             stream => BufReader::with_capacity(BUFFER_BYTES, stream?),
         };
         io::copy(&mut reader, &mut io::sink())?;
-        if reader.get_ref().passed == file { Ok(()) } else { Err(damaged("has a wrong checksum")) }
+        if reader.get_ref().passed == file { Ok(()) } else { Err(corrupt("has a wrong checksum")) }
     }
 
     /// Returns the header, and the bytes of the state machine.

@@ -22,7 +22,7 @@ struct Transfer {
     /// The message that installs the snapshot, and the number of the latest chunk.
     message: Message,
     number: u64,
-    /// The file of the sender, and that of this replica.
+    /// The sender's complete file (`whole`), and the part that this replica has stored (`part`).
     whole: FileInfo,
     part: FileInfo,
     kept_until: Duration,
@@ -30,14 +30,14 @@ struct Transfer {
 
 #[derive(Default)]
 pub(super) struct Incoming {
-    /// A complete transfer stays, because its last acknowledgement can be lost.
+    /// A complete transfer is kept, because its last acknowledgement can be lost.
     transfer: Option<Transfer>,
     is_appending: bool,
     steps: Vec<ReceiveStep>,
 }
 
 impl Incoming {
-    /// Returns what is due.
+    /// Abandons the transfer if it has expired. Returns the steps that the core must execute.
     pub(super) fn poll(&mut self, now: Duration) -> Vec<ReceiveStep> {
         if self.transfer.as_ref().is_some_and(|transfer| now >= transfer.kept_until) {
             self.abandon();
@@ -45,8 +45,8 @@ impl Incoming {
         std::mem::take(&mut self.steps)
     }
 
-    /// Takes a chunk. `new_name` is for the file of a new transfer, or `None` if none may begin now. The sender asks again if it
-    /// gets no answer.
+    /// Handles a chunk. `new_name` is the file name for a new transfer, or `None` if no transfer may begin now. A chunk may be ignored,
+    /// because the sender retries if it gets no answer.
     pub(super) fn on_chunk(
         &mut self,
         now: Duration,

@@ -27,8 +27,8 @@ pub enum Request {
     Remove(u64),
     /// Makes a voter the leader.
     TransferLeadership(u64),
-    /// Founds a group.
-    Found,
+    /// Bootstraps a group.
+    Bootstrap,
     /// Continues alone after the loss of a majority.
     Recover,
 }

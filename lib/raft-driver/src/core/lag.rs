@@ -11,10 +11,10 @@ use super::backlog::STALLED_TICKS;
 
 #[derive(Default)]
 pub(super) struct Lag {
-    /// What this replica had applied at the last tick, and what the members have reported since.
+    /// This replica's applied index at the last tick (`own`), and the applied indexes that members have reported since (`reported`).
     own: LogIndex,
     reported: BTreeMap<ReplicaId, LogIndex>,
-    /// The ticks without progress in which a voter was ahead.
+    /// The number of ticks in which this replica applied nothing while a voter was ahead.
     ticks: u64,
 }
 
@@ -23,7 +23,7 @@ impl Lag {
         self.reported.insert(member, applied);
     }
 
-    /// Returns the voter that should take over.
+    /// Returns the voter to which this replica should transfer its leadership, if any.
     pub(super) fn tick(&mut self, raft: &Raft, applied: LogIndex) -> Option<ReplicaId> {
         if applied != self.own || !raft.is_leader() {
             self.own = applied;

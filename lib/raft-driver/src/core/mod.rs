@@ -64,7 +64,7 @@ use crate::{Config, Log, Member, Reason, StateMachine, Status};
 /// The maximum number of members of a group.
 pub(crate) const MEMBERS_MAX: usize = 64;
 
-const WAITS_FOR_GROUP: &str = "the log of this replica is empty, so it waits for add_learner on a member, or for found. \
+const WAITS_FOR_GROUP: &str = "the log of this replica is empty, so it waits for add_learner on a member, or for bootstrap. \
      If it has lost its log, replace it by a replica with a new id";
 const HAS_LOST_LOG: &str = "it has lost its log: replace it by a replica with a new id";
 
@@ -198,11 +198,11 @@ impl<O> Core<O> {
         let action = match request {
             Request::Read => return self.requests.add_read(id, deadline, None),
             Request::ReadLocal => {
-                let index = self.committed_at_start.max(Restored::FOUNDED_AT.index);
+                let index = self.committed_at_start.max(Restored::BOOTSTRAPPED_AT.index);
                 return self.requests.add_read(id, deadline, Some(index.0));
             }
-            Request::Found => {
-                self.found();
+            Request::Bootstrap => {
+                self.bootstrap();
                 return self.requests.add_confirmation(id, deadline, self.config.id);
             }
             Request::Recover => {
@@ -227,7 +227,7 @@ impl<O> Core<O> {
             _ if self.stop_by.is_some() => return Some(Reason::Stopped),
             _ if self.is_removed() => return Some(Reason::Removed),
             // A replica without a group has a term if a leader has sent it a message.
-            Request::Found if self.roster.group.is_some() || self.raft.term().0 > 0 => {
+            Request::Bootstrap if self.roster.group.is_some() || self.raft.term().0 > 0 => {
                 "this replica has a group already, or a group has added it"
             }
             Request::Recover if self.raft.last().index == LogIndex::ZERO => {
@@ -253,15 +253,15 @@ impl<O> Core<O> {
     }
 
     /// Makes this replica the only member of a new group. Raft starts when the first checkpoint is captured.
-    fn found(&mut self) {
+    fn bootstrap(&mut self) {
         let group = self.new_group();
-        tracing::info!(id = self.config.id, group, "founding a group");
+        tracing::info!(id = self.config.id, group, "bootstrapping a group");
         self.roster.group = Some(group);
         self.roster.addresses.insert(self.config.id, self.config.address.clone());
         self.checkpoints.begin_capture();
         self.backlog.push(TaskKind::Capture(Capture {
-            purpose: Purpose::Founding,
-            position: Restored::FOUNDED_AT,
+            purpose: Purpose::Bootstrap,
+            position: Restored::BOOTSTRAPPED_AT,
             header: self.roster.header(&Membership::of_voters([self.raft.id()])),
         }));
     }
@@ -414,7 +414,7 @@ impl<O> Core<O> {
         }
         if self.recovery.as_mut().is_some_and(Recovery::tick) {
             for member in self.roster.possible_members(self.raft.membership()) {
-                self.deliver(member, Packet::Inquiry(()))?;
+                self.deliver(member, Packet::StatusRequest(()))?;
             }
         }
         for (member, problem) in self.outgoing.problems() {
@@ -520,7 +520,7 @@ impl<O> Core<O> {
         Ok(())
     }
 
-    /// The entries of two checkpoints are always in memory, so they do not count.
+    /// Whether the entries in memory exceed `catch_up_bytes_max`. The entries of two checkpoint intervals are normal, and do not count.
     fn is_memory_full(&self) -> bool {
         let usual = self.checkpoints.interval_bytes(&self.config).saturating_mul(2);
         (self.raft.recent_bytes() as u64).saturating_sub(usual)

@@ -4,7 +4,7 @@
 //! heartbeats never wait behind more than one. There is one source at a time, which bounds the space on the disk. All peers for
 //! which it is recent enough share it, and the others wait for the next one.
 //!
-//! Without an acknowledgement the leader sends probes, and repeats the chunk only when an answer shows that it is lost. On a slow
+//! Without an acknowledgement the leader sends probes, and resends the chunk only when an answer shows that it is lost. On a slow
 //! link, copies would otherwise take all the bandwidth.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ pub(super) enum SendStep {
 struct Source {
     meta: SnapshotMeta,
     file: FileInfo,
-    /// Until when it stays without a transfer.
+    /// When the source expires if no transfer uses it.
     kept_until: Duration,
 }
 
@@ -112,7 +112,7 @@ impl Outgoing {
         self.pins.values().copied().min()
     }
 
-    /// Gives up the entries for all receivers. They will need another snapshot.
+    /// Stops keeping entries for the receivers of snapshots. They will need another snapshot.
     pub(super) fn unpin(&mut self) {
         for to in std::mem::take(&mut self.pins).into_keys() {
             let problem = "it catches up too slowly for the new commands: raise catch_up_bytes_max";
@@ -120,7 +120,8 @@ impl Outgoing {
         }
     }
 
-    /// Returns what is due. `can_capture` says whether the state machine has no commands beyond the delivered ones.
+    /// Returns the steps that the core must execute. `can_capture` says whether the state machine has no commands beyond the delivered
+    /// ones.
     pub(super) fn poll(
         &mut self,
         now: Duration,
@@ -184,7 +185,7 @@ impl Outgoing {
         }
     }
 
-    /// Ends a transfer, or puts it back.
+    /// Advances a transfer by one stage. Keeps the transfer unless it has ended.
     fn advance(
         &mut self,
         now: Duration,
@@ -231,7 +232,7 @@ impl Outgoing {
             }
             Stage::Reading => stage,
             Stage::Failed(problem) => {
-                // The source may be the cause.
+                // The source file may have caused the failure, so let it expire.
                 source.kept_until = now;
                 return self.fail(now, config, to, &problem);
             }
@@ -297,7 +298,7 @@ impl Outgoing {
             && matches!(transfer.stage, Stage::Sent { first, .. } if first <= received.number)
             && received.bytes <= source.file.bytes
         {
-            // This can go back, because a receiver that has restarted has nothing.
+            // The offset can decrease, because a receiver that has restarted has lost its partial file.
             transfer.offset = received.bytes;
             transfer.stage = received.refusal.map_or(Stage::Answered, Stage::Failed);
         }

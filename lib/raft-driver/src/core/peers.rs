@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::{Body, Input, LogIndex, Message, ReplicaId};
 
-use super::wire::{Frame, Packet, Proposal, Refusal, Standing};
+use super::wire::{Frame, LogStatus, Packet, Proposal, Refusal};
 use super::{Core, HAS_LOST_LOG};
 use crate::config::NAME_BYTES_MAX;
 
@@ -23,7 +23,7 @@ impl<O> Core<O> {
             return Ok(());
         };
         let Some(sender) = ReplicaId::new(from) else { return Ok(()) };
-        if address.len() > NAME_BYTES_MAX || self.is_founding() {
+        if address.len() > NAME_BYTES_MAX || self.is_bootstrapping() {
             return Ok(());
         }
         let group = NonZeroU64::new(group);
@@ -31,7 +31,7 @@ impl<O> Core<O> {
             self.report(address, problem.to_owned());
             return Ok(());
         }
-        // Nothing shows that such a sender has anything to do with this group.
+        // The sender has no group identity and is not a member, so it may be unrelated to this group.
         if group.is_none() && !self.raft.membership().contains(sender) {
             return Ok(());
         }
@@ -93,7 +93,8 @@ impl<O> Core<O> {
         self.work.frames.push((address, frame.encode_to_vec().into()));
     }
 
-    /// Sends a packet to any replica. So the requests of the leader take the same way as those of the others.
+    /// Sends a packet, or handles it directly if it is for this replica. So the leader's own requests use the same code as those of
+    /// followers.
     pub(super) fn deliver(&mut self, to: ReplicaId, packet: Packet) -> io::Result<()> {
         if to == self.raft.id() {
             return self.handle(to, packet);
@@ -120,29 +121,29 @@ impl<O> Core<O> {
             }
             Packet::ReadIndex(index) => self.requests.on_read_index(index),
             Packet::Chunk(chunk) => {
-                // A further snapshot would replace the file that the state machine reads.
+                // A new snapshot would replace the file that the state machine is restoring.
                 let can_begin = !self.backlog.is_restoring();
                 let name = can_begin.then(|| self.requests.next_ticket());
                 self.incoming.on_chunk(self.now, &self.config, chunk, name);
             }
             Packet::Received(received) => self.outgoing.on_received(from, received),
-            Packet::Inquiry(()) => self.deliver(from, Packet::Standing(self.standing()))?,
-            Packet::Standing(standing) => {
+            Packet::StatusRequest(()) => self.deliver(from, Packet::Status(self.log_status()))?,
+            Packet::Status(status) => {
                 if let Some(recovery) = &mut self.recovery {
-                    recovery.on_standing(&self.raft, from, standing);
+                    recovery.on_status(&self.raft, from, status);
                 }
             }
         }
         Ok(())
     }
 
-    fn standing(&self) -> Standing {
-        // A learner remembers its last leader forever.
+    fn log_status(&self) -> LogStatus {
+        // A learner remembers its last leader forever, so report the leader only if it was heard recently.
         let is_alive =
             self.raft.is_leader() || self.now < self.leader_heard + self.config.election_timeout;
         let leader = if is_alive { self.raft.leader().map(ReplicaId::get) } else { None };
         let last = self.raft.last();
-        Standing { last_index: last.index.0, last_term: last.term.0, leader }
+        LogStatus { last_index: last.index.0, last_term: last.term.0, leader }
     }
 
     fn on_message(&mut self, message: Message) -> io::Result<()> {
@@ -151,9 +152,9 @@ impl<O> Core<O> {
         }
         let is_behind = self.raft.delivered() < self.raft.committed();
         match message.body {
-            // This message counts only as a part of a chunk.
+            // `InstallSnapshot` is valid only inside a chunk.
             Body::InstallSnapshot { .. } => Ok(()),
-            // The leader sends the entries again.
+            // Drop the entries to limit memory. The leader resends them.
             Body::Append { .. } if is_behind && self.is_memory_full() => Ok(()),
             _ => self.step(Input::Receive(message)),
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use raft::{LogPosition, Raft, ReplicaId};
 
-use super::wire::Standing;
+use super::wire::LogStatus;
 
 /// The majority may have failed just before the request. Its leader then steps down within two election timeouts, and a follower
 /// counts it for one more. An election timeout has ten ticks.
@@ -16,7 +16,7 @@ const ASKING_TICKS: u32 = 18;
 pub(super) struct Recovery {
     /// The id of the request.
     pub(super) request: u64,
-    /// With a time instead, a process that was paused would decide without having asked.
+    /// Counts ticks instead of time. Otherwise a process that was paused would decide without having asked the other replicas.
     ticks: u32,
     answered: BTreeSet<ReplicaId>,
     leader: Option<u64>,
@@ -35,15 +35,15 @@ impl Recovery {
         self.ticks > WAITING_TICKS
     }
 
-    /// Takes the answer of any replica, also of this one.
-    pub(super) fn on_standing(&mut self, raft: &Raft, from: ReplicaId, standing: Standing) {
+    /// Records the log status of a replica, which may be this one.
+    pub(super) fn on_status(&mut self, raft: &Raft, from: ReplicaId, status: LogStatus) {
         if raft.membership().contains(from) {
             self.answered.insert(from);
         }
-        self.leader = standing.leader.or(self.leader);
+        self.leader = status.leader.or(self.leader);
         if !raft
             .last()
-            .at_least_as_up_to_date_as(LogPosition::new(standing.last_index, standing.last_term))
+            .at_least_as_up_to_date_as(LogPosition::new(status.last_index, status.last_term))
         {
             self.better = Some(from);
         }
@@ -53,7 +53,7 @@ impl Recovery {
         self.ticks >= WAITING_TICKS + ASKING_TICKS
     }
 
-    /// The reason to refuse the recovery.
+    /// Returns the reason to refuse the recovery, or `None` if it may proceed.
     pub(super) fn objection(self, raft: &Raft) -> Option<String> {
         if let Some(leader) = self.leader {
             Some(format!("replica {leader} leads, so the group needs no recovery"))

@@ -2,7 +2,7 @@
 //!
 //! Each attempt of a proposal has a ticket, and is valid in one term. The leader puts the ticket into the entry, so this replica
 //! finds the output when it applies the entry itself. Terms never decrease along the log. So if it applies an entry of a later
-//! term first, the attempt is lost for good, and another one is safe. Reads have no effect, and are simply repeated.
+//! term first, the attempt is lost for good, and another one is safe. Reads have no effect, and are simply retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,10 +24,10 @@ struct Open {
     deadline: Duration,
     /// `None` for a read.
     action: Option<Action>,
-    /// The ticket's number of an attempt whose fate is unknown.
+    /// The ticket number of the attempt whose outcome is unknown.
     attempt: Option<u64>,
     refusal: Option<String>,
-    /// Whether the request may have an effect without its entry.
+    /// Whether the request may have an effect even if its entry is never committed, as a leadership transfer does.
     has_begun: bool,
     /// The entry for which a confirmed read waits.
     read_index: Option<u64>,
@@ -51,14 +51,14 @@ pub(super) struct Requests<O> {
     /// Commands and new sessions that were refused. A leader that refuses one refuses all, and their copies would fill its link.
     /// So a tick releases at most one, and the others follow when the leader accepts proposals again.
     postponed: BTreeSet<u64>,
-    /// By the numbers of their tickets. Numbers and terms ascend together.
+    /// The attempts by ticket number. Their terms never decrease in this order.
     attempts: BTreeMap<u64, Attempt>,
-    /// For each read without an index, the last ticket before it. The index of any later ticket is good for it.
+    /// For each read without a read index, the number of the last ticket before it. The read may use the read index of any later ticket.
     unconfirmed: BTreeMap<u64, u64>,
-    /// The other reads, each after its index.
+    /// The reads that have a read index, as pairs of index and request id.
     confirmed: BTreeSet<(u64, u64)>,
     needs_index: bool,
-    /// The oldest attempt, and the number of ticks for which it has been that.
+    /// The oldest attempt, and the number of ticks for which it has been the oldest.
     oldest: Option<u64>,
     oldest_ticks: u64,
     resent: BTreeSet<u64>,
@@ -152,7 +152,7 @@ impl<O> Requests<O> {
         Some(Packet::Propose(Proposal { ticket, term, action: open.action.clone() }))
     }
 
-    /// Ends requests whose time is over, and repeats what may be repeated.
+    /// Ends requests whose time is over, and retries what may be retried.
     pub(super) fn tick(&mut self, now: Duration, explain: impl Fn(Option<String>) -> String) {
         while let Some(&(deadline, id)) = self.deadlines.first()
             && deadline <= now
@@ -239,14 +239,15 @@ impl<O> Requests<O> {
         self.finish(id, Ok(Reply::Done));
     }
 
-    /// The replica has applied the entry of any replica's proposal.
+    /// Handles the result of an applied proposal. Finishes the request if the ticket belongs to an open attempt of this replica.
     pub(super) fn on_reply(&mut self, ticket: Ticket, reply: Result<Reply<O>, Error>) {
         if let Some((id, _)) = self.end_attempt(ticket) {
             self.finish(id, reply);
         }
     }
 
-    /// The replica has applied an entry of this term, and has passed all replies up to it.
+    /// Retries the attempts of terms before `term`, which are lost. The caller has applied an entry of `term`, and has passed in all
+    /// replies up to that entry.
     pub(super) fn on_applied(&mut self, term: u64) {
         while let Some((&number, attempt)) = self.attempts.first_key_value()
             && attempt.term < term
@@ -258,10 +259,10 @@ impl<O> Requests<O> {
         }
     }
 
-    /// A snapshot has replaced entries of this term and earlier ones.
+    /// Fails the attempts of `term` and earlier terms: a snapshot has replaced their entries, so their outcome is unknown.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn on_snapshot(&mut self, term: u64) {
-        // broken RepeatsAfterSnapshot: return;
+        // broken RetriesAfterSnapshot: return;
         while let Some((_, &attempt)) = self.attempts.first_key_value()
             && attempt.term <= term
         {

@@ -99,7 +99,7 @@ impl<O> Core<O> {
         Ok(())
     }
 
-    pub(super) fn is_founding(&self) -> bool {
+    pub(super) fn is_bootstrapping(&self) -> bool {
         self.roster.group.is_some() && self.checkpoints.latest().index == LogIndex::ZERO
     }
 
@@ -117,13 +117,13 @@ impl<O> Core<O> {
             }
             return Ok(());
         }
-        if self.is_founding() {
+        if self.is_bootstrapping() {
             // The log is written in order, so this checkpoint is durable before the first vote.
             let hard_state = HardState { term: position.term, ..HardState::default() };
             let restored =
                 Restored::from_entries(hard_state, data.header.members()?, position, Vec::new());
             self.raft = start_raft(self.now, &self.config, self.raft.config().seed, restored)?;
-            let file = data.file.expect("a founder takes a snapshot");
+            let file = data.file.expect("an initial member takes a snapshot");
             self.backlog.push(TaskKind::Restore { position, file });
         }
         let checkpoint = self.checkpoints.add(position, data);
@@ -173,7 +173,7 @@ impl<O> Core<O> {
             return false;
         }
         match self.roster.group {
-            // The replica may have founded or recovered a group since the last chunk arrived.
+            // The replica may have bootstrapped or recovered a group since the last chunk arrived.
             Some(group) => group.get() == header.group,
             // A learner becomes a voter only after it has stored a snapshot. So a voter with an empty log has lost one, and with
             // it its promises.

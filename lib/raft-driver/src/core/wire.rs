@@ -46,14 +46,14 @@ pub(super) enum Packet {
     #[prost(message, tag = "11")]
     Received(Received),
     #[prost(message, tag = "12")]
-    Inquiry(()),
+    StatusRequest(()),
     #[prost(message, tag = "13")]
-    Standing(Standing),
+    Status(LogStatus),
 }
 
-/// The answer to the inquiry before a recovery.
+/// The answer to the status request before a recovery.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct Standing {
+pub(super) struct LogStatus {
     #[prost(uint64, tag = "1")]
     pub(super) last_index: u64,
     #[prost(uint64, tag = "2")]

@@ -8,7 +8,7 @@ use raft::{LogPosition, Membership, Message, Persist, Restored, Synced, WriteTok
 use super::wire::CheckpointData;
 use crate::{Checkpoint, Log, Stored};
 
-/// Something that the core wants in its log.
+/// A write to the log.
 #[derive(Debug)]
 pub struct Write(WriteKind);
 
@@ -67,9 +67,9 @@ impl Write {
 pub(super) fn restored(stored: Stored) -> io::Result<(Restored, CheckpointData)> {
     let Stored { checkpoint, mut hard_state, entries } = stored;
     let Some(Checkpoint { position, data }) = checkpoint else {
-        let blank =
+        let uninitialized =
             Restored::from_entries(hard_state, Membership::default(), LogPosition::ORIGIN, entries);
-        return Ok((blank, CheckpointData::default()));
+        return Ok((uninitialized, CheckpointData::default()));
     };
     // A crash has kept a checkpoint, but not the term that came with it. So no vote of this term has left the replica.
     if hard_state.term < position.term && entries.is_empty() {

@@ -82,8 +82,8 @@ fn replicas_that_have_lost_their_disks_found_no_second_group() {
     let refused = group.call(first, Request::Propose("x".into())).unwrap_err();
     assert!(matches!(refused, Error::NoEffect(_)) && refused.to_string().contains("is empty"));
 
-    // Even if an operator founds again, the old replica takes no part in the new group.
-    group.call(first, Request::Found).unwrap();
+    // Even if an operator bootstraps again, the old replica takes no part in the new group.
+    group.call(first, Request::Bootstrap).unwrap();
     group.add(first, second).unwrap();
     group.restart(third);
     assert!(group.add(first, third).is_err() && group.call(third, Request::Read).is_err());
@@ -109,7 +109,8 @@ fn a_replica_that_has_lost_its_disk_elects_no_leader_that_lacks_a_write() {
     group.call(behind, Request::Read).unwrap();
     assert!(group.status(behind).applied > written);
     assert!(
-        group.call(leader, Request::Read).is_err() && group.call(leader, Request::Found).is_err()
+        group.call(leader, Request::Read).is_err()
+            && group.call(leader, Request::Bootstrap).is_err()
     );
     assert_eq!(group.status(leader).group, None);
     group.call(behind, Request::Remove(leader)).unwrap();
@@ -117,10 +118,10 @@ fn a_replica_that_has_lost_its_disk_elects_no_leader_that_lacks_a_write() {
 }
 
 #[test]
-fn a_group_is_founded_once_and_durably() {
+fn a_group_is_bootstrapped_once_and_durably() {
     let (mut group, [.., member]) = Group::start();
-    assert!(matches!(group.call(member, Request::Found), Err(Error::NoEffect(_))));
-    group.call(4, Request::Found).unwrap();
+    assert!(matches!(group.call(member, Request::Bootstrap), Err(Error::NoEffect(_))));
+    group.call(4, Request::Bootstrap).unwrap();
     let identity = group.status(4).group.unwrap();
     group.kill(4);
     group.restart(4);

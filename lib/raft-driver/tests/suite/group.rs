@@ -86,7 +86,7 @@ impl Group {
             group.lose_disk(id);
             group.restart(id);
         }
-        group.call(1, Request::Found).unwrap();
+        group.call(1, Request::Bootstrap).unwrap();
         for id in [2, 3] {
             group.add(1, id).unwrap();
         }

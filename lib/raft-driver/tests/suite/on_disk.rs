@@ -35,7 +35,7 @@ fn a_restart_repeats_no_command_and_notices_a_lost_half() {
     let mut config = Config::new(1, "127.0.0.1:0");
     config.request_timeout = Duration::from_secs(600);
     let replica = start(root.path(), config.clone()).unwrap();
-    replica.found().wait().unwrap();
+    replica.bootstrap().wait().unwrap();
     until(|| fs::read_dir(root.path().join("1/snapshots")).unwrap().count() == 0);
     let id = CommandId { session: replica.open_session().wait().unwrap(), serial: 1 };
     for _ in 0..2 {
@@ -87,7 +87,7 @@ fn catch_up(first_port: u16, keys: usize, election_timeout: Duration) {
         start(root.path(), config).unwrap()
     };
     let [first, second, third] = [1, 2, 3].map(start);
-    first.found().wait().unwrap();
+    first.bootstrap().wait().unwrap();
     for (id, address) in (2..).zip(&addresses[1..]) {
         first.add_learner(id, address).wait().unwrap();
         first.promote(id).wait().unwrap();

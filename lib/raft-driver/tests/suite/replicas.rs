@@ -98,12 +98,13 @@ fn a_group_with_tls_replaces_its_leader_and_restarts() {
     };
     let mut group = std::collections::BTreeMap::from([1, 2, 3].map(|id| start(id, &trusted)));
     // On a slow disk this may time out, but it takes effect.
-    drop(group[&1].found());
+    drop(group[&1].bootstrap());
     for (id, address) in [2, 3].into_iter().zip(&all[1..]) {
         eventually(|| group[&1].add_learner(id, address));
         eventually(|| group[&1].promote(id));
     }
-    let _strangers: Vec<_> = (0..150).map(|_| TcpStream::connect(&all[0]).unwrap()).collect();
+    let _unauthenticated_clients: Vec<_> =
+        (0..150).map(|_| TcpStream::connect(&all[0]).unwrap()).collect();
     for round in 0..60 {
         let length = eventually(|| group[&(1 + round % 3)].propose(&vec![7; 100]));
         assert!(eventually(|| group[&(1 + (round + 1) % 3)].read(Text::length)) >= length);
@@ -156,13 +157,13 @@ fn a_replica_without_a_leader_refuses_without_effect() {
 }
 
 #[tokio::test]
-async fn a_panic_and_a_damaged_snapshot_are_reported() {
+async fn a_panic_and_a_corrupt_snapshot_are_reported() {
     let root = tempfile::tempdir().unwrap();
     let mut config = Config::new(1, "127.0.0.1:0");
     config.request_timeout = Duration::from_secs(600);
     let start = || Replica::start(config.clone(), root.path(), Text::default());
     let replica = start().unwrap();
-    replica.found().await.unwrap();
+    replica.bootstrap().await.unwrap();
     assert_eq!(replica.propose(&"abc".into()).await, Ok(3));
     assert!(matches!(replica.read(|text| text.0[9]).await, Err(Error::NoEffect(_))));
     assert!(matches!(
@@ -201,7 +202,7 @@ fn a_slow_command_causes_no_election_and_a_subscriber_sees_a_transfer() {
         config.request_timeout = Duration::from_secs(600);
         Replica::start(config, root.path().join(id.to_string()), Text::default()).unwrap()
     });
-    first.found().wait().unwrap();
+    first.bootstrap().wait().unwrap();
     first.add_learner(2, &all[1]).wait().unwrap();
     first.promote(2).wait().unwrap();
 
@@ -264,10 +265,10 @@ fn a_command_must_survive_its_encoding_and_a_shutdown_cancels_a_snapshot() {
     let root = tempfile::tempdir().unwrap();
     let replica = Replica::start(Config::new(1, "127.0.0.1:0"), root.path(), Endless).unwrap();
     assert!(matches!(replica.propose(&f64::NAN).wait(), Err(Error::NoEffect(Reason::Invalid(_)))));
-    let found = replica.found();
+    let bootstrap = replica.bootstrap();
     until(|| std::fs::read_dir(root.path().join("snapshots")).unwrap().count() == 1);
     replica.shutdown().unwrap();
-    assert!(matches!(found.wait(), Err(Error::Unknown(_))));
+    assert!(matches!(bootstrap.wait(), Err(Error::Unknown(_))));
 }
 
 #[test]

@@ -143,7 +143,7 @@ fn every_variant_is_caught() {
         ("TakesAnyJob", IN_MEMORY, "deterministic"),
         ("KeepsOldJobs", IN_MEMORY, "restores"),
         ("ReadsWithoutWaiting", IN_MEMORY, "linearizable"),
-        ("RepeatsAfterSnapshot", IN_MEMORY, "applied-once"),
+        ("RetriesAfterSnapshot", IN_MEMORY, "applied-once"),
         ("AppendsDuplicates", IN_MEMORY, "applied-once"),
         ("AppendsInAnyTerm", IN_MEMORY, "applied-once"),
         ("DeniesUnknownEffect", IN_MEMORY, "no-effect"),

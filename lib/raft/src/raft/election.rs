@@ -101,7 +101,7 @@ impl Raft {
     ///
     /// If voters repeatedly refuse this replica, they support a leader that cannot reach it, or their logs are more
     /// up-to-date. If that leader fails, its supporters campaign themselves. So this replica can wait. Each of its
-    /// attempts makes the voters write to disk, because they repeat their promises of support to find out whether their
+    /// attempts makes the voters write to disk, because they resend their promises of support to find out whether their
     /// leader still leads.
     fn delay_next_campaign(&mut self) {
         self.refused_campaigns = (self.refused_campaigns + 1).min(REFUSED_CAMPAIGNS_MAX);
@@ -308,7 +308,7 @@ impl Raft {
         self.reset_election_deadline();
         let response = self.vote_response(true);
         if self.writes.is_durable(self.term, self.vote) {
-            // The candidate has repeated its request.
+            // The candidate has resent its request.
             self.send(from, response);
         } else {
             self.send_when_durable(from, response);

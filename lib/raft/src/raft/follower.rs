@@ -126,7 +126,7 @@ impl Raft {
 
     /// A peer reports that `commit` is committed. If this log contains the position, it is identical to the committed
     /// log up to there, whichever replica sent the report, and in whichever term. If it does not, the report arrived
-    /// before the entries. A later message will repeat it.
+    /// before the entries. A later message will resend it.
     ///
     /// # Errors
     /// If the position contradicts a committed entry.

@@ -61,12 +61,12 @@
 //! another component must notice each failure:
 //!
 //! - *The request for support is lost.* The leader sends heartbeats to each follower that does not support it, and
-//!   repeats the request with each of them.
-//! - *The promise or its confirmation is lost, or the leader no longer leads.* The follower repeats its promise after
-//!   each election timeout until the leader confirms it. It also repeats it after a restart, and when a candidate
+//!   resends the request with each of them.
+//! - *The promise or its confirmation is lost, or the leader no longer leads.* The follower resends its promise after
+//!   each election timeout until the leader confirms it. It also resends it after a restart, and when a candidate
 //!   appears. A replica that leads responds with a confirmation, and a replica that does not lead responds with a
 //!   release.
-//! - *The release is lost.* The former leader repeats it, with growing intervals, until the follower responds or
+//! - *The release is lost.* The former leader resends it, with growing intervals, until the follower responds or
 //!   another replica leads. If the former leader restarts instead, its store requests support in a new epoch. The
 //!   support in the earlier epoch then ends.
 //! - *The leader's node fails.* Its store can no longer renew its support, and the followers' stores withdraw it.
@@ -181,7 +181,7 @@ impl Raft {
         }
     }
 
-    /// When to repeat the promise, if the leader has not confirmed it.
+    /// When to resend the promise, if the leader has not confirmed it.
     pub(super) fn support_deadline(&self) -> Option<Duration> {
         (!self.support.is_confirmed).then_some(self.election_deadline)
     }
@@ -192,7 +192,7 @@ impl Raft {
         }
     }
 
-    /// Another replica campaigns. Asks the supported leader whether it still leads, by repeating the promise.
+    /// Another replica campaigns. Asks the supported leader whether it still leads, by resending the promise.
     pub(super) fn check_leader(&mut self) {
         if self.support.is_confirmed {
             self.send_promise();

@@ -12,7 +12,7 @@
 //! just responded. If no follower needs heartbeats and the leader does not have to wait for anything else, the timer is
 //! off.
 //!
-//! A leader that a quorum supports *backs off* from a voter that does not support it: it repeats an unanswered heartbeat only after
+//! A leader that a quorum supports *backs off* from a voter that does not support it: it resends an unanswered heartbeat only after
 //! half an election timeout. That voter may be overloaded, and the heartbeats of thousands of groups would keep it so (Bronson et al.,
 //! *Metastable Failures in Distributed Systems*, 2021).
 //!

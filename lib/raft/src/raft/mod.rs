@@ -147,7 +147,7 @@ impl Raft {
     ///
     /// # Errors
     /// If the settings are unusable, if `restored` belongs to another replica, or if it is inconsistent. The latter
-    /// means that the log or the state of the application was damaged.
+    /// means that the log or the state of the application was corrupt.
     pub fn new(now: Duration, config: Config, restored: Restored) -> Result<Self, RestoreError> {
         let seed = config.seed;
         Self::with_shared_config(now, Arc::new(config), seed, restored)
@@ -258,7 +258,7 @@ impl Raft {
     }
 
     fn on_timeout(&mut self) {
-        self.repeat_releases(self.now);
+        self.resend_releases(self.now);
         match &self.role {
             Role::Leader(_) => self.on_leader_timeout(),
             _ if self.supports_leader() => self.on_support_timeout(),

@@ -1,7 +1,7 @@
 //! Releases: a replica that no longer leads informs the followers that may still support it.
 //!
 //! A follower that supports its leader has no election timer. If the leadership ended without a release, the follower
-//! would wait for a leader that no longer exists. So the former leader repeats the release until every follower has
+//! would wait for a leader that no longer exists. So the former leader resends the release until every follower has
 //! responded, or until there is a new leader. See `fortify.rs`.
 
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::{Raft, Role};
 #[derive(Debug)]
 pub(super) struct Releases {
     unanswered: Vec<ReplicaId>,
-    /// When to repeat the release.
+    /// When to resend the release.
     deadline: Duration,
-    /// How often the release was repeated. The interval doubles each time.
-    repeats: u8,
+    /// How often the release was resent. The interval doubles each time.
+    resends: u8,
 }
 
 /// The interval between two releases grows up to 2^6 = 64 election timeouts.
@@ -33,7 +33,7 @@ impl Raft {
             self.send_release(to);
         }
         let deadline = self.now + self.config.election_timeout;
-        self.releases = Some(Box::new(Releases { unanswered: followers, deadline, repeats: 0 }));
+        self.releases = Some(Box::new(Releases { unanswered: followers, deadline, resends: 0 }));
     }
 
     /// See [`Hosted::release_deadline`](crate::multi::Hosted::release_deadline).
@@ -41,15 +41,15 @@ impl Raft {
         self.releases.as_ref().map(|releases| releases.deadline)
     }
 
-    /// See [`Hosted::repeat_releases`](crate::multi::Hosted::repeat_releases).
-    pub(crate) fn repeat_releases(&mut self, now: Duration) {
+    /// See [`Hosted::resend_releases`](crate::multi::Hosted::resend_releases).
+    pub(crate) fn resend_releases(&mut self, now: Duration) {
         self.advance_to(now);
         let Some(releases) = &mut self.releases else { return };
         if self.now < releases.deadline {
             return;
         }
-        releases.repeats = (releases.repeats + 1).min(DOUBLINGS_MAX);
-        releases.deadline = self.now + self.config.election_timeout * (1 << releases.repeats);
+        releases.resends = (releases.resends + 1).min(DOUBLINGS_MAX);
+        releases.deadline = self.now + self.config.election_timeout * (1 << releases.resends);
         for to in releases.unanswered.clone() {
             self.send_release(to);
         }

@@ -41,9 +41,9 @@ impl Raft {
         Ok(())
     }
 
-    /// See [`Hosted::found`](crate::multi::Hosted::found).
-    pub(crate) fn found(&mut self, now: std::time::Duration, membership: crate::Membership) {
-        let position = crate::Restored::FOUNDED_AT;
+    /// See [`Hosted::bootstrap`](crate::multi::Hosted::bootstrap).
+    pub(crate) fn bootstrap(&mut self, now: std::time::Duration, membership: crate::Membership) {
+        let position = crate::Restored::BOOTSTRAPPED_AT;
         if self.log.last_index() > LogIndex(0) || !membership.contains(self.config.id) {
             return;
         }

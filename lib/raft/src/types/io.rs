@@ -47,7 +47,7 @@ pub struct Restored {
     /// The last hard state that was written.
     pub hard_state: HardState,
     /// The membership at `applied`. The application stores it together with its state. Only a replica that has not
-    /// applied anything can have an empty one: see [`Restored::blank`].
+    /// applied anything can have an empty one: see [`Restored::uninitialized`].
     pub membership: Membership,
     /// The position before the first entry of the log.
     pub truncated: LogPosition,
@@ -64,31 +64,31 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// The position after which the log of every founding member starts.
+    /// The position after which the log of every initial member starts.
     ///
     /// It is not [`LogPosition::ORIGIN`]. A replica that joins later with an empty log therefore always receives a
-    /// snapshot, and with it the membership that the group was founded with.
-    pub const FOUNDED_AT: LogPosition = LogPosition::new(1, 1);
+    /// snapshot, and with it the membership that the group was bootstrapped with.
+    pub const BOOTSTRAPPED_AT: LogPosition = LogPosition::new(1, 1);
 
-    /// The starting state of a founding member.
+    /// The starting state of an initial member.
     ///
-    /// All founding members must start with the same membership and the same application state. Before the driver
-    /// starts the replica, it must store this state: an empty log that starts after [`Restored::FOUNDED_AT`], the hard
+    /// All initial members must start with the same membership and the same application state. Before the driver
+    /// starts the replica, it must store this state: an empty log that starts after [`Restored::BOOTSTRAPPED_AT`], the hard
     /// state, and the membership with applied index 1.
-    pub fn founding(membership: Membership) -> Self {
+    pub fn bootstrap(membership: Membership) -> Self {
         Self {
             written_by: None,
             hard_state: HardState {
-                term: Self::FOUNDED_AT.term,
+                term: Self::BOOTSTRAPPED_AT.term,
                 vote: None,
-                commit: Self::FOUNDED_AT.index,
+                commit: Self::BOOTSTRAPPED_AT.index,
                 leader_support: None,
             },
             membership,
-            truncated: Self::FOUNDED_AT,
+            truncated: Self::BOOTSTRAPPED_AT,
             terms: Vec::new(),
-            last_index: Self::FOUNDED_AT.index,
-            applied: Self::FOUNDED_AT.index,
+            last_index: Self::BOOTSTRAPPED_AT.index,
+            applied: Self::BOOTSTRAPPED_AT.index,
             entries: Vec::new(),
         }
     }
@@ -119,7 +119,7 @@ impl Restored {
 
     /// The starting state of a replica that joins an existing group. It has no data, and waits for a snapshot from the
     /// leader.
-    pub fn blank() -> Self {
+    pub fn uninitialized() -> Self {
         Self::default()
     }
 }
@@ -182,7 +182,7 @@ pub enum Input {
     /// The transport could not deliver a message to this peer. The leader then sends one append at a time until the
     /// peer responds.
     PeerUnreachable(ReplicaId),
-    /// News about the support between nodes, which only [`Config::fortify`](crate::Config::fortify) needs.
+    /// An update about the support between nodes, which only [`Config::fortify`](crate::Config::fortify) needs.
     Support(crate::multi::SupportInput),
 }
 

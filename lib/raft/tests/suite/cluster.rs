@@ -65,9 +65,9 @@ impl Cluster {
     /// A new group with other settings.
     pub(crate) fn with(voters: u64, configure: impl Fn(&mut Config)) -> Self {
         let mut cluster = Self::empty();
-        let founders = Membership::of_voters((1..=voters).map(id));
+        let initial_members = Membership::of_voters((1..=voters).map(id));
         for n in 1..=voters {
-            cluster.start(n, Restored::founding(founders.clone()), &configure);
+            cluster.start(n, Restored::bootstrap(initial_members.clone()), &configure);
         }
         cluster
     }
@@ -76,9 +76,9 @@ impl Cluster {
     /// with index 2.
     pub(crate) fn with_logs(logs: &[&[u64]], term: u64, configure: impl Fn(&mut Config)) -> Self {
         let mut cluster = Self::empty();
-        let founders = Membership::of_voters((1..=logs.len() as u64).map(id));
+        let initial_members = Membership::of_voters((1..=logs.len() as u64).map(id));
         for (n, terms) in (1..).zip(logs) {
-            let mut restored = Restored::founding(founders.clone());
+            let mut restored = Restored::bootstrap(initial_members.clone());
             restored.hard_state.term = Term(term);
             restored.entries = (2..).zip(*terms).map(|(index, &term)| entry(index, term)).collect();
             for entry in &restored.entries {

@@ -18,8 +18,8 @@
 //! - `deliver A B`, `drop A B`: delivers or drops the messages from A to B
 //! - `settle [N...]`: completes all writes and delivers all messages, until nothing is left to do
 //! - `pass MS`: advances the time
-//! - `blank N`: starts a replica without data
-//! - `older N`: restarts a replica with the disk that it had when the group was founded
+//! - `uninitialized N`: starts a replica without data
+//! - `older N`: restarts a replica with the disk that it had when the group was bootstrapped
 //! - `status`: shows all replicas
 //!
 //! In the output, `7@5` is the entry with index 7 and term 5, and `1->2 t5` is a message from replica 1 to replica 2 in
@@ -91,16 +91,16 @@ impl Script {
                 self.cluster().settle_among(&among);
             }
             "settle" => self.cluster().settle(),
-            "blank" => {
+            "uninitialized" => {
                 let settings = self.settings.clone();
                 let configure = |config: &mut Config| configure(config, &settings);
-                self.cluster().start(number(1), Restored::blank(), configure);
+                self.cluster().start(number(1), Restored::uninitialized(), configure);
             }
             "older" => {
                 let settings = self.settings.clone();
-                let founders = Membership::of_voters((1..=self.logs.len() as u64).map(id));
+                let initial_members = Membership::of_voters((1..=self.logs.len() as u64).map(id));
                 let configure = |config: &mut Config| configure(config, &settings);
-                self.cluster().start(number(1), Restored::founding(founders), configure);
+                self.cluster().start(number(1), Restored::bootstrap(initial_members), configure);
             }
             "truncate" => {
                 let index = LogIndex(number(2));

@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, data};
 use crate::replaced::fortified;
 
 #[test]
-fn a_leader_repeats_a_lost_commit_index_only_after_an_election_timeout() {
+fn a_leader_resends_a_lost_commit_index_only_after_an_election_timeout() {
     let mut cluster = fortified();
     for _ in 0..5 {
         cluster.propose(1, vec![data("x")]).expect("replica 1 leads");

@@ -338,7 +338,7 @@ fn s5_4_2_entries_of_earlier_terms_are_committed_indirectly() {
 fn s6_learners_receive_the_log_but_do_not_count() {
     let mut cluster = Cluster::of(1);
     cluster.elect(1);
-    cluster.start(2, quorate_raft::Restored::blank(), |_| ());
+    cluster.start(2, quorate_raft::Restored::uninitialized(), |_| ());
     let change =
         quorate_raft::MembershipChange::of([quorate_raft::MembershipStep::AddLearner(id(2))]);
     cluster.propose(1, vec![quorate_raft::Payload::membership(change)]).expect("replica 1 leads");

@@ -183,8 +183,8 @@ fn regression_7_no_campaign_with_undelivered_changes() {
         plain(config);
         config.recent_bytes_max = 0;
     };
-    let founders = Membership::of_voters((1..=3).map(id));
-    let mut restored = Restored::founding(founders);
+    let initial_members = Membership::of_voters((1..=3).map(id));
+    let mut restored = Restored::bootstrap(initial_members);
     restored.hard_state.commit = LogIndex(2);
     restored.hard_state.term = Term(2);
     restored.terms = vec![(LogIndex(2), Term(2))];
@@ -208,7 +208,7 @@ fn regression_7_no_campaign_with_undelivered_changes() {
 #[test]
 fn regression_7_a_postponed_campaign_starts_after_the_delivery() {
     let configure = |config: &mut quorate_raft::Config| config.recent_bytes_max = 0;
-    let mut restored = Restored::founding(Membership::of_voters([id(1)]));
+    let mut restored = Restored::bootstrap(Membership::of_voters([id(1)]));
     restored.hard_state.commit = LogIndex(2);
     restored.hard_state.term = Term(2);
     restored.terms = vec![(LogIndex(2), Term(2))];
@@ -502,7 +502,7 @@ fn a_failed_snapshot_is_requested_again() {
     cluster.propose(1, vec![data("a"), data("b")]).expect("replica 1 leads");
     cluster.settle();
     cluster.step(1, Input::Truncate(at(4, 2)));
-    cluster.start(4, Restored::blank(), |_| ());
+    cluster.start(4, Restored::uninitialized(), |_| ());
     cluster.propose(1, change([MembershipStep::AddLearner(id(4))])).expect("replica 1 leads");
     cluster.settle();
     let requests = |cluster: &Cluster| cluster.member(1).snapshots.len();
@@ -645,7 +645,7 @@ fn a_follower_that_ignores_a_candidate_checks_its_leader() {
 /// Heartbeats do not queue behind entries. On a slow link, a follower can respond to many heartbeats while an append is
 /// in flight.
 #[test]
-fn a_heartbeat_response_does_not_repeat_entries_in_flight() {
+fn a_heartbeat_response_does_not_resend_entries_in_flight() {
     let mut cluster = Cluster::with_logs(&[&[1, 1], &[1, 1], &[]], 1, plain);
     cluster.step(1, Input::Campaign);
     cluster.settle_among(&[1, 2]);
@@ -761,7 +761,7 @@ fn a_removed_replica_is_informed_when_the_leader_can_restart_without_it() {
         terms: vec![(LogIndex(2), Term(2))],
         last_index: LogIndex(3),
         entries: stored.clone(),
-        ..Restored::founding(Membership::of_voters([id(1), id(2)]))
+        ..Restored::bootstrap(Membership::of_voters([id(1), id(2)]))
     };
     cluster.start(1, disk, |_| ());
     cluster.step(1, Input::Campaign);

@@ -19,7 +19,7 @@ fn disk_of_a_leader() -> Restored {
         hard_state: member.hard_state,
         terms: vec![(LogIndex(2), Term(2))],
         last_index: LogIndex(2),
-        ..Restored::founding(cluster.raft(1).membership().clone())
+        ..Restored::bootstrap(cluster.raft(1).membership().clone())
     }
 }
 
@@ -44,8 +44,8 @@ fn the_disk_of_another_replica_is_refused() {
 /// The log survived, but the hard state is lost or from an older copy. The replica could vote a second time in term 2.
 #[test]
 fn a_lost_vote_is_refused() {
-    let founding = Restored::founding(Membership::default()).hard_state;
-    for hard_state in [HardState::default(), founding] {
+    let initial = Restored::bootstrap(Membership::default()).hard_state;
+    for hard_state in [HardState::default(), initial] {
         let error = RestoreError::VoteLost { log: Term(2), stored: hard_state.term };
         assert_eq!(Err(error), start(id(1), Restored { hard_state, ..disk_of_a_leader() }));
     }
@@ -57,12 +57,12 @@ fn an_empty_membership_is_refused() {
     let error = RestoreError::NoVoters { applied: LogIndex(1) };
     let restored = Restored { membership: membership.clone(), ..disk_of_a_leader() };
     assert_eq!(Err(error.clone()), start(id(1), restored));
-    assert_eq!(Err(error), start(id(1), Restored::founding(membership)));
+    assert_eq!(Err(error), start(id(1), Restored::bootstrap(membership)));
 }
 
 /// A replica that waits for its first snapshot does not know the membership. It may have seen a term already.
 #[test]
 fn a_replica_without_data_restarts_without_a_membership() {
     let hard_state = HardState { term: Term(7), ..HardState::default() };
-    assert_eq!(Ok(()), start(id(4), Restored { hard_state, ..Restored::blank() }));
+    assert_eq!(Ok(()), start(id(4), Restored { hard_state, ..Restored::uninitialized() }));
 }

@@ -156,14 +156,14 @@ const UNCOMMITTED_MAX: u64 = 50;
 /// Starting and stopping replicas.
 impl Simulator {
     pub(crate) fn new(seed: u64, profile: FaultProfile) -> Self {
-        let founders = Membership::of_voters((1..=profile.founders).map(replica));
+        let initial_members = Membership::of_voters((1..=profile.initial_members).map(replica));
         let mut simulator = Self {
             now: Duration::ZERO,
             rng: Rng::new(seed),
             queue: BTreeMap::new(),
             queued: 0,
             nodes: BTreeMap::new(),
-            old_version: (1..=profile.founders)
+            old_version: (1..=profile.initial_members)
                 .filter(|id| profile.old_version >> (id - 1) & 1 == 1)
                 .map(replica)
                 .collect(),
@@ -173,7 +173,7 @@ impl Simulator {
             checks: Checks::default(),
             snapshots: BTreeMap::new(),
             digests: BTreeMap::new(),
-            latest_membership: (LogIndex::ZERO, founders.clone()),
+            latest_membership: (LogIndex::ZERO, initial_members.clone()),
             to_wipe: None,
             wiped: None,
             next_value: 1,
@@ -183,8 +183,8 @@ impl Simulator {
             trace: 0,
             profile,
         };
-        for id in founders.voters.clone() {
-            simulator.create(id, Disk::new(founders.clone()));
+        for id in initial_members.voters.clone() {
+            simulator.create(id, Disk::new(initial_members.clone()));
         }
         simulator.after(1, Action::Request);
         simulator.after(1, Action::Disturb);

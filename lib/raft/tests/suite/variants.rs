@@ -37,7 +37,7 @@ fn unchanged(_: &mut FaultProfile) {}
 /// Frequent elections, and one entry at a time, as in figure 8 of the paper.
 fn frequent_elections(profile: &mut FaultProfile) {
     *profile = FaultProfile {
-        founders: 5,
+        initial_members: 5,
         crash: 250,
         partition: 250,
         drop: 50,
@@ -59,7 +59,7 @@ fn frequent_elections(profile: &mut FaultProfile) {
 /// Leaders are separated from the others, and do not step down.
 fn separated_leaders(profile: &mut FaultProfile) {
     *profile = FaultProfile {
-        founders: 3,
+        initial_members: 3,
         crash: 0,
         partition: 200,
         check_quorum: false,
@@ -74,7 +74,7 @@ fn separated_leaders(profile: &mut FaultProfile) {
 /// As [`separated_leaders`]. A leader and a follower are no quorum.
 fn separated_leaders_of_five(profile: &mut FaultProfile) {
     separated_leaders(profile);
-    profile.founders = 5;
+    profile.initial_members = 5;
     profile.membership = 0;
     profile.partition = 50;
 }
@@ -85,14 +85,14 @@ fn fortified(profile: &mut FaultProfile) {
     profile.support_loss = 200;
     profile.crash = profile.crash.max(50);
     profile.partition = profile.partition.max(50);
-    profile.founders = profile.founders.max(3);
+    profile.initial_members = profile.initial_members.max(3);
     profile.check_quorum = false;
     profile.election_ms = 100;
 }
 
 /// Groups with four voters.
 fn four_voters(profile: &mut FaultProfile) {
-    *profile = FaultProfile { founders: 4, membership: 0, ..*profile };
+    *profile = FaultProfile { initial_members: 4, membership: 0, ..*profile };
 }
 
 /// Frequent membership changes and elections.

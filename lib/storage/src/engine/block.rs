@@ -254,7 +254,7 @@ impl Node {
     pub(super) fn decode(mut input: &[u8]) -> Option<Node> {
         let [height, count, data_len] = numbers(&mut input)?;
         let mut node = Node::new(height);
-        // The sizes may be impossible. A failed allocation must not look like damage, so they are limited instead.
+        // The sizes may be impossible. A failed allocation must not look like corruption, so they are limited instead.
         node.entries.reserve_exact(count.min(input.len()));
         node.data.reserve_exact(data_len.min(input.len().saturating_mul(RESERVED_PER_BYTE)));
         let (mut previous, mut block) = (0..0, Address::default());
@@ -384,7 +384,7 @@ impl Stored<'_> {
     }
 }
 
-/// Returns `None` if the block is damaged.
+/// Returns `None` if the block is corrupt.
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(super) fn verify(block: &[u8], file: u64, offset: usize) -> Option<Stored<'_>> {
     let (covered, sum) = block.split_last_chunk()?;
@@ -394,7 +394,7 @@ pub(super) fn verify(block: &[u8], file: u64, offset: usize) -> Option<Stored<'_
     is_intact.then_some(Stored { content, expanded: u32::from_le_bytes(*expanded) as usize })
 }
 
-/// Verifies and decompresses a block that needs no dictionary. Returns `None` if it is damaged.
+/// Verifies and decompresses a block that needs no dictionary. Returns `None` if it is corrupt.
 pub(super) fn open(mut block: Vec<u8>, file: u64, offset: usize) -> Option<Vec<u8>> {
     let stored = verify(&block, file, offset)?;
     if stored.expanded > 0 {

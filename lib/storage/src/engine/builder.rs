@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mvcc::engine::{Merging, Table};
+use mvcc::engine::{LsmCompactionMode, Table};
 use vfs::DiskFile;
 
 use super::block::{self, Address, DICTIONARIES_MAX, Node, Sizes, Stored, ValuePlace};
@@ -53,11 +53,12 @@ impl<'a> Builder<'a> {
         number: u64,
         file: Box<dyn DiskFile>,
         table: Table,
-        merging: Merging,
+        mode: LsmCompactionMode,
         options: &'a EngineOptions,
     ) -> Self {
         // Versions of a key are similar and rarely read, so larger blocks are better for them.
-        let is_thorough = matches!(merging, Merging::Balanced | Merging::SaveSpace);
+        let is_thorough =
+            matches!(mode, LsmCompactionMode::Balanced | LsmCompactionMode::SaveSpace);
         let factor = match table {
             Table::Versions if is_thorough => 4,
             Table::Versions => 2,

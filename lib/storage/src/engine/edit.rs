@@ -1,11 +1,11 @@
-//! Prepares the next version of the tables: writes batches, replaces spans, and merges runs.
+//! Prepares the next version of the tables: writes batches, replaces spans, and compacts runs.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use mvcc::KeySpan;
-use mvcc::engine::{Fill, Merging, Replace, Sink, Superseded, Table};
+use mvcc::engine::{Fill, LsmCompactionMode, Replace, Sink, Superseded, Table};
 use vfs::DiskFile;
 
 use super::block::Sizes;
@@ -13,7 +13,7 @@ use super::builder::Builder;
 use super::cursor::{Cursor, Query};
 use super::file::{Caching, FileResources};
 use super::packer::Packer;
-use super::plan::{self, Merge, Usage};
+use super::plan::{self, LsmCompaction, Usage};
 use super::run::{Finder, Run, Slice, Tables, after};
 use super::{EngineOptions, Result};
 
@@ -36,7 +36,7 @@ pub(super) struct Edit<'a> {
     /// The id of the first run that this edit creates.
     pub first_run: u64,
     /// Decides how well new files are compressed.
-    pub merging: Merging,
+    pub mode: LsmCompactionMode,
     pub create: &'a dyn Fn(u64) -> io::Result<Box<dyn DiskFile>>,
 }
 
@@ -60,7 +60,7 @@ impl<'a> Edit<'a> {
             number,
             (self.create)(number)?,
             table,
-            self.merging,
+            self.mode,
             self.options,
         )))
     }
@@ -122,16 +122,20 @@ impl<'a> Edit<'a> {
         Ok(())
     }
 
-    /// Does one step of a merge, which writes at most one file. Returns the key at which the next step begins, or
+    /// Does one step of an LSM compaction, which writes at most one file. Returns the key at which the next step begins, or
     /// `None` after the last step.
     ///
     /// INVARIANT: The inputs are consecutive runs, and a step moves all their rows of a key into the oldest of them. So
     /// each key keeps its newest row. Tombstones are dropped only if there is no older run.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn merge(&mut self, merge: &Merge, merging: Merging) -> Result<Option<Bytes>> {
-        self.merging = merging;
-        let (table, KeySpan { start, end }) = (merge.table, &merge.span);
-        let places = merge.inputs(&self.tables[table as usize]);
+    pub(super) fn lsm_compaction_step(
+        &mut self,
+        lsm_compaction: &LsmCompaction,
+        mode: LsmCompactionMode,
+    ) -> Result<Option<Bytes>> {
+        self.mode = mode;
+        let (table, KeySpan { start, end }) = (lsm_compaction.table, &lsm_compaction.span);
+        let places = lsm_compaction.inputs(&self.tables[table as usize]);
         let has_older = places.start > 0;
         // broken DropsTombstonesTooEarly: let has_older = false;
         let mut inputs = self.tables[table as usize][places.clone()].to_vec();
@@ -154,7 +158,7 @@ impl<'a> Edit<'a> {
             oldest.slices.sort_by(|a, b| a.first.cmp(&b.first));
             assert!(oldest.is_sorted(), "a kept file overlaps no other rows");
         }
-        assert_eq!(inputs.len(), places.len(), "a merge keeps the places of all runs");
+        assert_eq!(inputs.len(), places.len(), "an LSM compaction keeps the places of all runs");
         self.tables[table as usize].splice(places, inputs);
         Ok(next)
     }
@@ -168,7 +172,7 @@ impl<'a> Edit<'a> {
         has_older: bool,
     ) -> Result<Option<Slice>> {
         let (mut current, mut left, mut rows) = (None, self.file_bytes(table), 0_usize);
-        let unpacks = plan::unpacks(table, self.usage, self.merging);
+        let unpacks = plan::unpacks(table, self.usage, self.mode);
         let mut key = Vec::new();
         while left > 0 && cursor.key().is_some_and(|key| stop.is_none_or(|stop| key < stop)) {
             let sizes = cursor.merged_sizes();
@@ -240,7 +244,7 @@ impl NewRuns<'_, '_> {
 
 impl Sink for NewRuns<'_, '_> {
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        // Versions never change. If one is written again after a crash, it counts twice until its runs are merged.
+        // Versions never change. If one is written again after a crash, it counts twice until its runs are compacted.
         let is_new = table == Table::Versions && value.is_some();
         let replaced = if is_new { 0 } else { self.old[table as usize].live_bytes(key)? };
         self.add(table, key, value, replaced)
@@ -285,8 +289,8 @@ pub(super) fn value_bytes(tables: &Tables, fill: Fill<'_>) -> Result<usize> {
     fill(&mut counter).map(|()| counter.bytes)
 }
 
-/// Removes the files from `inputs` that a merge would only copy: large ones with short bounds that overlap no other input. So rows that
-/// arrive in the order of their keys, like those of a snapshot, are rarely written again.
+/// Removes the files from `inputs` that an LSM compaction would only copy: large ones with short bounds that overlap no other input. So
+/// rows that arrive in the order of their keys, like those of a snapshot, are rarely written again.
 fn take_unchanged(
     inputs: &mut [Run],
     bytes_min: usize,

@@ -68,8 +68,8 @@ impl quick_cache::Weighter<CacheKey, Block> for ByMemory {
 pub(super) struct FileResources {
     /// Decoded blocks.
     cache: quick_cache::sync::Cache<CacheKey, Block, ByMemory>,
-    /// The first damage that a read has found.
-    pub damage: OnceLock<String>,
+    /// The first corruption that a read has found.
+    pub corruption: OnceLock<String>,
     /// Files that no snapshot uses any more. Closing a deleted file takes long, so readers leave it to the writer.
     pub unused: Mutex<Vec<Arc<dyn DiskFile>>>,
 }
@@ -78,7 +78,7 @@ impl FileResources {
     pub(super) fn new(cache_bytes: usize) -> FileResources {
         let blocks = cache_bytes / TYPICAL_BLOCK_BYTES + 1;
         let cache = quick_cache::sync::Cache::with_weighter(blocks, cache_bytes as u64, ByMemory);
-        FileResources { cache, damage: OnceLock::new(), unused: Mutex::default() }
+        FileResources { cache, corruption: OnceLock::new(), unused: Mutex::default() }
     }
 }
 
@@ -137,17 +137,19 @@ impl SortedFile {
         self.root.offset + self.root.len
     }
 
-    pub(super) fn damaged(&self, at: Address) -> EngineError {
+    pub(super) fn corrupt(&self, at: Address) -> EngineError {
         let (offset, name) = (at.offset, name(self.number));
         let what = format!("the block at byte {offset} of {name} differs from what was written");
-        let _ = self.shared.damage.set(what.clone());
+        let _ = self.shared.corruption.set(what.clone());
         EngineError::Corrupted(what)
     }
 
     fn read(&self, bytes: &mut [u8], offset: usize) -> Result<()> {
         self.file.read_at(bytes, offset as u64).map(drop).map_err(|error| {
-            let _ =
-                self.shared.damage.set(format!("{} cannot be read: {error}", name(self.number)));
+            let _ = self
+                .shared
+                .corruption
+                .set(format!("{} cannot be read: {error}", name(self.number)));
             error.into()
         })
     }
@@ -156,10 +158,10 @@ impl SortedFile {
     fn content(&self, at: Address) -> Result<Vec<u8>> {
         let mut bytes = vec![0; at.len.min(self.disk_bytes())];
         self.read(&mut bytes, at.offset)?;
-        block::open(bytes, self.number, at.offset).ok_or_else(|| self.damaged(at))
+        block::open(bytes, self.number, at.offset).ok_or_else(|| self.corrupt(at))
     }
 
-    /// Takes a block from the cache, or from `load`. That returns `None` if the block is invalid.
+    /// Returns a block from the cache, or else from `load`. `load` returns `None` if the block is invalid.
     fn block(
         &self,
         at: Address,
@@ -171,7 +173,7 @@ impl SortedFile {
             ReadLimit::count(block.memory_bytes() / CACHED_SPEEDUP)?;
             return Ok(block);
         }
-        let block = load()?.ok_or_else(|| self.damaged(at))?;
+        let block = load()?.ok_or_else(|| self.corrupt(at))?;
         if caching == Caching::Fill {
             self.shared.cache.insert(key, block.clone());
             let mut cached = lock(&self.cached);
@@ -187,12 +189,12 @@ impl SortedFile {
     fn dictionary(&self, row: &Entry) -> Result<Option<Arc<Dictionary>>> {
         let ValuePlace::Packed(index) = row.place() else { return Ok(None) };
         let &DictionaryBlock { id, at } =
-            self.dictionaries.get(index).ok_or_else(|| self.damaged(row.block))?;
+            self.dictionaries.get(index).ok_or_else(|| self.corrupt(row.block))?;
         let key = CacheKey::Dictionary(id);
         if let Some(Block::Dictionary(dictionary)) = self.shared.cache.get(&key) {
             return Ok(Some(dictionary));
         }
-        let dictionary = Dictionary::new(id, self.content(at)?).ok_or_else(|| self.damaged(at))?;
+        let dictionary = Dictionary::new(id, self.content(at)?).ok_or_else(|| self.corrupt(at))?;
         self.shared.cache.insert(key, Block::Dictionary(Arc::clone(&dictionary)));
         ReadLimit::count(dictionary.content.len())?;
         Ok(Some(dictionary))
@@ -202,7 +204,7 @@ impl SortedFile {
         let load = || Ok(Node::decode(&self.content(at)?).map(|node| Block::Keys(node.into())));
         match self.block(at, caching, load)? {
             Block::Keys(node) => Ok(node),
-            _ => Err(self.damaged(at)),
+            _ => Err(self.corrupt(at)),
         }
     }
 
@@ -221,7 +223,7 @@ impl SortedFile {
     /// The child of a node with this height. Heights decrease, so a search ends.
     fn child(&self, at: Address, height: usize, caching: Caching) -> Result<Arc<Node>> {
         let child = self.node(at, caching)?;
-        if child.height == height - 1 { Ok(child) } else { Err(self.damaged(at)) }
+        if child.height == height - 1 { Ok(child) } else { Err(self.corrupt(at)) }
     }
 
     /// The value block of a row.
@@ -236,7 +238,7 @@ impl SortedFile {
         };
         match self.block(at, caching, load)? {
             Block::Values(values) => Ok(values),
-            _ => Err(self.damaged(at)),
+            _ => Err(self.corrupt(at)),
         }
     }
 
@@ -329,7 +331,7 @@ struct Window {
 impl Window {
     fn block(&mut self, file: &SortedFile, at: Address) -> Result<Stored<'_>> {
         let rest = file.disk_bytes().checked_sub(at.offset).filter(|&rest| at.len <= rest);
-        let rest = rest.ok_or_else(|| file.damaged(at))?;
+        let rest = rest.ok_or_else(|| file.corrupt(at))?;
         let end = self.offset + self.bytes.len();
         if at.offset < self.offset || end < at.offset + at.len {
             let is_sequential = (self.offset..end + self.bytes.len()).contains(&at.offset);
@@ -339,7 +341,7 @@ impl Window {
             file.read(&mut self.bytes, at.offset)?;
         }
         let bytes = &self.bytes[at.offset - self.offset..][..at.len];
-        block::verify(bytes, file.number, at.offset).ok_or_else(|| file.damaged(at))
+        block::verify(bytes, file.number, at.offset).ok_or_else(|| file.corrupt(at))
     }
 }
 
@@ -413,7 +415,7 @@ impl FileCursor<'_> {
         }
         match held {
             Some((_, block)) if place.end <= block.len() => Ok((key, Some((block, place)))),
-            _ => Err(self.file.damaged(entry.block)),
+            _ => Err(self.file.corrupt(entry.block)),
         }
     }
 
@@ -461,7 +463,7 @@ impl FileCursor<'_> {
     /// Moves to the next row, or to the previous one. That row must exist.
     pub(super) fn advance(&mut self, back: bool) -> Result<()> {
         while self.index == if back { 0 } else { self.node.entries.len() - 1 } {
-            let parent = self.parents.pop().ok_or_else(|| self.file.damaged(self.file.root))?;
+            let parent = self.parents.pop().ok_or_else(|| self.file.corrupt(self.file.root))?;
             self.node = match parent.node {
                 Held::Node(node) => node,
                 Held::Sizes(_) => self.file.node(parent.at, self.caching)?,
@@ -475,7 +477,7 @@ impl FileCursor<'_> {
     fn descend(&mut self, mut choose: impl FnMut(&Node) -> usize) -> Result<()> {
         loop {
             let entry = self.node.entries.get(self.index);
-            let entry = entry.ok_or_else(|| self.file.damaged(self.file.root))?;
+            let entry = entry.ok_or_else(|| self.file.corrupt(self.file.root))?;
             if self.node.height == 0 {
                 return Ok(());
             }

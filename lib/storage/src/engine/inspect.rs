@@ -11,7 +11,7 @@ use super::block::{self, Address, Entry, Node, ValuePlace};
 use super::manifest::{self, StoredDictionary, StoredFile};
 use super::packer::Dictionary;
 use super::{EngineOptions, LsmEngine, MANIFEST, file};
-use crate::inspect::{Damage, Verified};
+use crate::inspect::{Corruption, Verified};
 
 const DIFFERS: &str = "differs from what was written";
 
@@ -34,10 +34,10 @@ pub struct EngineFile {
     pub used_bytes: u64,
 }
 
-pub(crate) fn open(dir: &Path) -> Result<LsmEngine<ReadOnlyDisk>, Damage> {
+pub(crate) fn open(dir: &Path) -> Result<LsmEngine<ReadOnlyDisk>, Corruption> {
     match LsmEngine::load(ReadOnlyDisk, dir, EngineOptions::default()) {
         Ok(loaded) => Ok(loaded.engine),
-        Err(error) => Err(Damage::of(dir, error)),
+        Err(error) => Err(Corruption::of(dir, error)),
     }
 }
 
@@ -68,7 +68,11 @@ pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
     let path = dir.join(MANIFEST);
     let Some((manifest, _)) = open_file(&path, verified) else { return };
     let Ok(files) = manifest::files(&manifest) else {
-        return verified.damage.push(Damage::at(&path, 0, format!("the manifest {DIFFERS}")));
+        return verified.corruption.push(Corruption::at(
+            &path,
+            0,
+            format!("the manifest {DIFFERS}"),
+        ));
     };
     for StoredFile { number, root_offset, root_len, dictionaries, .. } in files {
         let path = dir.join(file::name(number));
@@ -77,13 +81,13 @@ pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
         match (usize::try_from(root_offset), usize::try_from(root_len)) {
             (Ok(offset), Ok(root_len)) if end <= len => {
                 let root = Address { offset, len: root_len };
-                let found = damaged_blocks(&file, number, root, &dictionaries);
-                let damage = |(offset, what)| Damage::at(&path, offset as u64, what);
-                verified.damage.extend(found.into_iter().map(damage));
+                let found = corrupt_blocks(&file, number, root, &dictionaries);
+                let corruption = |(offset, what)| Corruption::at(&path, offset as u64, what);
+                verified.corruption.extend(found.into_iter().map(corruption));
             }
             _ => {
                 let what = format!("the file ends here, but should have {end} bytes");
-                verified.damage.push(Damage::at(&path, len, what));
+                verified.corruption.push(Corruption::at(&path, len, what));
             }
         }
     }
@@ -92,14 +96,15 @@ pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
 /// Opens and counts a file. Returns it with its length.
 fn open_file(path: &Path, verified: &mut Verified) -> Option<(File, u64)> {
     let opened = ReadOnlyDisk.open(path).and_then(|file| file.len().map(|len| (file, len)));
-    let (file, len) = opened.map_err(|error| verified.damage.push(Damage::of(path, error))).ok()?;
+    let (file, len) =
+        opened.map_err(|error| verified.corruption.push(Corruption::of(path, error))).ok()?;
     verified.files += 1;
     verified.bytes += len;
     Some((file, len))
 }
 
-/// Reads the dictionaries, and every block that the root leads to. Returns the damage by offset.
-fn damaged_blocks(
+/// Reads the dictionaries, and every block that the root leads to. Returns the corruption by offset.
+fn corrupt_blocks(
     file: &File,
     number: u64,
     root: Address,
@@ -114,13 +119,13 @@ fn damaged_blocks(
     let open = |at: Address, name: &str| {
         block::open(read(at, name)?, number, at.offset).ok_or_else(|| differs(name))
     };
-    let mut damage = BTreeMap::new();
+    let mut corruption = BTreeMap::new();
     let mut loaded = Vec::new();
     for block in dictionaries.iter().map_while(|stored| stored.block().ok()) {
         let dictionary = open(block.at, "dictionary").and_then(|content| {
             Dictionary::new(block.id, content).ok_or_else(|| differs("dictionary"))
         });
-        loaded.push(dictionary.map_err(|what| damage.insert(block.at.offset, what)).ok());
+        loaded.push(dictionary.map_err(|what| corruption.insert(block.at.offset, what)).ok());
     }
     let check_values = |row: &Entry| {
         let ValuePlace::Packed(index) = row.place() else {
@@ -129,7 +134,7 @@ fn damaged_blocks(
         let bytes = read(row.block, "value")?;
         match (block::verify(&bytes, number, row.block.offset), loaded.get(index)) {
             (Some(stored), Some(Some(one))) if stored.decompress(Some(one)).is_some() => Ok(()),
-            // Only the dictionary is damaged.
+            // Only the dictionary is corrupt.
             (Some(_), Some(None)) => Ok(()),
             _ => Err(differs("value")),
         }
@@ -144,14 +149,14 @@ fn damaged_blocks(
                 .filter(|node| node.entries.iter().all(|entry| is_before(entry.block)))
                 .ok_or_else(|| "the key block is invalid".to_owned())
         });
-        let Ok(node) = node.map_err(|what| damage.insert(at.offset, what)) else { continue };
+        let Ok(node) = node.map_err(|what| corruption.insert(at.offset, what)) else { continue };
         for entry in node.entries.iter().filter(|entry| seen.insert(entry.block.offset)) {
             if node.height > 0 {
                 nodes.push(entry.block);
             } else if let Err(what) = check_values(entry) {
-                damage.insert(entry.block.offset, what);
+                corruption.insert(entry.block.offset, what);
             }
         }
     }
-    damage
+    corruption
 }

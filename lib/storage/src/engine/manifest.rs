@@ -127,19 +127,19 @@ pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
     bytes
 }
 
-fn damaged() -> EngineError {
+fn corrupt() -> EngineError {
     EngineError::Corrupted("the manifest differs from what was written".to_owned())
 }
 
 fn size(bytes: u64) -> Result<usize> {
-    usize::try_from(bytes).ok().filter(|_| bytes < block::BYTES_END).ok_or_else(damaged)
+    usize::try_from(bytes).ok().filter(|_| bytes < block::BYTES_END).ok_or_else(corrupt)
 }
 
 fn decode(manifest: &dyn DiskFile) -> Result<Manifest> {
     let mut bytes = vec![0; size(manifest.len()?)?];
     manifest.read_at(&mut bytes, 0)?;
-    let bytes = block::open(bytes, 0, 0).ok_or_else(damaged)?;
-    Manifest::decode(&bytes[..]).map_err(|_| damaged())
+    let bytes = block::open(bytes, 0, 0).ok_or_else(corrupt)?;
+    Manifest::decode(&bytes[..]).map_err(|_| corrupt())
 }
 
 /// The files that a manifest lists.
@@ -189,7 +189,7 @@ pub(super) fn read(
     }
     let slice = |slice: StoredSlice| {
         Ok(Slice {
-            file: Arc::clone(files.get(&slice.file).ok_or_else(damaged)?),
+            file: Arc::clone(files.get(&slice.file).ok_or_else(corrupt)?),
             first: Bound { prefix: slice.first, is_cut: slice.is_first_cut },
             last: Bound { prefix: slice.last, is_cut: slice.is_last_cut },
             shift: slice.shift,
@@ -200,7 +200,7 @@ pub(super) fn read(
     let mut tables = Tables::default();
     for (id, StoredRun { table, slices }) in (0..).zip(manifest.runs) {
         let run = Run { id, slices: slices.into_iter().map(slice).collect::<Result<_>>()? };
-        tables.get_mut(table as usize).ok_or_else(damaged)?.push(run);
+        tables.get_mut(table as usize).ok_or_else(corrupt)?.push(run);
     }
     match run::violation(&tables, manifest.next_file) {
         None => Ok((tables, manifest.next_file)),

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! A batch adds one *run* to each table that it changes. A reader takes the row of the newest run that has the key.
-//! *Merges* combine runs in small steps, and drop replaced rows (`plan`, `edit`). Because runs consist of *slices*, the
+//! *LSM compactions* combine runs in small steps, and drop replaced rows (`plan`, `edit`). Because runs consist of *slices*, the
 //! engine can remove a span, or copy it to another partition, without writing rows. Short values are compressed together with
-//! their neighbours, and long ones alone, so that merges only copy them (`packer`).
+//! their neighbours, and long ones alone, so that LSM compactions only copy them (`packer`).
 //!
 //! # Durability
 //!
@@ -27,22 +27,23 @@
 //! If the disk is full before the rename, the engine deletes the new files and returns [`EngineError::Full`]. After any
 //! other failure it refuses all further writes.
 //!
-//! # Damage
+//! # Corruption
 //!
 //! Every block has a checksum, which is verified when the block is read from the disk. If it is wrong, the engine returns
-//! [`EngineError::Corrupted`], and [`LsmEngine::damage`] describes the damage. A block or a manifest with a correct checksum
+//! [`EngineError::Corrupted`], and [`LsmEngine::corruption`] describes the corruption. A block or a manifest with a correct checksum
 //! and impossible content causes the same error. Assertions only check what the engine has built or validated.
 //!
 //! # Caveats
 //!
-//! - A snapshot keeps the disk space of files that merges have replaced since. If [room is short](Engine::set_short_room), merges wait for it.
+//! - A snapshot keeps the disk space of files that LSM compactions have replaced since. If [free space is low](Engine::set_low_free_space),
+//!   they wait for it.
 //! - All files are open: a few hundred, and about one more for each 100 MiB of rows.
 //! - Each change rewrites the whole manifest, and takes at least three syncs. So batches should be large.
 //!
 //! # Sources
 //!
 //! - O'Neil et al., "The Log-Structured Merge-Tree" (1996)
-//! - Size-tiered merging: Jagadish et al., "Incremental Organization for Data Recording and Warehousing" (VLDB 1997)
+//! - Size-tiered compaction: Jagadish et al., "Incremental Organization for Data Recording and Warehousing" (VLDB 1997)
 
 mod block;
 mod bound;
@@ -66,7 +67,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mvcc::KeySpan;
-use mvcc::engine::{Engine, EngineError, Fill, Merging, Replace, Table, Write};
+use mvcc::engine::{Engine, EngineError, Fill, LsmCompactionMode, Replace, Table, Write};
 use vfs::{Disk, DiskFile};
 
 use crate::pacer::{Pacer, Unpaced};
@@ -74,7 +75,7 @@ use edit::Edit;
 use file::FileResources;
 use packer::Packer;
 use pins::Pins;
-use plan::{Merge, Policy, Usage};
+use plan::{LsmCompaction, Policy, Usage};
 use run::Tables;
 pub use snapshot::LsmSnapshot;
 
@@ -90,16 +91,16 @@ pub struct EngineOptions {
     pub cache_bytes: usize,
     /// The size of the values that are compressed together. Larger blocks save space, and slow down reads of one key.
     pub block_bytes: usize,
-    /// The levels of Zstandard for shared blocks of new rows and of merges that [save work](Merging::SaveWork), and for the rest. The
-    /// builds of this workspace lack the algorithms of the levels above 4 (`.cargo/config.toml`).
+    /// The levels of Zstandard for shared blocks of new rows and of LSM compactions that [save work](LsmCompactionMode::SaveWork), and for
+    /// the rest. The builds of this workspace lack the algorithms of the levels above 4 (`.cargo/config.toml`).
     pub compression_levels: [i32; 2],
     /// The size of the long values between two samples. After 32 samples, the engine checks its dictionary or trains a new one.
     pub sample_gap_bytes: usize,
-    /// The size at which a file of a small table ends, at least 1. A step of a merge writes one file.
+    /// The size at which a file of a small table ends, at least 1. A step of an LSM compaction writes one file.
     pub file_bytes_min: usize,
-    /// The same for a large table, at least `file_bytes_min`.
+    /// The size at which a file of a large table ends, at least `file_bytes_min`.
     pub file_bytes_max: usize,
-    /// Slows down all writes and merges.
+    /// Slows down all writes and LSM compactions.
     pub pacer: Arc<dyn Pacer>,
 }
 
@@ -135,11 +136,11 @@ pub struct LsmEngine<D: Disk> {
     options: EngineOptions,
     shared: Arc<FileResources>,
     current: Mutex<LsmSnapshot>,
-    /// The merges that have begun. Only the writer changes them.
-    merges: Mutex<Vec<Merge>>,
+    /// The LSM compactions that have begun. Only the writer changes them.
+    lsm_compactions: Mutex<Vec<LsmCompaction>>,
     pins: Mutex<Pins>,
-    /// See [`Engine::set_short_room`].
-    short_room_bytes: Mutex<Option<u64>>,
+    /// See [`Engine::set_low_free_space`].
+    low_free_space_bytes: Mutex<Option<u64>>,
     /// Held while waiting for `writer`, so that a thread that writes in a loop cannot starve the others.
     queue: Mutex<()>,
     writer: Mutex<Writer>,
@@ -172,14 +173,17 @@ impl<D: Disk> LsmEngine<D> {
     /// Opens the engine in `dir`, or creates an empty one. No other engine may use the directory.
     ///
     /// # Errors
-    /// `Io` or `Full` if the file system returns an error; `Corrupted` if the manifest is damaged, or if a file is
+    /// `Io` or `Full` if the file system returns an error; `Corrupted` if the manifest is corrupt, or if a file is
     /// missing or too short.
     ///
     /// # Panics
     /// If the options are invalid.
     pub fn open(disk: D, dir: &Path, options: EngineOptions) -> Result<Self> {
         let file_bytes = 1..=options.file_bytes_max;
-        assert!(file_bytes.contains(&options.file_bytes_min), "a step of a merge makes progress");
+        assert!(
+            file_bytes.contains(&options.file_bytes_min),
+            "a step of an LSM compaction makes progress"
+        );
         disk.create_dir_all(dir)?;
         // The last process may have ended directly after a rename. The old manifest must not return after this one has
         // deleted its files.
@@ -211,9 +215,9 @@ impl<D: Disk> LsmEngine<D> {
             options,
             shared,
             current: Mutex::new(LsmSnapshot::new(tables, Arc::default())),
-            merges: Mutex::default(),
+            lsm_compactions: Mutex::default(),
             pins: Mutex::default(),
-            short_room_bytes: Mutex::default(),
+            low_free_space_bytes: Mutex::default(),
             queue: Mutex::default(),
             writer: Mutex::new(Writer {
                 next_file,
@@ -226,11 +230,11 @@ impl<D: Disk> LsmEngine<D> {
         Ok(Loaded { engine, found, has_manifest: manifest.is_some() })
     }
 
-    /// The first damage that a read has found. The process should stop then: the damaged data cannot be read, and more
-    /// may be damaged.
+    /// The first corruption that a read has found. The process should stop then: the corrupt data cannot be read, and more
+    /// may be corrupt.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
-        self.shared.damage.get().cloned()
+    pub fn corruption(&self) -> Option<String> {
+        self.shared.corruption.get().cloned()
     }
 
     /// The size of the files with the rows, after compression.
@@ -245,17 +249,18 @@ impl<D: Disk> LsmEngine<D> {
         self.current().0.tables.iter().map(Vec::len).max().unwrap_or(0)
     }
 
-    /// The number of bytes by which the files can still grow, so that enough space remains for merges.
+    /// The number of bytes by which the files can still grow, so that enough space remains for LSM compactions.
     ///
     /// # Errors
     /// Those of the file system.
-    pub fn room_bytes(&self) -> Result<u64> {
-        let for_merges = self.current().0.usage.iter().map(|usage| usage.merge_bytes as u64).max();
-        Ok(self.disk.free_bytes(&self.dir)?.saturating_sub(for_merges.unwrap_or(0)))
+    pub fn free_space_bytes(&self) -> Result<u64> {
+        let for_lsm_compactions =
+            self.current().0.usage.iter().map(|usage| usage.lsm_compaction_bytes as u64).max();
+        Ok(self.disk.free_bytes(&self.dir)?.saturating_sub(for_lsm_compactions.unwrap_or(0)))
     }
 
     /// Does the work of [`Engine::shrink`], and calls `after_step` whenever it has rewritten a file. The caller should then replace its
-    /// snapshots. They keep all old files, so the disk would need room for a second copy of the state.
+    /// snapshots. They keep all old files, so the disk would need free space for a second copy of the state.
     ///
     /// # Errors
     /// [`EngineError::Full`], and those of the disk.
@@ -267,9 +272,10 @@ impl<D: Disk> LsmEngine<D> {
         drop(writer);
         for table in Table::ALL {
             let mut rest =
-                Merge::of(table, &self.current().0.tables[table as usize], KeySpan::all());
-            while let Some(merge) = rest {
-                rest = self.step(&mut *self.writer()?, merge, Merging::SaveSpace)?;
+                LsmCompaction::of(table, &self.current().0.tables[table as usize], KeySpan::all());
+            while let Some(lsm_compaction) = rest {
+                rest =
+                    self.step(&mut *self.writer()?, lsm_compaction, LsmCompactionMode::SaveSpace)?;
                 after_step();
             }
         }
@@ -281,9 +287,9 @@ impl<D: Disk> LsmEngine<D> {
         lock(&self.current).clone()
     }
 
-    fn policy(&self, merging: Merging) -> Policy<'_> {
-        let short_room_bytes = *lock(&self.short_room_bytes);
-        Policy::new(merging, &self.options, short_room_bytes, &lock(&self.pins))
+    fn policy(&self, mode: LsmCompactionMode) -> Policy<'_> {
+        let low_free_space_bytes = *lock(&self.low_free_space_bytes);
+        Policy::new(mode, &self.options, low_free_space_bytes, &lock(&self.pins))
     }
 
     fn writer(&self) -> Result<MutexGuard<'_, Writer>> {
@@ -315,7 +321,7 @@ impl<D: Disk> LsmEngine<D> {
             packer: &mut writer.packer,
             next_file: writer.next_file,
             next_run: writer.next_run,
-            merging: Merging::SaveWork,
+            mode: LsmCompactionMode::SaveWork,
             first_run: writer.next_run,
             create: &|number| self.disk.create(&self.dir.join(file::name(number))).map(boxed),
         };
@@ -372,54 +378,58 @@ impl<D: Disk> LsmEngine<D> {
         Ok(())
     }
 
-    /// Does one step of the smallest merge of these tables.
-    fn merge_some(&self, tables: &[Table], merging: Merging) -> Result<()> {
+    /// Does one step of the smallest LSM compaction of these tables.
+    fn advance_lsm_compaction(&self, tables: &[Table], mode: LsmCompactionMode) -> Result<()> {
         let mut writer = self.writer()?;
         let version = self.current().0;
-        let policy = self.policy(merging);
-        let mut merges = lock(&self.merges).clone();
+        let policy = self.policy(mode);
+        let mut lsm_compactions = lock(&self.lsm_compactions).clone();
         for &table in tables {
-            merges.extend(plan::next(&version, table, &merges, policy));
+            lsm_compactions.extend(plan::next(&version, table, &lsm_compactions, policy));
         }
         if let Some((table, span)) = lock(&version.deleted).take() {
             // A newer request replaces an older one, so that their number is limited.
-            merges.retain(|merge| merge.span.end.is_none());
-            merges.extend(Merge::of(table, &version.tables[table as usize], span));
+            lsm_compactions.retain(|lsm_compaction| lsm_compaction.span.end.is_none());
+            lsm_compactions.extend(LsmCompaction::of(table, &version.tables[table as usize], span));
         }
-        merges.sort_by_cached_key(|merge| merge.remaining_bytes(&version));
-        let is_due =
-            |merge: &Merge| tables.contains(&merge.table) && !merge.waits(&version, policy);
-        if let Some(at) = merges.iter().position(is_due) {
-            let merge = merges.remove(at);
-            merges.extend(self.step(&mut writer, merge, merging)?);
+        lsm_compactions
+            .sort_by_cached_key(|lsm_compaction| lsm_compaction.remaining_bytes(&version));
+        let is_due = |lsm_compaction: &LsmCompaction| {
+            tables.contains(&lsm_compaction.table) && !lsm_compaction.waits(&version, policy)
+        };
+        if let Some(at) = lsm_compactions.iter().position(is_due) {
+            let lsm_compaction = lsm_compactions.remove(at);
+            lsm_compactions.extend(self.step(&mut writer, lsm_compaction, mode)?);
         }
-        *lock(&self.merges) = merges;
+        *lock(&self.lsm_compactions) = lsm_compactions;
         Ok(())
     }
 
-    /// Does one step of a merge, and returns the rest.
+    /// Does one step of an LSM compaction, and returns the rest.
     fn step(
         &self,
         writer: &mut Writer,
-        mut merge: Merge,
-        merging: Merging,
-    ) -> Result<Option<Merge>> {
-        let Some(next) = self.change(writer, |edit| edit.merge(&merge, merging))? else {
+        mut lsm_compaction: LsmCompaction,
+        mode: LsmCompactionMode,
+    ) -> Result<Option<LsmCompaction>> {
+        let Some(next) =
+            self.change(writer, |edit| edit.lsm_compaction_step(&lsm_compaction, mode))?
+        else {
             return Ok(None);
         };
-        merge.span.start = next;
-        Ok(Some(merge))
+        lsm_compaction.span.start = next;
+        Ok(Some(lsm_compaction))
     }
 
-    /// Makes a writer pay for merges that have fallen behind. This limits runs and garbage under any load.
-    fn merge_overdue(&self) -> Result<()> {
+    /// Runs overdue steps of LSM compactions on the writer's thread. This limits the number of runs and the garbage under any load.
+    fn run_overdue_lsm_compactions(&self) -> Result<()> {
         for table in Table::ALL {
-            // This debt does not shrink with the first steps. A full merge that paused at the limit would leave the newer garbage behind.
+            // Compute the steps for garbage only once. A full LSM compaction that paused at the limit would leave the newer garbage behind.
             let owed = self.current().0.usage[table as usize].steps_for_garbage(&self.options);
             let overdue = || owed + self.current().0.usage[table as usize].steps_for_runs();
             for _ in (0..).take_while(|&done| done < overdue()) {
-                match self.merge_some(&[table], Merging::SaveWork) {
-                    // The write may free space.
+                match self.advance_lsm_compaction(&[table], LsmCompactionMode::SaveWork) {
+                    // Continue with the write, which may free space.
                     Err(EngineError::Full { .. }) => break,
                     other => other?,
                 }
@@ -441,7 +451,7 @@ impl<D: Disk> Engine for LsmEngine<D> {
     }
 
     fn write_with(&self, spans: &[Replace], fill: Fill<'_>) -> Result<()> {
-        self.merge_overdue()?;
+        self.run_overdue_lsm_compactions()?;
         self.free_unused();
         let mut writer = self.writer()?;
         let bytes = || edit::value_bytes(&self.current().0.tables, fill);
@@ -475,30 +485,30 @@ impl<D: Disk> Engine for LsmEngine<D> {
         Ok((sum(|usage| usage.live_bytes + usage.garbage_bytes), sum(|usage| usage.live_bytes)))
     }
 
-    fn needs_merge(&self, merging: Merging) -> bool {
+    fn needs_lsm_compaction(&self, mode: LsmCompactionMode) -> bool {
         let version = self.current().0;
-        let policy = self.policy(merging);
-        let merges = lock(&self.merges).clone();
-        let is_due = |table| plan::next(&version, table, &merges, policy).is_some();
-        merges.iter().any(|merge| !merge.waits(&version, policy))
+        let policy = self.policy(mode);
+        let lsm_compactions = lock(&self.lsm_compactions).clone();
+        let is_due = |table| plan::next(&version, table, &lsm_compactions, policy).is_some();
+        lsm_compactions.iter().any(|lsm_compaction| !lsm_compaction.waits(&version, policy))
             || !lock(&self.shared.unused).is_empty()
             || lock(&version.deleted).is_some()
             || Table::ALL.into_iter().any(is_due)
     }
 
-    fn merge(&self, merging: Merging) -> Result<()> {
+    fn run_lsm_compaction(&self, mode: LsmCompactionMode) -> Result<()> {
         self.free_unused();
-        self.merge_some(&Table::ALL, merging)
+        self.advance_lsm_compaction(&Table::ALL, mode)
     }
 
-    fn set_short_room(&self, room_bytes: Option<u64>) {
-        *lock(&self.short_room_bytes) = room_bytes;
+    fn set_low_free_space(&self, free_space_bytes: Option<u64>) {
+        *lock(&self.low_free_space_bytes) = free_space_bytes;
     }
 
-    fn reclaimable_bytes(&self, merging: Merging) -> u64 {
+    fn reclaimable_bytes(&self, mode: LsmCompactionMode) -> u64 {
         let version = self.current().0;
-        let policy = self.policy(merging);
-        let due = version.usage.iter().filter(|usage| usage.needs_full_merge(policy));
+        let policy = self.policy(mode);
+        let due = version.usage.iter().filter(|usage| usage.needs_full_lsm_compaction(policy));
         due.map(Usage::garbage_disk_bytes).sum::<u64>() + lock(&self.pins).bytes()
     }
 

@@ -1,6 +1,6 @@
 //! Compresses long values one by one, with a dictionary. Such a value is *packed*.
 //!
-//! A value is written several times: by its checkpoint, by merges, and when it becomes history. If it shares a block with its
+//! A value is written several times: by its flush, by LSM compactions, and when it becomes history. If it shares a block with its
 //! neighbours, each of these writes decompresses and compresses it again. A packed value is a block of its own, so they only copy
 //! it. The dictionary contains what the value would have in common with its neighbours.
 //!
@@ -39,7 +39,7 @@ const BACKOFF_MAX: usize = 32;
 /// It takes less than a third of the time, and is as good for values that consist of long known and long random pieces.
 const FAST_LEVELS: [i32; 2] = [-7, 1];
 
-/// A fast level may need one more byte for this many.
+/// A fast level is acceptable if it needs at most one extra byte for this many bytes of the thorough level's output.
 const BYTES_PER_LOST_BYTE: usize = 12;
 
 /// A dictionary of Zstandard. Each file has copies of those that its values need.

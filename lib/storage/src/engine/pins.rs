@@ -1,6 +1,7 @@
-//! Knows which files old snapshots *pin*.
+//! Tracks which files old snapshots *pin*.
 //!
-//! A merge of pinned files frees no space, but needs as much again. So one slow reader would let merges double the size of the state.
+//! An LSM compaction of pinned files frees no space, but needs space for its output. So with one slow reader, LSM compactions could double
+//! the size of the state.
 
 use std::sync::{Arc, Weak};
 
@@ -11,7 +12,7 @@ use super::snapshot::Version;
 /// A version that the engine has replaced.
 struct OldVersion {
     version: Weak<Version>,
-    /// All its files have lower numbers, and those of later changes do not.
+    /// All files of this version have numbers below this one. The files of later changes do not.
     next_file: u64,
 }
 
@@ -29,7 +30,7 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    /// A change has replaced `old` by `new`. The numbers of its new files begin with `next_file`.
+    /// Records that a change has replaced `old` by `new`. The numbers of its new files begin with `next_file`.
     pub(super) fn replaced(&mut self, old: &Arc<Version>, new: &Version, next_file: u64) {
         self.versions.retain(|old| old.version.strong_count() > 0);
         self.files.retain(|replaced| replaced.file.strong_count() > 0);

@@ -1,24 +1,24 @@
-//! Decides which runs to merge.
+//! Decides which runs an LSM compaction combines.
 //!
-//! | reason | what is merged |
+//! | reason | what is combined |
 //! |---|---|
 //! | The files of a table contain too much garbage, or are cut into too many slices. | all its runs |
-//! | The runs after a run are several times as large as it is (*size-tiered* merging). | this run and all newer ones |
+//! | The runs after a run are several times as large as it is (*size-tiered* LSM compaction). | this run and all newer ones |
 //! | A scan has skipped many tombstones. | their span in all runs |
 //!
-//! So the number of runs, and how often a row is rewritten, grow with the logarithm of the table's size. A large merge
-//! takes many steps. Merges of newer runs may begin meanwhile, and the smallest merge goes first.
+//! So the number of runs, and how often a row is rewritten, grow with the logarithm of the table's size. A large LSM compaction
+//! takes many steps. LSM compactions of newer runs may begin meanwhile, and the smallest goes first.
 //!
-//! Size-tiered merges of history are not urgent, because requests rarely read it. While clients are active, they wait
-//! until the table has many runs. So a burst of writes does not pay for them, and a lasting load merges more runs at once.
+//! Size-tiered LSM compactions of history are not urgent, because requests rarely read it. While clients are active, they wait
+//! until the table has many runs. So a burst of writes does not pay for them, and a lasting load combines more runs at once.
 //!
-//! If the disk is short of room, a table tolerates less garbage. And once old snapshots [pin](super::pins) a part of that room, merges of
-//! the files that they use wait for them.
+//! If the disk is low on free space, a table tolerates less garbage. And once old snapshots [pin](super::pins) a part of that free space,
+//! LSM compactions of the files that they use wait for them.
 
 use std::ops::{Range, RangeInclusive};
 
 use mvcc::KeySpan;
-use mvcc::engine::{Merging, Table};
+use mvcc::engine::{LsmCompactionMode, Table};
 
 use super::EngineOptions;
 use super::block::Sizes;
@@ -26,34 +26,34 @@ use super::pins::Pins;
 use super::run::{self, Run, Slice};
 use super::snapshot::Version;
 
-/// A merge of similar runs combines at least this many, and its result is this many times as large as the oldest one.
+/// An LSM compaction of similar runs combines at least this many, and its result is this many times as large as the oldest one.
 /// History is rarely read, so it has more runs while there are many writes. Fewer runs need less space, because the versions
 /// of a key are then compressed together.
-fn fan_in(table: Table, usage: &Usage, merging: Merging) -> usize {
-    match (table, merging) {
+fn fan_in(table: Table, usage: &Usage, mode: LsmCompactionMode) -> usize {
+    match (table, mode) {
         _ if usage.has_long_keys() => 2,
-        (_, Merging::Balanced) => 2,
+        (_, LsmCompactionMode::Balanced) => 2,
         (Table::Latest, _) => 6,
         _ => 12,
     }
 }
 
-/// Whether a merge moves [packed](super::packer) values into shared blocks. Versions of one key need much less space there. That is
+/// Whether an LSM compaction moves [packed](super::packer) values into shared blocks. Versions of one key need much less space there. That is
 /// worth its time if there are few writes, or if keys have many versions.
-pub(super) fn unpacks(table: Table, usage: &[Usage; 4], merging: Merging) -> bool {
+pub(super) fn unpacks(table: Table, usage: &[Usage; 4], mode: LsmCompactionMode) -> bool {
     let bytes = |table: Table| usage[table as usize].live_bytes;
-    let is_thorough = matches!(merging, Merging::Balanced | Merging::SaveSpace);
+    let is_thorough = matches!(mode, LsmCompactionMode::Balanced | LsmCompactionMode::SaveSpace);
     table == Table::Versions && (is_thorough || bytes(Table::Versions) > 2 * bytes(Table::Latest))
 }
 
-/// With more runs in a table, merges have fallen behind.
+/// With more runs in a table, LSM compactions have fallen behind.
 const RUNS_MAX: usize = 32;
 
-/// Merges of history may be postponed until a table has this many runs.
+/// LSM compactions of history may be postponed until a table has this many runs.
 const POSTPONED_RUNS_MAX: usize = RUNS_MAX * 3 / 4;
 
 /// A cursor holds a few keys of each run. If the longest keys of all runs have this size together, the table has fewer runs.
-/// At four times the size, merges have fallen behind.
+/// At four times the size, LSM compactions have fallen behind.
 const LONG_KEYS_BYTES: usize = 8 << 20;
 
 /// A table may have this many partial slices, and one more for each of its files.
@@ -62,43 +62,45 @@ const FRAGMENTS_MAX: usize = 512;
 /// A file has about this fraction of the size of its table, within the limits of the options.
 const FILES_PER_TABLE: usize = 64;
 
-/// One write waits for at most about half of a full merge.
+/// One write waits for at most about half of a full LSM compaction.
 const OWED_STEPS_MAX: usize = FILES_PER_TABLE / 2;
 
-/// A full merge rewrites three bytes for each byte of garbage that it removes. If it is postponed until half of the table is garbage, it
-/// rewrites one. A table may use this much space for that.
+/// A full LSM compaction rewrites three bytes for each byte of garbage that it removes. If it is postponed until half of the table is
+/// garbage, it rewrites one. A table may use this much space for that.
 fn postponed_garbage_bytes(options: &EngineOptions) -> usize {
     options.file_bytes_max.saturating_mul(4)
 }
 
-/// If room is short, the garbage of each table may take this fraction of it.
-const ROOM_PER_GARBAGE_BYTE: u64 = 8;
+/// If free space is low, the garbage of each table may take this fraction of it.
+const FREE_SPACE_PER_GARBAGE_BYTE: u64 = 8;
 
-/// If room is short, replaced files that old snapshots pin may take this fraction of it.
-const ROOM_PER_PINNED_BYTE: u64 = 4;
+/// If free space is low, replaced files that old snapshots pin may take this fraction of it.
+const FREE_SPACE_PER_PINNED_BYTE: u64 = 4;
 
-/// What the choice of merges depends on, apart from the tables.
+/// What the choice of LSM compactions depends on, apart from the tables.
 #[derive(Clone, Copy)]
 pub(super) struct Policy<'a> {
-    merging: Merging,
+    mode: LsmCompactionMode,
     options: &'a EngineOptions,
-    short_room_bytes: Option<u64>,
-    /// Merges of files with lower numbers wait.
-    first_mergeable_file: u64,
+    low_free_space_bytes: Option<u64>,
+    /// LSM compactions of files with lower numbers wait.
+    first_compactable_file: u64,
 }
 
 impl<'a> Policy<'a> {
     pub(super) fn new(
-        merging: Merging,
+        mode: LsmCompactionMode,
         options: &'a EngineOptions,
-        short_room_bytes: Option<u64>,
+        low_free_space_bytes: Option<u64>,
         pins: &Pins,
     ) -> Self {
-        let first_mergeable_file = match short_room_bytes {
-            Some(room) if pins.bytes() > room / ROOM_PER_PINNED_BYTE => pins.first_unpinned_file(),
+        let first_compactable_file = match low_free_space_bytes {
+            Some(free_space) if pins.bytes() > free_space / FREE_SPACE_PER_PINNED_BYTE => {
+                pins.first_unpinned_file()
+            }
             _ => 0,
         };
-        Self { merging, options, short_room_bytes, first_mergeable_file }
+        Self { mode, options, low_free_space_bytes, first_compactable_file }
     }
 }
 
@@ -108,8 +110,8 @@ pub(super) struct Usage {
     /// The uncompressed size of the rows that readers see, and of all other rows in the files.
     pub live_bytes: usize,
     pub garbage_bytes: usize,
-    /// The disk space that a merge needs before it can delete files: one file of each run.
-    pub merge_bytes: usize,
+    /// The disk space that an LSM compaction needs before it can delete files: one file of each run.
+    pub lsm_compaction_bytes: usize,
     runs: usize,
     /// The sum of the longest key of each run.
     key_bytes: usize,
@@ -129,7 +131,7 @@ impl Usage {
             disk_bytes: files.values().map(|file| file.disk_bytes()).sum(),
             live_bytes,
             garbage_bytes: stored_bytes.saturating_sub(live_bytes),
-            merge_bytes: runs.iter().filter_map(largest).sum(),
+            lsm_compaction_bytes: runs.iter().filter_map(largest).sum(),
             runs: runs.len(),
             key_bytes: runs.iter().filter_map(longest_key).sum(),
             is_fragmented: fragments.count() > files.len() + FRAGMENTS_MAX,
@@ -141,7 +143,7 @@ impl Usage {
         (self.live_bytes / FILES_PER_TABLE).clamp(options.file_bytes_min, options.file_bytes_max)
     }
 
-    /// The number of steps of merges that a write owes because the table has too many runs.
+    /// The number of steps of LSM compactions that a write owes because the table has too many runs.
     pub(super) fn steps_for_runs(&self) -> usize {
         let keys = (self.key_bytes / LONG_KEYS_BYTES).saturating_sub(3);
         self.runs.saturating_sub(RUNS_MAX) + keys
@@ -149,8 +151,8 @@ impl Usage {
 
     /// The number of steps that a write owes because the table has too much garbage.
     ///
-    /// For each multiple of the tolerated garbage, a write merges as many bytes as the largest files have. The steps of a small table
-    /// are much smaller than a checkpoint, so a fixed number of them would remove less garbage than each checkpoint adds.
+    /// For each multiple of the tolerated garbage, a write compacts as many bytes as the largest files have. The steps of a small table
+    /// are much smaller than a flush, so a fixed number of them would remove less garbage than each flush adds.
     pub(super) fn steps_for_garbage(&self, options: &EngineOptions) -> usize {
         let postponed = self.live_bytes.min(postponed_garbage_bytes(options));
         let tolerated = self.live_bytes.max(postponed / 2 * 3).max(options.file_bytes_max);
@@ -169,66 +171,73 @@ impl Usage {
         bytes.try_into().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn needs_full_merge(&self, policy: Policy<'_>) -> bool {
+    pub(super) fn needs_full_lsm_compaction(&self, policy: Policy<'_>) -> bool {
         let options = policy.options;
-        let merging = match policy.short_room_bytes {
-            Some(room) if self.garbage_disk_bytes() > room / ROOM_PER_GARBAGE_BYTE => {
-                Merging::SaveSpace
+        let mode = match policy.low_free_space_bytes {
+            Some(free_space)
+                if self.garbage_disk_bytes() > free_space / FREE_SPACE_PER_GARBAGE_BYTE =>
+            {
+                LsmCompactionMode::SaveSpace
             }
-            _ => policy.merging,
+            _ => policy.mode,
         };
         let usual = (self.live_bytes / 3).max(2 * options.file_bytes_min);
-        let garbage_max = match merging {
-            Merging::Postpone => usual.max(self.live_bytes.min(postponed_garbage_bytes(options))),
-            Merging::SaveWork => usual,
-            Merging::Balanced => (self.live_bytes / 8).max(options.file_bytes_min),
-            Merging::SaveSpace => (self.live_bytes / 64).max(options.file_bytes_min / 4),
+        let garbage_max = match mode {
+            LsmCompactionMode::Postpone => {
+                usual.max(self.live_bytes.min(postponed_garbage_bytes(options)))
+            }
+            LsmCompactionMode::SaveWork => usual,
+            LsmCompactionMode::Balanced => (self.live_bytes / 8).max(options.file_bytes_min),
+            LsmCompactionMode::SaveSpace => (self.live_bytes / 64).max(options.file_bytes_min / 4),
         };
         self.garbage_bytes > garbage_max || self.is_fragmented
     }
 }
 
-/// What remains of a merge. Each step leaves a valid table, so a restart may forget this.
+/// What remains of an LSM compaction. Each step leaves a valid table, so a restart may forget this.
 #[derive(Clone, PartialEq)]
-pub(super) struct Merge {
+pub(super) struct LsmCompaction {
     pub table: Table,
     run_ids: RangeInclusive<u64>,
     pub span: KeySpan,
 }
 
-impl Merge {
-    pub(super) fn of(table: Table, runs: &[Run], span: KeySpan) -> Option<Merge> {
-        Some(Merge { table, run_ids: runs.first()?.id..=runs.last()?.id, span })
+impl LsmCompaction {
+    pub(super) fn of(table: Table, runs: &[Run], span: KeySpan) -> Option<LsmCompaction> {
+        Some(LsmCompaction { table, run_ids: runs.first()?.id..=runs.last()?.id, span })
     }
 
     /// The places of the inputs among the runs of the table.
     pub(super) fn inputs(&self, runs: &[Run]) -> Range<usize> {
-        assert!(run::is_by_age(runs), "the inputs of a merge are consecutive runs");
+        assert!(run::is_by_age(runs), "the inputs of an LSM compaction are consecutive runs");
         runs.partition_point(|run| run.id < *self.run_ids.start())
             ..runs.partition_point(|run| run.id <= *self.run_ids.end())
     }
 
-    /// Whether this merge should neither begin nor continue for now.
+    /// Whether this LSM compaction should neither begin nor continue for now.
     pub(super) fn waits(&self, version: &Version, policy: Policy<'_>) -> bool {
         self.is_postponed(version, policy) || self.waits_for_readers(version, policy)
     }
 
-    /// The limit for runs holds nevertheless, because each run costs all reads time and memory.
+    /// Whether this LSM compaction must wait because old snapshots pin its files. It does not wait if the table has too many runs, because
+    /// each run costs all reads time and memory.
     fn waits_for_readers(&self, version: &Version, policy: Policy<'_>) -> bool {
-        policy.first_mergeable_file > 0
+        policy.first_compactable_file > 0
             && version.usage[self.table as usize].steps_for_runs() == 0
-            && self.remaining(version).any(|slice| slice.file.number < policy.first_mergeable_file)
+            && self
+                .remaining(version)
+                .any(|slice| slice.file.number < policy.first_compactable_file)
     }
 
     fn is_postponed(&self, version: &Version, policy: Policy<'_>) -> bool {
         let usage = &version.usage[self.table as usize];
         let removes_tombstones = self.span.end.is_some();
-        policy.merging == Merging::Postpone
+        policy.mode == LsmCompactionMode::Postpone
             && matches!(self.table, Table::Versions | Table::Events)
             && usage.runs < POSTPONED_RUNS_MAX
             && !usage.has_long_keys()
             && !removes_tombstones
-            && !usage.needs_full_merge(policy)
+            && !usage.needs_full_lsm_compaction(policy)
     }
 
     fn remaining<'a>(&'a self, version: &'a Version) -> impl Iterator<Item = &'a Slice> {
@@ -242,27 +251,27 @@ impl Merge {
     }
 }
 
-/// The merge of a table that should begin in addition to the running ones.
+/// The LSM compaction of a table that should begin in addition to the running ones.
 pub(super) fn next(
     version: &Version,
     table: Table,
-    running: &[Merge],
+    running: &[LsmCompaction],
     policy: Policy<'_>,
-) -> Option<Merge> {
-    let Policy { merging, options, .. } = policy;
+) -> Option<LsmCompaction> {
+    let Policy { mode, options, .. } = policy;
     let runs = &version.tables[table as usize];
-    let of_table = running.iter().filter(|merge| merge.table == table);
-    let taken = of_table.map(|merge| merge.inputs(runs).end).max();
-    if taken.is_none() && version.usage[table as usize].needs_full_merge(policy) {
-        return Merge::of(table, runs, KeySpan::all());
+    let of_table = running.iter().filter(|lsm_compaction| lsm_compaction.table == table);
+    let taken = of_table.map(|lsm_compaction| lsm_compaction.inputs(runs).end).max();
+    if taken.is_none() && version.usage[table as usize].needs_full_lsm_compaction(policy) {
+        return LsmCompaction::of(table, runs, KeySpan::all());
     }
     let free = &runs[taken.unwrap_or(0)..];
-    // Tiny runs count as equal, because the cost of their merge does not depend on their size.
+    // Tiny runs count as equal, because the cost of their LSM compaction does not depend on their size.
     let size = |run: &Run| run.sizes().stored.max(options.file_bytes_min / 16);
     let sizes: Vec<usize> = free.iter().map(size).collect();
-    let fan_in = fan_in(table, &version.usage[table as usize], merging);
+    let fan_in = fan_in(table, &version.usage[table as usize], mode);
     let is_outgrown = |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in * sizes[at];
     let oldest = (0..free.len().saturating_sub(fan_in - 1)).find(is_outgrown)?;
-    Merge::of(table, &free[oldest..], KeySpan::all())
-        .filter(|merge| !merge.is_postponed(version, policy))
+    LsmCompaction::of(table, &free[oldest..], KeySpan::all())
+        .filter(|lsm_compaction| !lsm_compaction.is_postponed(version, policy))
 }

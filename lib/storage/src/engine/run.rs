@@ -152,7 +152,7 @@ impl Slice {
         // The keys and sizes come from the disk.
         let is_part = |part: &Slice| self.first <= part.first && part.last <= self.last;
         let part = part.filter(|part| part.is_valid() && is_part(part));
-        part.map(Some).ok_or_else(|| self.file.damaged(self.file.root))
+        part.map(Some).ok_or_else(|| self.file.corrupt(self.file.root))
     }
 
     /// The same rows in another partition.

@@ -14,7 +14,7 @@ use super::plan::Usage;
 use super::run::{self, Tables, after};
 use super::{Result, lock};
 
-/// A scan requests a merge if it skips this many tombstones in a row.
+/// A scan requests an LSM compaction if it skips this many tombstones in a row.
 const TOMBSTONES_MAX: usize = 1024;
 
 /// A span that only contains tombstones, and has slowed down a scan.

@@ -2,12 +2,12 @@
 //!
 //! An [`Inspector`] reads through a [`ReadOnlyDisk`], so it cannot write. It holds a shared lock on the directory: it
 //! refuses the directory of a running node, and no node starts meanwhile. It runs the same code as a starting node, up to
-//! the first write. Where a node stops at the first damage, [`Inspector::verify`] continues to find the rest.
+//! the first write. Where a node stops at the first corruption, [`Inspector::verify`] continues to find the rest.
 //!
 //! # Caveats
 //!
-//! - The inspector does not apply the log. The state of a range is that of its last checkpoint.
-//! - A damaged key block of the engine hides the blocks below it, and a damaged manifest hides all files.
+//! - The inspector does not apply the log. The state of a range is that of its last flush.
+//! - A corrupt key block of the engine hides the blocks below it, and a corrupt manifest hides all files.
 //! - Correct checksums show that the disk returns what the node wrote. Only a corruption check compares replicas.
 //!
 //! # Sources
@@ -43,16 +43,16 @@ const DELETED_AT: LogIndex = LogIndex(1 << 61);
 
 /// A place that differs from what the node wrote, or that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct Damage {
+pub struct Corruption {
     /// The file, or its directory if the file is unknown.
     pub path: PathBuf,
-    /// The first byte of the damaged block, frame or header. `None` if the damage has no single place.
+    /// The first byte of the corrupt block, frame or header. `None` if the corruption has no single place.
     pub offset: Option<u64>,
     /// What is wrong.
     pub what: String,
 }
 
-impl Damage {
+impl Corruption {
     pub(crate) fn of(path: &Path, what: impl fmt::Display) -> Self {
         Self { path: path.to_owned(), offset: None, what: what.to_string() }
     }
@@ -62,7 +62,7 @@ impl Damage {
     }
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let offset = self.offset.map(|offset| format!(" at byte {offset}")).unwrap_or_default();
         write!(f, "{}{offset}: {}", self.path.display(), self.what)
@@ -76,8 +76,8 @@ pub struct Verified {
     pub files: u64,
     /// The size of these files.
     pub bytes: u64,
-    /// All damage that was found.
-    pub damage: Vec<Damage>,
+    /// All corruption that was found.
+    pub corruption: Vec<Corruption>,
 }
 
 /// The replica of a range on this node.
@@ -85,8 +85,8 @@ pub struct Verified {
 pub struct Replica {
     /// Its Raft state; `None` if the log has no record of it.
     pub raft: Option<RecoveredGroup>,
-    /// Its last checkpoint; `None` if the engine has no complete state of it.
-    pub checkpoint: Option<Checkpoint>,
+    /// Its state at the last flush; `None` if the engine has no complete state of it.
+    pub flushed_state: Option<FlushedState>,
 }
 
 impl Replica {
@@ -99,7 +99,7 @@ impl Replica {
 
 /// The state of a range in the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checkpoint {
+pub struct FlushedState {
     /// The last entry that it contains.
     pub applied: AppliedMark,
     /// The newest revision.
@@ -126,7 +126,7 @@ pub enum InspectError {
 /// The data directory of a stopped node. No node can start on it until this value is dropped.
 #[derive(Debug)]
 pub struct Inspector {
-    identity: Result<Identity, Damage>,
+    identity: Result<Identity, Corruption>,
     log_dir: PathBuf,
     engine_dir: PathBuf,
     /// A copy of a directory may lack the file.
@@ -137,7 +137,7 @@ impl Inspector {
     /// Locks `dir`. `log_dir` is the directory of the log, if it is not inside of `dir`.
     ///
     /// # Errors
-    /// See [`InspectError`]. Damage is no error here.
+    /// See [`InspectError`]. Corruption is no error here.
     pub fn open(dir: &Path, log_dir: Option<&Path>) -> Result<Self, InspectError> {
         let lock = match data_dir::lock(&ReadOnlyDisk, dir) {
             Err(DataDirError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -149,10 +149,10 @@ impl Inspector {
         let identity = match data_dir::read_identity(&ReadOnlyDisk, dir) {
             Ok(Some(identity)) => Ok(identity),
             Ok(None) if engine_dir.exists() => {
-                Err(Damage::of(&dir.join(data_dir::IDENTITY), "the file is missing"))
+                Err(Corruption::of(&dir.join(data_dir::IDENTITY), "the file is missing"))
             }
             Ok(None) => return Err(InspectError::NoData(dir.to_owned())),
-            Err(DataDirError::Corrupted { path, what }) => Err(Damage::at(&path, 0, what)),
+            Err(DataDirError::Corrupted { path, what }) => Err(Corruption::at(&path, 0, what)),
             Err(error) => return Err(error.into()),
         };
         let log_dir = log_dir.map_or_else(|| dir.join(data_dir::LOG), Path::to_owned);
@@ -162,20 +162,20 @@ impl Inspector {
     /// The owner of the directory.
     ///
     /// # Errors
-    /// If its file is damaged.
-    pub fn identity(&self) -> Result<Identity, Damage> {
+    /// If its file is corrupt.
+    pub fn identity(&self) -> Result<Identity, Corruption> {
         self.identity.clone()
     }
 
     /// What the next start would recover from the log.
     ///
     /// # Errors
-    /// The damage at which that start would stop.
-    pub fn log(&self) -> Result<LogSummary, Damage> {
+    /// The corruption at which that start would stop.
+    pub fn log(&self) -> Result<LogSummary, Corruption> {
         log::inspect::summary(&self.log_dir)
     }
 
-    /// Calls `visit` for each intact record in the order of the log, also after damage. This includes records that later
+    /// Calls `visit` for each intact record in the order of the log, also after corruption. This includes records that later
     /// ones have replaced.
     ///
     /// # Errors
@@ -195,19 +195,19 @@ impl Inspector {
     /// The files of the engine, by table and number.
     ///
     /// # Errors
-    /// If the manifest is damaged, or a file is missing.
-    pub fn files(&self) -> Result<Vec<EngineFile>, Damage> {
+    /// If the manifest is corrupt, or a file is missing.
+    pub fn files(&self) -> Result<Vec<EngineFile>, Corruption> {
         Ok(engine::inspect::files(&engine::inspect::open(&self.engine_dir)?))
     }
 
     /// The replicas in `log` and in the engine, by the ids of their ranges.
     ///
     /// # Errors
-    /// If the engine is damaged.
-    pub fn replicas(&self, log: &LogSummary) -> Result<BTreeMap<u64, Replica>, Damage> {
+    /// If the engine is corrupt.
+    pub fn replicas(&self, log: &LogSummary) -> Result<BTreeMap<u64, Replica>, Corruption> {
         let mut replicas: BTreeMap<u64, Replica> = BTreeMap::new();
-        for (range, checkpoint) in self.checkpoints()? {
-            replicas.entry(range).or_default().checkpoint = Some(checkpoint);
+        for (range, flushed_state) in self.flushed_states()? {
+            replicas.entry(range).or_default().flushed_state = Some(flushed_state);
         }
         for (&group, raft) in &log.groups {
             if group != LIVENESS || replicas.contains_key(&group.0) {
@@ -217,58 +217,61 @@ impl Inspector {
         Ok(replicas)
     }
 
-    /// The state of a range in this checkpoint. `None` if it cannot be read.
+    /// A view of the flushed state of a range. `None` if it cannot be read.
     #[must_use]
-    pub fn view(&self, range: u64, checkpoint: &Checkpoint) -> Option<mvcc::View> {
+    pub fn view(&self, range: u64, flushed_state: &FlushedState) -> Option<mvcc::View> {
         let engine = Arc::new(engine::inspect::open(&self.engine_dir).ok()?);
         let open = |number| {
             let partition = Partition::new(Arc::clone(&engine), number);
             State::open_with(Arc::new(partition), mvcc::Limits::default()).ok()
         };
         let mut states = [2 * range, 2 * range + 1].into_iter().filter_map(open);
-        states.find(|state| state.applied() == checkpoint.applied).map(|state| state.view())
+        states.find(|state| state.applied() == flushed_state.applied).map(|state| state.view())
     }
 
     /// Range `r` has the partitions `2r` and `2r + 1`. Its state is the one that has applied more.
-    fn checkpoints(&self) -> Result<BTreeMap<u64, Checkpoint>, Damage> {
+    fn flushed_states(&self) -> Result<BTreeMap<u64, FlushedState>, Corruption> {
         let engine = Arc::new(engine::inspect::open(&self.engine_dir)?);
-        let damage = |error: &dyn fmt::Display| Damage::of(&self.engine_dir, error);
-        let mut checkpoints: BTreeMap<u64, Checkpoint> = BTreeMap::new();
-        for number in Partition::numbers(&*engine).map_err(|error| damage(&error))? {
+        let corruption = |error: &dyn fmt::Display| Corruption::of(&self.engine_dir, error);
+        let mut flushed_states: BTreeMap<u64, FlushedState> = BTreeMap::new();
+        for number in Partition::numbers(&*engine).map_err(|error| corruption(&error))? {
             if number == u64::MAX {
-                return Err(damage(&"a row is in no partition"));
+                return Err(corruption(&"a row is in no partition"));
             }
-            let found = match checkpoint(&engine, number) {
+            let found = match flushed_state(&engine, number) {
                 Err(OpenError::ImportUnfinished) => continue,
-                other => other.map_err(|error| damage(&error))?,
+                other => other.map_err(|error| corruption(&error))?,
             };
-            let known = checkpoints.entry(number / 2).or_insert(found);
+            let known = flushed_states.entry(number / 2).or_insert(found);
             if known.applied < found.applied {
                 *known = found;
             }
         }
-        Ok(checkpoints)
+        Ok(flushed_states)
     }
 
-    /// Reads all files, and verifies every checksum. An incomplete write at the end of the log is no damage.
+    /// Reads all files, and verifies every checksum. An incomplete write at the end of the log is not corruption.
     #[must_use]
     pub fn verify(&self) -> Verified {
         let mut verified = Verified::default();
-        verified.damage.extend(self.identity().err());
+        verified.corruption.extend(self.identity().err());
         log::inspect::verify(&self.log_dir, &mut verified);
-        let before = verified.damage.len();
+        let before = verified.corruption.len();
         engine::inspect::verify(&self.engine_dir, &mut verified);
-        if verified.damage.len() == before {
-            verified.damage.extend(self.checkpoints().err());
+        if verified.corruption.len() == before {
+            verified.corruption.extend(self.flushed_states().err());
         }
         verified
     }
 }
 
-fn checkpoint(engine: &Arc<LsmEngine<ReadOnlyDisk>>, number: u64) -> Result<Checkpoint, OpenError> {
+fn flushed_state(
+    engine: &Arc<LsmEngine<ReadOnlyDisk>>,
+    number: u64,
+) -> Result<FlushedState, OpenError> {
     let limits = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
     let state = State::open_with(Arc::new(Partition::new(Arc::clone(engine), number)), limits)?;
-    Ok(Checkpoint {
+    Ok(FlushedState {
         applied: state.applied(),
         revision: state.revision(),
         compacted: state.compacted(),

@@ -1,4 +1,4 @@
-//! Inspects small data directories, intact and with damaged files.
+//! Inspects small data directories, intact and with corrupt files.
 
 use std::convert::Infallible;
 use std::fs;
@@ -37,7 +37,7 @@ fn write(index: u64) -> GroupWrite {
     }
 }
 
-/// One range, with a log of several segments, and a checkpoint whose files have several blocks.
+/// One range, with a log of several segments, and a flushed state whose files have several blocks.
 fn directory() -> TempDir {
     let root = tempfile::tempdir().unwrap();
     let mut data = DataDir::open(RealDisk, root.path()).unwrap();
@@ -94,19 +94,19 @@ fn entries(dir: &Path) -> BTreeMap<u64, (PathBuf, u64)> {
     entries
 }
 
-/// Calls all functions, and returns the damage.
-fn inspect(dir: &Path) -> Vec<Damage> {
+/// Calls all functions, and returns the corruption.
+fn inspect(dir: &Path) -> Vec<Corruption> {
     let inspector = Inspector::open(dir, None).unwrap();
     let replicas = inspector.log().and_then(|log| inspector.replicas(&log));
     let is_readable = replicas.is_ok() && inspector.files().is_ok();
     entries(dir);
-    let damage = inspector.verify().damage;
-    assert!(is_readable || !damage.is_empty(), "{replicas:?}");
-    damage
+    let corruption = inspector.verify().corruption;
+    assert!(is_readable || !corruption.is_empty(), "{replicas:?}");
+    corruption
 }
 
-fn places(damage: Vec<Damage>) -> Vec<(PathBuf, u64)> {
-    damage.into_iter().map(|damage| (damage.path, damage.offset.unwrap())).collect()
+fn places(corruption: Vec<Corruption>) -> Vec<(PathBuf, u64)> {
+    corruption.into_iter().map(|corruption| (corruption.path, corruption.offset.unwrap())).collect()
 }
 
 #[test]
@@ -122,7 +122,9 @@ fn an_intact_directory_is_described_and_not_changed() {
     assert_eq!(inspector.identity(), Ok(OWNER));
     let replicas = inspector.replicas(&inspector.log().unwrap()).unwrap();
     assert_eq!(replicas.keys().collect::<Vec<_>>(), [&RANGE]);
-    let Replica { raft: Some(raft), checkpoint: Some(state) } = &replicas[&RANGE] else { panic!() };
+    let Replica { raft: Some(raft), flushed_state: Some(state) } = &replicas[&RANGE] else {
+        panic!()
+    };
     assert_eq!((raft.last_index.0, Some(raft.hard_state)), (ENTRIES, write(ENTRIES).hard_state));
     assert_eq!((state.applied.index, state.revision, state.keys), (APPLIED, Revision(51), APPLIED));
     let files = inspector.files().unwrap();
@@ -161,21 +163,21 @@ fn a_deleted_replica_is_marked() {
 }
 
 #[test]
-fn each_damaged_frame_is_named_and_the_others_are_listed() {
+fn each_corrupt_frame_is_named_and_the_others_are_listed() {
     let root = directory();
     let entries_before = entries(root.path());
     for first in 1..ENTRIES - 30 {
-        let damaged = [first, first + 30].map(|index| entries_before[&index].clone());
-        damaged.iter().for_each(|(path, offset)| flip(path, offset + 40));
-        let frames = damaged.clone().map(|(path, offset)| (path, offset - 64));
+        let corrupt = [first, first + 30].map(|index| entries_before[&index].clone());
+        corrupt.iter().for_each(|(path, offset)| flip(path, offset + 40));
+        let frames = corrupt.clone().map(|(path, offset)| (path, offset - 64));
         assert_eq!(places(inspect(root.path())), frames);
         assert_eq!(entries(root.path()).len() as u64, ENTRIES - 2);
-        damaged.iter().for_each(|(path, offset)| flip(path, offset + 40));
+        corrupt.iter().for_each(|(path, offset)| flip(path, offset + 40));
     }
 }
 
 #[test]
-fn an_incomplete_write_is_no_damage() {
+fn an_incomplete_write_is_not_corruption() {
     let root = directory();
     let mut log = open_log(root.path());
     (1..=3).for_each(|nth| log.append(&[write(ENTRIES + nth)]).unwrap());
@@ -189,14 +191,14 @@ fn an_incomplete_write_is_no_damage() {
 }
 
 #[test]
-fn every_damaged_byte_of_the_engine_is_found() {
+fn every_corrupt_byte_of_the_engine_is_found() {
     let root = directory();
     for (path, bytes) in contents(&root.path().join("tables")) {
         for offset in (0..bytes.len() as u64).step_by(7) {
             flip(&path, offset);
             let mut verified = Verified::default();
             engine::inspect::verify(&root.path().join("tables"), &mut verified);
-            let [(found, block)] = &places(verified.damage)[..] else {
+            let [(found, block)] = &places(verified.corruption)[..] else {
                 panic!("{path:?} {offset}")
             };
             assert!(
@@ -209,7 +211,7 @@ fn every_damaged_byte_of_the_engine_is_found() {
 }
 
 #[test]
-fn damage_in_several_files_is_reported_together() {
+fn corruption_in_several_files_is_reported_together() {
     let root = directory();
     let names = ["identity", "log/00000002.log", "tables/00000001.rows", "tables/00000002.rows"];
     let paths = names.map(|name| root.path().join(name));
@@ -234,7 +236,10 @@ fn missing_short_and_overwritten_files_cause_no_panic() {
         for _ in 0..20 {
             let at = usize::try_from(1 + random.below(bytes.len() as u64 - 1)).unwrap();
             fs::write(&path, &bytes[..at]).unwrap();
-            assert!(inspect(root.path()).iter().any(|damage| damage.path == path), "{path:?} {at}");
+            assert!(
+                inspect(root.path()).iter().any(|corruption| corruption.path == path),
+                "{path:?} {at}"
+            );
             let mut noise = bytes.clone();
             noise[at..]
                 .iter_mut()

@@ -71,7 +71,7 @@ impl<D: Disk> Log<D> {
                 break;
             }
         }
-        match self.make_room(false) {
+        match self.prepare_space(false) {
             Ok(()) => {
                 self.stats.carried_bytes += self.unit.bytes();
                 self.write_unit()

@@ -24,15 +24,15 @@ pub enum OpenError {
         /// The file that could not be created.
         path: PathBuf,
     },
-    /// Durable data is damaged. The replicas of this node must neither vote nor acknowledge entries until they have
+    /// Durable data is corrupt. The replicas of this node must neither vote nor acknowledge entries until they have
     /// been rebuilt from their peers.
     #[error("log {}: corrupted at byte {offset}: {what}", .path.display())]
     Corrupted {
         /// The segment's file.
         path: PathBuf,
-        /// The position of the first damage.
+        /// The position of the first corruption.
         offset: u64,
-        /// The damage.
+        /// What is wrong.
         what: String,
     },
     /// There is no log, although there must be one. Nothing was created.
@@ -128,7 +128,7 @@ pub enum ReadError {
         /// The index of the last entry.
         last: LogIndex,
     },
-    /// The entry is damaged on disk.
+    /// The entry is corrupt on disk.
     #[error("entry {index} of {group:?} is corrupted in segment {segment} at byte {offset}")]
     Corrupted {
         /// The group of the entry.

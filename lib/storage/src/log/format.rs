@@ -64,7 +64,7 @@ pub(super) enum HeaderFound {
     /// A header of a later version.
     Newer(u32),
     /// Any other contents.
-    Damaged,
+    Corrupt,
 }
 
 impl SegmentHeader {
@@ -89,7 +89,7 @@ impl SegmentHeader {
             return HeaderFound::Blank;
         }
         if sector[..8] != SEGMENT_MAGIC || Self::checksum(sector) != u32_at(sector, 12) {
-            return HeaderFound::Damaged;
+            return HeaderFound::Corrupt;
         }
         match u32_at(sector, 8) {
             VERSION => HeaderFound::Valid(Self {
@@ -98,7 +98,7 @@ impl SegmentHeader {
                 segment_bytes: u32_at(sector, 32),
             }),
             newer if newer > VERSION => HeaderFound::Newer(newer),
-            _ => HeaderFound::Damaged,
+            _ => HeaderFound::Corrupt,
         }
     }
 }
@@ -403,9 +403,9 @@ mod tests {
         let meaningful = bytes.len() / 8 * 8 - 5;
         assert_eq!(meaningful, RECORD_HEADER_BYTES as usize + b"payload".len());
         for bit in 0..meaningful * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Record::parse(1, AT, &damaged).is_none(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(Record::parse(1, AT, &corrupt).is_none(), "bit {bit}");
         }
         for end in 0..bytes.len() {
             assert!(Record::parse(1, AT, &bytes[..end]).is_none(), "cut at {end}");
@@ -458,9 +458,9 @@ mod tests {
         assert_eq!(frame.total_bytes() as usize, segment.len() - start);
         assert!(Frame::parse(2, AT, &segment).is_none(), "another log");
         for bit in start * 8..segment.len() * 8 {
-            let mut damaged = segment.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Frame::parse(1, AT, &damaged).is_none(), "bit {bit}");
+            let mut corrupt = segment.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(Frame::parse(1, AT, &corrupt).is_none(), "bit {bit}");
         }
         for end in start..segment.len() {
             assert!(Frame::parse(1, AT, &segment[..end]).is_none(), "cut at {end}");
@@ -474,9 +474,9 @@ mod tests {
         assert_eq!(SegmentHeader::decode(&sector), HeaderFound::Valid(header));
         assert_eq!(SegmentHeader::decode(&[0; SECTOR_BYTES]), HeaderFound::Blank);
         for bit in 0..sector.len() * 8 {
-            let mut damaged = sector;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::decode(&damaged), HeaderFound::Damaged, "bit {bit}");
+            let mut corrupt = sector;
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(SegmentHeader::decode(&corrupt), HeaderFound::Corrupt, "bit {bit}");
         }
         let mut newer = sector;
         newer[8] = 9;

@@ -18,7 +18,7 @@ use super::format::{
 };
 use super::segments::Segments;
 use super::{OpenError, Options, RecoveredGroup, SEGMENT_BYTES_MIN, payload, recover};
-use crate::inspect::{Damage, Verified};
+use crate::inspect::{Corruption, Verified};
 
 /// What recovery finds in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,19 +71,19 @@ impl<'a> LogRecord<'a> {
     }
 }
 
-fn damage_of(error: OpenError) -> Damage {
+fn corruption_of(error: OpenError) -> Corruption {
     match error {
-        OpenError::Corrupted { path, offset, what } => Damage::at(&path, offset, what),
-        OpenError::Io { path, source } => Damage::of(&path, source),
-        OpenError::Foreign { path, what } => Damage::at(&path, 0, what),
-        OpenError::Missing { dir } => Damage::of(&dir, "the log is missing"),
+        OpenError::Corrupted { path, offset, what } => Corruption::at(&path, offset, what),
+        OpenError::Io { path, source } => Corruption::of(&path, source),
+        OpenError::Foreign { path, what } => Corruption::at(&path, 0, what),
+        OpenError::Missing { dir } => Corruption::of(&dir, "the log is missing"),
         OpenError::MissingSegment { dir, segment } => {
-            Damage::of(&dir, format!("segment {segment} is missing"))
+            Corruption::of(&dir, format!("segment {segment} is missing"))
         }
         OpenError::Format { path, found, .. } => {
-            Damage::at(&path, 0, format!("the file has the unknown format {found}"))
+            Corruption::at(&path, 0, format!("the file has the unknown format {found}"))
         }
-        OpenError::Full { path } => Damage::of(&path, "the disk is full"),
+        OpenError::Full { path } => Corruption::of(&path, "the disk is full"),
     }
 }
 
@@ -115,8 +115,8 @@ fn options(dir: &Path) -> Options {
     Options { must_exist: true, ..names(dir).iter().find_map(of_file).unwrap_or_default() }
 }
 
-pub(crate) fn summary(dir: &Path) -> Result<LogSummary, Damage> {
-    let read = recover::read(&ReadOnlyDisk, dir, &options(dir)).map_err(damage_of)?;
+pub(crate) fn summary(dir: &Path) -> Result<LogSummary, Corruption> {
+    let read = recover::read(&ReadOnlyDisk, dir, &options(dir)).map_err(corruption_of)?;
     let names = names(dir);
     Ok(LogSummary {
         files: names.len() as u64,
@@ -135,32 +135,32 @@ pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
     let is_missing = matches!(error, OpenError::MissingSegment { .. });
     let mut found = walk(dir, &mut |_| true);
     if found.is_empty() || is_missing {
-        found.push(damage_of(error));
+        found.push(corruption_of(error));
     }
-    verified.damage.extend(found);
+    verified.corruption.extend(found);
 }
 
-/// Calls `visit` for all records until it returns false. Returns the damaged headers, and the breaks in the durable part
+/// Calls `visit` for all records until it returns false. Returns the corrupt headers, and the breaks in the durable part
 /// of the chain.
-pub(crate) fn walk(dir: &Path, visit: &mut dyn FnMut(&LogRecord<'_>) -> bool) -> Vec<Damage> {
+pub(crate) fn walk(dir: &Path, visit: &mut dyn FnMut(&LogRecord<'_>) -> bool) -> Vec<Corruption> {
     let options = options(dir);
-    let (mut damage, mut segments) = (Vec::new(), BTreeMap::new());
+    let (mut corruption, mut segments) = (Vec::new(), BTreeMap::new());
     for name in names(dir) {
         let path = dir.join(&name);
-        let open = || -> Result<(Option<u64>, File), Damage> {
-            let file = ReadOnlyDisk.open(&path).map_err(|error| Damage::of(&path, error))?;
-            Ok((recover::read_header(&path, &file, &options).map_err(damage_of)?, file))
+        let open = || -> Result<(Option<u64>, File), Corruption> {
+            let file = ReadOnlyDisk.open(&path).map_err(|error| Corruption::of(&path, error))?;
+            Ok((recover::read_header(&path, &file, &options).map_err(corruption_of)?, file))
         };
         match open() {
             Ok((segment, file)) => segments.extend(segment.map(|segment| (segment, (name, file)))),
-            Err(found) => damage.push(found),
+            Err(found) => corruption.push(found),
         }
     }
     let mut chain = Chain::default();
     for (&segment, (name, file)) in &segments {
         let mut bytes = vec![0; options.segment_bytes as usize];
         if let Err(error) = file.read_at(&mut bytes, 0) {
-            damage.push(Damage::of(&dir.join(name), error));
+            corruption.push(Corruption::of(&dir.join(name), error));
             chain.last = None;
             continue;
         }
@@ -176,7 +176,7 @@ pub(crate) fn walk(dir: &Path, visit: &mut dyn FnMut(&LogRecord<'_>) -> bool) ->
                 };
                 while let Some(record) = record(at) {
                     if !visit(&LogRecord::new(name, at.offset, record)) {
-                        return damage;
+                        return corruption;
                     }
                     at.offset += record.total_bytes;
                 }
@@ -186,9 +186,13 @@ pub(crate) fn walk(dir: &Path, visit: &mut dyn FnMut(&LogRecord<'_>) -> bool) ->
     }
     for at in chain.breaks.iter().filter(|&&at| Some(at) < chain.durable) {
         let path: PathBuf = dir.join(&segments[&at.segment].0);
-        damage.push(Damage::at(&path, at.offset.into(), "the frame differs from what was written"));
+        corruption.push(Corruption::at(
+            &path,
+            at.offset.into(),
+            "the frame differs from what was written",
+        ));
     }
-    damage
+    corruption
 }
 
 /// Finds the places where valid frames do not follow each other.

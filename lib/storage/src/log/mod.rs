@@ -18,7 +18,7 @@
 //! # How recovery distinguishes a torn tail from corruption
 //!
 //! In both cases, recovery finds a frame that it cannot read. If a crash interrupted the write of that frame,
-//! recovery must cut the log there. If the frame was durable and was damaged later, cutting would lose acknowledged
+//! recovery must cut the log there. If the frame was durable and was corrupted later, cutting would lose acknowledged
 //! writes.
 //!
 //! So the log records how far it is durable. Every frame contains the position up to which everything was durable
@@ -30,7 +30,7 @@
 //! 2. Otherwise the write was incomplete, and recovery cuts the log there.
 //!
 //! The seal itself is not synced, because that would double the cost of a sync. So a *power failure* may lose the
-//! last seal. If the data of the last sync is damaged as well, recovery treats it as a torn tail. A crash of the
+//! last seal. If the data of the last sync is corrupt as well, recovery treats it as a torn tail. A crash of the
 //! process alone cannot lose the seal, and [`Log::close`] syncs it.
 //!
 //! # How recovery ignores overwritten data
@@ -54,7 +54,7 @@
 //!
 //! # Caveats
 //!
-//! - One damaged record stops the whole node, not only the group that it belongs to.
+//! - One corrupt record stops the whole node, not only the group that it belongs to.
 //! - If an operator deletes the file of the last segment, the log looks as if it had ended earlier.
 //! - The log assumes that the disk writes a sector of 512 bytes completely or not at all.
 //!
@@ -278,7 +278,7 @@ pub struct Log<D: Disk> {
     dirty: bool,
     /// The oldest segment that is still needed, according to the last frame.
     first_written: u64,
-    /// The same according to the last durable frame. Older segments can be reused.
+    /// The oldest segment that is still needed, according to the last durable frame. Older segments can be reused.
     first_durable: u64,
     cleaning: clean::Cleaning,
     unit: Unit,
@@ -320,7 +320,7 @@ impl<D: Disk> Log<D> {
             let state = self.shared.state.read().unwrap_or_else(PoisonError::into_inner);
             self.unit.add_writes(&state.index, writes)?;
         }
-        self.make_room(entries)?;
+        self.prepare_space(entries)?;
         self.write_unit().map_err(Into::into)
     }
 
@@ -330,7 +330,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Prepares enough segments for the unit, and for the headroom behind it if the unit has entries.
-    fn make_room(&mut self, entries: bool) -> Result<(), AppendError> {
+    fn prepare_space(&mut self, entries: bool) -> Result<(), AppendError> {
         let end = self.unit.end();
         let mut prepared = self.segments.prepare_through(end.segment);
         let headroom = u64::from(self.options.headroom_bytes);

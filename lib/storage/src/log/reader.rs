@@ -83,16 +83,16 @@ impl<D: Disk> LogReader<D> {
                     budget = left.checked_sub(size);
                     entries.extend(read);
                 }
-                Err(damaged) => {
-                    // Either the writer has reused this segment, or the entry is damaged.
+                Err(corrupt) => {
+                    // Either the writer has reused this segment, or the entry is corrupt.
                     attempt += 1;
-                    let now = self.place(group, damaged.0);
-                    if now == Some(damaged.1) || attempt == ATTEMPTS_MAX {
-                        let at = damaged.1.at;
+                    let now = self.place(group, corrupt.0);
+                    if now == Some(corrupt.1) || attempt == ATTEMPTS_MAX {
+                        let at = corrupt.1.at;
                         let (segment, offset) = (at.segment, at.offset);
                         return Err(ReadError::Corrupted {
                             group,
-                            index: damaged.0,
+                            index: corrupt.0,
                             segment,
                             offset,
                         });
@@ -159,7 +159,7 @@ fn size_bytes(place: Place) -> usize {
     place.bytes as usize - super::format::RECORD_HEADER_BYTES as usize + Payload::OVERHEAD_BYTES
 }
 
-/// Reads adjacent records and checks them. The inner error is the first record that is damaged or was replaced.
+/// Reads adjacent records and checks them. The inner error is the first record that is corrupt or was replaced.
 fn read_stretch<F: DiskFile>(
     log_id: u64,
     group: GroupId,

@@ -145,15 +145,15 @@ pub(super) fn read_header<F: DiskFile>(
         return Err(two_answers(path));
     }
     let foreign = |what: String| OpenError::Foreign { path: path.to_path_buf(), what };
-    let damaged = |what: &str| OpenError::Corrupted {
+    let corrupt = |what: &str| OpenError::Corrupted {
         path: path.to_path_buf(),
         offset: 0,
         what: what.into(),
     };
     let header = match SegmentHeader::decode(&sector) {
         HeaderFound::Blank if is_blank(path, file)? => return Ok(None),
-        HeaderFound::Blank => return Err(damaged("the segment's header is missing")),
-        HeaderFound::Damaged => return Err(damaged("the segment's header is damaged")),
+        HeaderFound::Blank => return Err(corrupt("the segment's header is missing")),
+        HeaderFound::Corrupt => return Err(corrupt("the segment's header is corrupt")),
         HeaderFound::Newer(found) => {
             return Err(OpenError::Format { path: path.to_path_buf(), found, known: VERSION });
         }
@@ -169,7 +169,7 @@ pub(super) fn read_header<F: DiskFile>(
     }
     let bytes = file.len().map_err(|source| io_error(path, source))?;
     if bytes < u64::from(header.segment_bytes) {
-        return Err(damaged(&format!("the file has {bytes} of {} bytes", header.segment_bytes)));
+        return Err(corrupt(&format!("the file has {bytes} of {} bytes", header.segment_bytes)));
     }
     Ok(Some(header.segment))
 }
@@ -426,12 +426,12 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Returns an error if the end of the chain is not a torn tail: if durable data is damaged or missing.
+    /// Returns an error if the end of the chain is not a torn tail: if durable data is corrupt or missing.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn judge<F>(&self, found: &Found<F>) -> Result<(), OpenError> {
-        let damaged = self.durable_max.filter(|durable| *durable > self.tail);
-        // broken TreatsCorruptionAsTornWrite: let damaged = None;
-        if let Some(durable) = damaged {
+        let corrupt = self.durable_max.filter(|durable| *durable > self.tail);
+        // broken TreatsCorruptionAsTornWrite: let corrupt = None;
+        if let Some(durable) = corrupt {
             let file = found.run.iter().find(|(segment, _)| *segment == self.chain_end.segment);
             let path = self.dir.join(file.map_or("", |(_, file)| &file.name));
             let what = format!(

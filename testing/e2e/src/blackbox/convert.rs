@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use history::record::{
     Answer, Call, Change, Compare, Delete, Failure, Get, Key, KeyValue, LeaseId, Put, Relation,
-    Revision, Span, Step, Target, Txn, WatchEvent,
+    Revision, Span, Target, Txn, TxnStep, WatchEvent,
 };
 use proto::{etcdserverpb as pb, mvccpb};
 
@@ -92,13 +92,13 @@ fn compare(one: &Compare) -> pb::Compare {
     }
 }
 
-fn step(step: &Step) -> pb::RequestOp {
+fn step(step: &TxnStep) -> pb::RequestOp {
     use pb::request_op::Request;
     let request = match step {
-        Step::Put(one) => Request::RequestPut(put(one)),
-        Step::Get(one) => Request::RequestRange(get(one)),
-        Step::Delete(one) => Request::RequestDeleteRange(delete(one)),
-        Step::Txn(one) => Request::RequestTxn(txn(one)),
+        TxnStep::Put(one) => Request::RequestPut(put(one)),
+        TxnStep::Get(one) => Request::RequestRange(get(one)),
+        TxnStep::Delete(one) => Request::RequestDeleteRange(delete(one)),
+        TxnStep::Txn(one) => Request::RequestTxn(txn(one)),
     };
     pb::RequestOp { request: Some(request) }
 }
@@ -191,7 +191,7 @@ pub fn failure(message: &str) -> Option<Failure> {
     })
 }
 
-/// Returns whether etcd's clients log in and repeat their call after this error. So the call must have had no effect.
+/// Returns whether etcd's clients log in and retry their call after this error. So the call must have had no effect.
 #[must_use]
 pub fn needs_login(message: &str) -> bool {
     matches!(

@@ -19,7 +19,7 @@ const ATTEMPTS: u32 = 10;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Testbed {
-    /// Moves leadership to another voter. Repeats this until the chosen voter leads.
+    /// Moves leadership to another voter. Retries this until the chosen voter leads.
     pub(super) async fn move_leader(&mut self) -> Result<()> {
         let mut last = None;
         for _ in 0..ATTEMPTS {

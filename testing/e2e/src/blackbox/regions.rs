@@ -144,7 +144,7 @@ async fn leader_in_first_region(testbed: &Testbed, keyspace: &str) -> Result<Cli
     }
 }
 
-/// Repeats a put until it succeeds, and returns how long that took.
+/// Retries a put until it succeeds, and returns how long that took.
 async fn put(client: &Client, number: usize) -> Result<Duration> {
     let (began, put) =
         (Instant::now(), pb::PutRequest { key: number.to_string().into(), ..Default::default() });

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use history::record::{
     Answer, Call, ClientId, Compact, Compare, Delete, Failure, Get, Incarnation, LeaseGrant,
     LeaseId, LeaseKeepAlive, LeaseRevoke, NodeId, Operation, Outcome, Put, Relation, Revision,
-    Span, Step, Target, Txn,
+    Span, Target, Txn, TxnStep,
 };
 use proto::etcdserverpb as pb;
 use proto::method;
@@ -264,8 +264,8 @@ impl Worker {
         let then = self.put(key);
         Call::Txn(Txn {
             compares: vec![Compare { span: span.clone(), relation, target }],
-            success: vec![Step::Put(then)],
-            failure: vec![Step::Get(Get { span, ..Get::default() })],
+            success: vec![TxnStep::Put(then)],
+            failure: vec![TxnStep::Get(Get { span, ..Get::default() })],
         })
     }
 
@@ -277,11 +277,11 @@ impl Worker {
             let key = Bytes::from(format!("{prefix}{number}"));
             match self.rng.below(4) {
                 0 => {}
-                1 => steps.push(Step::Delete(Delete { span: Span::One(key), prev_kv: true })),
-                _ => steps.push(Step::Put(self.put(key))),
+                1 => steps.push(TxnStep::Delete(Delete { span: Span::One(key), prev_kv: true })),
+                _ => steps.push(TxnStep::Put(self.put(key))),
             }
         }
-        steps.push(Step::Get(Get { span: Span::prefix(prefix), ..Get::default() }));
+        steps.push(TxnStep::Get(Get { span: Span::prefix(prefix), ..Get::default() }));
         Call::Txn(Txn { success: steps, ..Txn::default() })
     }
 
@@ -318,12 +318,12 @@ fn affected_keys(call: &Call, report: &mut impl FnMut(&[u8])) {
         Call::Txn(txn) => {
             for step in &txn.success {
                 match step {
-                    Step::Put(put) => report(&put.key),
-                    Step::Delete(delete) => {
+                    TxnStep::Put(put) => report(&put.key),
+                    TxnStep::Delete(delete) => {
                         let (key, _) = convert::span(&delete.span);
                         report(&key);
                     }
-                    Step::Get(_) | Step::Txn(_) => {}
+                    TxnStep::Get(_) | TxnStep::Txn(_) => {}
                 }
             }
         }

@@ -15,7 +15,7 @@ use crate::shell::output;
 pub(super) enum Key {
     P256,
     /// Another key on the curve P-256.
-    Stranger,
+    Unrelated,
     P384,
     P521,
     Ed25519,
@@ -25,7 +25,7 @@ pub(super) enum Key {
 
 const KEYS: [(Key, &str); 7] = [
     (Key::P256, "EC -pkeyopt ec_paramgen_curve:P-256"),
-    (Key::Stranger, "EC -pkeyopt ec_paramgen_curve:P-256"),
+    (Key::Unrelated, "EC -pkeyopt ec_paramgen_curve:P-256"),
     (Key::P384, "EC -pkeyopt ec_paramgen_curve:P-384"),
     (Key::P521, "EC -pkeyopt ec_paramgen_curve:P-521"),
     (Key::Ed25519, "ED25519"),
@@ -181,7 +181,7 @@ impl<'a> Keys<'a> {
 
     pub(super) fn sign(&self, template: &Template, issuer: &Template) -> Result<Vec<u8>> {
         let (key, hash) =
-            (if template.is_forged { Key::Stranger } else { issuer.key }, template.hash);
+            (if template.is_forged { Key::Unrelated } else { issuer.key }, template.hash);
         let which =
             ["sha1", "sha256", "sha384", "sha512"].iter().position(|one| *one == hash).unwrap_or(0);
         let digest = format!("-digest {hash}");

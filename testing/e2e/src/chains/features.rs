@@ -7,7 +7,7 @@ use Kind::{Malformed, OnlyForIssuers, Plain, Stricter};
 pub(super) enum Kind {
     /// We must treat it as etcd does.
     Plain,
-    /// Likewise, but a trust file cannot contain it.
+    /// Likewise, but a trust bundle cannot contain it.
     Malformed,
     /// Likewise, but rustls cannot present it.
     OnlyForIssuers,

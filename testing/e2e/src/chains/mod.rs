@@ -28,7 +28,7 @@ use features::{FEATURES, Feature, Kind};
 #[derive(Clone)]
 pub struct Plan {
     len: usize,
-    /// The position of the certificate in the trust file.
+    /// The position of the certificate in the trust bundle.
     trusted: usize,
     features: Vec<(usize, &'static Feature)>,
     /// The position of a certificate in which a byte changes before it is signed, and the number that selects the change.
@@ -39,7 +39,7 @@ pub struct Plan {
 pub struct Chain {
     /// What it consists of.
     pub plan: Plan,
-    /// Its entry in the trust file, in PEM.
+    /// Its entry in the trust bundle, in PEM.
     pub trusted: String,
     presented: Arc<SingleCertAndKey>,
 }
@@ -107,7 +107,7 @@ impl Plan {
         }
     }
 
-    /// A malformed entry of the trust file keeps a server from starting.
+    /// A malformed entry of the trust bundle keeps a server from starting.
     fn is_possible(&self) -> bool {
         self.features.iter().all(|(position, feature)| match feature.kind {
             Kind::Malformed => *position != self.trusted,
@@ -152,7 +152,7 @@ pub fn issue(files: &Files, plans: Vec<Plan>) -> Result<Vec<Chain>> {
         let mut encoded = (0..=plan.trusted).map(sign).collect::<Result<Vec<_>>>()?;
         let trusted = pem::encode(&pem::Pem::new("CERTIFICATE", encoded[plan.trusted].clone()));
         encoded.truncate(plan.trusted.max(1));
-        let key = if templates[0].is_stolen { Key::Stranger } else { templates[0].key };
+        let key = if templates[0].is_stolen { Key::Unrelated } else { templates[0].key };
         let key = PrivateKeyDer::from_pem_file(keys.file(key))?;
         let key = provider().key_provider.load_private_key(key)?;
         let presented = CertifiedKey::new(encoded.into_iter().map(Into::into).collect(), key);

@@ -11,7 +11,7 @@ use super::{Client, Site, free_address, spawn};
 use crate::server::{Server, http_get, wait_for};
 use crate::shell::{Running, TIMEOUT};
 
-/// As in the guide, HAProxy repeats a read whose node has died. `consul lock` would give up.
+/// As in the guide, HAProxy retries a read whose node has died. `consul lock` would give up.
 const RETRIES: &str = "
  mode http
  option redispatch 1

@@ -1,4 +1,4 @@
-//! A blocking HTTP/1.1 client for Consul's API. It keeps its connection, and never repeats a request.
+//! A blocking HTTP/1.1 client for Consul's API. It keeps its connection, and never retries a request.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

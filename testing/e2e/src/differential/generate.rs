@@ -15,7 +15,7 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request;
 
-use super::{COMPACTED, CURRENT, Step, services, tls};
+use super::{COMPACTED, CURRENT, RequestStep, services, tls};
 use crate::random::Rng;
 
 const KEYS: &[&[u8]] = &[
@@ -41,34 +41,38 @@ const OPS_MAX: usize = 128;
 
 /// Returns a step of a seed by its number.
 #[must_use]
-pub fn step(seed: u64, number: u64) -> Step {
+pub fn step(seed: u64, number: u64) -> RequestStep {
     let rng = &mut Rng::new(seed, number);
     let step = match rng.below(1_030) {
-        0..300 => Step::Put(put(rng)),
-        300..560 => Step::Range(range(rng)),
-        560..650 => Step::DeleteRange(delete(rng)),
-        650..900 => Step::Txn(with_ends(without_unchecked_deletions(txn(rng, 0)))),
-        900..915 => Step::Compact(compact(rng)),
-        915..945 => Step::Grant(grant(rng)),
-        945..950 => Step::BriefGrant(pb::LeaseGrantRequest {
+        0..300 => RequestStep::Put(put(rng)),
+        300..560 => RequestStep::Range(range(rng)),
+        560..650 => RequestStep::DeleteRange(delete(rng)),
+        650..900 => RequestStep::Txn(with_ends(without_unchecked_deletions(txn(rng, 0)))),
+        900..915 => RequestStep::Compact(compact(rng)),
+        915..945 => RequestStep::Grant(grant(rng)),
+        945..950 => RequestStep::BriefGrant(pb::LeaseGrantRequest {
             ttl: rng.choose(&[0, -1, 1, i64::MIN]),
             id: 99,
         }),
-        950..965 => Step::Revoke(pb::LeaseRevokeRequest { id: lease(rng) }),
-        965..980 => {
-            Step::TimeToLive(pb::LeaseTimeToLiveRequest { id: lease(rng), keys: rng.one_in(2) })
-        }
-        980..990 => Step::Leases(pb::LeaseLeasesRequest {}),
-        990..1_000 => Step::KeepAlive(pb::LeaseKeepAliveRequest { id: lease(rng) }),
-        1_020.. => Step::Tls(tls::generate(rng)),
+        950..965 => RequestStep::Revoke(pb::LeaseRevokeRequest { id: lease(rng) }),
+        965..980 => RequestStep::TimeToLive(pb::LeaseTimeToLiveRequest {
+            id: lease(rng),
+            keys: rng.one_in(2),
+        }),
+        980..990 => RequestStep::Leases(pb::LeaseLeasesRequest {}),
+        990..1_000 => RequestStep::KeepAlive(pb::LeaseKeepAliveRequest { id: lease(rng) }),
+        1_020.. => RequestStep::Tls(tls::generate(rng)),
         _ => {
             let (lease, watch) = (lease(rng), watch(rng));
-            Step::Other(services::generate(rng, lease, watch))
+            RequestStep::Other(services::generate(rng, lease, watch))
         }
     };
     match step {
-        Step::KeepAlive(_) | Step::BriefGrant(_) | Step::Other(_) | Step::Tls(_) => step,
-        unary if rng.one_in(8) => Step::Json(Box::new(unary)),
+        RequestStep::KeepAlive(_)
+        | RequestStep::BriefGrant(_)
+        | RequestStep::Other(_)
+        | RequestStep::Tls(_) => step,
+        unary if rng.one_in(8) => RequestStep::Json(Box::new(unary)),
         unary => unary,
     }
 }

@@ -45,7 +45,7 @@ pub const NEAR: i64 = 1 << 20;
 
 /// A request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
+pub enum RequestStep {
     /// `KV.Range`
     Range(pb::RangeRequest),
     /// `KV.Put`
@@ -80,7 +80,7 @@ pub enum Step {
     As(users::Caller, Box<Self>),
 }
 
-impl Step {
+impl RequestStep {
     /// Whether only the keyspace `default` answers like an etcd.
     fn concerns_cluster(&self) -> bool {
         use proto::method::maintenance::{DEFRAGMENT, DOWNGRADE};
@@ -142,7 +142,7 @@ impl Plan {
         self.ranges == Ranges::One || (self.ranges == Ranges::Many && self.splits_default)
     }
 
-    fn step(&self, number: u64) -> Step {
+    fn step(&self, number: u64) -> RequestStep {
         if self.ranges != Ranges::One && Rng::new(!self.seed, number).one_in(40) {
             // Few of the other watches receive the events of one transaction from several ranges.
             let (key, range_end, start_revision) = ("\0".into(), "\0".into(), CURRENT - 8);
@@ -153,9 +153,9 @@ impl Plan {
                 prev_kv: true,
                 ..Default::default()
             };
-            return Step::As(
+            return RequestStep::As(
                 users::Caller::Current("root"),
-                Box::new(Step::Other(services::Request::Watch(all))),
+                Box::new(RequestStep::Other(services::Request::Watch(all))),
             );
         }
         let draw = if self.tokens.is_some() { users::step } else { generate::step };
@@ -238,7 +238,7 @@ async fn report(
 ) -> Result<String> {
     let last = *before.last().context("there is no step")?;
     println!("differential: step {last} differs; shrinking {} steps\n{first}", before.len());
-    let steps: Vec<(u64, Step)> =
+    let steps: Vec<(u64, RequestStep)> =
         before.iter().map(|number| (*number, plan.step(*number))).collect();
     let shrunk = shrink::shrink(oracle, subject, plan, steps, first).await?;
     let mut text = format!("seed {}, step {last}: the responses differ\n", plan.seed);
@@ -267,7 +267,7 @@ async fn report(
 
 /// Describes a step on one line. Long values are truncated.
 #[must_use]
-pub fn describe(step: &Step) -> String {
+pub fn describe(step: &RequestStep) -> String {
     let text = format!("{step:?}")
         .replace(&CURRENT.to_string(), "<current>")
         .replace(&COMPACTED.to_string(), "<compacted>");

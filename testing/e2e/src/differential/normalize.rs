@@ -7,7 +7,7 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::response_op::Response as Op;
 use proto::mvccpb::KeyValue;
 
-use super::Step;
+use super::RequestStep;
 use crate::rpc::RpcError;
 
 /// The response of a server to one step.
@@ -129,10 +129,10 @@ impl ServerIds {
 /// Then only the value by which the request sorts is compared. With `keys_only`, responses do not contain the values,
 /// so a range that is sorted by value counts as one group.
 #[must_use]
-pub fn normalize_ties(step: &Step, mut response: Response) -> Response {
+pub fn normalize_ties(step: &RequestStep, mut response: Response) -> Response {
     match (step.request(), &mut response) {
-        (Step::Range(request), Response::Range(range)) => normalize_range(request, range),
-        (Step::Txn(request), Response::Txn(txn)) => normalize_txn(request, txn),
+        (RequestStep::Range(request), Response::Range(range)) => normalize_range(request, range),
+        (RequestStep::Txn(request), Response::Txn(txn)) => normalize_txn(request, txn),
         _ => {}
     }
     response
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn only_keys_with_equal_sort_values_are_reordered() {
-        let step = Step::Range(pb::RangeRequest {
+        let step = RequestStep::Range(pb::RangeRequest {
             sort_target: SortTarget::Version as i32,
             ..Default::default()
         });
@@ -271,7 +271,7 @@ mod tests {
         assert!(equal(sorted(&[("a", 1), ("b", 2)], true), sorted(&[("a", 1), ("c", 2)], true)));
         assert!(!equal(sorted(&[("a", 1), ("b", 2)], true), sorted(&[("b", 1), ("c", 2)], true)));
         assert!(!equal(sorted(&[("a", 1), ("b", 2)], true), sorted(&[("a", 1), ("b", 3)], true)));
-        let by_key = Step::Range(pb::RangeRequest::default());
+        let by_key = RequestStep::Range(pb::RangeRequest::default());
         assert_ne!(
             normalize_ties(&by_key, sorted(&[("b", 1), ("a", 1)], false)),
             normalize_ties(&by_key, sorted(&[("a", 1), ("b", 1)], false))

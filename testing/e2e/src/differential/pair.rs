@@ -18,7 +18,7 @@ use super::operator::Operator;
 use super::services::{self, Known};
 use super::users::{self, Logins};
 use super::variants::Faulty;
-use super::{COMPACTED, CURRENT, NEAR, Plan, Step, Tally, tls};
+use super::{COMPACTED, CURRENT, NEAR, Plan, RequestStep, Tally, tls};
 use crate::certificates::Files;
 use crate::cluster::Cluster;
 use crate::ports;
@@ -34,7 +34,7 @@ const CHANGING_BOUNDARIES: &str = "a/10,a/10+,a/11,a/25,a/25+,a/26,b,b+,b/1,d,of
 #[derive(Debug, Clone, PartialEq)]
 pub struct Difference {
     /// The request.
-    pub step: Step,
+    pub step: RequestStep,
     /// The response of the real etcd.
     pub oracle: Response,
     /// The response of the server under test.
@@ -151,9 +151,9 @@ impl Side {
     }
 
     /// Sends a step. `current` is the current revision.
-    async fn send(&mut self, step: &Step, current: i64) -> Result<Response> {
+    async fn send(&mut self, step: &RequestStep, current: i64) -> Result<Response> {
         let (token, step) = match step {
-            Step::As(caller, step) => {
+            RequestStep::As(caller, step) => {
                 (self.logins.token(&self.client.with_token(None), *caller).await, &**step)
             }
             step => (None, step),
@@ -161,16 +161,16 @@ impl Side {
         self.client = self.client.with_token(token.as_deref());
         self.gateway.token = token;
         let response = match step {
-            Step::Auth(request) => {
+            RequestStep::Auth(request) => {
                 let response = self.logins.send(&self.client, self.ids, request).await;
                 response.map_or_else(Response::Error, Response::Other)
             }
-            Step::Other(request) => {
+            RequestStep::Other(request) => {
                 services::send(&self.client, self.ids, &mut self.known, request, current)
                     .await
                     .map_or_else(Response::Error, Response::Other)
             }
-            Step::Tls(connection) => tls::send(&self.files, self.tls_port, connection)
+            RequestStep::Tls(connection) => tls::send(&self.files, self.tls_port, connection)
                 .await?
                 .map_or_else(Response::Error, Response::Other),
             _ => self.call(step).await,
@@ -189,30 +189,38 @@ impl Side {
 
 impl Side {
     /// Sends a request to `KV` or `Lease`.
-    async fn call(&self, step: &Step) -> Response {
-        let is_json = matches!(step, Step::Json(_));
+    async fn call(&self, step: &RequestStep) -> Response {
+        let is_json = matches!(step, RequestStep::Json(_));
         match step.request() {
-            Step::Range(one) => self.unary(is_json, kv::RANGE, one, Response::Range).await,
-            Step::Put(one) => self.unary(is_json, kv::PUT, one, Response::Put).await,
-            Step::DeleteRange(one) => {
+            RequestStep::Range(one) => self.unary(is_json, kv::RANGE, one, Response::Range).await,
+            RequestStep::Put(one) => self.unary(is_json, kv::PUT, one, Response::Put).await,
+            RequestStep::DeleteRange(one) => {
                 self.unary(is_json, kv::DELETE_RANGE, one, Response::DeleteRange).await
             }
-            Step::Txn(one) => self.unary(is_json, kv::TXN, one, Response::Txn).await,
-            Step::Compact(one) => self.unary(is_json, kv::COMPACT, one, Response::Compact).await,
-            Step::Grant(one) | Step::BriefGrant(one) => {
+            RequestStep::Txn(one) => self.unary(is_json, kv::TXN, one, Response::Txn).await,
+            RequestStep::Compact(one) => {
+                self.unary(is_json, kv::COMPACT, one, Response::Compact).await
+            }
+            RequestStep::Grant(one) | RequestStep::BriefGrant(one) => {
                 self.unary(is_json, lease::GRANT, one, Response::Grant).await
             }
-            Step::Revoke(one) => self.unary(is_json, lease::REVOKE, one, Response::Revoke).await,
-            Step::TimeToLive(one) => {
+            RequestStep::Revoke(one) => {
+                self.unary(is_json, lease::REVOKE, one, Response::Revoke).await
+            }
+            RequestStep::TimeToLive(one) => {
                 self.unary(is_json, lease::TIME_TO_LIVE, one, Response::TimeToLive).await
             }
-            Step::Leases(one) => self.unary(is_json, lease::LEASES, one, Response::Leases).await,
-            Step::KeepAlive(one) => {
+            RequestStep::Leases(one) => {
+                self.unary(is_json, lease::LEASES, one, Response::Leases).await
+            }
+            RequestStep::KeepAlive(one) => {
                 self.client.keep_alive(one).await.map_or_else(Response::Error, Response::KeepAlive)
             }
-            Step::Other(_) | Step::Tls(_) | Step::Json(_) | Step::Auth(_) | Step::As(..) => {
-                Response::Other("sent elsewhere".to_owned())
-            }
+            RequestStep::Other(_)
+            | RequestStep::Tls(_)
+            | RequestStep::Json(_)
+            | RequestStep::Auth(_)
+            | RequestStep::As(..) => Response::Other("sent elsewhere".to_owned()),
         }
     }
 
@@ -266,16 +274,16 @@ impl Pair {
     /// Sends a step to both servers. Returns the responses if they differ.
     pub async fn compare(
         &mut self,
-        step: &Step,
+        step: &RequestStep,
         tally: Option<&mut Tally>,
     ) -> Result<Option<Difference>> {
         let step = self.resolve(step.clone());
         let difference = self.exchange(&step, tally).await?;
         if difference.is_none()
-            && let Step::BriefGrant(grant) = step.request()
+            && let RequestStep::BriefGrant(grant) = step.request()
         {
-            let revoke = Step::Revoke(pb::LeaseRevokeRequest { id: grant.id });
-            let revoke = Step::As(users::Caller::Current("root"), Box::new(revoke));
+            let revoke = RequestStep::Revoke(pb::LeaseRevokeRequest { id: grant.id });
+            let revoke = RequestStep::As(users::Caller::Current("root"), Box::new(revoke));
             return self.exchange(&revoke, None).await;
         }
         Ok(difference)
@@ -283,7 +291,7 @@ impl Pair {
 
     async fn exchange(
         &mut self,
-        step: &Step,
+        step: &RequestStep,
         tally: Option<&mut Tally>,
     ) -> Result<Option<Difference>> {
         let (oracle, subject) = tokio::join!(
@@ -298,7 +306,7 @@ impl Pair {
         if let Some(revision) = oracle.revision() {
             self.current = self.current.max(revision);
         }
-        if let (Step::Compact(request), Response::Compact(_)) = (step.request(), &oracle) {
+        if let (RequestStep::Compact(request), Response::Compact(_)) = (step.request(), &oracle) {
             self.compacted = request.revision;
         }
         if let Some(tally) = tally {
@@ -311,13 +319,15 @@ impl Pair {
     }
 
     /// Replaces relative revisions by absolute ones.
-    fn resolve(&self, mut step: Step) -> Step {
+    fn resolve(&self, mut step: RequestStep) -> RequestStep {
         match &mut step {
-            Step::Json(inner) | Step::As(_, inner) => **inner = self.resolve(Step::clone(inner)),
-            Step::Range(range) => self.resolve_range(range),
-            Step::Txn(txn) => self.resolve_txn(txn),
-            Step::Compact(compact) => self.resolve_revision(&mut compact.revision),
-            Step::Other(services::Request::Watch(watch)) => {
+            RequestStep::Json(inner) | RequestStep::As(_, inner) => {
+                **inner = self.resolve(RequestStep::clone(inner))
+            }
+            RequestStep::Range(range) => self.resolve_range(range),
+            RequestStep::Txn(txn) => self.resolve_txn(txn),
+            RequestStep::Compact(compact) => self.resolve_revision(&mut compact.revision),
+            RequestStep::Other(services::Request::Watch(watch)) => {
                 self.resolve_revision(&mut watch.start_revision);
             }
             _ => {}
@@ -362,24 +372,24 @@ impl Pair {
     }
 }
 
-fn count(tally: &mut Tally, step: &Step, response: &Response, current: i64) {
+fn count(tally: &mut Tally, step: &RequestStep, response: &Response, current: i64) {
     let kind = match step {
-        Step::Range(_) => "range",
-        Step::Put(_) => "put",
-        Step::DeleteRange(_) => "delete",
-        Step::Txn(_) => "txn",
-        Step::Compact(_) => "compact",
-        Step::Grant(_) => "grant",
-        Step::BriefGrant(_) => "brief grant",
-        Step::Revoke(_) => "revoke",
-        Step::TimeToLive(_) => "time to live",
-        Step::Leases(_) => "leases",
-        Step::KeepAlive(_) => "keep alive",
-        Step::Json(_) => "json",
-        Step::Tls(_) => "tls",
-        Step::Auth(request) => request.method(),
-        Step::As(_, inner) => return count(tally, inner, response, current),
-        Step::Other(request) => match request {
+        RequestStep::Range(_) => "range",
+        RequestStep::Put(_) => "put",
+        RequestStep::DeleteRange(_) => "delete",
+        RequestStep::Txn(_) => "txn",
+        RequestStep::Compact(_) => "compact",
+        RequestStep::Grant(_) => "grant",
+        RequestStep::BriefGrant(_) => "brief grant",
+        RequestStep::Revoke(_) => "revoke",
+        RequestStep::TimeToLive(_) => "time to live",
+        RequestStep::Leases(_) => "leases",
+        RequestStep::KeepAlive(_) => "keep alive",
+        RequestStep::Json(_) => "json",
+        RequestStep::Tls(_) => "tls",
+        RequestStep::Auth(request) => request.method(),
+        RequestStep::As(_, inner) => return count(tally, inner, response, current),
+        RequestStep::Other(request) => match request {
             services::Request::Watch(_) => "watch",
             services::Request::Lock(_) | services::Request::Unlock(_) => "lock",
             services::Request::Campaign(..)

@@ -12,14 +12,14 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request;
 
 use super::pair::{Difference, Pair};
-use super::{Plan, Step};
+use super::{Plan, RequestStep};
 use crate::tools::Program;
 
 /// The smallest sequence that was found.
 #[derive(Debug, Clone)]
 pub struct Shrunk {
     /// The steps, with their numbers in the original sequence.
-    pub steps: Vec<(u64, Step)>,
+    pub steps: Vec<(u64, RequestStep)>,
     /// The difference in the last step.
     pub difference: Difference,
 }
@@ -37,7 +37,7 @@ pub async fn shrink(
     oracle: &Program,
     subject: &Program,
     plan: &Plan,
-    steps: Vec<(u64, Step)>,
+    steps: Vec<(u64, RequestStep)>,
     difference: Difference,
 ) -> Result<Shrunk> {
     let end = Instant::now() + plan.shrink.max(Duration::from_secs(1));
@@ -49,7 +49,7 @@ pub async fn shrink(
 
 impl Shrinker<'_> {
     /// Tries a candidate. Returns whether it has reproduced a difference.
-    async fn attempt(&mut self, candidate: Vec<(u64, Step)>) -> Result<bool> {
+    async fn attempt(&mut self, candidate: Vec<(u64, RequestStep)>) -> Result<bool> {
         let mut pair = Pair::start(self.oracle, self.subject, self.plan).await?;
         for (position, (_, step)) in candidate.iter().enumerate() {
             if let Some(difference) = pair.compare(step, None).await? {
@@ -128,15 +128,18 @@ impl Shrinker<'_> {
 }
 
 /// Returns all steps that result from removing one part of this step.
-fn simplified(step: &Step) -> Vec<Step> {
+fn simplified(step: &RequestStep) -> Vec<RequestStep> {
     match step {
-        Step::Txn(txn) => simpler_txns(txn).into_iter().map(Step::Txn).collect(),
-        Step::Range(range) => simpler_ranges(range).into_iter().map(Step::Range).collect(),
-        Step::Put(put) => simpler_puts(put).into_iter().map(Step::Put).collect(),
-        Step::Json(inner) => vec![Step::clone(inner)],
-        Step::As(caller, inner) => {
-            simplified(inner).into_iter().map(|step| Step::As(*caller, Box::new(step))).collect()
+        RequestStep::Txn(txn) => simpler_txns(txn).into_iter().map(RequestStep::Txn).collect(),
+        RequestStep::Range(range) => {
+            simpler_ranges(range).into_iter().map(RequestStep::Range).collect()
         }
+        RequestStep::Put(put) => simpler_puts(put).into_iter().map(RequestStep::Put).collect(),
+        RequestStep::Json(inner) => vec![RequestStep::clone(inner)],
+        RequestStep::As(caller, inner) => simplified(inner)
+            .into_iter()
+            .map(|step| RequestStep::As(*caller, Box::new(step)))
+            .collect(),
         _ => Vec::new(),
     }
 }

@@ -17,7 +17,7 @@ use crate::rpc::RpcError;
 
 /// The names of the certificates. Without a name, the client has none.
 const CERTIFICATES: [Option<&str>; 6] =
-    [Some("alice"), Some("alice"), Some("bob"), Some("expired"), Some("stranger"), None];
+    [Some("alice"), Some("alice"), Some("bob"), Some("expired"), Some("untrusted"), None];
 const VERSIONS: [(Version, Version); 3] = [
     (Version::Tls12, Version::Tls13),
     (Version::Tls12, Version::Tls12),

@@ -20,7 +20,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::method::{auth, kv, maintenance};
 
 use super::normalize::ServerIds;
-use super::{Step, generate, services};
+use super::{RequestStep, generate, services};
 use crate::certificates::Files;
 use crate::random::Rng;
 use crate::rpc::{Client, RpcError};
@@ -117,7 +117,7 @@ impl Tokens {
 }
 
 /// The requests that begin an episode.
-pub(super) fn first_steps() -> Vec<Step> {
+pub(super) fn first_steps() -> Vec<RequestStep> {
     let mut requests: Vec<_> = USERS.map(|name| add_user(name, PASSWORDS[0], false)).into();
     requests.extend(ROLES.map(add_role));
     let roles = [("root", "root"), ("alice", "a"), ("bert", "b"), ("carol", "b"), ("carol", "c")];
@@ -125,16 +125,16 @@ pub(super) fn first_steps() -> Vec<Step> {
     let permissions = [("a", 0), ("b", 2), ("b", 8), ("c", 4), ("c", 7)];
     requests.extend(permissions.map(|(role, span)| grant(role, SPANS[span], 2)));
     requests.push(Request::new(auth::ENABLE, &()));
-    requests.into_iter().map(Step::Auth).collect()
+    requests.into_iter().map(RequestStep::Auth).collect()
 }
 
 /// Returns a step of a seed by its number.
 #[must_use]
-pub fn step(seed: u64, number: u64) -> Step {
+pub fn step(seed: u64, number: u64) -> RequestStep {
     let rng = &mut Rng::new(!seed, number);
     let (step, root_percent) = match rng.below(100) {
-        0..8 => (Step::Auth(auth_request(rng)), 75),
-        8 if rng.one_in(4) => (Step::Auth(other_request(rng)), 30),
+        0..8 => (RequestStep::Auth(auth_request(rng)), 75),
+        8 if rng.one_in(4) => (RequestStep::Auth(other_request(rng)), 30),
         _ => (without_known_differences(generate::step(seed, number)), 15),
     };
     let caller = match rng.below(100) {
@@ -144,31 +144,31 @@ pub fn step(seed: u64, number: u64) -> Step {
         99 => Caller::Forger,
         _ => Caller::Current(rng.choose(&USERS[1..])),
     };
-    Step::As(caller, Box::new(step))
+    RequestStep::As(caller, Box::new(step))
 }
 
-fn without_known_differences(step: Step) -> Step {
+fn without_known_differences(step: RequestStep) -> RequestStep {
     let is_near_limit = |bytes: usize| bytes.abs_diff(REQUEST_BYTES_MAX) < MARGIN_BYTES;
     match step {
-        Step::Json(inner) => Step::Json(Box::new(without_known_differences(*inner))),
-        Step::Put(put) if is_near_limit(put.encoded_len()) => {
-            Step::Put(pb::PutRequest { value: Bytes::new(), ..put })
+        RequestStep::Json(inner) => RequestStep::Json(Box::new(without_known_differences(*inner))),
+        RequestStep::Put(put) if is_near_limit(put.encoded_len()) => {
+            RequestStep::Put(pb::PutRequest { value: Bytes::new(), ..put })
         }
-        Step::Txn(txn) if is_near_limit(txn.encoded_len()) => {
-            without_known_differences(Step::Txn(pb::TxnRequest::default()))
+        RequestStep::Txn(txn) if is_near_limit(txn.encoded_len()) => {
+            without_known_differences(RequestStep::Txn(pb::TxnRequest::default()))
         }
-        Step::Txn(mut txn) => {
+        RequestStep::Txn(mut txn) => {
             if txn.compare.is_empty() && !generate::any_operation(&mut txn, &mut |_| true) {
                 txn.compare.push(pb::Compare { key: "a".into(), ..Default::default() });
             }
             txn_not_backwards(&mut txn);
-            Step::Txn(txn)
+            RequestStep::Txn(txn)
         }
         mut other => {
             match &mut other {
-                Step::Range(one) => not_backwards(&one.key, &mut one.range_end),
-                Step::DeleteRange(one) => not_backwards(&one.key, &mut one.range_end),
-                Step::Other(services::Request::Watch(one)) => {
+                RequestStep::Range(one) => not_backwards(&one.key, &mut one.range_end),
+                RequestStep::DeleteRange(one) => not_backwards(&one.key, &mut one.range_end),
+                RequestStep::Other(services::Request::Watch(one)) => {
                     not_backwards(&one.key, &mut one.range_end)
                 }
                 _ => {}

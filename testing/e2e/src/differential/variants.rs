@@ -6,7 +6,7 @@
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::response_op::Response as Op;
 
-use super::Step;
+use super::RequestStep;
 use super::normalize::Response;
 
 /// A mistake in responses.
@@ -69,21 +69,21 @@ impl Faulty {
 
     /// Returns the response with the mistake.
     #[must_use]
-    pub fn change(&mut self, step: &Step, mut response: Response) -> Response {
+    pub fn change(&mut self, step: &RequestStep, mut response: Response) -> Response {
         match (self.variant, step.request(), &mut response) {
             (Variant::EmptyDeleteTakesRevision, _, response) => self.shift(response),
-            (Variant::CountStopsAtLimit, Step::Range(request), Response::Range(range))
+            (Variant::CountStopsAtLimit, RequestStep::Range(request), Response::Range(range))
                 if request.limit > 0 =>
             {
                 range.count = range.count.min(request.limit);
             }
             (Variant::OmitsMore, _, Response::Range(range)) => range.more = false,
-            (Variant::KeysOnlyWithLease, Step::Range(request), Response::Range(range))
+            (Variant::KeysOnlyWithLease, RequestStep::Range(request), Response::Range(range))
                 if request.keys_only =>
             {
                 range.kvs.iter_mut().for_each(|kv| kv.lease = 1);
             }
-            (Variant::OldRevisionInHeader, Step::Range(request), Response::Range(range))
+            (Variant::OldRevisionInHeader, RequestStep::Range(request), Response::Range(range))
                 if request.revision > 0 =>
             {
                 set_revision(&mut range.header, request.revision);

@@ -24,7 +24,7 @@ pub static RUNTIME: LazyLock<Runtime> =
 /// As the beginning and the end of a span, this key selects all keys.
 const ALL: &str = "\0";
 
-/// A connection to one member. It repeats no call.
+/// A connection to one member. It retries no call.
 #[derive(Debug, Clone)]
 pub struct Connection {
     /// The client, for calls in the background.

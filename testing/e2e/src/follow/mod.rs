@@ -29,7 +29,7 @@ pub const KEYSPACE: &str = "prod";
 /// The error of a write to a frozen source.
 pub const FROZEN: &str = "corrupt cluster";
 
-/// Repeats an attempt until it succeeds. After [`TIMEOUT`], fails with its last error.
+/// Retries an attempt until it succeeds. After [`TIMEOUT`], fails with its last error.
 pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let mut last = String::new();
     let found = wait_for(what, TIMEOUT, || match attempt() {

@@ -24,7 +24,7 @@ const CHARGES: [&str; 5] = [
     "quorate_check_pinned_memtable_bytes ",
 ];
 
-/// What has a fixed limit instead of a charge: the caches, an import or a checkpoint, and the free pages of the allocator.
+/// What has a fixed limit instead of a charge: the caches, an import or a memtable flush, and the free pages of the allocator.
 const UNCHARGED_MIB_MAX: f64 = 400.0;
 
 /// The processor time for one step on a shared thread. Steps should take milliseconds, so this also suffices on a slow machine.

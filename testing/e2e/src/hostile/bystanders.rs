@@ -1,5 +1,5 @@
 //! A second tenant and the administrator. At each node, they use every kind of resource that they share with the hostile
-//! tenant. Like the clients of etcd, they repeat a call that has failed, but they stay with their node.
+//! tenant. Like the clients of etcd, they retry a call that has failed, but they stay with their node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -11,7 +11,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, method};
 use tokio::task::JoinSet;
 
-use super::{Agent, CALL_TIMEOUT, Nodes, PASSWORD, repeat, requests};
+use super::{Agent, CALL_TIMEOUT, Nodes, PASSWORD, requests, retry};
 use crate::rpc::Client;
 use crate::shell::TIMEOUT;
 
@@ -47,19 +47,19 @@ pub(super) async fn prepare(nodes: &Nodes) -> Result<()> {
     for first in (0..KEYS).step_by(128) {
         let put = |number| Op::RequestPut(requests::put(format!("key {number}"), vec![0; 1_000]));
         let txn = requests::txn((first..first + 128).map(put));
-        repeat(TIMEOUT, async |_| Ok(client.call::<_, ()>(method::kv::TXN, &txn).await?)).await?;
+        retry(TIMEOUT, async |_| Ok(client.call::<_, ()>(method::kv::TXN, &txn).await?)).await?;
     }
     let register = async |node| {
         nodes.agent(node, KEYSPACE).call("PUT agent/service/register", r#"{"Name":"stable"}"#).await
     };
-    repeat(TIMEOUT, register).await.map(drop)
+    retry(TIMEOUT, register).await.map(drop)
 }
 
 /// Acquires a lock, and renews its session until the end. Fails if it loses the lock.
 async fn hold_lock(agent: Agent, must_stop: Arc<AtomicBool>) -> Result<(usize, Duration, String)> {
     let agent = &agent;
     let call = |line: String, body: &'static str| async move {
-        repeat(CALL_TIMEOUT, |_| agent.call(&line, body)).await.context(line.clone())
+        retry(CALL_TIMEOUT, |_| agent.call(&line, body)).await.context(line.clone())
     };
     // A session ends after twice its TTL.
     let session = call("PUT session/create".into(), r#"{"TTL":"15s"}"#).await?;
@@ -119,7 +119,7 @@ impl Bystanders {
                                 attempts.fetch_add(1, SeqCst);
                                 execute(&client, &agent, call)
                             };
-                            repeat(CALL_TIMEOUT, attempt).await.context(what.clone())?;
+                            retry(CALL_TIMEOUT, attempt).await.context(what.clone())?;
                             let took = began.elapsed();
                             result = if took > result.1 {
                                 (result.0 + 1, took, what)
@@ -143,8 +143,8 @@ impl Bystanders {
         let calls: usize = all.iter().map(|(calls, ..)| calls).sum();
         let (_, slowest, what) =
             all.into_iter().max_by_key(|(_, took, _)| *took).context("no client")?;
-        let repeated = self.attempts.load(SeqCst) - calls;
-        Ok(format!("{calls} calls, {repeated} repeated, the slowest {slowest:.1?} ({what})"))
+        let retried = self.attempts.load(SeqCst) - calls;
+        Ok(format!("{calls} calls, {retried} retried, the slowest {slowest:.1?} ({what})"))
     }
 }
 

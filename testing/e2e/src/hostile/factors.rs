@@ -48,7 +48,7 @@ pub const FACTORS: &[Factor] = &[
     Factor {
         name: "splits and merges",
         limits: &["queued splits and merges", "keys and values in a step of a merge"],
-        raise: |plan, rng| plan.resizes = rng.choose(&[1, 16, 200]),
+        raise: |plan, rng| plan.splits_and_merges = rng.choose(&[1, 16, 200]),
     },
     Factor {
         name: "backups",
@@ -122,7 +122,7 @@ pub const FACTORS: &[Factor] = &[
         limits: &[
             "different leases in a transaction",
             "leases that a user without",
-            "spans that the root records",
+            "spans that the sequencer records",
         ],
         raise: |plan, rng| {
             (plan.data.keys, plan.data.leases) = (plan.data.keys.max(36_000), Leases::Many(1_000));
@@ -289,9 +289,11 @@ pub const FACTORS: &[Factor] = &[
         },
     },
     Factor {
-        name: "strangers",
+        name: "unauthenticated clients",
         limits: &["memory for the lists of a"],
-        raise: |plan, rng| call(plan, rng, &[Call::Stranger, Call::Discovery(Abuse::LongNames)]),
+        raise: |plan, rng| {
+            call(plan, rng, &[Call::Unauthenticated, Call::Discovery(Abuse::LongNames)])
+        },
     },
     Factor {
         name: "source",

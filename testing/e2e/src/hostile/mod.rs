@@ -95,12 +95,12 @@ impl Nodes {
     async fn login(&self, keyspace: &str, user: &str) -> Result<String> {
         let attempt =
             async |node| Ok(self.connect(node, keyspace)?.authenticate(user, PASSWORD).await?);
-        repeat(TIMEOUT, attempt).await.with_context(|| format!("a login to {keyspace}"))
+        retry(TIMEOUT, attempt).await.with_context(|| format!("a login to {keyspace}"))
     }
 }
 
 /// Calls `attempt` with 0, 1, 2 and so on until it succeeds.
-async fn repeat<T, F: Future<Output = Result<T>>>(
+async fn retry<T, F: Future<Output = Result<T>>>(
     timeout: Duration,
     attempt: impl Fn(usize) -> F,
 ) -> Result<T> {
@@ -268,10 +268,10 @@ impl Testbed {
             self.administer(&format!("{enable} --wait-bytes={bytes}"), true)?;
         }
         let tenant = self.runtime.block_on(Tenant::new(&nodes, name, plan.data))?;
-        self.runtime.block_on(self.queue_resizes(name, plan))?;
+        self.runtime.block_on(self.queue_splits_and_merges(name, plan))?;
         let mut quota_bytes = QUOTA_BYTES;
         if plan.is_near_quota {
-            // Long keys need more space in the files than in memory, so a checkpoint would enlarge the keyspace without a write.
+            // Long keys need more space in the files than in memory, so a memtable flush would enlarge the keyspace without a write.
             self.administer("defrag", true)?;
             quota_bytes = self.size_bytes(name)? + 20_000;
             self.administer(&format!("keyspace update {name} --quota={quota_bytes}"), true)?;
@@ -310,7 +310,7 @@ impl Testbed {
     }
 
     /// Asks for the rules, splits and merges of a plan, which then run during the attack. The cluster may refuse any of them.
-    async fn queue_resizes(&self, name: &str, plan: &Plan) -> Result<()> {
+    async fn queue_splits_and_merges(&self, name: &str, plan: &Plan) -> Result<()> {
         let token = self.nodes.login("default", "root").await?;
         let client = self.nodes.connect(0, "default")?.with_token(Some(&token));
         let with_rules = |number| quoratepb::PrefixRules {
@@ -326,10 +326,10 @@ impl Testbed {
             };
             client.call::<_, ()>(method::keyspaces::UPDATE, &update).await?;
         }
-        let split_at = (0..plan.resizes)
-            .map(|n| plan.data.prefix((n + 1) * plan.data.keys / (plan.resizes + 1)));
+        let split_at = (0..plan.splits_and_merges)
+            .map(|n| plan.data.prefix((n + 1) * plan.data.keys / (plan.splits_and_merges + 1)));
         let splits = split_at.map(|key| (method::keyspaces::RANGE_SPLIT, key));
-        let merges = plan.data.boundaries().into_iter().take(plan.resizes);
+        let merges = plan.data.boundaries().into_iter().take(plan.splits_and_merges);
         for (method, key) in splits.chain(merges.map(|key| (method::keyspaces::RANGE_MERGE, key))) {
             let request = quoratepb::BoundaryRequest { name: name.into(), key: key.into() };
             let _may_be_refused = client.call::<_, ()>(method, &request).await;
@@ -348,7 +348,7 @@ impl Testbed {
                     result => Ok(result?),
                 }
             };
-            repeat(TIMEOUT, put).await.context("a write to the keyspace")
+            retry(TIMEOUT, put).await.context("a write to the keyspace")
         })
     }
 
@@ -367,7 +367,7 @@ impl Testbed {
                     Ok(status.db_size_in_use)
                 };
                 largest =
-                    largest.max(repeat(TIMEOUT, size).await.context("the size of the keyspace")?);
+                    largest.max(retry(TIMEOUT, size).await.context("the size of the keyspace")?);
             }
             Ok(largest)
         })
@@ -381,7 +381,7 @@ impl Testbed {
         self.size_bytes(name).map(|_| self.wait_for_background_work())
     }
 
-    /// Waits until the files of the states have hardly changed for some time, because a checkpoint or a merge can need more
+    /// Waits until the files of the states have hardly changed for some time, because a memtable flush or an LSM compaction can need more
     /// memory than the request that has caused it.
     fn wait_for_background_work(&self) {
         let bytes = || -> u64 {

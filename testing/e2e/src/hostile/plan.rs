@@ -32,7 +32,7 @@ pub struct Plan {
     /// The number of prefixes with rules of their own.
     pub prefixes: usize,
     /// The number of splits that it queues before the attack. It then asks for as many merges.
-    pub resizes: usize,
+    pub splits_and_merges: usize,
     /// Whether it restores a snapshot of the keyspace after the attack.
     pub is_restored: bool,
     /// If the keyspace has a continuous backup: the limit of what waits for it. The backup is restored after the attack.
@@ -185,7 +185,7 @@ pub enum Call {
     /// Adds guards with long queues for their locks, and tries to write their keys without the current token.
     Guards,
     /// Without a password, sends a list of empty items to any field of any method.
-    Stranger,
+    Unauthenticated,
     /// Uses service discovery.
     Discovery(Abuse),
 }

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::plan::{Action, Call, Data, LARGE_BYTES, Plan, Watches};
 use super::requests::{self, END, FIRST, LEASE};
 use super::source::PATHS;
-use super::{Nodes, PASSWORD, repeat};
+use super::{Nodes, PASSWORD, retry};
 use crate::rpc::{Client, RpcError};
 use crate::shell::TIMEOUT;
 
@@ -143,7 +143,7 @@ impl Tenant {
                                 tokio::net::TcpStream::connect(("127.0.0.1", peer_port)).await;
                             std::future::pending().await
                         }
-                        None if action.call == Call::Stranger => {
+                        None if action.call == Call::Unauthenticated => {
                             send_empty_items(&client, number).await
                         }
                         Some((method, request)) => client.raw(method, request).await.map(drop),
@@ -176,7 +176,7 @@ async fn outlast(client: &Client, root: &Client, puts: usize) -> Result<(), RpcE
     client.call(method::kv::TXN, &requests::endless_read()).await
 }
 
-/// See [`Call::Stranger`]. The number of the call selects the method and the field.
+/// See [`Call::Unauthenticated`]. The number of the call selects the method and the field.
 async fn send_empty_items(client: &Client, number: usize) -> Result<(), RpcError> {
     static LISTS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
         (1..16).map(|field| [field << 3 | 2, 0].repeat(LARGE_BYTES / 2).into()).collect()
@@ -189,7 +189,7 @@ async fn send_empty_items(client: &Client, number: usize) -> Result<(), RpcError
     client.with_token(None).with_keyspace("default").raw_server_stream(path, list).await.map(drop)
 }
 
-/// Repeats a call until it succeeds. An attempt with an unknown outcome may have created its object already.
+/// Retries a call until it succeeds. An attempt with an unknown outcome may have created its object already.
 async fn create(clients: &[Client], method: &'static str, request: Vec<u8>) -> Result<()> {
     let request = Bytes::from(request);
     let attempt = |node: usize| {
@@ -201,7 +201,7 @@ async fn create(clients: &[Client], method: &'static str, request: Vec<u8>) -> R
             }
         }
     };
-    repeat(TIMEOUT, attempt).await.context(method)
+    retry(TIMEOUT, attempt).await.context(method)
 }
 
 async fn grant(clients: Vec<Client>, ids: Vec<i64>) -> Result<()> {
@@ -227,7 +227,7 @@ async fn write(clients: Vec<Client>, data: Data) -> Result<()> {
                         (clients[(writer + node) % clients.len()].clone(), request.clone());
                     async move { Ok(client.raw(method::kv::TXN, request).await?) }
                 };
-                repeat(TIMEOUT, attempt).await?;
+                retry(TIMEOUT, attempt).await?;
             }
             Ok(())
         });

@@ -21,7 +21,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use proto::etcdserverpb::WatchResponse;
 
 pub use self::machines::{copy_directory, relocate, start_copies};
-pub use self::plan::{ETCD, Form, SITES, Step, draw};
+pub use self::plan::{ETCD, Form, LifeStep, SITES, draw};
 use self::plan::{Model, Role};
 use self::site::Site;
 use crate::certificates::Files;
@@ -37,7 +37,7 @@ const WRITES_PER_STEP_MAX: i64 = 90_000;
 ///
 /// # Errors
 /// The first step that the generator could not draw, that fails, or that breaks a rule.
-pub fn live(steps: &[Step], is_secure: bool) -> Result<()> {
+pub fn live(steps: &[LifeStep], is_secure: bool) -> Result<()> {
     let files = if is_secure { Some(Arc::new(Files::new()?)) } else { None };
     let mut life = Life { files, ..Life::default() };
     for &step in steps {
@@ -85,7 +85,7 @@ impl Life {
         (0..SITES).filter(|&at| self.model.sites[at].role() == Some(role)).collect()
     }
 
-    fn step(&mut self, step: Step) -> Result<()> {
+    fn step(&mut self, step: LifeStep) -> Result<()> {
         ensure!(self.model.permits(step), "the generator cannot draw this step");
         let at = step.site();
         if !self.sites.contains_key(&at) {
@@ -100,12 +100,12 @@ impl Life {
         let source = self.model.working_source(at);
         self.model.apply(step);
         match step {
-            Step::Create(_) => self.owed[at].clear(),
-            Step::Recover(_) if self.model.sites[at].keyspace.exists() => {
+            LifeStep::Create(_) => self.owed[at].clear(),
+            LifeStep::Recover(_) if self.model.sites[at].keyspace.exists() => {
                 ensure!(printed.contains("lost writes"), "rule 1: no loss was announced");
                 self.owed[at].clear();
             }
-            Step::Promote(_) => self.owed[at] = self.owed[source.context("no source")?].clone(),
+            LifeStep::Promote(_) => self.owed[at] = self.owed[source.context("no source")?].clone(),
             _ => {}
         }
         self.check_roles()?;
@@ -119,7 +119,7 @@ impl Life {
         self.wait_until_current()
     }
 
-    fn act_with_writers(&mut self, step: Step) -> Result<String> {
+    fn act_with_writers(&mut self, step: LifeStep) -> Result<String> {
         let has_ended = Arc::new(AtomicBool::new(false));
         let mut writers = Vec::new();
         for at in self.with_role(Role::Primary) {
@@ -138,7 +138,10 @@ impl Life {
             let may_lose = step.site() == at
                 && matches!(
                     step,
-                    Step::Delete(_) | Step::Lose(_) | Step::Recover(_) | Step::Rewind(..)
+                    LifeStep::Delete(_)
+                        | LifeStep::Lose(_)
+                        | LifeStep::Recover(_)
+                        | LifeStep::Rewind(..)
                 );
             for (revision, key) in writer.join().map_err(|_| anyhow!("a writer has panicked"))? {
                 self.acknowledge(revision, &key)?;
@@ -151,41 +154,43 @@ impl Life {
     }
 
     /// Returns what the operator sees.
-    fn act(&mut self, step: Step) -> Result<String> {
+    fn act(&mut self, step: LifeStep) -> Result<String> {
         let number = self.number;
         let is_primary = self.model.sites[step.site()].role() == Some(Role::Primary);
         let exists = self.model.sites[step.site()].keyspace.exists();
         let site = self.sites.get_mut(&step.site()).context("the site has started")?;
         match step {
-            Step::Rewind(_, form) => site.rewind(form, number),
-            Step::Undelete(_) => site.undelete(),
-            Step::ChangeKey(_) => site.use_key(number),
-            Step::Return(_) => site.start_again(),
-            Step::Move(_) => site.move_nodes(),
-            Step::CopyDisks(_) => site.copy_disks(exists),
-            Step::RollBack(_) => site.roll_back(),
-            Step::StepClocks(_) => site.step_clocks(),
-            Step::Create(ETCD) => Ok(String::new()),
-            Step::Create(_) => site.create(KEYSPACE),
-            Step::CreateOther(_) if is_primary => {
+            LifeStep::Rewind(_, form) => site.rewind(form, number),
+            LifeStep::Undelete(_) => site.undelete(),
+            LifeStep::ChangeKey(_) => site.use_key(number),
+            LifeStep::Return(_) => site.start_again(),
+            LifeStep::Move(_) => site.move_nodes(),
+            LifeStep::CopyDisks(_) => site.copy_disks(exists),
+            LifeStep::RollBack(_) => site.roll_back(),
+            LifeStep::StepClocks(_) => site.step_clocks(),
+            LifeStep::Create(ETCD) => Ok(String::new()),
+            LifeStep::Create(_) => site.create(KEYSPACE),
+            LifeStep::CreateOther(_) if is_primary => {
                 site.administer(&format!("keyspace copy {KEYSPACE} other{number}"))
             }
-            Step::CreateOther(_) => site.create(&format!("other{number}")),
-            Step::Delete(_) => site.administer(&format!("keyspace delete {KEYSPACE} --yes")),
-            Step::Split(_) => site.run(&format!("range split {number}")),
-            Step::Lag(_) => site.lag(),
-            Step::Recover(_) => site.recover(),
-            Step::Restore(_) => site.administer(&format!("backup restore {KEYSPACE} --reuse-name")),
-            Step::Lose(_) => site.side.kill().map(|()| String::new()),
-            Step::Rebuild(at) => {
+            LifeStep::CreateOther(_) => site.create(&format!("other{number}")),
+            LifeStep::Delete(_) => site.administer(&format!("keyspace delete {KEYSPACE} --yes")),
+            LifeStep::Split(_) => site.run(&format!("range split {number}")),
+            LifeStep::Lag(_) => site.lag(),
+            LifeStep::Recover(_) => site.recover(),
+            LifeStep::Restore(_) => {
+                site.administer(&format!("backup restore {KEYSPACE} --reuse-name"))
+            }
+            LifeStep::Lose(_) => site.side.kill().map(|()| String::new()),
+            LifeStep::Rebuild(at) => {
                 let (site, printed) = Site::start(self.files.as_ref(), self.sites.remove(&at))?;
                 self.sites.insert(at, site);
                 Ok(printed)
             }
-            Step::Follow(at, source) => self.sites[&at].follow(&self.sites[&source]),
-            Step::Promote(_) => site.administer(&format!("keyspace promote {KEYSPACE}")),
+            LifeStep::Follow(at, source) => self.sites[&at].follow(&self.sites[&source]),
+            LifeStep::Promote(_) => site.administer(&format!("keyspace promote {KEYSPACE}")),
             // The job must first notice what has become of its source.
-            Step::Force(_) => eventually("a forced promotion", || {
+            LifeStep::Force(_) => eventually("a forced promotion", || {
                 site.administer(&format!("keyspace promote {KEYSPACE} --force"))
             }),
         }

@@ -25,7 +25,7 @@ pub enum Form {
 
 /// An accident, or an action of the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum LifeStep {
     /// Creates the keyspace, empty.
     Create(usize),
     /// Creates another keyspace, as a copy if possible. This uses ids of the catalog.
@@ -68,11 +68,11 @@ pub enum Step {
     StepClocks(usize),
 }
 
-impl Step {
+impl LifeStep {
     /// The site at which it happens.
     #[must_use]
     pub fn site(self) -> usize {
-        use Step::*;
+        use LifeStep::*;
         match self {
             Create(at) | CreateOther(at) | Delete(at) | Split(at) | Lag(at) | Recover(at) => at,
             Restore(at) | Lose(at) | Rebuild(at) | Follow(at, _) | Promote(at) | Force(at) => at,
@@ -83,7 +83,7 @@ impl Step {
 
     /// Whether the keyspace of its site continues without its last writes, or with none.
     pub(super) fn goes_back(self) -> bool {
-        use Step::*;
+        use LifeStep::*;
         matches!(self, Create(_) | Recover(_) | Restore(_) | Rebuild(_) | Force(_) | Rewind(..))
     }
 }
@@ -158,43 +158,46 @@ impl Model {
             && self.sites[source].keyspace.timeline == self.sites[at].keyspace.timeline
     }
 
-    pub(super) fn permits(&self, step: Step) -> bool {
+    pub(super) fn permits(&self, step: LifeStep) -> bool {
         let at = step.site();
         let site = &self.sites[at];
-        if at == ETCD && !matches!(step, Step::Create(_) | Step::Lose(_)) {
+        if at == ETCD && !matches!(step, LifeStep::Create(_) | LifeStep::Lose(_)) {
             return false;
         }
-        let Some(role) = site.role() else { return step == Step::Rebuild(at) };
+        let Some(role) = site.role() else { return step == LifeStep::Rebuild(at) };
         // Accidents at a site without data would only take time.
         let is_used = at == 0 || site.backup.is_some();
         match (step, role) {
             // A cluster that has never heard of the name begins at the first revision.
-            (Step::Create(_), Role::Absent) => [0, ETCD].contains(&at) && self.timelines == 0,
-            (Step::Create(_), Role::Deleted) | (Step::Delete(_), Role::Primary | Role::Frozen) => {
-                true
-            }
+            (LifeStep::Create(_), Role::Absent) => [0, ETCD].contains(&at) && self.timelines == 0,
+            (LifeStep::Create(_), Role::Deleted)
+            | (LifeStep::Delete(_), Role::Primary | Role::Frozen) => true,
             // A split waits for all nodes of its range.
-            (Step::Split(_), Role::Primary) => !matches!(site.nodes, Nodes::Lagging(_)),
-            (Step::Rewind(_, form), Role::Primary) => form != Form::Time || !self.had_wrong_clock,
-            (Step::Undelete(_), Role::Primary) => true,
-            (Step::Move(_) | Step::StepClocks(_), _) => {
+            (LifeStep::Split(_), Role::Primary) => !matches!(site.nodes, Nodes::Lagging(_)),
+            (LifeStep::Rewind(_, form), Role::Primary) => {
+                form != Form::Time || !self.had_wrong_clock
+            }
+            (LifeStep::Undelete(_), Role::Primary) => true,
+            (LifeStep::Move(_) | LifeStep::StepClocks(_), _) => {
                 is_used && !matches!(site.nodes, Nodes::Lagging(_))
             }
-            (Step::CreateOther(_) | Step::ChangeKey(_), _) => is_used,
-            (Step::Lag(_) | Step::CopyDisks(_) | Step::RollBack(_), _) => {
+            (LifeStep::CreateOther(_) | LifeStep::ChangeKey(_), _) => is_used,
+            (LifeStep::Lag(_) | LifeStep::CopyDisks(_) | LifeStep::RollBack(_), _) => {
                 is_used && matches!(site.nodes, Nodes::Three)
             }
-            (Step::Recover(_) | Step::Return(_), _) => matches!(site.nodes, Nodes::Lagging(_)),
-            (Step::Restore(_), Role::Absent | Role::Deleted) => site.backup.is_some(),
-            (Step::Lose(_), _) => site.keyspace.exists(),
-            (Step::Follow(_, source), Role::Absent) => {
+            (LifeStep::Recover(_) | LifeStep::Return(_), _) => {
+                matches!(site.nodes, Nodes::Lagging(_))
+            }
+            (LifeStep::Restore(_), Role::Absent | Role::Deleted) => site.backup.is_some(),
+            (LifeStep::Lose(_), _) => site.keyspace.exists(),
+            (LifeStep::Follow(_, source), Role::Absent) => {
                 site.backup.is_none() && self.sites[source].role() == Some(Role::Primary)
             }
-            (Step::Follow(_, source), Role::Following(old)) => {
+            (LifeStep::Follow(_, source), Role::Following(old)) => {
                 source != old && self.continues(source, at)
             }
-            (Step::Promote(_), _) => self.working_source(at).is_some(),
-            (Step::Force(_), Role::Following(source)) => {
+            (LifeStep::Promote(_), _) => self.working_source(at).is_some(),
+            (LifeStep::Force(_), Role::Following(source)) => {
                 let is_chain = matches!(self.sites[source].role(), Some(Role::Following(_)));
                 self.working_source(at).is_none() && !is_chain
             }
@@ -202,34 +205,41 @@ impl Model {
         }
     }
 
-    pub(super) fn apply(&mut self, step: Step) {
+    pub(super) fn apply(&mut self, step: LifeStep) {
         let at = step.site();
         let Site { mut keyspace, backup, mut nodes } = self.sites[at];
         match step {
-            Step::CreateOther(_) | Step::Split(_) | Step::Undelete(_) | Step::ChangeKey(_) => {}
-            Step::Move(_) | Step::CopyDisks(_) | Step::RollBack(_) => {}
-            Step::StepClocks(_) => self.had_wrong_clock = true,
-            Step::Return(_) => nodes = Nodes::Three,
-            Step::Rewind(..) => keyspace.former_source = None,
-            Step::Create(_) => keyspace.role = Role::Primary,
-            Step::Delete(_) => keyspace = Keyspace { role: Role::Deleted, ..Keyspace::default() },
-            Step::Lag(_) => nodes = Nodes::Lagging(Keyspace { former_source: None, ..keyspace }),
-            Step::Recover(_) => {
+            LifeStep::CreateOther(_)
+            | LifeStep::Split(_)
+            | LifeStep::Undelete(_)
+            | LifeStep::ChangeKey(_) => {}
+            LifeStep::Move(_) | LifeStep::CopyDisks(_) | LifeStep::RollBack(_) => {}
+            LifeStep::StepClocks(_) => self.had_wrong_clock = true,
+            LifeStep::Return(_) => nodes = Nodes::Three,
+            LifeStep::Rewind(..) => keyspace.former_source = None,
+            LifeStep::Create(_) => keyspace.role = Role::Primary,
+            LifeStep::Delete(_) => {
+                keyspace = Keyspace { role: Role::Deleted, ..Keyspace::default() }
+            }
+            LifeStep::Lag(_) => {
+                nodes = Nodes::Lagging(Keyspace { former_source: None, ..keyspace })
+            }
+            LifeStep::Recover(_) => {
                 if let Nodes::Lagging(known) = std::mem::replace(&mut nodes, Nodes::One) {
                     keyspace = known;
                 }
             }
-            Step::Restore(_) => keyspace = backup.unwrap_or_default(),
-            Step::Lose(_) => nodes = Nodes::Lost,
-            Step::Rebuild(_) => {
+            LifeStep::Restore(_) => keyspace = backup.unwrap_or_default(),
+            LifeStep::Lose(_) => nodes = Nodes::Lost,
+            LifeStep::Rebuild(_) => {
                 keyspace = backup.unwrap_or_default();
                 nodes = Nodes::Three;
             }
-            Step::Follow(_, source) => {
+            LifeStep::Follow(_, source) => {
                 keyspace.role = Role::Following(source);
                 keyspace.timeline = self.sites[source].keyspace.timeline;
             }
-            Step::Promote(_) | Step::Force(_) => {
+            LifeStep::Promote(_) | LifeStep::Force(_) => {
                 keyspace.former_source = self.working_source(at);
                 keyspace.role = Role::Primary;
                 if let Some(source) = keyspace.former_source {
@@ -242,8 +252,9 @@ impl Model {
             keyspace.timeline = self.timelines;
         }
         self.sites[at] = Site { keyspace, backup, nodes };
-        let is_gone =
-            !keyspace.exists() || matches!(nodes, Nodes::Lost) || matches!(step, Step::Rewind(..));
+        let is_gone = !keyspace.exists()
+            || matches!(nodes, Nodes::Lost)
+            || matches!(step, LifeStep::Rewind(..));
         for site in self.sites.iter_mut().filter(|site| site.keyspace.exists()) {
             site.keyspace.former_source.take_if(|source| is_gone && *source == at);
             site.backup = Some(Keyspace { former_source: None, ..site.keyspace });
@@ -253,8 +264,8 @@ impl Model {
 
 /// The five to ten steps of a seed.
 #[must_use]
-pub fn draw(seed: u64) -> Vec<Step> {
-    use Step::*;
+pub fn draw(seed: u64) -> Vec<LifeStep> {
+    use LifeStep::*;
     let mut rng = Rng::new(seed, 0);
     let mut model = Model::default();
     let mut steps = Vec::new();

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::search::{Configuration, configurations};
 use super::{Bounds, Exhausted, Failure, Model, Op, Verdict, check_part};
 use crate::record::{
-    Answer, Call, Delete, Get, Key, Operation, Outcome, Put, Step, Time, Txn, Value,
+    Answer, Call, Delete, Get, Key, Operation, Outcome, Put, Time, Txn, TxnStep, Value,
 };
 
 /// The limits of the search.
@@ -234,10 +234,10 @@ fn single_keys(call: &Call) -> Vec<&Key> {
     fn of_steps<'a>(txn: &'a Txn, found: &mut Vec<&'a Key>) {
         for step in txn.steps() {
             match step {
-                Step::Get(get) => found.extend(get.span.single()),
-                Step::Delete(delete) => found.extend(delete.span.single()),
-                Step::Txn(inner) => of_steps(inner, found),
-                Step::Put(_) => {}
+                TxnStep::Get(get) => found.extend(get.span.single()),
+                TxnStep::Delete(delete) => found.extend(delete.span.single()),
+                TxnStep::Txn(inner) => of_steps(inner, found),
+                TxnStep::Put(_) => {}
             }
         }
     }
@@ -341,7 +341,7 @@ fn split_txn(
         }
         return;
     }
-    let changed = |branch: &[Step]| {
+    let changed = |branch: &[TxnStep]| {
         let mut by_key = StepsByKey::new();
         for step in branch {
             split_step(keys, step, None, &mut by_key);
@@ -365,15 +365,15 @@ fn split_txn(
 
 fn split_step(
     keys: &BTreeMap<Key, KeyHistory>,
-    step: &Step,
+    step: &TxnStep,
     answer: Option<&Answer>,
     by_key: &mut StepsByKey,
 ) {
     match step {
-        Step::Put(put) => split_put(put, answer, by_key),
-        Step::Get(get) => split_get(get, answer, by_key),
-        Step::Delete(delete) => split_delete(keys, delete, answer, by_key),
-        Step::Txn(txn) => split_txn(keys, txn, answer, by_key),
+        TxnStep::Put(put) => split_put(put, answer, by_key),
+        TxnStep::Get(get) => split_get(get, answer, by_key),
+        TxnStep::Delete(delete) => split_delete(keys, delete, answer, by_key),
+        TxnStep::Txn(txn) => split_txn(keys, txn, answer, by_key),
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::State;
 use crate::record::{
     Answer, Call, Change, Compare, Delete, Event, Get, Key, KeyValue, LeaseId, Put, Relation,
-    Revision, Span, Step, Target, Txn, Value,
+    Revision, Span, Target, Txn, TxnStep, Value,
 };
 
 /// A request that is being evaluated. It does not change the state.
@@ -160,10 +160,10 @@ impl<'a> Draft<'a> {
         let mut answers = Vec::with_capacity(steps.len());
         for step in steps {
             answers.push(match step {
-                Step::Put(put) => self.put(put)?,
-                Step::Get(get) => self.get(get),
-                Step::Delete(delete) => self.delete(delete),
-                Step::Txn(inner) => self.txn(inner)?,
+                TxnStep::Put(put) => self.put(put)?,
+                TxnStep::Get(get) => self.get(get),
+                TxnStep::Delete(delete) => self.delete(delete),
+                TxnStep::Txn(inner) => self.txn(inner)?,
             });
         }
         Ok(Answer::Txn { succeeded, answers })

@@ -77,14 +77,14 @@ pub struct Txn {
     /// The conditions. The transaction succeeds if all are true, or if there is none.
     pub compares: Vec<Compare>,
     /// The steps if the transaction succeeds.
-    pub success: Vec<Step>,
+    pub success: Vec<TxnStep>,
     /// The steps if it does not.
-    pub failure: Vec<Step>,
+    pub failure: Vec<TxnStep>,
 }
 
 /// A step of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum TxnStep {
     /// A put.
     Put(Put),
     /// A read, which sees the changes of earlier steps.
@@ -174,8 +174,8 @@ impl Call {
         match self {
             Self::Get(get) => get.serializable,
             Self::Txn(txn) => txn.steps().all(|step| match step {
-                Step::Get(get) => get.serializable,
-                Step::Put(_) | Step::Delete(_) | Step::Txn(_) => false,
+                TxnStep::Get(get) => get.serializable,
+                TxnStep::Put(_) | TxnStep::Delete(_) | TxnStep::Txn(_) => false,
             }),
             // Any member may forward a keepalive, and the header has the revision of that member.
             Self::LeaseKeepAlive(_) => true,
@@ -201,16 +201,16 @@ impl Call {
 
 impl Txn {
     /// The steps of both branches, without those of nested transactions.
-    pub(crate) fn steps(&self) -> impl Iterator<Item = &Step> {
+    pub(crate) fn steps(&self) -> impl Iterator<Item = &TxnStep> {
         self.success.iter().chain(&self.failure)
     }
 
     fn collect_puts<'a>(&'a self, found: &mut Vec<&'a Put>) {
         for step in self.steps() {
             match step {
-                Step::Put(put) => found.push(put),
-                Step::Txn(inner) => inner.collect_puts(found),
-                Step::Get(_) | Step::Delete(_) => {}
+                TxnStep::Put(put) => found.push(put),
+                TxnStep::Txn(inner) => inner.collect_puts(found),
+                TxnStep::Get(_) | TxnStep::Delete(_) => {}
             }
         }
     }

@@ -16,7 +16,7 @@ mod watch;
 pub use answer::{Answer, KeyValue};
 pub use call::{
     Call, Compact, Compare, Delete, Get, LeaseGrant, LeaseKeepAlive, LeaseRevoke, Put, Relation,
-    Step, Target, Txn,
+    Target, Txn, TxnStep,
 };
 pub use commits::{Change, Commit, Commits, Event};
 pub use span::Span;

@@ -4,7 +4,7 @@ use std::fmt::{Display, Formatter, Result};
 
 use super::{
     Answer, Call, Change, Commit, Compare, Failure, Get, Key, KeyValue, LeaseId, Operation,
-    Outcome, Put, Relation, Revision, Span, Step, Target, Time, Txn, WatchEvent,
+    Outcome, Put, Relation, Revision, Span, Target, Time, Txn, TxnStep, WatchEvent,
 };
 
 /// The maximum number of bytes of a key or value that are shown.
@@ -136,7 +136,7 @@ impl Display for Txn {
     }
 }
 
-impl Display for Step {
+impl Display for TxnStep {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
             Self::Put(put) => write!(f, "{put}"),

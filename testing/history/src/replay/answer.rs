@@ -1,7 +1,7 @@
 //! Compares a response with the expected one, and returns the violated rule.
 
 use super::Rule;
-use crate::record::{Answer, Call, Get, KeyValue, Step, Txn};
+use crate::record::{Answer, Call, Get, KeyValue, Txn, TxnStep};
 
 /// Returns the rule that a response to `call` violates. Ignores gets at an older revision inside a transaction,
 /// because they read another state.
@@ -53,10 +53,10 @@ fn txn_broken(txn: &Txn, found: &Answer, expected: &Answer) -> Option<Rule> {
     }
     steps.iter().zip(answers.iter().zip(answers_expected)).find_map(|(step, (found, expected))| {
         match step {
-            Step::Get(get) if get.revision.is_some() => None,
-            Step::Get(get) => get_broken(get, found, expected),
-            Step::Txn(inner) => txn_broken(inner, found, expected),
-            Step::Put(_) | Step::Delete(_) => flat_broken(found, expected),
+            TxnStep::Get(get) if get.revision.is_some() => None,
+            TxnStep::Get(get) => get_broken(get, found, expected),
+            TxnStep::Txn(inner) => txn_broken(inner, found, expected),
+            TxnStep::Put(_) | TxnStep::Delete(_) => flat_broken(found, expected),
         }
     })
 }
@@ -96,9 +96,9 @@ fn collect<'a>(txn: &'a Txn, answer: &'a Answer, found: &mut Vec<(&'a Get, &'a A
     let steps = if *succeeded { &txn.success } else { &txn.failure };
     for (step, answer) in steps.iter().zip(answers) {
         match step {
-            Step::Get(get) if get.revision.is_some() => found.push((get, answer)),
-            Step::Txn(inner) => collect(inner, answer, found),
-            Step::Get(_) | Step::Put(_) | Step::Delete(_) => {}
+            TxnStep::Get(get) if get.revision.is_some() => found.push((get, answer)),
+            TxnStep::Txn(inner) => collect(inner, answer, found),
+            TxnStep::Get(_) | TxnStep::Put(_) | TxnStep::Delete(_) => {}
         }
     }
 }

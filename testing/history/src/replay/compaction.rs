@@ -7,7 +7,7 @@
 use super::clock::Clock;
 use super::{Case, Rule, Violation};
 use crate::record::{
-    Call, Compact, Failure, Get, History, Operation, Outcome, Revision, Step, Time, Txn,
+    Call, Compact, Failure, Get, History, Operation, Outcome, Revision, Time, Txn, TxnStep,
 };
 
 /// The compactions of a history. Both lists are ordered by time and have the highest revision so far.
@@ -126,10 +126,10 @@ fn asked(call: &Call) -> Vec<Revision> {
 }
 
 fn asked_in(txn: &Txn) -> Vec<Revision> {
-    let of_step = |step: &Step| match step {
-        Step::Get(get) => get.revision.iter().copied().collect(),
-        Step::Txn(inner) => asked_in(inner),
-        Step::Put(_) | Step::Delete(_) => Vec::new(),
+    let of_step = |step: &TxnStep| match step {
+        TxnStep::Get(get) => get.revision.iter().copied().collect(),
+        TxnStep::Txn(inner) => asked_in(inner),
+        TxnStep::Put(_) | TxnStep::Delete(_) => Vec::new(),
     };
     txn.steps().flat_map(of_step).collect()
 }

@@ -164,11 +164,11 @@ fn denials(case: &mut Case<'_>, history: &LeaseHistory) {
         let Some(returned) = denied.returned else { continue };
         let before =
             |other: &usize| case.operation(*other).returned.is_some_and(|at| at < denied.invoked);
-        let standing =
+        let unexpired =
             history.promises.iter().find(|one| before(&one.operation) && returned < one.until);
         let revoked =
             history.revokes.iter().any(|other| case.operation(*other).invoked <= returned);
-        if let Some(promise) = standing
+        if let Some(promise) = unexpired
             && !revoked
         {
             let detail = format!("it was promised until {}", promise.until);

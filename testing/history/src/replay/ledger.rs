@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Case, Rule, Violation};
-use crate::record::{Call, Change, Key, LeaseId, Outcome, Put, Revision, Span, Step, Txn, Value};
+use crate::record::{
+    Call, Change, Key, LeaseId, Outcome, Put, Revision, Span, Txn, TxnStep, Value,
+};
 
 /// The cause of a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,10 +168,10 @@ impl<'a> WithoutValue<'a> {
     fn txn(&mut self, index: usize, txn: &'a Txn) {
         for step in txn.steps() {
             match step {
-                Step::Put(put) => self.put(index, put),
-                Step::Get(_) => {}
-                Step::Delete(delete) => self.span(index, &delete.span),
-                Step::Txn(inner) => self.txn(index, inner),
+                TxnStep::Put(put) => self.put(index, put),
+                TxnStep::Get(_) => {}
+                TxnStep::Delete(delete) => self.span(index, &delete.span),
+                TxnStep::Txn(inner) => self.txn(index, inner),
             }
         }
     }

@@ -6,7 +6,7 @@ use crate::support::mutate::ALL;
 use crate::support::{SMALL, Size, TestRng, run};
 use history::record::{
     Answer, Call, Change, ClientId, Commit, Commits, Event, History, LeaseGrant, LeaseId,
-    LeaseKeepAlive, LeaseRevoke, NodeId, Operation, Outcome, Put, Revision, Step, Time, Txn,
+    LeaseKeepAlive, LeaseRevoke, NodeId, Operation, Outcome, Put, Revision, Time, Txn, TxnStep,
 };
 use history::replay::{Rule, Settings, check};
 use rand::SeedableRng;
@@ -212,7 +212,7 @@ fn a_lease_ends_in_one_commit() {
         ])
     };
     let write = |key: &str, value: &str| {
-        Step::Put(Put {
+        TxnStep::Put(Put {
             key: key.to_owned().into(),
             value: value.to_owned().into(),
             lease: Some(LeaseId(7)),

@@ -60,7 +60,7 @@ impl Replica {
         config.append_bytes_max = usize::MAX;
         config.caches_for_elections = false;
         config.commit_notices = in_flight > 1;
-        let restored = Restored::founding(Membership::of_voters(ids()));
+        let restored = Restored::bootstrap(Membership::of_voters(ids()));
         Ok(Self {
             hard_state: restored.hard_state,
             log: Log::starting_at(restored.last_index.0 + 1),

@@ -19,9 +19,9 @@ const CERTIFICATES: &str = "certs";
 /// The members are idle if together they use less than this part of a core during one interval.
 const IDLE_CORES_MAX: f64 = 0.15;
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
-/// After writes of large data, a member may pause for this long before it begins its merges.
-const PAUSE_BEFORE_MERGES: Duration = Duration::from_secs(1);
-/// Longest time until the members are idle after a workload. The merges after `footprint` take minutes.
+/// After writes of large data, a member may pause for this long before it begins its LSM compactions.
+const PAUSE_BEFORE_LSM_COMPACTIONS: Duration = Duration::from_secs(1);
+/// Longest time until the members are idle after a workload. The LSM compactions after `footprint` take minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Most updates must succeed at the first attempt, as in a real cluster.
 const CONFLICTS_PER_UPDATE_MAX: f64 = 0.05;
@@ -160,7 +160,7 @@ impl Cluster {
         let (report, memory) = self.with_memory(|| self.generate(workload, options))?;
         if matches!(workload.generator, Generator::Objects { writes: true }) {
             self.cpu_seconds_when_idle()?;
-            std::thread::sleep(PAUSE_BEFORE_MERGES);
+            std::thread::sleep(PAUSE_BEFORE_LSM_COMPACTIONS);
         }
         let cpu = self.cpu_seconds_when_idle()? - before;
         let figures =
@@ -250,7 +250,7 @@ impl Cluster {
         self.members.servers.iter().filter_map(Server::pid).map(cpu_seconds).sum()
     }
 
-    /// Waits until the members have finished their background work, and returns their CPU time. Otherwise a checkpoint
+    /// Waits until the members have finished their background work, and returns their CPU time. Otherwise a memtable flush
     /// that one workload has started would count for the next one.
     pub(super) fn cpu_seconds_when_idle(&self) -> Result<f64> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
@@ -316,7 +316,7 @@ fn create_certificates(quorate: &Path, dir: &Path) -> Result<()> {
 /// includes the warm-up.
 ///
 /// # Errors
-/// If no request succeeded, if too many failed, or if too many updates had to be repeated.
+/// If no request succeeded, if too many failed, or if too many updates had to be retried.
 fn figures(report: &str, server_cpu_seconds: f64) -> Result<Vec<(&'static str, f64)>> {
     let report: serde_json::Value = serde_json::from_str(report)?;
     let number = |pointer: &str| {
@@ -328,7 +328,7 @@ fn figures(report: &str, server_cpu_seconds: f64) -> Result<Vec<(&'static str, f
     ensure!(failures < operations / 1000.0, "more than one request in 1,000 failed");
     ensure!(
         number("/conflicts")? <= operations * CONFLICTS_PER_UPDATE_MAX,
-        "too many updates had to be repeated"
+        "too many updates had to be retried"
     );
     let load_seconds = number("/client_cpu_us")? * (operations + failures) / 1e6;
     Ok(vec![

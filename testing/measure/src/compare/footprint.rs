@@ -26,7 +26,7 @@ With the default options this needs about 10 GB of disk space.
 --ours, --theirs, --load and --dir are the same as for `cargo xtask compare`.
 ";
 
-/// A member is at rest if the size of its files has not changed for this time. Checkpoints are more frequent.
+/// A member is at rest if the size of its files has not changed for this time. Memtable flushes are more frequent.
 const AT_REST_AFTER: Duration = Duration::from_secs(32);
 const AT_REST_TIMEOUT: Duration = Duration::from_secs(1800);
 

@@ -5,7 +5,7 @@
 //! member that creates ranges after its start returns the memory, but an idle member keeps it. To exclude such effects:
 //!
 //! 1. Two new clusters are measured, one with a tenth of the ranges and one with all of them, at the same time after
-//!    their creation, when they sleep. The difference in memory, divided by the difference in replicas, is the memory
+//!    their creation, when they hibernate. The difference in memory, divided by the difference in replicas, is the memory
 //!    of one replica.
 //! 2. The members' allocator returns freed memory immediately, so that only memory in use counts.
 //! 3. Only anonymous memory (`RssAnon`) counts, not the pages of mapped files.

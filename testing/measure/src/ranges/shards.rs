@@ -138,7 +138,7 @@ struct Testbed<'a> {
 
 impl<'a> Testbed<'a> {
     fn start(options: &'a Options, program: &Program, shards: usize) -> Result<Self> {
-        // A limited thread must not count as stuck.
+        // A limited thread must not count as stalled.
         let flags = ["--log-level=warn", "--heartbeat-interval=300", "--election-timeout=3000"];
         let program = program.clone().with(&flags).with(&[&format!("--core-threads={shards}")]);
         let mut cluster =

@@ -216,8 +216,8 @@ fn throughput(
         bed.bench(&bed.cluster.endpoints(), "get --total 1")?;
         bed.limit_new_nodes()?;
         bed.puts(options.warm_seconds)?;
-        // Otherwise the leaders would return to the root while the other clusters have their turns.
-        bed.wait_settled()?;
+        // Otherwise the leaders would return to the sequencer while the other clusters have their turns.
+        bed.wait_converged()?;
         for (range, leader) in bed.ranges()?.iter().zip(bed.leaders()?) {
             let keep = format!("range move {} --leader {}", range["range"], leader.settings.name);
             bed.administer(&keep).map_or_else(|error| eprintln!("{error}"), drop);
@@ -236,7 +236,7 @@ fn throughput(
     for ((_, name, load), title) in loads.iter().zip(&titles) {
         let medians = alternate(&beds, |bed| bed.saturate(load, options.seconds))?;
         let one = medians[0][0];
-        for ((nodes, ranges), &[per_s, root_us, all_us, ref counts @ ..]) in
+        for ((nodes, ranges), &[per_s, sequencer_us, all_us, ref counts @ ..]) in
             shapes.clone().zip(&medians)
         {
             let noun = if ranges == 1 { "range" } else { "ranges" };
@@ -244,7 +244,7 @@ fn throughput(
             table.row("  relative to one range", &[per_s / one], 2);
             table.row(
                 "  CPU time for each on the keyspace's leader, on all nodes, us",
-                &[root_us, all_us],
+                &[sequencer_us, all_us],
                 1,
             );
             table.row(&format!("  {COUNTS}"), counts, 3);
@@ -319,12 +319,13 @@ impl<'a> Testbed<'a> {
         bed.administer(&create)?;
         let has_spread = || {
             std::thread::sleep(10 * super::LOOK_INTERVAL);
-            let root = bed.ranges().ok()?.into_iter().next()?;
-            let replicas = root["voters"].as_array()?.len() + root["learners"].as_array()?.len();
+            let sequencer = bed.ranges().ok()?.into_iter().next()?;
+            let replicas =
+                sequencer["voters"].as_array()?.len() + sequencer["learners"].as_array()?.len();
             (replicas as u64 == nodes).then_some(())
         };
         wait_for("a replica on each node", LEADERS_TIMEOUT, has_spread)?;
-        bed.wait_settled().map(|()| bed)
+        bed.wait_converged().map(|()| bed)
     }
 
     fn limit_new_nodes(&mut self) -> Result<()> {
@@ -334,13 +335,13 @@ impl<'a> Testbed<'a> {
         Ok(())
     }
 
-    fn wait_settled(&self) -> Result<()> {
-        let is_settled = || {
+    fn wait_converged(&self) -> Result<()> {
+        let is_converged = || {
             std::thread::sleep(10 * super::LOOK_INTERVAL);
             let all = self.ranges().ok()?;
             all.iter().all(|range| range["leader"] != 0 && range["move_reason"] == "").then_some(())
         };
-        wait_for("the end of all moves", LEADERS_TIMEOUT, is_settled)
+        wait_for("the end of all moves", LEADERS_TIMEOUT, is_converged)
     }
 
     fn call(&self, endpoints: &str, line: &str) -> Result<String> {
@@ -382,7 +383,7 @@ impl<'a> Testbed<'a> {
         Ok(text)
     }
 
-    /// The leaders of all ranges, beginning with the root.
+    /// The leaders of all ranges, beginning with the sequencer.
     fn leaders(&self) -> Result<Vec<&Server>> {
         let nodes = self.list("node list", "nodes")?;
         let leader = |range: &Value| {
@@ -416,13 +417,13 @@ impl<'a> Testbed<'a> {
         self.saturate("put", seconds)
     }
 
-    /// Returns the requests per second; the microseconds of CPU time for each, on the leader of the root and on all nodes; and
+    /// Returns the requests per second; the microseconds of CPU time for each, on the leader of the sequencer and on all nodes; and
     /// the [`COUNTS`] for each.
     fn saturate(&self, load: &str, seconds: u64) -> Result<[f64; 7]> {
         let servers = &self.cluster.servers;
-        let root = self.leaders()?[0];
+        let sequencer = self.leaders()?[0];
         let used = |server| cpu_seconds(pid(server)?);
-        let cpu = || anyhow::Ok([used(root)?, servers.iter().map(used).sum::<Result<f64>>()?]);
+        let cpu = || anyhow::Ok([used(sequencer)?, servers.iter().map(used).sum::<Result<f64>>()?]);
         let nodes = servers.len() as u64;
         let clients = self.options.clients * nodes;
         let line =
@@ -435,8 +436,8 @@ impl<'a> Testbed<'a> {
         let requests = number(&report, "/operations")?;
         let per_s = number(&report, "/per_second")?;
         let [frames, messages, syncs, allocations] = self.counted_since(counted, requests)?;
-        let [root_us, all_us] = [0, 1].map(|nth| (after[nth] - before[nth]) * 1e6 / requests);
+        let [sequencer_us, all_us] = [0, 1].map(|nth| (after[nth] - before[nth]) * 1e6 / requests);
         eprintln!("{nodes} nodes, {load}: {per_s:.0}/s");
-        Ok([per_s, root_us, all_us, frames, messages, syncs, allocations])
+        Ok([per_s, sequencer_us, all_us, frames, messages, syncs, allocations])
     }
 }

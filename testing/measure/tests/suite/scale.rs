@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::server::Server;
-use e2e::shell::{add_node, check, command, json, of_serving_nodes, run, settled};
+use e2e::shell::{add_node, check, command, converged, json, of_serving_nodes, run};
 use e2e::tools::{oracle, quorate};
 
 /// The p99 of 1,000 puts per second, in microseconds.
@@ -38,7 +38,7 @@ fn adding_a_node_to_three_nodes_with_2_gb() {
             .flatten()
             .filter_map(|one| one["size_bytes"].as_u64());
         ensure!(sizes.sum::<u64>() >= 2_000_000_000, "{list}");
-        // The first measurements would include the merges of the new data.
+        // The first measurements would include the LSM compactions of the new data.
         let before = (0..6).map(|_| p99_of_puts(&main)).collect::<Result<Vec<_>>>()?;
         println!("p99 in us, every 10 s before: {:?}", &before[3..]);
         let (began, mut during) = (Instant::now(), Vec::new());
@@ -46,7 +46,7 @@ fn adding_a_node_to_three_nodes_with_2_gb() {
         while during.is_empty() || json(run(&main, "top --once -w json"))?["moving"] != 0 {
             during.push(p99_of_puts(&main)?);
         }
-        let replicas = of_serving_nodes(&settled(&main, |_| true)?, "replicas");
+        let replicas = of_serving_nodes(&converged(&main, |_| true)?, "replicas");
         println!(
             "while data moves: {during:?}; replicas {replicas:?} after {:.0?}",
             began.elapsed()
@@ -72,7 +72,7 @@ fn cost(clusters: &[Cluster]) -> Result<(f64, f64)> {
 
 /// Runs one control plane with 20 nodes for each pair of endpoints and options. Returns cores and MiB.
 fn control_planes(clusters: &[Cluster], targets: &[(String, String)]) -> Result<(f64, f64)> {
-    // The window begins after the first checkpoint, which writes the initial objects, and contains two further ones.
+    // The window begins after the first memtable flush, which writes the initial objects, and contains two further ones.
     const WARM_UP: Duration = Duration::from_secs(45);
     const WINDOW: Duration = Duration::from_secs(60);
     // Control planes neither start nor send their regular requests at the same moment.

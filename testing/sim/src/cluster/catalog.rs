@@ -26,7 +26,7 @@ pub(crate) struct Catalog(View);
 
 impl Catalog {
     /// The range that stores the records. Every member has a replica of it, with the id of this member. It has no placement,
-    /// and never sleeps.
+    /// and never hibernates.
     pub(crate) const RANGE: RangeId = catalog::SYSTEM_RANGE;
 
     /// The keyspace that exists from the start, and is never deleted.
@@ -56,7 +56,7 @@ impl Catalog {
         Ok(self
             .placed()?
             .iter()
-            .filter(|one| is_ready(one) && one.range.root().is_none())
+            .filter(|one| is_ready(one) && one.range.sequencer().is_none())
             .map(Keyspace::of)
             .collect())
     }

@@ -24,7 +24,7 @@ use crate::plan::{ClientRequest, MemberIndex, UserChange};
 /// Clients that are not in the plan.
 const OPERATOR: u64 = u64::MAX;
 const PROBE: u64 = u64::MAX - 1;
-/// Retries isolated replicas. The operator cannot, because its own request may wait for one of them.
+/// Retries quarantined replicas. The operator cannot, because its own request may wait for one of them.
 const RESCUER: u64 = u64::MAX - 2;
 
 /// A request and its outcome.

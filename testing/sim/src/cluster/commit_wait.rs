@@ -98,13 +98,13 @@ impl Observed {
         }
     }
 
-    fn follow_catalog(&mut self, catalog: &Catalog) -> Result<(), Finding> {
+    fn handle_catalog(&mut self, catalog: &Catalog) -> Result<(), Finding> {
         let revision = catalog.records().revision().0;
         if revision <= self.catalog_revision {
             return Ok(());
         }
         self.catalog_revision = revision;
-        for placed in catalog.placed()?.iter().filter(|placed| placed.range.root().is_none()) {
+        for placed in catalog.placed()?.iter().filter(|placed| placed.range.sequencer().is_none()) {
             // A keyspace that is created with the option needs no confirmation.
             let is_in_effect = Keyspace::of(placed) != Catalog::DEFAULT;
             let new = Timeline { is_in_effect, ..Timeline::default() };
@@ -180,10 +180,16 @@ impl Cluster {
 
     /// Lets a node read its wall clock.
     pub(super) fn report_time(&mut self, id: NodeId) -> Result<(), Finding> {
-        if self.core(id).is_some_and(|core| core.as_first().control().view().clock.is_refuted()) {
-            self.tally.count("commit-wait: clock refuted");
+        if self
+            .core(id)
+            .is_some_and(|core| core.as_first().control().view().clock.exceeds_clock_offset())
+        {
+            self.tally.count("commit-wait: clock offset exceeded");
             if self.has_true_bounds() {
-                return Err(("a correct clock is never refuted", format!("n{:x}", id.0)));
+                return Err((
+                    "a correct clock never exceeds the clock offset",
+                    format!("n{:x}", id.0),
+                ));
             }
         }
         // The thread of the first shard reads the clock itself, so a reading never waits for the end of a stall.
@@ -212,7 +218,7 @@ impl Cluster {
         // The puts of this step get about this time.
         let time = true_time(self.now) + self.draw_us(4 * profile.error_us + 2_000);
         let time_ms = u64::try_from(time.as_millis()).unwrap_or(0) - profile.error_us / 1_000;
-        for placed in catalog.placed()?.iter().filter(|placed| placed.range.root().is_none()) {
+        for placed in catalog.placed()?.iter().filter(|placed| placed.range.sequencer().is_none()) {
             let is_on = placed.has_commit_wait();
             let switches_one_in = if is_on { 80 } else { 6 };
             let switches = if self.healed { is_on } else { self.net.draw(switches_one_in) == 0 };
@@ -323,7 +329,7 @@ impl Cluster {
             return Ok(());
         }
         let Some(catalog) = self.catalog(id) else { return Ok(()) };
-        self.commit_wait.follow_catalog(&catalog)?;
+        self.commit_wait.handle_catalog(&catalog)?;
         for (range, commit) in &output.published {
             let view = self.view(id, *range);
             let Some(timeline) = self.commit_wait.timelines.get_mut(range) else { continue };

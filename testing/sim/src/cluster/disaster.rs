@@ -53,7 +53,7 @@ impl Cluster {
         self.trace.story(self.now, format_args!("DISASTER: {lost:?} are lost"));
         for &id in &lost {
             self.crash(id, true, None);
-            self.hosts.entry(id).and_modify(|host| host.damaged = true);
+            self.hosts.entry(id).and_modify(|host| host.corrupt = true);
         }
         self.is_after_disaster = true;
         self.update_oracles()?;
@@ -88,7 +88,7 @@ impl Cluster {
             let has_forked = timeline.cause() == TimelineCause::ByRecovery
                 && timeline.first_revision > timeline.parent_revision.max(of_sibling.cast_signed())
                 && view.compacted().0 >= timeline.first_revision;
-            if keyspace.recoveries > 0 && range.root().is_none() && !has_forked {
+            if keyspace.recoveries > 0 && range.sequencer().is_none() && !has_forked {
                 return Err((
                     "a recovery bumps the revision",
                     format!("keyspace {}: {timeline:?}", keyspace.name),
@@ -98,19 +98,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a node has the root of a lost range, and this root has not bumped the revision since the last recovery.
+    /// Whether a node has the sequencer of a lost range, and this sequencer has not bumped the revision since the last recovery.
     fn owes_bump(&self, id: NodeId, lost: &Placed) -> Result<bool, Finding> {
-        let Some(root) = lost.range.root().and_then(|root| self.view(id, root)) else {
+        let Some(sequencer) = lost.range.sequencer().and_then(|sequencer| self.view(id, sequencer))
+        else {
             return Ok(false);
         };
-        if keyspace::split::Layout::of(&root).map_err(unreadable)?.is_none() {
+        if keyspace::split::Layout::of(&sequencer).map_err(unreadable)?.is_none() {
             return Ok(false);
         }
-        let totals = keyspace::split::Totals::of(&root).map_err(unreadable)?;
+        let totals = keyspace::split::Totals::of(&sequencer).map_err(unreadable)?;
         Ok(totals.bumped_recoveries() < lost.keyspace.recoveries)
     }
 
-    /// Keeps writes in flight, so that ranges and their roots lose different parts of them.
+    /// Keeps writes in flight, so that ranges and their sequencers lose different parts of them.
     fn write_until_disaster(
         &mut self,
         keyspaces: &[super::catalog::Keyspace],
@@ -128,9 +129,10 @@ impl Cluster {
                 _ => ClientRequest::Put { key, lease: None, prev: false, bytes: 0 },
             };
             keyspaces.iter().try_for_each(|&keyspace| self.probe(keyspace, request).map(drop))?;
-            if let Some(id) = self.leader().filter(|_| self.plan.profile.resizes && round % 4 == 0)
+            if let Some(id) =
+                self.leader().filter(|_| self.plan.profile.splits_and_merges && round % 4 == 0)
             {
-                keyspaces.iter().try_for_each(|&keyspace| self.resize(id, keyspace))?;
+                keyspaces.iter().try_for_each(|&keyspace| self.split_or_merge(id, keyspace))?;
             }
             let pause = self.draw_us(self.plan.profile.election_us / 10);
             self.run_for(pause)?;
@@ -161,7 +163,7 @@ impl Cluster {
         Ok(highest)
     }
 
-    /// Sends one request for a range without a replica. A lost root comes before its data ranges.
+    /// Sends one request for a range without a replica. A lost sequencer comes before its data ranges.
     fn replace_lost(
         &mut self,
         id: NodeId,
@@ -169,7 +171,7 @@ impl Cluster {
     ) -> Result<(), Finding> {
         let change = |action| KeyspaceChange::new(action, &keyspace.name);
         let nodes = self.catalog(id).expect("the node is running").nodes()?;
-        if range.root().is_some()
+        if range.sequencer().is_some()
             && !nodes.iter().any(|node| keyspace.rules_of(range).allow(&node.locality))
         {
             // The catalog would refuse the refill, so the operator drops the constraints.
@@ -179,7 +181,7 @@ impl Cluster {
             update.prefix_rules.iter_mut().for_each(|prefix| prefix.rules = None);
             return self.change_catalog(id, update.into());
         }
-        if range.root().is_some() {
+        if range.sequencer().is_some() {
             self.tally.count("split: lost range refilled");
             let refill = KeyspaceChange { range: range.id().0, ..change(KeyspaceAction::Refill) };
             return self.refill(id, refill, &range.span());

@@ -1,4 +1,4 @@
-//! The log thread, the reader thread and the checkpoint thread of a member. Their work takes simulated time, and is
+//! The log thread, the reader thread and the memtable flush thread of a member. Their work takes simulated time, and is
 //! interrupted when the process ends.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(super) const LOAD_TAKES_US: u64 = 2_000_000;
 /// The maximum number of writes before a sync.
 const GROUP_MAX: usize = 64;
 /// The state engine must contain some new data after both of these numbers. Time alone does not count the pauses of a
-/// process, and a busy core is flushed thousands of times between two checkpoints.
+/// process, and a busy core is flushed thousands of times between two memtable flushes.
 const UNWRITTEN_FLUSHES_MAX: u32 = 10_000;
 const UNWRITTEN_INTERVALS_MAX: u64 = 2;
 /// More time than this between two flushes is a jump.
@@ -149,16 +149,19 @@ impl Cluster {
         mut task: Task<Engine>,
     ) -> Result<(), Finding> {
         match task.kind {
-            TaskKind::Checkpoint
+            TaskKind::MemtableFlush
             | TaskKind::Collect
             | TaskKind::Move
-            | TaskKind::Merge
+            | TaskKind::LsmCompaction
             | TaskKind::Reload => {
                 return self.queue_job(id, shard, task);
             }
-            TaskKind::Resize => {
-                self.target_resize(id, "targeted: power failure before the write of a resize");
-                self.maybe_stall_resize(id);
+            TaskKind::SplitOrMerge => {
+                self.target_split_or_merge(
+                    id,
+                    "targeted: power failure before the write of a split or merge",
+                );
+                self.maybe_stall_split_or_merge(id);
                 return self.queue_job(id, shard, task);
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
@@ -184,7 +187,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Passes a task to the checkpoint thread. It writes at its end, so that a crash can interrupt it.
+    /// Passes a task to the memtable flush thread. It writes at its end, so that a crash can interrupt it.
     fn queue_job(&mut self, id: NodeId, shard: ShardId, task: Task<Engine>) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
         for &(range, applied) in &task.needs_in_log {
@@ -193,7 +196,7 @@ impl Cluster {
             if durable.is_some_and(|durable| applied > durable) {
                 let what =
                     format!("n{:x} writes entry {applied}, its log ends at {durable:?}", id.0);
-                return Err(("a checkpoint in several parts waits for the log", what));
+                return Err(("a memtable flush in several parts waits for the log", what));
             }
         }
         if let Some(running) = process.jobs.iter().find(|(other, _)| *other == shard) {
@@ -216,17 +219,17 @@ impl Cluster {
         let percent = process.core.as_first().control().background_percent();
         // The shards divide the data, so their tasks together take as long as that of a single one.
         let shards = process.core.count().get() as u64;
-        let takes = self.draw_us(self.plan.profile.checkpoint_takes_us / shards) * 50 / percent;
+        let takes = self.draw_us(self.plan.profile.memtable_flush_takes_us / shards) * 50 / percent;
         self.post_within(id, self.now + takes, ProcessAction::JobEnds);
     }
 
-    /// Checks after a flush that checkpoints continue.
-    pub(super) fn check_checkpoints(&mut self, id: NodeId) -> Result<(), Finding> {
+    /// Checks after each flush of a core that memtable flushes continue.
+    pub(super) fn check_memtable_flushes(&mut self, id: NodeId) -> Result<(), Finding> {
         let slows_down_at = super::host::memtable_bytes_max(&self.plan.profile) / 2;
-        let crate::Profile { checkpoint_us, checkpoint_takes_us, .. } = self.plan.profile;
-        // A checkpoint may wait for another task, and then takes its own time.
+        let crate::Profile { memtable_flush_us, memtable_flush_takes_us, .. } = self.plan.profile;
+        // A memtable flush may wait for another task, and then takes its own time.
         let patience = Duration::from_micros(
-            UNWRITTEN_INTERVALS_MAX * checkpoint_us + 2 * checkpoint_takes_us,
+            UNWRITTEN_INTERVALS_MAX * memtable_flush_us + 2 * memtable_flush_takes_us,
         );
         let now = self.now;
         let Some(process) = self.process(id) else { return Ok(()) };
@@ -236,16 +239,16 @@ impl Cluster {
         );
         if bytes > slows_down_at && percent < 100 {
             let what = format!("n{:x}: {percent} % with {bytes} bytes in memtables", id.0);
-            return Err(("writes do not wait for paced checkpoints", what));
+            return Err(("writes do not wait for paced memtable flushes", what));
         }
         let shown = process.core.machine_of(process.core.as_first().shown_range());
         let state = shown.expect("the range is awake").state();
         let written = state.durable();
         let (last, flushes, since) = process.last_written;
         let is_same = written == last && written != state.applied();
-        // A checkpoint may wait for the log, whose disk can hang.
+        // A memtable flush may wait for the log, whose disk can hang.
         let counted = flushes + u32::from(!process.syncing);
-        // When hours pass at once, the checkpoint becomes due only now.
+        // When hours pass at once, the memtable flush becomes due only now.
         let is_after_jump = now > process.flushed_at + JUMP;
         let counted = if is_after_jump { counted.min(UNWRITTEN_FLUSHES_MAX / 2) } else { counted };
         process.flushed_at = now;
@@ -277,18 +280,21 @@ impl Cluster {
             result => result.map_err(cannot_write)?,
         }
         self.tally.count(match task.kind {
-            TaskKind::Checkpoint => "checkpoint",
+            TaskKind::MemtableFlush => "memtable flush",
             TaskKind::Collect => "collection",
             TaskKind::Move => "move of a snapshot",
-            TaskKind::Merge => "merge",
-            TaskKind::Resize => "resize: written",
+            TaskKind::LsmCompaction => "LSM compaction",
+            TaskKind::SplitOrMerge => "split or merge: written",
             _ => "reload",
         });
-        let is_resize = task.kind == TaskKind::Resize;
+        let is_split_or_merge = task.kind == TaskKind::SplitOrMerge;
         self.step_shard(id, shard, Input::TaskDone(task))?;
-        if is_resize {
-            self.target_resize(id, "targeted: power failure after the write of a resize");
-            self.observe_resized(id)?;
+        if is_split_or_merge {
+            self.target_split_or_merge(
+                id,
+                "targeted: power failure after the write of a split or merge",
+            );
+            self.observe_split_or_merge(id)?;
         }
         Ok(())
     }

@@ -75,7 +75,7 @@ impl Cluster {
             Fault::ClockJump { at, wall_s, monotonic_us } => {
                 self.jump_clock(at, wall_s, monotonic_us)
             }
-            Fault::Checkpoint { at } => {
+            Fault::MemtableFlush { at } => {
                 let id = self.member_at(at);
                 return self.persist(id);
             }
@@ -119,7 +119,7 @@ impl Cluster {
         if let Some(host) = self.hosts.get_mut(&id) {
             host.crashes.entry(range).or_default().deaths = DEATHS_MAX;
         }
-        self.stop(at, false, None, 10_000, "replica isolated");
+        self.stop(at, false, None, 10_000, "replica quarantined");
         self.post(self.now + retry_after, Action::Retry(id));
     }
 
@@ -134,15 +134,16 @@ impl Cluster {
         }
     }
 
-    /// An administrator asks for retries until a member has no isolated replica.
+    /// An administrator asks for retries until a member has no quarantined replica.
     pub(super) fn retry(&mut self, id: NodeId) -> Result<(), Finding> {
-        let host = self.hosts.get(&id).filter(|host| !host.removed && !host.damaged);
+        let host = self.hosts.get(&id).filter(|host| !host.removed && !host.corrupt);
         if !host.is_some_and(|host| host.crashes.values().any(|one| one.deaths >= DEATHS_MAX)) {
             return Ok(());
         }
         self.post(self.now + Duration::from_secs(1), Action::Retry(id));
         let placed = self.catalog(id).and_then(|catalog| catalog.placed().ok()).unwrap_or_default();
-        let Some(one) = placed.iter().find(|one| one.range.placement.is_isolated_on(id.0)) else {
+        let Some(one) = placed.iter().find(|one| one.range.placement.is_quarantined_on(id.0))
+        else {
             return Ok(());
         };
         let at = self.net.draw(self.hosts.len() as u64);
@@ -244,7 +245,7 @@ impl Cluster {
     }
 
     /// Kills a process, or interrupts the power of its machine, which may lose writes that were not synced. With
-    /// `changes`, the log thread and the checkpoint thread make this many more changes to the disk first.
+    /// `changes`, the log thread and the memtable flush thread make this many more changes to the disk first.
     pub(super) fn crash(&mut self, id: NodeId, power: bool, changes: Option<u64>) {
         if let Some(changes) = changes {
             self.execute_partially(id, changes);
@@ -288,7 +289,7 @@ impl Cluster {
             // The job ends at the failed operation, and the next start loses what was not synced.
             host.state_disk.fail_after(partial);
             let _unknown = job.run();
-            self.tally.count("checkpoint interrupted");
+            self.tally.count("memtable flush interrupted");
         }
     }
 
@@ -465,7 +466,7 @@ impl Cluster {
 
     fn remove_member(&mut self, at: u64) -> Result<(), Finding> {
         // If one member is lost and another one is removed, there may be no quorum with all data.
-        let rots = |host: &Host| host.damaged || host.disk.faults().bits_flipped > 0;
+        let rots = |host: &Host| host.corrupt || host.disk.faults().bits_flipped > 0;
         let rotten = self.hosts.values().any(|host| rots(host) && !host.replaced);
         // Known bug: after the removal of one of two members, the cluster may be unavailable (docs/reference/known-bugs.md).
         let voters = |raft: &raft::Raft| raft.membership().voters.len();

@@ -20,7 +20,7 @@ use super::catalog::{Catalog, Keyspace};
 use super::watchers::Frontend;
 use crate::check::Finding;
 
-/// A node closes a range that no client has used for this time, so that the range can fall asleep.
+/// A node closes a range that no client has used for this time, so that the range can hibernate.
 const CLOSE_AFTER: Duration = Duration::from_millis(100);
 
 /// Of 16 planned requests and watches, so many use the busiest keyspace of a simulation, and so many the second. The others

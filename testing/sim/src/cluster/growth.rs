@@ -88,9 +88,9 @@ impl Growth {
             election_us: 3_000_000,
             heartbeat_us: 300_000,
             request_timeout_us: 7_000_000,
-            checkpoint_us: 5_000_000,
-            checkpoint_takes_us: 20_000,
-            checkpoint_write_bytes: 64 << 20,
+            memtable_flush_us: 5_000_000,
+            memtable_flush_takes_us: 20_000,
+            flush_write_bytes: 64 << 20,
             segment_bytes: 64 << 10,
             catchup_entries: 5_000,
             snapshot_us: 1_000_000,
@@ -106,7 +106,7 @@ impl Growth {
         cluster.processors.write_cost = Duration::from_micros(scenario.write_us);
         // This keeps random clients and faults away.
         cluster.healed = true;
-        cluster.start_founders()?;
+        cluster.start_initial_members()?;
         cluster.run_until(PERIOD)?;
         let mut create = KeyspaceChange::new(KeyspaceAction::Create, "shop");
         create.settings.set_split(scenario.split);
@@ -188,7 +188,7 @@ impl Growth {
         Ok(())
     }
 
-    /// The placements of the ranges of the keyspace. A root is the first.
+    /// The placements of the ranges of the keyspace. A sequencer is the first.
     pub fn placements(&self) -> Result<Vec<placement::Placement>, Finding> {
         let catalog = self.cluster.leader().and_then(|id| self.cluster.catalog(id));
         let mut all = catalog.ok_or(("liveness", "no leader".to_owned()))?.placed()?;

@@ -10,7 +10,7 @@ use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::partition::Partition;
 use node_core::boot::{self, LivenessLog};
 use node_core::{
-    CheckpointConfig, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Shard, Task,
+    CoreConfig, DiskSpace, ImportTarget, LogQueue, MemtableFlushConfig, RangeLimits, Shard, Task,
     Token,
 };
 use node_core::{ShardCount, ShardId, ShardMessage};
@@ -112,9 +112,9 @@ pub(crate) struct Process {
     pub(crate) reader: LogReader<SimDisk>,
     pub(crate) log_queue: LogQueue,
     pub(crate) syncing: bool,
-    /// When to repeat a write that has failed because the disk was full.
+    /// When to retry a write that has failed because the disk was full.
     pub(crate) retry_at: Option<Duration>,
-    /// The tasks of the checkpoint thread. It is running the first one.
+    /// The tasks of the memtable flush thread. It is running the first one.
     pub(crate) jobs: VecDeque<(ShardId, Task<Engine>)>,
     /// The messages on their way from one shard to another.
     pub(crate) messages: BTreeMap<(ShardId, ShardId), VecDeque<ShardMessage>>,
@@ -124,8 +124,8 @@ pub(crate) struct Process {
     tokens: u64,
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) split_reads: super::split_reads::SplitReads,
-    /// By the ids of the roots.
-    pub(crate) root_caches: BTreeMap<RangeId, keyspace::split::RootCache>,
+    /// By the ids of the sequencers.
+    pub(crate) sequencer_caches: BTreeMap<RangeId, keyspace::split::SequencerCache>,
     /// The peers that the frontends ask directly.
     pub(crate) answerers: BTreeMap<RangeId, NodeId>,
     pub(crate) queries: BTreeMap<Token, super::queries::Continuation>,
@@ -183,7 +183,7 @@ pub(crate) struct Host {
     /// Writes that may not be durable, starting with the oldest.
     pub(crate) units: VecDeque<Vec<GroupWrite>>,
     /// Whether the member is permanently lost, because its disk is lost or its log is corrupt.
-    pub(crate) damaged: bool,
+    pub(crate) corrupt: bool,
     /// Whether another member has replaced this one.
     pub(crate) replaced: bool,
     /// What its next process finds in the data directory.
@@ -197,33 +197,33 @@ pub(crate) struct Host {
 /// A reason why a process does not start.
 #[derive(Debug)]
 pub(crate) enum BootFailure {
-    /// An injected disk fault. The start must be repeated later.
+    /// An injected disk fault. The start must be retried later.
     Disk(String),
     /// The log is corrupt, and has detected this.
-    Damaged(String),
+    Corrupt(String),
     /// A violation of a rule.
     Violation(String),
 }
 
 fn limits(profile: &Profile) -> mvcc::Limits {
     mvcc::Limits {
-        checkpoint_write_bytes: profile.checkpoint_write_bytes,
+        flush_write_bytes: profile.flush_write_bytes,
         collect_changes: profile.collect_changes,
         events_row_bytes: 2_000,
         import_write_bytes: 4_000,
-        // There are few keys and many checkpoints, each with a new memtable.
+        // There are few keys and many flushes, each with a new memtable.
         memtable_root_bits: 5,
         ..mvcc::Limits::default()
     }
 }
 
 pub(super) fn memtable_bytes_max(profile: &Profile) -> usize {
-    4 * profile.checkpoint_write_bytes.max(5_000)
+    4 * profile.flush_write_bytes.max(5_000)
 }
 
 pub(crate) type Engine = storage::LsmEngine<SimDisk>;
 
-/// Blocks and files are tiny, so that little data has trees with several levels, and merges with several steps.
+/// Blocks and files are tiny, so that little data has trees with several levels, and LSM compactions with several steps.
 fn open_engine(disk: &SimDisk) -> Result<Arc<Engine>, String> {
     let options = EngineOptions {
         cache_bytes: 1 << 20,
@@ -273,7 +273,7 @@ impl Host {
             shadow_record: Record::default(),
             asked_before: multiraft::liveness::Epoch::default(),
             units: VecDeque::new(),
-            damaged: false,
+            corrupt: false,
             replaced: false,
             relocation: catalog::Relocation::default(),
             removed: false,
@@ -294,7 +294,7 @@ impl Host {
                 .process
                 .as_ref()
                 .map_or(0, |process| process.log.stats().live_bytes),
-            state_bytes: self.engine.room_bytes().unwrap_or(u64::MAX),
+            state_bytes: self.engine.free_space_bytes().unwrap_or(u64::MAX),
             capacity_bytes: None,
         }
     }
@@ -346,12 +346,12 @@ impl Host {
     pub(crate) fn format_disks(
         &mut self,
         profile: &Profile,
-        founders: Option<&[catalog::FoundingMember]>,
+        initial_members: Option<&[catalog::InitialMember]>,
     ) -> Result<(), String> {
         self.state_disk = SimDisk::new(0);
         self.engine = open_engine(&self.state_disk)?;
-        if let Some(founders) = founders {
-            boot::write_founding_state(&self.engine, founders, None)
+        if let Some(initial_members) = initial_members {
+            boot::write_bootstrap_state(&self.engine, initial_members, None)
                 .map_err(|error| error.to_string())?;
         }
         let (log, _) = self.open_log(profile).map_err(|error| error.to_string())?;
@@ -409,10 +409,10 @@ impl Host {
         let state = self.recover(profile, seed).map_err(BootFailure::Violation)?;
         let (mut log, mut recovered) = self.open_log(profile).map_err(|error| match error {
             OpenError::Io { .. } | OpenError::Full { .. } => BootFailure::Disk(error.to_string()),
-            error => BootFailure::Damaged(error.to_string()),
+            error => BootFailure::Corrupt(error.to_string()),
         })?;
         let store = LivenessLog::open(&log, &mut recovered.groups)
-            .map_err(|error| BootFailure::Damaged(error.to_string()))?;
+            .map_err(|error| BootFailure::Corrupt(error.to_string()))?;
         if recovered.created {
             return Err(BootFailure::Violation(format!("the log of {} is gone", self.id.0)));
         }
@@ -424,7 +424,7 @@ impl Host {
             boot::BootError::Log(reason) | boot::BootError::DiskFull(reason) => {
                 BootFailure::Disk(reason)
             }
-            boot::BootError::Damaged(reason) => BootFailure::Violation(reason),
+            boot::BootError::Corrupt(reason) => BootFailure::Violation(reason),
         };
         let restored = boot::reconcile(&mut log, group, found, &state).map_err(failure)?;
         self.mirror.restart(Catalog::RANGE, restored.truncated, restored.hard_state);
@@ -498,7 +498,7 @@ impl Host {
                     interval: profile.check_interval(),
                     after_compaction: None,
                 },
-                range_sleep_after: Duration::from_millis(200),
+                range_hibernate_after: Duration::from_millis(200),
                 requests_at_once: 2,
                 bytes_at_once: 512,
                 paced_from: 3,
@@ -532,11 +532,11 @@ impl Host {
             },
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
             entry_bytes_max: self.options(profile).entry_bytes_max(),
-            checkpoints: CheckpointConfig {
-                bytes_min: profile.checkpoint_write_bytes.max(5_000),
-                bytes_max: profile.checkpoint_write_bytes.max(5_000),
+            memtable_flushes: MemtableFlushConfig {
+                bytes_min: profile.flush_write_bytes.max(5_000),
+                bytes_max: profile.flush_write_bytes.max(5_000),
                 memtable_bytes_max: memtable_bytes_max(profile),
-                interval: Duration::from_micros(profile.checkpoint_us),
+                interval: Duration::from_micros(profile.memtable_flush_us),
             },
         }
     }
@@ -607,7 +607,7 @@ impl Host {
             waiting: BTreeMap::new(),
             split_reads: BTreeMap::new(),
             answerers: BTreeMap::new(),
-            root_caches: BTreeMap::new(),
+            sequencer_caches: BTreeMap::new(),
             queries: BTreeMap::new(),
 
             restores: BTreeMap::new(),

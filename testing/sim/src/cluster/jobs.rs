@@ -198,11 +198,11 @@ impl Cluster {
         if self.plan.profile.boundaries == 0 { LOAD_TAKES_US } else { LOAD_TAKES_US / 40 }
     }
 
-    /// Returns the state for a restored range. For a root, also prepares those of its data ranges. `None` if the range was deleted.
+    /// Returns the state for a restored range. For a sequencer, also prepares those of its data ranges. `None` if the range was deleted.
     fn divide(&mut self, id: NodeId, range: RangeId, view: View) -> Option<View> {
         let catalog = self.catalog(id)?;
         let placed = catalog.records().placed(range).ok()??;
-        if !placed.is_root() {
+        if !placed.is_sequencer() {
             return Some(view);
         }
         let layout = planned_layout(&catalog.records().boundaries(&placed.keyspace).ok()?).ok()?;
@@ -238,7 +238,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes a replica seem damaged, so that a job repairs it. Really damaged data would break all other rules.
+    /// Makes a replica seem corrupt, so that a job repairs it. Really corrupt data would break all other rules.
     pub(super) fn report_wrong_hash(
         &mut self,
         id: NodeId,
@@ -260,7 +260,7 @@ impl Cluster {
         }
         self.jobs.misled.insert(range, check);
         let replica = voters.iter().nth(self.pick(voters.len())).map_or(0, |id| id.get());
-        // With two damaged voters, no intact replica may have the committed entries, and only a recovery could help.
+        // With two corrupt voters, no intact replica may have the committed entries, and only a recovery could help.
         let earlier = self.jobs.blamed.get(&range).copied();
         let replica =
             earlier.filter(|&one| voters.iter().any(|id| id.get() == one)).unwrap_or(replica);
@@ -404,7 +404,7 @@ impl Cluster {
         }
         let commits = self.commits_of(asked.source.range);
         let is_source_split = self.ranges_of(asked.source.range).nth(1).is_some();
-        if !placed.is_root() && (placed.keyspace.is_split() || is_source_split) {
+        if !placed.is_sequencer() && (placed.keyspace.is_split() || is_source_split) {
             check_events(
                 view,
                 commits.range(view.compacted().0..=revision).map(|(_, (commit, _))| &**commit),
@@ -415,8 +415,8 @@ impl Cluster {
                 (false, _) => "split: range loaded from one",
             });
         }
-        if placed.range.root().is_some() {
-            // The root inherits the changes.
+        if placed.range.sequencer().is_some() {
+            // The sequencer inherits the changes.
             let empty = |(_, at): &(_, Duration)| {
                 (revision, (mvcc::Commit::new(view.revision(), Vec::new()).into(), *at))
             };

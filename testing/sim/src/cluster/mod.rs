@@ -21,7 +21,6 @@ mod queries;
 mod ranges;
 mod record;
 mod repair;
-mod resizes;
 mod routes;
 pub mod scale;
 mod separation;
@@ -29,13 +28,14 @@ mod shards;
 pub mod showcase;
 mod split;
 mod split_reads;
+mod splits_and_merges;
 mod turn;
 pub(crate) mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ::catalog::FoundingMember;
+use ::catalog::InitialMember;
 use bytes::Bytes;
 use history::record::{Commits, History};
 use multiraft::{NodeId, RangeId};
@@ -103,7 +103,7 @@ pub(crate) enum Action {
     /// A watch connects to a member.
     ConnectWatch(usize),
     /// The regular work for a watch that a node forwards.
-    TendWatch(usize),
+    ReconcileWatch(usize),
     /// A watch receives a message on one of its connections.
     ReceiveWatchMessage(usize, usize),
     /// The operator checks the cluster.
@@ -114,7 +114,7 @@ pub(crate) enum Action {
     ClientTimeout(u64),
     /// Ends the lack of disk space.
     FreeDisk(NodeId),
-    /// The operator asks for a retry of the replicas that this member has isolated.
+    /// The operator asks for a retry of the replicas that this member has quarantined.
     Retry(NodeId),
     /// A client creates or deletes a keyspace, or uses it.
     UseKeyspace,
@@ -206,7 +206,7 @@ pub(crate) struct Cluster {
     backups: backups::Backups,
     commit_wait: commit_wait::Observed,
     processors: growth::Processors,
-    roots: BTreeMap<RangeId, split::Root>,
+    sequencers: BTreeMap<RangeId, split::Sequencer>,
     former_holders: fencing::FormerHolders,
     /// The last event of the catalog that the tally has counted.
     last_event: u64,
@@ -247,7 +247,7 @@ impl Cluster {
             backups: backups::Backups::new(&plan),
             commit_wait: commit_wait::Observed::default(),
             processors: growth::Processors::default(),
-            roots: BTreeMap::new(),
+            sequencers: BTreeMap::new(),
             former_holders: fencing::FormerHolders::default(),
             last_event: 0,
             checked_catalogs: BTreeSet::new(),
@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     fn run_plan(&mut self) -> Result<(), Finding> {
-        self.start_founders()?;
+        self.start_initial_members()?;
         self.wait_for_split_keyspace()?;
         for (at, planned) in self.plan.events.iter().enumerate() {
             let key = (self.now + Duration::from_micros(planned.at_us), self.next);
@@ -372,17 +372,17 @@ impl Cluster {
         }
     }
 
-    /// Starts the founding members.
-    fn start_founders(&mut self) -> Result<(), Finding> {
+    /// Starts the initial members.
+    fn start_initial_members(&mut self) -> Result<(), Finding> {
         let ids = 1..=self.plan.profile.members;
-        let founder = |id| FoundingMember {
+        let initial_member = |id| InitialMember {
             id,
             name: format!("n{id}"),
             peer_urls: vec![format!("http://n{id}:1")],
         };
-        let founders: Vec<_> = ids.map(founder).collect();
-        for founder in &founders {
-            self.add_host(NodeId(founder.id), Some(&founders))?;
+        let initial_members: Vec<_> = ids.map(initial_member).collect();
+        for initial_member in &initial_members {
+            self.add_host(NodeId(initial_member.id), Some(&initial_members))?;
         }
         self.post(self.now, Action::UseKeyspace);
         if self.plan.profile.commit_wait.is_some() {
@@ -395,18 +395,22 @@ impl Cluster {
     }
 
     /// Adds a machine and starts its member.
-    fn add_host(&mut self, id: NodeId, founders: Option<&[FoundingMember]>) -> Result<(), Finding> {
+    fn add_host(
+        &mut self,
+        id: NodeId,
+        initial_members: Option<&[InitialMember]>,
+    ) -> Result<(), Finding> {
         let profile = &self.plan.profile;
         let (drift, wrong) = (profile.drift_ppm, profile.wall_error_s);
         let ppm = self.net.draw(2 * drift + 1).cast_signed() - drift.cast_signed();
         let wall_s = self.net.draw(2 * wrong + 1).cast_signed() - wrong.cast_signed();
-        let version = match founders {
-            Some(_) => profile.versions.of_founder(id.0 - 1),
+        let version = match initial_members {
+            Some(_) => profile.versions.of_initial_member(id.0 - 1),
             None => Version::Ours,
         };
         let seed = self.plan.seed ^ id.0.rotate_left(29);
         let mut host = Host::new(id, seed, Clock::new(ppm, wall_s), version);
-        host.format_disks(profile, founders).map_err(|what| ("founding", what))?;
+        host.format_disks(profile, initial_members).map_err(|what| ("bootstrap", what))?;
         self.hosts.insert(id, host);
         self.draw_clock_error(id);
         self.restart(id)
@@ -457,7 +461,7 @@ impl Cluster {
             Action::OperateBackups => self.operate_backups(),
             Action::OperateCommitWait => self.operate_commit_wait(),
             Action::VisitStore(visit) => self.visit_store(*visit),
-            Action::TendWatch(number) => self.tend_watch(number),
+            Action::ReconcileWatch(number) => self.reconcile_watch(number),
             Action::ConnectWatch(number) => self.connect_watch(number),
             Action::ReceiveWatchMessage(number, connection) => {
                 self.receive_watch_message(number, connection)
@@ -490,7 +494,7 @@ impl Cluster {
 
     fn restart(&mut self, id: NodeId) -> Result<(), Finding> {
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
-        if host.is_up() || host.removed || host.damaged {
+        if host.is_up() || host.removed || host.corrupt {
             return Ok(());
         }
         let misread = host.disk.faults().misread;
@@ -519,20 +523,20 @@ impl Cluster {
                 self.post(self.now + Duration::from_secs(1), Action::Restart(id));
                 Ok(())
             }
-            Err(BootFailure::Damaged(reason)) if misread => {
+            Err(BootFailure::Corrupt(reason)) if misread => {
                 // Only the read was wrong, not the disk. The next start reads it again.
                 self.trace.story(self.now, format_args!("n{:x} cannot start: {reason}", id.0));
                 self.hosts[&id].disk.kill();
                 self.post(self.now + Duration::from_secs(1), Action::Restart(id));
                 Ok(())
             }
-            Err(BootFailure::Damaged(reason)) if self.rotten(id) => {
+            Err(BootFailure::Corrupt(reason)) if self.rotten(id) => {
                 self.tally.count("corrupt log refused");
                 self.trace.story(self.now, format_args!("n{:x} refuses to start: {reason}", id.0));
                 self.lose(id);
                 Ok(())
             }
-            Err(BootFailure::Damaged(what)) => Err(("intact logs can be opened", what)),
+            Err(BootFailure::Corrupt(what)) => Err(("intact logs can be opened", what)),
             Err(BootFailure::Violation(what)) => Err(("members restart with their data", what)),
         }
     }
@@ -630,7 +634,7 @@ impl Cluster {
     }
 
     /// Checks that every keyspace serves requests and watches. Earlier requests would have woken its range, and hidden that it
-    /// sleeps with unfinished work.
+    /// hibernates with unfinished work.
     fn finish_keyspaces(&mut self, deadline: Duration) -> Result<(), Finding> {
         self.stop_removed();
         let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
@@ -678,7 +682,7 @@ impl Cluster {
                 self.joined(NodeId(member.get()));
                 return Ok(false);
             };
-            if host.damaged {
+            if host.corrupt {
                 continue;
             }
             let Some(process) = &host.process else { return Ok(false) };

@@ -54,7 +54,7 @@ pub(crate) struct Observed {
     opens: BTreeMap<(NodeId, u64, Token), (RangeId, ReplicaId, Duration)>,
 }
 
-/// Tries all ways to divide the voters into two groups. Learners count for no quorum, and a root can have dozens.
+/// Tries all ways to divide the voters into two groups. Learners count for no quorum, and a sequencer can have dozens.
 fn quorums_intersect(old: &Membership, new: &Membership) -> bool {
     let mut all: Vec<ReplicaId> = old.members().union(&new.members()).copied().collect();
     all.retain(|&id| old.is_voter(id) || new.is_voter(id));
@@ -75,8 +75,8 @@ impl Seen {
             self.erasable.extend((replica.state() == ReplicaState::Removed).then_some(id));
         }
         // As in etcd, the removal of a member does not wait until another one has its data.
-        let removes_member =
-            rules.follows_members && placement.with(ReplicaState::Leaving).next().is_some();
+        let removes_member = rules.replicated_on_all_members
+            && placement.with(ReplicaState::Leaving).next().is_some();
         let voters = placement.wanted().filter(|one| !one.is_learner);
         let wanted =
             voters.filter(|one| !removes_member || one.state() == ReplicaState::Active).count();
@@ -198,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Sometimes moves one range of a split keyspace to a node, so that the root needs other learners.
+    /// Sometimes moves one range of a split keyspace to a node, so that the sequencer needs other learners.
     fn draw_manual_move(&mut self, keyspace: &str, to: NodeId) -> Option<RangeMove> {
         let mut all = self.catalog(to)?.placed().ok()?;
         all.retain(|one| one.keyspace.is_split() && one.keyspace.name == keyspace);
@@ -226,7 +226,8 @@ impl Cluster {
         let mut is_between_groups = false;
         if before != Some(list) {
             for placed in catalog.placed_ranges()? {
-                is_between_groups |= placed.rules.follows_members && placed.placement.is_moving();
+                is_between_groups |=
+                    placed.rules.replicated_on_all_members && placed.placement.is_moving();
                 let range = RangeId(placed.id);
                 seen.ranges
                     .entry(range)
@@ -277,7 +278,7 @@ impl Cluster {
             .unwrap_or_default();
         // As in etcd, a member serves its old data.
         let may_move = |range: RangeId| {
-            !placed.iter().any(|one| one.id == range.0 && one.rules.follows_members)
+            !placed.iter().any(|one| one.id == range.0 && one.rules.replicated_on_all_members)
         };
         let replicas = self
             .core(id)
@@ -370,7 +371,7 @@ impl Cluster {
         let is_safe = |range: &placement::Range| {
             let seen = self.moves.ranges.get(&RangeId(range.id)).map(|seen| &seen.latest.1);
             range.placement.voting().serving().count() >= 3
-                && !(range.rules.follows_members && range.placement.is_moving())
+                && !(range.rules.replicated_on_all_members && range.placement.is_moving())
                 && seen.is_some_and(|latest| latest.voters.len() >= 3)
         };
         nodes.iter().filter(|node| node.duty == placement::Duty::Serving).count() >= 3

@@ -1,4 +1,4 @@
-//! Checks that a cluster works *during* partial failures: broken links, and a slow disk or a stuck shard.
+//! Checks that a cluster works *during* partial failures: broken links, and a slow disk or a stalled shard.
 //!
 //! The faults begin in a cluster that has recovered, and then stay as they are.
 //!
@@ -78,10 +78,10 @@ impl Cluster {
         self.run_until(self.now + 4 * self.plan.profile.election())
     }
 
-    /// Returns the node with the slow disk or the stuck shard.
+    /// Returns the node with the slow disk or the stalled shard.
     fn inject_partial_failures(&mut self, nodes: &[NodeId]) -> Option<NodeId> {
-        if let Some((node, shard)) = self.choose_stuck_shard(nodes) {
-            self.tally.count("stuck shard");
+        if let Some((node, shard)) = self.choose_stalled_shard(nodes) {
+            self.tally.count("shard stays stalled");
             self.stall(node, shard);
             return Some(node);
         }
@@ -108,8 +108,8 @@ impl Cluster {
     }
 
     /// In a third of the runs: a shard that leads a range. The first shard cannot hide its failure, because it sends the heartbeats.
-    /// But the data ranges in the other shards must notice that they have lost its roots.
-    fn choose_stuck_shard(&mut self, nodes: &[NodeId]) -> Option<(NodeId, ShardId)> {
+    /// But the data ranges in the other shards must notice that they have lost its sequencers.
+    fn choose_stalled_shard(&mut self, nodes: &[NodeId]) -> Option<(NodeId, ShardId)> {
         let skipped = usize::from(self.plan.profile.boundaries == 0);
         let others = nodes
             .iter()
@@ -134,10 +134,10 @@ impl Cluster {
 
     /// Whether a node and a majority of each range's voters all reach each other, and these voters have healthy disks.
     fn can_be_served(&self, (node, keyspace): (NodeId, Keyspace), slow: Option<NodeId>) -> bool {
-        let is_stuck = self
+        let is_stalled = self
             .core(node)
             .is_some_and(|core| core.is_stalled_for(::catalog::KeyspaceId(keyspace.id)));
-        !is_stuck
+        !is_stalled
             && self.ranges_of(keyspace.range).all(|range| self.reaches_majority(node, range, slow))
     }
 

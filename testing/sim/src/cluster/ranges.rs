@@ -1,7 +1,7 @@
 //! Creates and deletes keyspaces, and checks the replicas of their ranges.
 //!
-//! The clients of the plan concentrate on few keyspaces. So further clients use all of them, with pauses in which ranges fall
-//! asleep. Meanwhile faults occur and replicas move (`moves`). Afterwards, the moves must end, all replicas of a range must
+//! The clients of the plan concentrate on few keyspaces. So further clients use all of them, with pauses in which ranges
+//! hibernate. Meanwhile faults occur and replicas move (`moves`). Afterwards, the moves must end, all replicas of a range must
 //! have the same state, and other nodes must have none of it.
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ use crate::plan::ClientRequest;
 /// The average time between two requests.
 const REQUEST_EVERY_US: u64 = 100_000;
 
-/// One in this many requests is followed by a pause that is this many times as long, so that ranges fall asleep.
+/// One in this many requests is followed by a pause that is this many times as long, so that ranges hibernate.
 const PAUSE_ONE_IN: u64 = 40;
 
 /// One in this many requests deletes its keyspace. Two grant a lease, eight come from the operator, eight change users, and
@@ -53,15 +53,20 @@ pub(super) fn view_of(core: &Core, range: RangeId) -> Result<View, Finding> {
         .map_err(unreadable)
 }
 
-/// After all moves, a root has a replica on each node with one of its data ranges, and no other learner.
+/// After all moves, a sequencer has a replica on each node with one of its data ranges, and no other learner.
 fn check_learners(ranges: &[placement::Range]) -> Result<(), Finding> {
-    for root in ranges.iter().filter(|range| range.role == placement::Role::Root) {
-        let data = ranges.iter().filter(|one| one.role == placement::Role::Data { root: root.id });
-        let voters = root.placement.wanted().filter(|one| !one.is_learner);
+    for sequencer in ranges.iter().filter(|range| range.role == placement::Role::Sequencer) {
+        let data = ranges
+            .iter()
+            .filter(|one| one.role == placement::Role::Data { sequencer: sequencer.id });
+        let voters = sequencer.placement.wanted().filter(|one| !one.is_learner);
         let needed = data.flat_map(|one| &one.placement.replicas).chain(voters);
         let needed: BTreeSet<u64> = needed.map(|one| one.node).collect();
-        if needed != root.placement.wanted().map(|one| one.node).collect() {
-            return Err(("a root follows its data ranges", format!("{needed:?}: {root:?}")));
+        if needed != sequencer.placement.wanted().map(|one| one.node).collect() {
+            return Err((
+                "a sequencer follows its data ranges",
+                format!("{needed:?}: {sequencer:?}"),
+            ));
         }
     }
     Ok(())
@@ -121,8 +126,8 @@ impl Cluster {
         if self.plan.profile.merge_step_bytes.is_some() && self.net.draw(2) == 0 {
             self.merge_cold_keys(id, keyspace)?;
         }
-        if self.plan.profile.resizes && self.net.draw(3) == 0 {
-            return self.resize(id, keyspace);
+        if self.plan.profile.splits_and_merges && self.net.draw(3) == 0 {
+            return self.split_or_merge(id, keyspace);
         }
         let key = self.net.draw(self.plan.profile.keys.min(5));
         let request = match self.net.draw(DELETE_ONE_IN) {
@@ -162,7 +167,7 @@ impl Cluster {
             if process.core.machine_of(range).is_some() {
                 self.awake.insert((id, range));
             } else if self.awake.remove(&(id, range)) {
-                self.tally.count("range fell asleep");
+                self.tally.count("range hibernated");
             }
         }
         self.check_routes(id, shard)?;
@@ -202,7 +207,7 @@ impl Cluster {
             || !catalog.running_jobs()?.is_empty()
             || !self.have_spans_converged(&catalog)?
             || !placement::plan(&nodes, &mut ranges).is_empty()
-            || !ranges.iter().all(|range| self.is_settled(range, &nodes))
+            || !ranges.iter().all(|range| self.is_converged(range, &nodes))
         {
             return Ok(false);
         }
@@ -254,11 +259,12 @@ impl Cluster {
     }
 
     /// Whether the replicas and the leader are where the placement wants them, and have applied the whole log.
-    fn is_settled(&self, range: &placement::Range, nodes: &[placement::Node]) -> bool {
+    fn is_converged(&self, range: &placement::Range, nodes: &[placement::Node]) -> bool {
         let placement::Range { id, placement, rules, .. } = range;
         let raft = |node| Some(self.core(NodeId(node))?.replica(RangeId(*id))?.raft());
         let elected = || self.leader_of(RangeId(*id)).map_or(0, |leader| leader.0);
-        let leader = raft(if rules.follows_members { elected() } else { placement.leader });
+        let leader =
+            raft(if rules.replicated_on_all_members { elected() } else { placement.leader });
         let Some(leader) = leader.filter(|raft| raft.is_leader()) else { return false };
         let with_role = |is_learner| {
             let replicas =
@@ -274,7 +280,7 @@ impl Cluster {
         };
         *leader.membership() == wanted
             && !placement.is_moving()
-            && (!rules.follows_members || nodes.iter().all(has_its_role))
+            && (!rules.replicated_on_all_members || nodes.iter().all(has_its_role))
             && placement.replicas.iter().all(|replica| {
                 let is_current =
                     raft(replica.node).is_some_and(|raft| raft.applied() == leader.last().index);
@@ -282,7 +288,7 @@ impl Cluster {
             })
     }
 
-    /// All replicas of a settled range have the same keys, leases and users, and every revision that was ever applied.
+    /// All replicas of a converged range have the same keys, leases and users, and every revision that was ever applied.
     fn check_identical(&self, range: RangeId, cores: &[&Core]) -> Result<(), Finding> {
         let revision = self.rules.get(&range).map_or(0, Rules::revision);
         let (mut states, mut hashes) = (Vec::new(), BTreeSet::new());

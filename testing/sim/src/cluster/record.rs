@@ -147,7 +147,7 @@ fn status(host: &Host, now: Duration) -> ProcessStatus {
         true if host.paused_until > now => ProcessStatus::Paused,
         true => ProcessStatus::Up,
         false if host.removed => ProcessStatus::Removed,
-        false if host.damaged => ProcessStatus::Lost,
+        false if host.corrupt => ProcessStatus::Lost,
         false => ProcessStatus::Down,
     }
 }

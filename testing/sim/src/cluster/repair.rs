@@ -37,7 +37,7 @@ impl Cluster {
         let all_there = voters.iter().all(|voter| {
             let host = self.hosts.get(&NodeId(voter.get()));
             host.is_some_and(|host| {
-                !host.damaged && !host.removed && host.disk.faults().bits_flipped == 0
+                !host.corrupt && !host.removed && host.disk.faults().bits_flipped == 0
             })
         });
         self.repair.is_none()
@@ -55,7 +55,7 @@ impl Cluster {
         let known = raft.or_else(|| self.hosts.values().find_map(Host::raft));
         let voters = known.map_or(3, |raft| raft.membership().voters.len());
         if let Some(host) = self.hosts.get_mut(&id) {
-            host.damaged = true;
+            host.corrupt = true;
         }
         self.repair = Some(Repair { lost: id, voters });
         self.post(self.now + OPERATOR_INTERVAL, Action::OperatorStep);
@@ -137,7 +137,7 @@ impl Cluster {
         let is_member = |id: NodeId| members.iter().any(|member| member.get() == id.0);
         // One that is down now may have a start pending.
         let alive =
-            self.hosts.values().filter(|host| host.is_up() || !host.damaged).map(|host| host.id);
+            self.hosts.values().filter(|host| host.is_up() || !host.corrupt).map(|host| host.id);
         for id in alive.filter(|&id| !is_member(id)).collect::<Vec<_>>() {
             if self.hosts[&id].is_up() {
                 self.tally.count("removed member stopped");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keyspace::{Error, Response, Route};
 use multiraft::{NodeId, RangeId};
-use node_core::routing::{self, Refusal, Search, Step};
+use node_core::routing::{self, Refusal, RouteStep, Search};
 
 use super::frontends::Opener;
 use super::{Action, Cluster};
@@ -38,7 +38,7 @@ pub(crate) enum Hop {
     /// Its entry node learns of a refusal.
     Refused(NodeId, Refusal),
     /// Its node sends it to its replica again.
-    Repeat,
+    Retry,
 }
 
 impl Cluster {
@@ -104,7 +104,7 @@ impl Cluster {
         let (entry, range, elapsed) = (op.way.entry, op.range(), self.now - op.invoked);
         let node = match hop {
             Hop::Arrive(node) => node,
-            Hop::Repeat => op.at,
+            Hop::Retry => op.at,
             Hop::Search | Hop::Refused(..) => entry,
         };
         if let Some(host) = self.hosts.get(&node).filter(|host| host.paused_until > self.now) {
@@ -125,10 +125,10 @@ impl Cluster {
                 return self.open(node, range, Opener::Request(number));
             }
             // The process may have ended during the pause.
-            Hop::Repeat
+            Hop::Retry
                 if self.hosts[&node].incarnation != op.incarnation || self.core(node).is_none() => {
             }
-            Hop::Repeat => return self.open(node, range, Opener::Request(number)),
+            Hop::Retry => return self.open(node, range, Opener::Request(number)),
             Hop::Refused(..) | Hop::Search => {
                 let candidates = self.candidates(entry, range)?;
                 let Some(op) = self.clients.op_mut(number) else { return Ok(()) };
@@ -136,14 +136,14 @@ impl Cluster {
                     op.way.search.refused(by.0, why);
                 }
                 match op.way.search.next(elapsed, &candidates) {
-                    Step::Ask { node, insists } => {
+                    RouteStep::Ask { node, insists } => {
                         op.way.insists = insists;
                         self.hop_later(number, Hop::Arrive(NodeId(node)));
                     }
-                    Step::Pause(pause) => {
+                    RouteStep::Pause(pause) => {
                         self.post(self.now + pause, Action::Hop(number, Hop::Search))
                     }
-                    Step::GiveUp => self.respond(number, Err(Error::NoReplica)),
+                    RouteStep::GiveUp => self.respond(number, Err(Error::NoReplica)),
                 }
             }
         }
@@ -165,7 +165,7 @@ impl Cluster {
         self.hop_later(number, Hop::Refused(by, why));
     }
 
-    /// A replica has answered a request. Its node repeats it, or returns the answer to the entry node.
+    /// A replica has answered a request. Its node retries it, or returns the answer to the entry node.
     pub(super) fn answered(&mut self, number: u64, answer: Result<Response, Error>) {
         let Some(op) = self.clients.op_mut(number) else { return };
         let (entry, at, failed_at) =
@@ -174,10 +174,10 @@ impl Cluster {
         match answer {
             Err(Error::NoReplica) => self.leave(number, Refusal::Absent),
             _ if !self.connects(entry, at) => self.connection_lost(number),
-            Err(error) => match routing::repeat_after(&error, elapsed, timeout) {
+            Err(error) => match routing::retry_after(&error, elapsed, timeout) {
                 Some(pause) => {
-                    self.tally.count("request repeated");
-                    self.post(self.now + pause, Action::Hop(number, Hop::Repeat));
+                    self.tally.count("request retried");
+                    self.post(self.now + pause, Action::Hop(number, Hop::Retry));
                 }
                 None => self.respond(number, Err(error)),
             },

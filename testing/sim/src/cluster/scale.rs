@@ -1,7 +1,7 @@
 //! Clusters of up to 50 nodes without faults: what they cost, and how long their clients wait.
 //!
 //! Times differ much between machines, but counts do not. So a test can fail if the frames, the Raft messages or the syncs for a
-//! put grow. Three nodes found each cluster, and the others join it. The keyspace has one data range for each node.
+//! put grow. Three nodes bootstrap each cluster, and the others join it. The keyspace has one data range for each node.
 //!
 //! Caveat: simulated nodes need no processor time. A real node that is saturated forms larger batches than these do.
 
@@ -76,9 +76,9 @@ fn profile() -> Profile {
         heartbeat_us: 100_000,
         request_timeout_us: 7_000_000,
         append_bytes_max: 1 << 20,
-        checkpoint_us: 5_000_000,
-        checkpoint_takes_us: 1_000,
-        checkpoint_write_bytes: 64 << 20,
+        memtable_flush_us: 5_000_000,
+        memtable_flush_takes_us: 1_000,
+        flush_write_bytes: 64 << 20,
         catchup_entries: 5_000,
         segment_bytes: 1 << 20,
         snapshot_us: 1_000,
@@ -102,7 +102,7 @@ impl CalmCluster {
         let mut cluster = Cluster::new(plan, Detail::Nothing);
         // This keeps random clients and faults away.
         cluster.healed = true;
-        cluster.start_founders()?;
+        cluster.start_initial_members()?;
         cluster.run_until(5 * SECOND)?;
 
         let change = |action| NodeChange {

@@ -100,7 +100,7 @@ impl Cluster {
         nodes: &[NodeId],
     ) -> Result<BTreeMap<KeyspaceId, Timeline>, Finding> {
         let mut found = BTreeMap::new();
-        for Placed { keyspace, range } in all.iter().filter(|one| one.range.root().is_none()) {
+        for Placed { keyspace, range } in all.iter().filter(|one| one.range.sequencer().is_none()) {
             let latest = nodes
                 .iter()
                 .filter_map(|&id| self.view(id, range.id()))

@@ -28,7 +28,7 @@ const STALL_ONE_IN: u64 = 40;
 const MISROUTED_ONE_IN: u64 = 10;
 
 /// One in this many writes of a split or a merge stalls a shard.
-const RESIZE_STALL_ONE_IN: u64 = 4;
+const SPLIT_MERGE_STALL_ONE_IN: u64 = 4;
 
 /// A shard and its thread.
 pub(super) struct Actor {
@@ -137,7 +137,7 @@ impl Core {
             // A frontend asks the shard of its keyspace.
             Input::Query(range, ..) => {
                 let descriptor = self.first().catalog().descriptor(*range).ok().flatten();
-                self.owner(descriptor.and_then(|found| found.root()).unwrap_or(*range))
+                self.owner(descriptor.and_then(|found| found.sequencer()).unwrap_or(*range))
             }
             Input::Open(range, _)
             | Input::Lag(range, ..)
@@ -197,7 +197,8 @@ impl Cluster {
         let count = core.count();
         let layout = core.machine_of(first.id).and_then(keyspace::Machine::layout);
         if let Some(range) = layout.and_then(|layout| layout.only_range(&command.request))
-            && let Some(root) = core.first().catalog().descriptor(first.id).map_err(unreadable)?
+            && let Some(sequencer) =
+                core.first().catalog().descriptor(first.id).map_err(unreadable)?
         {
             let is_misrouted = self.net.draw(MISROUTED_ONE_IN) == 0;
             let shard = if is_misrouted {
@@ -206,14 +207,14 @@ impl Cluster {
                 count.of_data_range(range)
             };
             // Only a stall at the end of a run is long enough for a frontend to notice it.
-            let is_stuck =
+            let is_stalled =
                 self.healed && self.actor(id, shard).is_some_and(|actor| actor.stalled.is_some());
-            if shard != count.of(root.keyspace()) && !is_stuck {
-                self.tally.count("write sent to a shard without its root");
+            if shard != count.of(sequencer.keyspace()) && !is_stalled {
+                self.tally.count("write sent to a shard without its sequencer");
                 return self.step_shard(
                     id,
                     shard,
-                    Input::Write(root.keyspace(), first, token, command),
+                    Input::Write(sequencer.keyspace(), first, token, command),
                 );
             }
         }
@@ -267,9 +268,9 @@ impl Cluster {
         self.stall_one_in(id, STALL_ONE_IN);
     }
 
-    /// A node begins the write of a split or a merge. Sometimes the shard of the old range or of the heir continues much later.
-    pub(super) fn maybe_stall_resize(&mut self, id: NodeId) {
-        self.stall_one_in(id, RESIZE_STALL_ONE_IN);
+    /// A node begins the write of a split or a merge. Sometimes the shard of the old range or of the right-hand range continues much later.
+    pub(super) fn maybe_stall_split_or_merge(&mut self, id: NodeId) {
+        self.stall_one_in(id, SPLIT_MERGE_STALL_ONE_IN);
     }
 
     fn stall_one_in(&mut self, id: NodeId, one_in: u64) {
@@ -295,11 +296,11 @@ impl Cluster {
         };
         self.trace.story(self.now, format_args!("shard {} of n{:x} continues", shard.0, id.0));
         for input in inputs {
-            let is_resize =
-                matches!(&input, Input::TaskDone(task) if task.kind == TaskKind::Resize);
+            let is_split_or_merge =
+                matches!(&input, Input::TaskDone(task) if task.kind == TaskKind::SplitOrMerge);
             self.step_shard(id, shard, input)?;
-            if is_resize {
-                self.observe_resized(id)?;
+            if is_split_or_merge {
+                self.observe_split_or_merge(id)?;
             }
         }
         self.flush(id, shard)

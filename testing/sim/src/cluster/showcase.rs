@@ -1,11 +1,11 @@
-//! A run without faults for the lessons of the lab: the root numbers the writes of two ranges, a range splits, and a node joins.
+//! A run without faults for the lessons of the lab: the sequencer numbers the writes of two ranges, a range splits, and a node joins.
 //!
 //! The recording uses the names of the lab. Nodes count from 0, and data ranges are A, B and C.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, ResizeRequest};
+use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, SplitMergeRequest};
 use keyspace::split::{DataSpan, RangeRow};
 use keyspace::{Request, Response};
 use multiraft::{NodeId, RangeId};
@@ -26,7 +26,7 @@ const PART: Duration = Duration::from_secs(10);
 
 /// An event at a node, and its replicas afterwards.
 #[derive(Debug, Serialize)]
-pub struct Step {
+pub struct ShowcaseStep {
     at_us: u128,
     node: usize,
     /// What the node does.
@@ -57,19 +57,19 @@ struct Recorder {
     keyspace: Keyspace,
     replicas: BTreeMap<NodeId, Vec<Replica>>,
     writes: Vec<Write>,
-    steps: Vec<Step>,
+    steps: Vec<ShowcaseStep>,
 }
 
 /// Executes the run, and returns its recording.
 ///
 /// # Errors
 /// The rule that was violated, and what was observed.
-pub fn record() -> Result<Vec<Step>, (&'static str, String)> {
+pub fn record() -> Result<Vec<ShowcaseStep>, (&'static str, String)> {
     let mut cluster =
         Cluster::new(Plan { seed: 0, profile: calm(), events: Vec::new() }, Detail::Nothing);
     // This keeps random clients and faults away.
     cluster.healed = true;
-    cluster.start_founders()?;
+    cluster.start_initial_members()?;
     cluster.run_until(PART)?;
     let create = KeyspaceChange {
         split_at: vec![key(10)],
@@ -88,8 +88,9 @@ pub fn record() -> Result<Vec<Step>, (&'static str, String)> {
     recorder.run()?;
     recorder.write(&[3, 17])?;
     recorder.write(&[5])?;
-    recorder
-        .ask(ResizeRequest { keyspace: keyspace.id, key: key(20), ..Default::default() }.into())?;
+    recorder.ask(
+        SplitMergeRequest { keyspace: keyspace.id, key: key(20), ..Default::default() }.into(),
+    )?;
     let change = |action| NodeChange {
         token: "t".into(),
         ttl_s: u64::MAX,
@@ -121,7 +122,7 @@ pub(super) fn calm() -> Profile {
         targeted_faults: crate::profile::TargetedFaults::default(),
         versions: crate::profile::Versions::default(),
         boundaries: 1,
-        resizes: true,
+        splits_and_merges: true,
         shards_max: 1,
         ..Profile::draw(0)
     };
@@ -170,14 +171,14 @@ impl Recorder {
 
     fn name(&self, range: RangeId) -> Option<&'static str> {
         let place = usize::try_from(range.0.checked_sub(self.keyspace.range.0)?).ok()?;
-        ["root", "A", "B", "C"].get(place).copied()
+        ["sequencer", "A", "B", "C"].get(place).copied()
     }
 
-    /// The leader of the root, and the last revision that it has given to a range.
+    /// The leader of the sequencer, and the last revision that it has given to a range.
     fn revision(&self, range: RangeId) -> Result<(NodeId, i64), Finding> {
         let leader = self.cluster.leader_of(self.keyspace.range).ok_or_else(stuck)?;
-        let root = view_of(self.cluster.core(leader).ok_or_else(stuck)?, self.keyspace.range)?;
-        Ok((leader, RangeRow::of(&root, range).map_err(unreadable)?.revision))
+        let sequencer = view_of(self.cluster.core(leader).ok_or_else(stuck)?, self.keyspace.range)?;
+        Ok((leader, RangeRow::of(&sequencer, range).map_err(unreadable)?.revision))
     }
 
     fn observe_write(&mut self, mut write: Write) -> Result<(), Finding> {
@@ -187,9 +188,9 @@ impl Recorder {
         if write.after.take_if(|after| committed > Some(*after)).is_some() {
             self.note(leader, format!("commits key {key}: range {name}"));
         }
-        let (root, revision) = self.revision(write.range)?;
+        let (sequencer, revision) = self.revision(write.range)?;
         if write.revision.take_if(|before| revision > *before).is_some() {
-            self.note(root, format!("numbers key {key}: revision {revision}"));
+            self.note(sequencer, format!("numbers key {key}: revision {revision}"));
         }
         match self.cluster.clients.op(write.op).and_then(|op| op.outcome.as_ref()) {
             None => self.writes.push(write),
@@ -211,7 +212,7 @@ impl Recorder {
                 true => "follower",
                 false => "learner",
             };
-            // A sleeping replica keeps its keys.
+            // A hibernating replica keeps its keys.
             let span =
                 self.cluster.view(node, id).and_then(|view| DataSpan::of(&view).ok().flatten());
             let old = self.replicas.get(&node).into_iter().flatten().find(|old| old.range == range);
@@ -238,7 +239,12 @@ impl Recorder {
     fn note(&mut self, node: NodeId, text: String) {
         let (at_us, replicas) =
             (self.cluster.now.saturating_sub(2 * PART).as_micros(), self.replicas[&node].clone());
-        self.steps.push(Step { at_us, node: self.replicas.range(..node).count(), text, replicas });
+        self.steps.push(ShowcaseStep {
+            at_us,
+            node: self.replicas.range(..node).count(),
+            text,
+            replicas,
+        });
     }
 }
 

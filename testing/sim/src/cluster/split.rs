@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{KeyspaceAction, KeyspaceChange, PrefixRules, ResizeRequest, SplitMode};
+use catalog::{KeyspaceAction, KeyspaceChange, PrefixRules, SplitMergeRequest, SplitMode};
 use history::record::History;
 use keyspace::split::RangeRow;
 use multiraft::{NodeId, RangeId};
@@ -19,12 +19,12 @@ use super::clients::key;
 use crate::check::{Finding, Rules, unreadable};
 use crate::judge::record;
 
-/// What the simulator has observed of a root.
+/// What the simulator has observed of a sequencer.
 #[derive(Default)]
-pub(super) struct Root {
+pub(super) struct Sequencer {
     /// All data ranges that it has ever had, by their first keys, which never change.
     ranges: std::collections::BTreeSet<(Bytes, RangeId)>,
-    /// For some revisions of the root, the last revision of each data range.
+    /// For some revisions of the sequencer, the last revision of each data range.
     expected: BTreeMap<i64, Vec<(RangeId, i64)>>,
 }
 
@@ -60,13 +60,14 @@ impl Cluster {
     /// Sometimes asks for the first split of `default`: by a setting, by a rule or by commands. Returns whether it has.
     pub(super) fn split_default(&mut self, id: NodeId) -> Result<bool, Finding> {
         let record = self.catalog(id).expect("the member is running").default_record()?;
-        if record.is_split() || !record.resizes.queue.is_empty() || self.net.draw(2) == 0 {
+        if record.is_split() || !record.splits_and_merges.queue.is_empty() || self.net.draw(2) == 0
+        {
             return Ok(false);
         }
         let mut update = KeyspaceChange::new(KeyspaceAction::Update, &record.name);
         let boundaries = self.draw_boundaries();
         match self.net.draw(4) {
-            0 if self.plan.profile.resizes => {
+            0 if self.plan.profile.splits_and_merges => {
                 update.settings.set_split(SplitMode::Always);
                 update.settings.range_bytes = Some(500 << self.net.draw(4));
                 self.change_catalog(id, update.into())?;
@@ -79,7 +80,7 @@ impl Cluster {
             _ => {
                 for key in boundaries {
                     let split =
-                        ResizeRequest { keyspace: record.id().0, key, ..Default::default() };
+                        SplitMergeRequest { keyspace: record.id().0, key, ..Default::default() };
                     self.change_catalog(id, split.into())?;
                 }
             }
@@ -96,18 +97,18 @@ impl Cluster {
         (0..count).map(draw).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
-    /// A node has applied a commit of this range, which may be a root.
-    pub(super) fn observe_root(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
+    /// A node has applied a commit of this range, which may be a sequencer.
+    pub(super) fn observe_sequencer(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
         let Some(machine) = self.core(id).and_then(|core| core.machine_of(range)) else {
             return Ok(());
         };
         let (Some(layout), view) = (machine.layout().cloned(), machine.view()) else {
             return Ok(());
         };
-        let root = self.roots.entry(range).or_default();
-        root.ranges.extend(layout.ranges().iter().map(|span| (span.start.clone(), span.id())));
+        let sequencer = self.sequencers.entry(range).or_default();
+        sequencer.ranges.extend(layout.ranges().iter().map(|span| (span.start.clone(), span.id())));
         if let std::collections::btree_map::Entry::Vacant(place) =
-            root.expected.entry(view.revision().0)
+            sequencer.expected.entry(view.revision().0)
         {
             let rows = layout
                 .ranges()
@@ -121,10 +122,10 @@ impl Cluster {
     /// The first range of a keyspace, and the data ranges that it is known to have.
     pub(super) fn ranges_of(&self, first: RangeId) -> impl Iterator<Item = RangeId> {
         std::iter::once(first).chain(
-            self.roots
+            self.sequencers
                 .get(&first)
                 .into_iter()
-                .flat_map(|root| root.ranges.iter().map(|(_, range)| *range)),
+                .flat_map(|sequencer| sequencer.ranges.iter().map(|(_, range)| *range)),
         )
     }
 
@@ -156,12 +157,12 @@ impl Cluster {
         Some((last, self.commits_of(first).range(last + 1..).map(|(_, (_, at))| *at).min()?))
     }
 
-    /// For a root: the last revision up to which some replica of each data range has applied all changes.
-    pub(super) fn last_applied_everywhere(&self, root: RangeId) -> Option<i64> {
+    /// For a sequencer: the last revision up to which some replica of each data range has applied all changes.
+    pub(super) fn last_applied_everywhere(&self, sequencer: RangeId) -> Option<i64> {
         let is_applied = |&(range, revision): &(RangeId, i64)| {
             self.rules.get(&range).map_or(1, Rules::revision) >= revision
         };
-        let expected = &self.roots.get(&root)?.expected;
+        let expected = &self.sequencers.get(&sequencer)?.expected;
         let last = expected.iter().rfind(|(_, revisions)| revisions.iter().all(is_applied));
         Some(last.map_or(Revision::FIRST.0, |(&revision, _)| revision))
     }

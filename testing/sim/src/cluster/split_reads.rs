@@ -11,11 +11,11 @@ use super::Cluster;
 use super::catalog::Catalog;
 use crate::check::Finding;
 
-/// The reads of a process that wait for queries or for a newer root, by the numbers of their requests.
+/// The reads of a process that wait for queries or for a newer sequencer, by the numbers of their requests.
 pub(crate) type SplitReads = BTreeMap<u64, Read>;
 
 impl Cluster {
-    /// Begins to read in the current state of the root. Returns false if the request needs no data range.
+    /// Begins to read in the current state of the sequencer. Returns false if the request needs no data range.
     pub(super) fn begin_split_read(&mut self, number: u64) -> Result<bool, Finding> {
         let Some(op) = self.clients.op(number).filter(|op| op.request.reads_keys()) else {
             return Ok(false);
@@ -26,13 +26,13 @@ impl Cluster {
         };
         let Some(machine) = process.core.machine_of(op.range()) else { return Ok(false) };
         let Some(layout) = machine.layout() else { return Ok(false) };
-        let (root, limits) = (machine.view(), &machine.config().limits);
+        let (sequencer, limits) = (machine.view(), &machine.config().limits);
         let read = match process.split_reads.remove(&number) {
-            Some(outdated) => outdated.begin_again(&root, kind, limits),
+            Some(outdated) => outdated.begin_again(&sequencer, kind, limits),
             None => {
-                let cache = process.root_caches.entry(op.range()).or_default();
-                let root = cache.of(&root, || Ok(Arc::clone(layout)));
-                root.and_then(|root| Read::begin(root, kind, limits))
+                let cache = process.sequencer_caches.entry(op.range()).or_default();
+                let sequencer = cache.of(&sequencer, || Ok(Arc::clone(layout)));
+                sequencer.and_then(|sequencer| Read::begin(sequencer, kind, limits))
             }
         };
         match read {
@@ -45,7 +45,7 @@ impl Cluster {
     fn advance_read(&mut self, at: NodeId, number: u64, mut read: Read) -> Result<(), Finding> {
         // A frontend only has the views of ranges that were read recently.
         let has_views = self.net.draw(3) > 0;
-        let Some(root) = self.clients.range_of(number) else { return Ok(()) };
+        let Some(sequencer) = self.clients.range_of(number) else { return Ok(()) };
         let Some(process) = self.process(at) else { return Ok(()) };
         let local = |range| process.core.with(range).sound_view(range).filter(|_| has_views);
         match read
@@ -67,12 +67,12 @@ impl Cluster {
                 }
             }
             Ok(ReadStep::Outdated) => {
-                let (token, root) =
-                    (process.next_token(), Catalog::of(&process.core).reference(root));
+                let (token, sequencer) =
+                    (process.next_token(), Catalog::of(&process.core).reference(sequencer));
                 process.split_reads.insert(number, read);
                 process.waiting.insert(token, number);
                 self.tally.count("split read overtaken by a compaction");
-                self.step(at, Input::ReadIndex(root, token))?;
+                self.step(at, Input::ReadIndex(sequencer, token))?;
             }
             Ok(ReadStep::Done(response)) => self.answered(number, Ok(response)),
             Ok(ReadStep::Interrupted) => unreachable!("the views have no monitor"),

@@ -328,7 +328,7 @@ impl Cluster {
         }
         for (range, commit) in output.published.drain(..) {
             self.charge_writes(id, range, &commit);
-            self.observe_root(id, range)?;
+            self.observe_sequencer(id, range)?;
             if let Some(named) = self.with_all_keys((id, range), &commit)? {
                 let rules = self.rules.entry(range).or_default();
                 rules.published(id, &named, self.now).map_err(in_range(id, range))?;
@@ -336,7 +336,9 @@ impl Cluster {
             self.rules.entry(range).or_default().applied_revision(commit.revision.0);
             self.notify_frontend(id, range, Some(commit));
         }
-        if has_new_records && (self.plan.profile.resizes || self.plan.profile.splits_default) {
+        if has_new_records
+            && (self.plan.profile.splits_and_merges || self.plan.profile.splits_default)
+        {
             self.check_descriptors(id)?;
         }
         for range in output.moved.drain(..) {
@@ -366,7 +368,7 @@ impl Cluster {
         self.observe_commit_times(id, &output)?;
         let replaced = output.replaced.clone();
         self.publish(id, &mut output)?;
-        self.observe_heirs(id, &replaced);
+        self.observe_right_hand_ranges(id, &replaced);
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
         output.writes.into_iter().for_each(|write| process.log_queue.write(write));
@@ -382,7 +384,7 @@ impl Cluster {
             self.replied(id, token, reply);
         }
         for (to, token, redirect) in output.redirects {
-            self.tally.count("write redirected to the shard of its root");
+            self.tally.count("write redirected to the shard of its sequencer");
             self.step_shard(id, to, Input::Redirected(token, redirect))?;
         }
         for (token, loader) in output.loaders {
@@ -413,7 +415,7 @@ impl Cluster {
         self.close_unused(id);
         self.check_replicas(id, shard)?;
         if shard == ShardId::FIRST {
-            self.check_checkpoints(id)?;
+            self.check_memtable_flushes(id)?;
         }
         self.send_snapshots(id, shard)?;
         if let Some((peer, range)) = output.rolled_back.first() {
@@ -594,7 +596,7 @@ impl Cluster {
         };
         let is_delivered = matches!(outcome, SnapshotOutcome::Delivered(_));
         self.record_arrival(transfer.number, is_delivered);
-        self.tally.add("resize: skipped by a snapshot", (skips && is_delivered).into());
+        self.tally.add("split or merge: skipped by a snapshot", (skips && is_delivered).into());
         if alive {
             self.check_pin(from, &transfer.out)?;
             let takes = self.draw_us(self.plan.profile.delay_us.1);

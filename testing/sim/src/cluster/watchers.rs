@@ -38,12 +38,12 @@ use crate::profile::Profile;
 
 /// The maximum number of commits that wait for a frontend. If there are more, they are dropped, and the hub continues
 /// from the history.
-const NEWS_MAX: usize = 8;
+const NOTIFICATIONS_MAX: usize = 8;
 /// The interval of progress requests at the end of a simulation.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A notification that the frontend has not processed yet.
-enum News {
+enum Notification {
     Commit(Arc<mvcc::Commit>),
     Missed,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Frontend {
     hub: Hub,
     /// Differs from that of earlier frontends of the process, whose queries may still be answered.
     seed: u64,
-    news: VecDeque<News>,
+    notifications: VecDeque<Notification>,
     /// The time of its next turn.
     turn_at: Option<Duration>,
     /// The streams of the hub, with the indices of their watches.
@@ -89,7 +89,7 @@ impl Frontend {
             used_at: Duration::ZERO,
             hub: Hub::new(config, revision, 0),
             seed,
-            news: VecDeque::new(),
+            notifications: VecDeque::new(),
             turn_at: None,
             streams: Vec::new(),
         }
@@ -99,13 +99,13 @@ impl Frontend {
         !self.streams.is_empty()
     }
 
-    fn notify(&mut self, news: News) -> bool {
-        let much = self.news.len() >= NEWS_MAX;
-        if much || matches!(news, News::Missed) {
-            self.news.clear();
-            self.news.push_back(News::Missed);
+    fn notify(&mut self, notification: Notification) -> bool {
+        let much = self.notifications.len() >= NOTIFICATIONS_MAX;
+        if much || matches!(notification, Notification::Missed) {
+            self.notifications.clear();
+            self.notifications.push_back(Notification::Missed);
         } else {
-            self.news.push_back(news);
+            self.notifications.push_back(notification);
         }
         much
     }
@@ -181,7 +181,7 @@ impl Cluster {
         let next = request.back.map(|back| (self.clients.newest(keyspace) - back).max(1));
         let is_forwarded = number % 2 == 1;
         if is_forwarded {
-            self.post(self.now, Action::TendWatch(number));
+            self.post(self.now, Action::ReconcileWatch(number));
         }
         self.watchers.0.push(Watcher {
             keyspace,
@@ -298,12 +298,12 @@ impl Cluster {
     }
 
     /// Until the faults end, a forwarded watch requests progress and moves to other hubs, and its hub reports lags.
-    pub(super) fn tend_watch(&mut self, number: usize) -> Result<(), Finding> {
+    pub(super) fn reconcile_watch(&mut self, number: usize) -> Result<(), Finding> {
         let Watcher { over, line, keyspace: Keyspace { range, .. }, .. } = self.watchers.0[number];
         if over || self.healed {
             return Ok(());
         }
-        self.post(self.now + self.plan.profile.election() / 4, Action::TendWatch(number));
+        self.post(self.now + self.plan.profile.election() / 4, Action::ReconcileWatch(number));
         let Some(line) = line.filter(|line| self.hosts[&line.node].paused_until <= self.now) else {
             return Ok(());
         };
@@ -340,7 +340,7 @@ impl Cluster {
     ) {
         let lag = self.plan.profile.frontend.lag_us;
         let Some(frontend) = self.frontend(id, range) else { return };
-        if frontend.notify(commit.map_or(News::Missed, News::Commit)) {
+        if frontend.notify(commit.map_or(Notification::Missed, Notification::Commit)) {
             self.tally.count("watch: commits missed");
         }
         let at = self.now + self.draw_us(lag);
@@ -378,10 +378,12 @@ impl Cluster {
         let view = machine.view();
         frontend.hub.set_term(term.0);
         frontend.hub.observe(&view).map_err(broken)?;
-        for news in frontend.news.drain(..) {
-            match news {
-                News::Commit(commit) => frontend.hub.publish(&commit, &view).map_err(broken)?,
-                News::Missed => frontend.hub.jump(view.revision()),
+        for notification in frontend.notifications.drain(..) {
+            match notification {
+                Notification::Commit(commit) => {
+                    frontend.hub.publish(&commit, &view).map_err(broken)?
+                }
+                Notification::Missed => frontend.hub.jump(view.revision()),
             }
         }
         if frontend.hub.next_deadline().is_some_and(|deadline| deadline <= local) {
@@ -421,17 +423,18 @@ impl Cluster {
     fn ask_for_events(
         &mut self,
         id: NodeId,
-        root: RangeId,
+        sequencer: RangeId,
         (number, range, query): (QueryId, RangeId, EventsQuery),
     ) -> Result<(), Finding> {
-        let seed = self.frontend(id, root).map(|frontend| frontend.seed);
+        let seed = self.frontend(id, sequencer).map(|frontend| frontend.seed);
         self.tally.count("watch: page requested");
         self.query(id, range, query.into(), move |cluster, answer| {
             let local = cluster.local(id);
-            if let Some(frontend) = cluster.frontend(id, root).filter(|one| Some(one.seed) == seed)
+            if let Some(frontend) =
+                cluster.frontend(id, sequencer).filter(|one| Some(one.seed) == seed)
             {
                 frontend.hub.answer(local, number, answer.ok().and_then(Answer::into_events));
-                cluster.wake_frontend(id, root, cluster.now);
+                cluster.wake_frontend(id, sequencer, cluster.now);
             }
             Ok(())
         })

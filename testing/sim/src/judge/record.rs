@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use history::record::{
     Answer, Call, Change, Commit, Compact, Compare, Delete, Event, Failure, Get, KeyValue,
-    LeaseGrant, LeaseId, LeaseKeepAlive, LeaseRevoke, Outcome, Put, Relation, Revision, Span, Step,
-    Target, Time, Txn, WatchContent, WatchEvent,
+    LeaseGrant, LeaseId, LeaseKeepAlive, LeaseRevoke, Outcome, Put, Relation, Revision, Span,
+    Target, Time, Txn, TxnStep, WatchContent, WatchEvent,
 };
 use keyspace::{Effect, Error, Request, Response};
 use prost::Message as _;
@@ -80,12 +80,12 @@ fn txn(request: &pb::TxnRequest) -> Txn {
     }
 }
 
-fn step(op: &pb::RequestOp) -> Option<Step> {
+fn step(op: &pb::RequestOp) -> Option<TxnStep> {
     Some(match op.request.as_ref()? {
-        pb::request_op::Request::RequestRange(range) => Step::Get(get(range)),
-        pb::request_op::Request::RequestPut(request) => Step::Put(put(request)),
-        pb::request_op::Request::RequestDeleteRange(request) => Step::Delete(delete(request)),
-        pb::request_op::Request::RequestTxn(request) => Step::Txn(txn(request)),
+        pb::request_op::Request::RequestRange(range) => TxnStep::Get(get(range)),
+        pb::request_op::Request::RequestPut(request) => TxnStep::Put(put(request)),
+        pb::request_op::Request::RequestDeleteRange(request) => TxnStep::Delete(delete(request)),
+        pb::request_op::Request::RequestTxn(request) => TxnStep::Txn(txn(request)),
     })
 }
 

@@ -25,7 +25,7 @@ fn some_seeds_are_clean() {
 
 #[test]
 fn a_seed_with_splits_and_merges_is_clean() {
-    assert_clean("3 --resize", &Plan::draw_resized(3));
+    assert_clean("3 --split-merge", &Plan::draw_split_merge(3));
 }
 
 /// The search ends with the first seed in which the members change while `default` is split.

@@ -55,24 +55,24 @@ mod every_variant_is_caught {
         stores_term_without_vote: "StoresTermWithoutVote", 1..=10;
         skips_directory_sync: "SkipsDirectorySync", 6..=15;
         resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
-        repeats_after_lost_connection: "RepeatsAfterLostConnection", 6..=105;
-        repeats_in_next_term: "RepeatsInNextTerm", 45..=144;
+        retries_after_lost_connection: "RetriesAfterLostConnection", 6..=105;
+        retries_in_next_term: "RetriesInNextTerm", 45..=144;
         never_relays: "NeverRelays", 17..=1016;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
         alarms_for_one_dead_node: "AlarmsForOneDeadNode", 49..=248;
         hides_full_disks: "HidesFullDisks", 139..=538;
-        writes_checkpoint_before_log: "WritesCheckpointBeforeLog", 1..=20;
+        writes_memtable_flush_before_log: "WritesMemtableFlushBeforeLog", 1..=20;
         waits_for_report_of_leader: "WaitsForReportOfLeader", 92..=291;
         stays_full: "StaysFull", 5..=64;
         never_reports_log_space: "NeverReportsLogSpace", 1..=60;
-        never_repeats_checkpoint: "NeverRepeatsCheckpoint", 1..=60;
+        never_retries_memtable_flush: "NeverRetriesMemtableFlush", 1..=60;
         ignores_failed_snapshot: "IgnoresFailedSnapshot", 1..=60;
         ignores_failed_import: "IgnoresFailedImport", 10..=69;
         leaves_snapshot_in_staging: "LeavesSnapshotInStaging", 3..=62;
         forgets_replica_too_early: "ForgetsReplicaTooEarly", 207..=306;
-        founds_replica_again: "FoundsReplicaAgain", 1..=60;
+        bootstraps_replica_again: "BootstrapsReplicaAgain", 1..=60;
         removes_member_with_replicas: "RemovesMemberWithReplicas", 10..=126;
-        sleeps_with_leases: "SleepsWithLeases", 4..=63;
+        hibernates_with_leases: "HibernatesWithLeases", 4..=63;
         adds_replica_too_early: "AddsReplicaTooEarly", 9..=64;
         balances_without_margin: "BalancesWithoutMargin", 1..=60;
         erases_replica_too_early: "ErasesReplicaTooEarly", 107..=206;
@@ -81,7 +81,7 @@ mod every_variant_is_caught {
         reuses_replica_id: "ReusesReplicaId", 13..=67;
         serves_replaced_replica: "ServesReplacedReplica", 1..=60;
         transfers_to_lagging_replica: "TransfersToLaggingReplica", 6..=65;
-        paces_late_checkpoints: "PacesLateCheckpoints", 7..=66;
+        paces_late_memtable_flushes: "PacesLateMemtableFlushes", 7..=66;
         ignores_new_members: "IgnoresNewMembers", 5..=64;
         waits_for_dead_loader: "WaitsForDeadLoader", 40..=139;
         bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 17..=416;
@@ -90,14 +90,14 @@ mod every_variant_is_caught {
         watches_moved_replica: "WatchesMovedReplica", 5..=64;
         never_reads_ahead: "NeverReadsAhead", 3..=202;
         reuses_name_before_other_shard: "ReusesNameBeforeOtherShard", 39..=238;
-        shard_acts_before_checkpoint: "ShardActsBeforeCheckpoint", 19..=218;
-        stuck_shard_keeps_leaders: "StuckShardKeepsLeaders", 15..=214;
+        shard_acts_before_memtable_flush: "ShardActsBeforeMemtableFlush", 19..=218;
+        stalled_shard_keeps_leaders: "StalledShardKeepsLeaders", 15..=214;
         trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 5..=404;
         sends_snapshot_during_split: "SendsSnapshotDuringSplit", 47..=246;
         ends_merge_before_last_step: "EndsMergeBeforeLastStep", 48..=247;
         copy_keeps_backups: "CopyKeepsBackups", 1..=100;
         copy_keeps_timelines: "CopyKeepsTimelines", 1..=100;
-        sleeps_before_upload: "SleepsBeforeUpload", 4..=63;
+        hibernates_before_upload: "HibernatesBeforeUpload", 4..=63;
         confirms_despite_proposals: "ConfirmsDespiteProposals", 5..=104;
         backs_up_constrained_keyspace: "BacksUpConstrainedKeyspace", 1..=60;
     }
@@ -164,7 +164,7 @@ mod every_variant_is_caught {
             ("ExpiresBaseOfKeptMoment", 5, "a moment remains for its retention"),
         ] {
             search.variant(name, None, first..=200, |seed| {
-                let mut plan = Plan::draw_resized(seed);
+                let mut plan = Plan::draw_split_merge(seed);
                 plan.add_backups(1);
                 let violation = sim::run(&plan, Detail::Nothing).violation;
                 violation
@@ -191,14 +191,14 @@ mod every_variant_is_caught {
         search.end();
     }
 
-    /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
-    /// checkpoint notices it with an assertion.
+    /// A node misses a split, receives a snapshot of the right-hand range, and applies the split afterwards. If that overwrites the
+    /// right-hand range, its next memtable flush notices it with an assertion.
     #[test]
     #[ignore = "night: searches for seeds"]
     fn late_split_keeps_newer_replica() {
-        let violation = |seed| sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+        let violation = |seed| sim::run(&Plan::draw_split_merge(seed), Detail::Nothing).violation;
         let (mut search, last) = (Search::new("late split"), std::cell::Cell::new(0));
-        search.variant("OverwritesNewerHeir", None, 174..=373, |seed| {
+        search.variant("OverwritesNewerRightHand", None, 174..=373, |seed| {
             last.set(seed);
             violation(seed).map_or(Ok(()), |violation| Err(violation.to_string()))
         });
@@ -212,7 +212,7 @@ mod every_variant_is_caught {
     fn a_recovery_takes_its_revision_from_the_clock() {
         let mut search = Search::new("forks");
         search.variant("BumpsByConstant", None, 1..=100, |seed| {
-            let violation = sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+            let violation = sim::run(&Plan::draw_split_merge(seed), Detail::Nothing).violation;
             violation.map_or(Ok(()), |violation| Err(violation.to_string()))
         });
         search.end();
@@ -230,13 +230,14 @@ mod every_variant_is_caught {
         search.end();
     }
 
-    /// The shard of a blank heir reads the engine after another shard has written the keys. The state notices that with an assertion.
+    /// The shard of an uninitialized right-hand range reads the engine after another shard has written the keys. The state notices that
+    /// with an assertion.
     #[test]
     #[ignore = "night: searches for seeds"]
-    fn lent_heir_keeps_its_snapshot() {
+    fn lent_right_hand_keeps_its_snapshot() {
         let mut search = Search::new("loans");
-        search.variant("ReloadsLentHeir", None, 1..=60, |seed| {
-            let violation = sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+        search.variant("ReloadsLentRightHand", None, 1..=60, |seed| {
+            let violation = sim::run(&Plan::draw_split_merge(seed), Detail::Nothing).violation;
             violation.map_or(Ok(()), |violation| Err(violation.to_string()))
         });
         search.end();

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::objects::Kind;
-use super::{KubernetesConfig, Step};
+use super::{KubernetesConfig, StepResult};
 use crate::load::{connection, wait_until_due};
 use crate::report::Tally;
 use crate::revisions::mod_revision;
@@ -98,7 +98,7 @@ pub(super) struct ApiServer {
     /// Tells the watch of the pods to request its progress.
     progress_wanted: Notify,
     in_flight: Cell<usize>,
-    results: RefCell<Step>,
+    results: RefCell<StepResult>,
 }
 
 impl ApiServer {
@@ -305,9 +305,9 @@ impl ApiServer {
     }
 
     /// Sends the requests of this number of nodes for some time, and returns the results.
-    pub(super) async fn step(self: &Rc<Self>, nodes: u64, duration: Duration) -> Step {
+    pub(super) async fn step(self: &Rc<Self>, nodes: u64, duration: Duration) -> StepResult {
         self.halves.borrow_mut().clear();
-        self.results.replace(Step { nodes, ..Step::default() });
+        self.results.replace(StepResult { nodes, ..StepResult::default() });
         let start = Instant::now();
         // An API server starts.
         for kind in Kind::ALL {
@@ -343,7 +343,7 @@ impl ApiServer {
         if missing() > 0 {
             step.events.errors.insert("missing event".to_owned(), missing());
         }
-        Step { elapsed, ..step }
+        StepResult { elapsed, ..step }
     }
 
     /// Starts a task at regular times, whether or not the earlier ones have ended.
@@ -511,7 +511,7 @@ impl ApiServer {
     /// Adds the result of a request to the tally that `to` selects.
     fn record(
         &self,
-        to: fn(&mut Step) -> &mut Tally,
+        to: fn(&mut StepResult) -> &mut Tally,
         begin: Instant,
         result: Result<(), RequestError>,
     ) {

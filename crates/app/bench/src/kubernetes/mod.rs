@@ -12,9 +12,9 @@
 //! | a client lists pods, and the API server checks that its cache is current (a progress notification) | every minute |
 //! | a controller lists 500 pods of its page at one revision | every 10 min |
 //!
-//! For each number of nodes, an API server starts and reads all objects, with RangeStream if the server supports it. It
-//! watches each kind of object, with previous values and progress notifications, and compacts the history every 5 minutes. Events expire: up to 1,000 of them share a lease. All updates compare the revision, as in
-//! `txn`.
+//! For each number of nodes, an API server starts and reads all objects, with RangeStream if the server supports it. It watches each kind
+//! of object, with previous values and progress notifications, and compacts the history every 5 minutes. Events expire: up to 1,000 of them
+//! share a lease. All updates compare the revision, as in `txn`.
 //!
 //! # The number of nodes
 //!
@@ -50,7 +50,7 @@ pub struct KubernetesConfig {
     pub client: Config,
     /// A separate keyspace for events, as with `--etcd-servers-overrides` of API servers.
     pub events_keyspace: Option<String>,
-    /// Another one for the leases of the nodes.
+    /// A separate keyspace for the leases of the nodes.
     pub leases_keyspace: Option<String>,
     /// The number of connections, distributed over the endpoints.
     pub connections: usize,
@@ -74,7 +74,7 @@ pub struct KubernetesConfig {
 
 /// The result for a number of nodes.
 #[derive(Debug, Clone, Default)]
-pub struct Step {
+pub struct StepResult {
     /// The number of nodes whose requests were sent.
     pub nodes: u64,
     /// Successful and failed writes.
@@ -93,7 +93,7 @@ pub struct Step {
 #[derive(Debug, Clone)]
 pub struct KubernetesReport {
     /// The results.
-    pub steps: Vec<Step>,
+    pub steps: Vec<StepResult>,
     /// The time within which 99 % of the requests must be complete.
     pub latency_max: Duration,
 }
@@ -105,7 +105,7 @@ pub struct KubernetesReport {
 /// the measurement.
 pub fn run(
     config: &KubernetesConfig,
-    measured: impl FnMut(&Step),
+    measured: impl FnMut(&StepResult),
 ) -> Result<KubernetesReport, BenchError> {
     if config.nodes == 0 || config.connections == 0 || config.duration.is_zero() {
         return Err(BenchError::Config("nodes, connections and duration must not be 0".into()));
@@ -128,7 +128,7 @@ pub fn run(
 
 async fn measure(
     config: &KubernetesConfig,
-    mut measured: impl FnMut(&Step),
+    mut measured: impl FnMut(&StepResult),
 ) -> Result<KubernetesReport, BenchError> {
     let server = Rc::new(ApiServer::new(config));
     let objects = bar(config.progress, Some(server.objects()), "creating objects");
@@ -161,7 +161,7 @@ fn nodes(config: &KubernetesConfig, factor: f64) -> u64 {
     (config.nodes as f64 * factor).round().max(1.0) as u64
 }
 
-impl Step {
+impl StepResult {
     fn is_fast_enough(&self, latency_max: Duration) -> bool {
         let is_fast = |tally: &Tally| {
             let p99 = Duration::from_micros(tally.latencies_us.value_at_percentile(99.0));
@@ -179,7 +179,7 @@ impl KubernetesReport {
     /// The highest number of nodes for which the store was fast enough, and the lowest for which it was not.
     #[must_use]
     pub fn limits(&self) -> (Option<u64>, Option<u64>) {
-        let (fast, slow): (Vec<&Step>, Vec<&Step>) =
+        let (fast, slow): (Vec<&StepResult>, Vec<&StepResult>) =
             self.steps.iter().partition(|step| step.is_fast_enough(self.latency_max));
         let slowest = slow.iter().map(|step| step.nodes).min();
         // A random pause can make a step too slow although the store could serve more.
@@ -205,7 +205,7 @@ impl KubernetesReport {
     #[must_use]
     pub fn summary(&self) -> String {
         let mut out = String::new();
-        for (text, count) in self.steps.iter().flat_map(Step::errors) {
+        for (text, count) in self.steps.iter().flat_map(StepResult::errors) {
             let _infallible = writeln!(out, "  {count} x {text}");
         }
         let limit = self.latency_max.as_secs_f64() * 1000.0;
@@ -257,8 +257,8 @@ impl KubernetesReport {
     }
 }
 
-impl Step {
-    /// The headings of [`Step::row`].
+impl StepResult {
+    /// The headings of [`StepResult::row`].
     pub const HEADINGS: &str = "   nodes    writes/s     p50     p99 ms     reads/s     p50     p99 ms   lists p99 ms   events p99 ms   failed\n";
 
     /// Formats the result as a row of a table.
@@ -296,7 +296,7 @@ mod tests {
 
     fn report(steps: &[(u64, u64)]) -> KubernetesReport {
         let steps = steps.iter().map(|&(nodes, ms)| {
-            let mut step = Step { nodes, ..Step::default() };
+            let mut step = StepResult { nodes, ..StepResult::default() };
             step.writes.record(Duration::from_millis(ms));
             step.reads.record(Duration::from_millis(1));
             step

@@ -53,7 +53,7 @@ pub(crate) enum BackupCommand {
         #[arg(long, conflicts_with = "only")]
         url: Option<String>,
     },
-    /// Upload the whole state again, after objects were lost or damaged
+    /// Upload the whole state again, after objects were lost or corrupted
     ///
     /// Each keyspace begins a new chain. The old one remains for the retention time.
     Restart {
@@ -70,7 +70,7 @@ pub(crate) enum BackupCommand {
     ///
     /// A chain can restore each revision and time between its ends. With --from, the command needs no cluster.
     List(InspectArgs),
-    /// Read and check all objects, and fail if one is missing or damaged
+    /// Read and check all objects, and fail if one is missing or corrupt
     ///
     /// The command also reads the newest state of each keyspace, as a restore does. With --from, it needs no cluster.
     Verify(InspectArgs),
@@ -91,7 +91,7 @@ impl BackupCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// If any part of it fails. Each command can be repeated.
+    /// If any part of it fails. Each command can be retried.
     pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
         match self {
             Self::Enable(args) => args.run(cluster).await,

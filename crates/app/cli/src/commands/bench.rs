@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bench::kubernetes::{KubernetesConfig, Step};
+use bench::kubernetes::{KubernetesConfig, StepResult};
 use bench::watch::WatchConfig;
 use bench::{Distribution, Keys, LoadConfig, Operation, Until};
 
@@ -240,9 +240,9 @@ impl Nodes {
             return print_text(&format!("{}\n", report.json()));
         }
         // The search takes minutes, so each result is printed at once.
-        print_text(Step::HEADINGS)?;
+        print_text(StepResult::HEADINGS)?;
         let mut printed = Ok(());
-        let print = |step: &Step| printed = print_text(&step.row());
+        let print = |step: &StepResult| printed = print_text(&step.row());
         let report = bench::kubernetes::run(&config, print).map_err(Exit::failed)?;
         printed?;
         print_text(&report.summary())

@@ -141,8 +141,8 @@ fn is_in(job: &pb::Job, stage: Stage) -> bool {
     status(job).stage == stage.name()
 }
 
-/// Repeats a call whose outcome is unknown, for example because its node has died.
-async fn repeated(call: impl AsyncFn() -> client::Result<pb::Job>) -> Result<pb::Job> {
+/// Retries a call whose outcome is unknown, for example because its node has died.
+async fn with_retries(call: impl AsyncFn() -> client::Result<pb::Job>) -> Result<pb::Job> {
     for _ in 1..ATTEMPTS_MAX {
         match call().await {
             Err(error) if error.effect() == client::Effect::Unknown => {}
@@ -152,7 +152,7 @@ async fn repeated(call: impl AsyncFn() -> client::Result<pb::Job>) -> Result<pb:
     Ok(call().await?)
 }
 
-/// The nodes have other working directories.
+/// Makes a path absolute, because the nodes have other working directories. Returns an empty string for `None`.
 fn absolute(file: Option<&Path>) -> Result<String> {
     let path = file.map(std::path::absolute).transpose().map_err(Exit::bad_args)?;
     Ok(path.unwrap_or_default().to_string_lossy().into_owned())
@@ -181,7 +181,7 @@ impl FollowArgs {
         if name == catalog::DEFAULT_KEYSPACE {
             clients.extend(self.later_administrator(client)?);
         }
-        let id = repeated(async || client.follow(&request).await).await?.id;
+        let id = with_retries(async || client.follow(&request).await).await?.id;
         let is_settled = |job: &pb::Job| {
             !is_in(job, Stage::Copying) && ["", SUPERSEDED].contains(&status(job).trouble.as_str())
         };
@@ -198,7 +198,8 @@ impl FollowArgs {
         Ok((job, text))
     }
 
-    /// The administrators change while the command waits. It then continues as the user that copies.
+    /// Returns a client that logs in as the source's user, if the options name one. The administrators change while the command waits, and
+    /// the command then continues with this client.
     fn later_administrator(&self, client: &Client) -> Result<Option<Client>> {
         let Some((name, file)) = self.from_user.clone().zip(self.from_password_file.as_ref())
         else {
@@ -218,7 +219,7 @@ impl FollowArgs {
 
 async fn promote(client: &Client, request: &pb::FollowEndRequest) -> Result<(pb::Job, String)> {
     let name = &request.name;
-    let begun = repeated(async || client.promote(request).await).await?;
+    let begun = with_retries(async || client.promote(request).await).await?;
     // A node that lags still shows the result of an earlier promotion.
     let has_failed = |job: &pb::Job| {
         let now = status(job);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use client::Client;
 use proto::quoratepb::{self as pb, backup_event::Kind};
 
-/// No remaining node knows of a lost write, so only the operator can repeat it.
+/// The warning after writes were lost. No remaining node knows of a lost write, so only the operator can make it again.
 pub(super) const LOST_PROTECTION: &str = "The lost writes may include new guards, and changes of users and roles. A prefix whose guard is lost \
                                           accepts old fencing tokens. Check `quorate guard list`, the users and the roles. With --auth-token jwt, replace the key.";
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use catalog::Catalog as _;
 use storage::DataDirError;
-use storage::inspect::{Damage, InspectError, Inspector, LogRecord, Replica};
+use storage::inspect::{Corruption, InspectError, Inspector, LogRecord, Replica};
 
 use crate::exit::{Exit, Result};
 use crate::print::{Format, Style, inspect, print};
@@ -14,15 +14,15 @@ use crate::print::{Format, Style, inspect, print};
 /// Read the data directory of a stopped node, and verify its checksums
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
-A node stores each write in its log first. From time to time a checkpoint writes the state of a range
+A node stores each write in its log first. From time to time a flush writes the state of a range
 to the files of the engine. Without a command, this prints a summary of both.
 
 Stop the node first, or use a copy of its directory. The command changes nothing, and only needs
-the permission to read. The exit code is 65 if it finds damage.
+the permission to read. The exit code is 65 if it finds corruption.
 
 Examples:
   quorate inspect --data-dir /var/lib/quorate/data
-  quorate inspect verify                  is anything damaged, and where?
+  quorate inspect verify                  is anything corrupt, and where?
   quorate inspect ranges                  how far has each replica come?
   quorate inspect log --range 1 | tail    what did a replica write last?
   quorate inspect files -w json")]
@@ -46,12 +46,12 @@ pub(crate) struct InspectArgs {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 enum InspectCommand {
-    /// List the replicas with their Raft state and their last checkpoint
+    /// List the replicas with their Raft state and their flushed state
     #[command(after_help = "\
 TERM, VOTE and COMMIT are the hard state of Raft. The log has the entries FIRST to LAST.
-APPLIED is the last entry in the checkpoint. REVISION, KEYS and SIZE describe that checkpoint, so they
+APPLIED is the last flushed entry. REVISION, KEYS and SIZE describe the flushed state, so they
 lack later entries; the next start applies those again. SIZE includes the history, uncompressed.
-KEYSPACE comes from the checkpoint of range 1, the catalog, so it is missing for a newer range.")]
+KEYSPACE comes from the flushed state of range 1, the catalog, so it is missing for a newer range.")]
     Ranges,
     /// List the records of the log, the oldest first
     #[command(after_help = "\
@@ -59,7 +59,7 @@ An `entry` replaces the entries of its range from its index on. `carried` is a c
 old file. `state` stores the hard state of Raft, and removes the entries up to its index. `reset`
 removes all entries, and `forget` the range. The node also keeps its liveness record in the log.
 
-The list includes replaced records, and continues after damage. -w json prints an object per line.")]
+The list includes replaced records, and continues after corruption. -w json prints an object per line.")]
     Log {
         /// List only the records of this range
         #[arg(long, value_name = "ID")]
@@ -74,10 +74,10 @@ The engine has four tables, which all ranges share. A table consists of runs; ru
 A run uses slices of files. DISK is the size of a file, ROWS that of its rows before compression, and
 USED that of the rows in its slices.")]
     Files,
-    /// Verify all checksums, and name the file and the offset of each damage
+    /// Verify all checksums, and name the file and the offset of each corruption
     #[command(after_help = "\
-An incomplete write at the end of the log is no damage: no client has received a response for it.
-`quorate repair` restores a damaged node from the others.")]
+An incomplete write at the end of the log is not corruption: no client has received a response for it.
+`quorate repair` restores a corrupt node from the others.")]
     Verify,
 }
 
@@ -85,7 +85,7 @@ impl InspectArgs {
     /// Runs the command.
     ///
     /// # Errors
-    /// If a node uses the directory, or the directory is damaged or cannot be read.
+    /// If a node uses the directory, or the directory is corrupt or cannot be read.
     pub(crate) fn run(self, style: Style) -> Result<()> {
         let inspector = Inspector::open(&self.data_dir, self.wal_dir.as_deref())?;
         match self.command {
@@ -103,10 +103,10 @@ impl InspectArgs {
             Some(InspectCommand::Verify) => {
                 let verified = inspector.verify();
                 print(&inspect::verified(&verified), style)?;
-                match verified.damage.is_empty() {
+                match verified.corruption.is_empty() {
                     true => Ok(()),
-                    false => Err(Exit::damaged(
-                        "the data is damaged. `quorate repair` restores it from the other nodes",
+                    false => Err(Exit::corrupt(
+                        "the data is corrupt. `quorate repair` restores it from the other nodes",
                     )),
                 }
             }
@@ -114,15 +114,15 @@ impl InspectArgs {
     }
 }
 
-/// The names of the keyspaces by their ranges, as far as the checkpoint of the catalog has them.
+/// The names of the keyspaces by their ranges, as far as the flushed state of the catalog has them.
 fn keyspaces(inspector: &Inspector, replicas: &BTreeMap<u64, Replica>) -> BTreeMap<u64, String> {
     let system = catalog::SYSTEM_RANGE.0;
-    let checkpoint = replicas.get(&system).and_then(|replica| replica.checkpoint);
-    let view = checkpoint.and_then(|checkpoint| inspector.view(system, &checkpoint));
+    let flushed_state = replicas.get(&system).and_then(|replica| replica.flushed_state);
+    let view = flushed_state.and_then(|state| inspector.view(system, &state));
     let placed = view.and_then(|view| view.all_placed().ok()).unwrap_or_default();
-    let name = |one: &catalog::Placed| match one.range.root() {
+    let name = |one: &catalog::Placed| match one.range.sequencer() {
         Some(_) => format!("{} (from {})", one.keyspace.name, mvcc::shown_key(&one.range.start)),
-        None if one.is_root() => format!("{} (root)", one.keyspace.name),
+        None if one.is_sequencer() => format!("{} (sequencer)", one.keyspace.name),
         None => one.keyspace.name.clone(),
     };
     let names = placed.iter().map(|one| (one.range.id().0, name(one)));
@@ -165,8 +165,8 @@ impl From<InspectError> for Exit {
     }
 }
 
-impl From<Damage> for Exit {
-    fn from(damage: Damage) -> Self {
-        Self::damaged(format!("{damage}. `quorate inspect verify` lists all damage"))
+impl From<Corruption> for Exit {
+    fn from(corruption: Corruption) -> Self {
+        Self::corrupt(format!("{corruption}. `quorate inspect verify` lists all corruption"))
     }
 }

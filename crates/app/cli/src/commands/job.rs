@@ -75,7 +75,7 @@ pub(super) async fn wait(
     wait_as_any(std::slice::from_ref(client), id, suffices).await
 }
 
-/// Like [`wait`], for a job that changes the administrators. After each error, the next client asks.
+/// Like [`wait`], for a job that changes the administrators. After each error, it tries the next of the `clients`.
 pub(super) async fn wait_as_any(
     clients: &[Client],
     id: u64,

@@ -99,7 +99,7 @@ pub(crate) enum KeyspaceCommand {
     },
     #[command(flatten)]
     Follow(super::follow::FollowCommand),
-    /// Start again what the cluster has paused: isolated replicas, a job, or service discovery
+    /// Start again what the cluster has paused: quarantined replicas, a job, or service discovery
     ///
     /// They have crashed or stalled nodes twice, or a restore has exceeded its quota. Remove the cause first, for example with more memory,
     /// a newer version or a higher quota. Otherwise the same happens again.
@@ -421,7 +421,7 @@ async fn wait_for_replicas(client: &Client, name: &str) -> Result<pb::Keyspace> 
         tokio::time::sleep(RETRY_POLL).await;
         // The call fails while the nodes crash again.
         let ranges = client.ranges(name, None).await.unwrap_or_default();
-        if let Some(range) = ranges.iter().find(|range| !range.isolated.is_empty()) {
+        if let Some(range) = ranges.iter().find(|range| !range.quarantined.is_empty()) {
             let problems = range.problems.join("; ");
             return Err(Exit::failed(format!("{problems} again: see the log of this node")));
         }

@@ -157,7 +157,7 @@ impl Holder<'_> {
             return Err(Exit::interrupted("interrupted while waiting: the command has not run"));
         };
         let outcome = self.hold(&lock).await;
-        // The exit code must say whether the work is done, or a script would repeat it.
+        // The exit code must say whether the work is done, or a script would retry it.
         if let Err(error) = lock.release().await {
             eprintln!("Warning: {} may remain until its lease expires: {error}", self.title);
         }

@@ -55,7 +55,7 @@ pub(crate) struct Global {
     /// The client addresses of the members, separated by commas
     ///
     /// One address is enough, because every member accepts all commands and forwards them to the leader if necessary.
-    /// If a member does not respond, the client tries the next address. It repeats a write only if the first attempt
+    /// If a member does not respond, the client tries the next address. It retries a write only if the first attempt
     /// certainly changed nothing.
     #[arg(
         long,

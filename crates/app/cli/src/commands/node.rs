@@ -18,7 +18,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A command that waits gives up if it has seen no progress, or no response, for this time.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// How often `decommission` pauses for [`POLL`] and repeats its request. As in etcd, a voter only counts for the
+/// How often `decommission` pauses for [`POLL`] and retries its request. As in etcd, a voter only counts for the
 /// remaining quorum after it has been connected for 5 s.
 const REMOVAL_PAUSES: u32 = 40;
 
@@ -176,7 +176,7 @@ pub(super) async fn wait_for(
     }
 }
 
-/// A number of one node, or 0 if it was removed.
+/// Returns `number` of the node with this id, or 0 if the node was removed.
 pub(super) fn of_node(
     cluster: &pb::NodeListResponse,
     id: u64,

@@ -17,10 +17,10 @@ use crate::print::print;
 
 /// How often a command checks its range.
 const POLL: Duration = Duration::from_millis(100);
-/// It says what it waits for after this time.
+/// After this time, a command prints what it waits for.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 
-/// It gives up if the range has neither moved nor arrived for this time. A move itself takes as long as its data needs.
+/// A command gives up if the range has neither moved nor arrived for this time. A move itself takes as long as its data needs.
 const STALL_MAX: Duration = Duration::from_secs(30);
 /// A range also refuses a merge while an entry without keys is in flight. So `range merge` asks again after one and two seconds.
 const MERGE_ATTEMPTS: u64 = 3;
@@ -44,7 +44,7 @@ pub(crate) enum RangeCommand {
         node: Option<String>,
         /// Only those that are moving, have no leader, or violate a rule
         #[arg(long)]
-        unsettled: bool,
+        unconverged: bool,
     },
     /// Show the range of --keyspace that has a key, or would have it
     Locate {
@@ -106,7 +106,7 @@ impl RangeCommand {
         };
         let name = selected.unwrap_or(catalog::DEFAULT_KEYSPACE);
         let ranges = match self {
-            Self::List { node, unsettled } => {
+            Self::List { node, unconverged } => {
                 let (id, mut ranges) = (id_of(node)?, list(client, selected).await?);
                 ranges.retain(|one| {
                     id == 0
@@ -115,7 +115,7 @@ impl RangeCommand {
                             .any(|ids| ids.contains(&id))
                 });
                 ranges.retain(|one| {
-                    !unsettled
+                    !unconverged
                         || one.leader == 0
                         || !one.move_reason.is_empty()
                         || !one.problems.is_empty()

@@ -59,10 +59,12 @@ impl RecoverArgs {
             return super::refill::run(client, name, self.from.as_deref()).await;
         }
         let pb::NodeListResponse { nodes, problems, .. } = node::list(client).await?;
-        if let Some(isolated) = problems.iter().find(|problem| problem.kind == "isolated") {
+        if let Some(quarantined) =
+            problems.iter().find(|problem| problem.kind == "quarantined_replicas")
+        {
             let text = format!(
                 "{}. A recovery does not help these replicas, and they still have their data",
-                isolated.text
+                quarantined.text
             );
             if nodes.iter().all(|node| node.health == "up") && self.lost.is_none() {
                 return Err(Exit::failed(format!("{text}: see `quorate status`")));

@@ -19,11 +19,11 @@ const POLL: Duration = Duration::from_millis(200);
 /// Replaces all lost data ranges of a keyspace. `from` is a snapshot or the directory of a backup. Without it, the new ranges are empty.
 ///
 /// # Errors
-/// If the keyspace has no such range, or a step fails. The command can be repeated then.
+/// If the keyspace has no such range, or a step fails. The command can be retried then.
 pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Result<()> {
     let mut lost = client.ranges(name, None).await?;
-    let root = lost.first().cloned().unwrap_or_default();
-    if root.state() == KeyspaceState::Lost {
+    let sequencer = lost.first().cloned().unwrap_or_default();
+    if sequencer.state() == KeyspaceState::Lost {
         return Err(Exit::failed(format!(
             "keyspace {name} has no replica left, so there is nothing to keep. Restore it: see `quorate backup restore --help`"
         )));
@@ -47,7 +47,7 @@ pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Res
             "the snapshot has no key of the lost ranges. If that is correct, use --empty",
         ));
     }
-    let mut highest = root.revision;
+    let mut highest = sequencer.revision;
     for range in &lost {
         match &snapshot {
             Some(snapshot) => highest = highest.max(fill(client, range, snapshot).await?),
@@ -135,7 +135,7 @@ async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> R
     Ok(view.revision().0)
 }
 
-/// Waits until the root has taken over the new ranges, which bumps its revision. Returns that revision.
+/// Waits until the sequencer has taken over the new ranges, which bumps its revision. Returns that revision.
 async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
     // Each node updates its problems at intervals. Until then, `quorate status` would advise another refill.
     let is_loss = |problem: &pb::Problem| {
@@ -143,14 +143,14 @@ async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
     };
     loop {
         let ranges = client.ranges(name, None).await.unwrap_or_default();
-        // While other ranges were lost, the root may have bumped alone. The new ranges serve only after its last bump.
-        if let Some(root) = ranges.first()
-            && root.revision > before
-            && !root.problems.iter().any(|problem| problem == catalog::OWES_BUMP)
+        // While other ranges were lost, the sequencer may have bumped alone. The new ranges serve only after its last bump.
+        if let Some(sequencer) = ranges.first()
+            && sequencer.revision > before
+            && !sequencer.problems.iter().any(|problem| problem == catalog::OWES_BUMP)
             && ranges.iter().all(|range| range.leader != 0)
             && super::node::list(client).await.is_ok_and(|list| !list.problems.iter().any(is_loss))
         {
-            return root.revision;
+            return sequencer.revision;
         }
         tokio::time::sleep(POLL).await;
     }

@@ -1,4 +1,4 @@
-//! `node replace` and `repair`: a new member takes the place of one that is dead or damaged.
+//! `node replace` and `repair`: a new member takes the place of one that is dead or corrupt.
 //!
 //! A member that has lost its data has also lost its votes and promises, so it cannot continue under its old id. Both
 //! commands therefore begin a job, in which the cluster takes these steps:
@@ -9,7 +9,7 @@
 //!
 //! In a cluster that grows with tokens, the new node joins with a token instead, and the old one is decommissioned afterwards.
 //!
-//! After an interruption, both commands can be repeated.
+//! After an interruption, both commands can be retried.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -107,7 +107,7 @@ impl ReplaceArgs {
     }
 }
 
-/// Restore a damaged member from the other members
+/// Restore a corrupt member from the other members
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     args_override_self = true,
@@ -251,7 +251,7 @@ impl RepairArgs {
         let cluster_id = runtime.block_on(super::node::list(&client))?.cluster_id;
         let old = identify(&node_config, &stopped, cluster_id, &list)?;
         let urls = &node_config.advertise_peer_urls;
-        // A learner that has a name was one before. One without a name is left from an interrupted repair.
+        // A learner with a name was a learner before the repair. A learner without a name is left from an interrupted repair.
         let was_learner = old.is_some_and(|old| old.is_learner && !old.name.is_empty());
         let begun = exchange(&client, &list.members, old.map(|old| old.id), urls, was_learner);
         let Exchange { job, added } = runtime.block_on(begun)?;

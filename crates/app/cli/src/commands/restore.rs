@@ -148,7 +148,7 @@ impl RestoreArgs {
 /// Whether the restore of a snapshot needs a bump. Guards do, or the fencing tokens since the backup would be given out again.
 ///
 /// # Errors
-/// If the snapshot is part of a damaged backup.
+/// If the snapshot is part of a corrupt backup.
 pub(super) fn needs_bump(file: &Path, given: Option<u64>) -> Result<bool> {
     if super::backup::guards_of(file)?.list().is_empty() {
         return Ok(false);
@@ -202,7 +202,7 @@ pub(super) fn without_history(file: &Path, dir: &Path) -> Result<mvcc::View> {
     })
 }
 
-/// Passes the chunks of a restored state to `send`, until that returns false. With boundaries, these are the states of the root and of
+/// Passes the chunks of a restored state to `send`, until that returns false. With boundaries, these are the states of the sequencer and of
 /// the data ranges, with an empty chunk between two. The temporary directory has one of them at a time.
 ///
 /// # Errors
@@ -235,7 +235,7 @@ pub(super) fn export(
 /// Verifies the checksum of a snapshot, and returns its revision.
 ///
 /// # Errors
-/// If the snapshot is damaged, or cannot be read.
+/// If the snapshot is corrupt, or cannot be read.
 pub(super) fn verified_revision(file: &Path) -> Result<i64> {
     Ok(Backup::open(file, false)?.revisions(0)?.revision.0)
 }

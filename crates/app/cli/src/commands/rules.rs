@@ -33,7 +33,7 @@ impl Rules {
             constraints: self.constraint.as_ref().map_or(old.constraints, filters),
             leader_preferences: self.prefer_leader.as_ref().map_or(old.leader_preferences, filters),
             survive: self.survive.clone().unwrap_or(old.survive),
-            follows_members: false,
+            replicated_on_all_members: false,
         })
     }
 }

@@ -89,7 +89,7 @@ async fn not_in_snapshot(client: &client::Client) -> Vec<String> {
     match client.has_commit_wait().await {
         Ok(true) => missing.push("the option --commit-wait of this keyspace".to_owned()),
         Ok(false) => {}
-        // This is an etcd.
+        // The server is etcd, not Quorate.
         Err(client::Error::Rejected(status)) if status.code == client::Code::Unimplemented => {
             return missing;
         }

@@ -23,7 +23,7 @@ const EVENTS_MAX: u32 = 1000;
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 The command also works without a quorum. It exits with 1 if some keyspace refuses reads or writes.
-It also shows how busy each shard of each node was in the last second.
+It also shows how busy each core thread of each node was in the last second.
 
 Examples:
   quorate status

@@ -46,7 +46,7 @@ fn instance(name: &str, checks: CheckArgs) -> RegisterArgs {
     RegisterArgs { name: name.into(), address: ADDRESS.into(), checks, ..RegisterArgs::default() }
 }
 
-/// Afterwards it sends the heartbeats of one more instance.
+/// Registers the instances, and then sends the heartbeats of one more instance.
 async fn register(client: Client, instances: Vec<RegisterArgs>) {
     let request = pb::KeyspaceUpdateRequest {
         name: catalog::DEFAULT_KEYSPACE.into(),

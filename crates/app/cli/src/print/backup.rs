@@ -297,7 +297,7 @@ pub(crate) fn archive_text(
     format!("Archive {} at {url}, {complete}", ArchiveId(*id))
 }
 
-/// The row of a chain, after that of the gap before it.
+/// Returns the row of a chain, preceded by a row for the gap before it, if there is one.
 fn chain_rows(chain: &pb::BackupChain) -> Vec<Vec<String>> {
     let row = |revisions, from_ms, to_ms, id| {
         vec![chain.keyspace.clone(), revisions, format_time(from_ms), format_time(to_ms), id]

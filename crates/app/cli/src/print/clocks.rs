@@ -21,8 +21,9 @@ fn cell(clock: NodeClock) -> String {
     let Some(error_us) = clock.error_us else { return "unknown".to_owned() };
     let error = text::duration(Duration::from_micros(error_us));
     let source = if clock.is_declared { "declared" } else { "kernel" };
-    let doubt = if clock.is_refuted { ", REFUTED by its peers" } else { "" };
-    format!("{error} ({source}){doubt}")
+    let warning =
+        if clock.exceeds_clock_offset { ", OFFSET EXCEEDED according to its peers" } else { "" };
+    format!("{error} ({source}){warning}")
 }
 
 /// `null` if the node has not reported.
@@ -31,6 +32,6 @@ pub(super) fn json(node: &Node) -> Json {
     Object::default()
         .with("error_us", clock.error_us)
         .with("is_declared", clock.is_declared)
-        .with("is_refuted", clock.is_refuted)
+        .with("exceeds_clock_offset", clock.exceeds_clock_offset)
         .into()
 }

@@ -60,8 +60,8 @@ pub(crate) fn summary(
     let disk_bytes: u64 = files.iter().map(|file| file.disk_bytes).sum();
     let row_bytes: u64 = files.iter().map(|file| file.row_bytes).sum();
     let live = || replicas.values().filter(|replica| !replica.is_deleted());
-    let checkpoints = live().filter_map(|replica| replica.checkpoint);
-    let keys = checkpoints.fold(0_u64, |keys, state| keys.saturating_add(state.keys));
+    let flushed_states = live().filter_map(|replica| replica.flushed_state);
+    let keys = flushed_states.fold(0_u64, |keys, state| keys.saturating_add(state.keys));
     let (member, cluster) = (identity.member_id, identity.cluster_id);
     let torn = if log.is_torn { "; the next start cuts off an incomplete write" } else { "" };
     let lines = [
@@ -70,7 +70,7 @@ pub(crate) fn summary(
         format!("{} of records are needed{torn}\n", size(log.live_bytes)),
         format!("engine  {} files, {}; ", files.len(), size(disk_bytes)),
         format!("{} before compression\n", size(row_bytes)),
-        format!("ranges  {}, with {keys} keys in their checkpoints\n", live().count()),
+        format!("ranges  {}, with {keys} keys in their flushed states\n", live().count()),
     ];
     let object = Object::default()
         .with("cluster_id", cluster)
@@ -119,7 +119,7 @@ pub(crate) fn ranges(
             None => {}
         }
         cells.resize(6, "-".to_owned());
-        if let Some(state) = replica.checkpoint {
+        if let Some(state) = replica.flushed_state {
             cells.extend([state.applied.index.to_string(), state.revision.0.to_string()]);
             cells.extend([state.keys.to_string(), size(state.row_bytes)]);
             object = object
@@ -160,22 +160,22 @@ pub(crate) fn files(files: &[EngineFile]) -> Report {
     Report::list(&["FILE", "TABLE", "RUN", "SLICES", "DISK", "ROWS", "USED"], files.iter().map(row))
 }
 
-pub(crate) fn verified(Verified { files, bytes, damage }: &Verified) -> Report {
-    let mut text: String = damage.iter().map(|damage| format!("{damage}\n")).collect();
+pub(crate) fn verified(Verified { files, bytes, corruption }: &Verified) -> Report {
+    let mut text: String = corruption.iter().map(|corruption| format!("{corruption}\n")).collect();
     text += &format!("{files} files, {}: ", size(*bytes));
-    text += &match damage.len() {
-        0 => "no damage\n".to_owned(),
-        1 => "1 damaged place\n".to_owned(),
-        count => format!("{count} damaged places\n"),
+    text += &match corruption.len() {
+        0 => "no corruption\n".to_owned(),
+        1 => "1 corrupt place\n".to_owned(),
+        count => format!("{count} corrupt places\n"),
     };
-    let places = damage.iter().map(|damage| {
-        let place = Object::default().with("file", damage.path.display().to_string());
-        Json::from(place.with("offset", damage.offset).with("what", &*damage.what))
+    let places = corruption.iter().map(|corruption| {
+        let place = Object::default().with("file", corruption.path.display().to_string());
+        Json::from(place.with("offset", corruption.offset).with("what", &*corruption.what))
     });
     let object = Object::default()
         .with("files", *files)
         .with("bytes", *bytes)
-        .with("damage", Json::List(places.collect()));
+        .with("corruption", Json::List(places.collect()));
     Report { text, table: None, objects: vec![object] }
 }
 

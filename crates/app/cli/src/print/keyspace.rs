@@ -49,11 +49,13 @@ pub(crate) fn effect(keyspace: &Keyspace) -> String {
         }
         KeyspaceState::Incomplete => "all calls fail until its copy or restore has ended",
         KeyspaceState::Lost => "reads and writes fail, because no replica is left",
-        KeyspaceState::Isolated => "reads and writes fail, because its replicas are isolated",
+        KeyspaceState::Quarantined => "reads and writes fail, because its replicas are quarantined",
         KeyspaceState::NoQuorum => "reads and writes fail, because too few replicas run",
         KeyspaceState::Corrupt => "writes fail, because of the alarm CORRUPT",
         KeyspaceState::NoCommitTime => "writes fail, because commit-wait finds no time for them",
-        KeyspaceState::NoSpace => "puts fail, because the disks of its nodes have no room for it",
+        KeyspaceState::NoSpace => {
+            "puts fail, because the disks of its nodes have no free space for it"
+        }
         KeyspaceState::OverQuota => "puts fail, because it has reached its quota",
     };
     let ranges: Vec<_> = keyspace.failing_ranges.iter().map(u64::to_string).collect();
@@ -250,7 +252,7 @@ impl Show for KeyspaceDetails {
             ),
             ("dns", if keyspace.settings().publish_dns() { "published" } else { "" }.to_owned()),
             ("checks", keyspace.settings().check_networks().to_owned()),
-            ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),
+            ("ranges", unless_zero(keyspace.data_ranges, ", and a sequencer on the nodes below")),
             ("split", splitting(keyspace)),
             ("queued", queued(keyspace)),
             ("replicas", unless_zero(rules.replicas, "")),
@@ -259,7 +261,7 @@ impl Show for KeyspaceDetails {
             ("survives", rules.survive),
             ("backup", keyspace.backup.as_ref().map(backup_text).unwrap_or_default()),
             ("follows", keyspace.follows.clone()),
-            ("shard", shards::homes_text(keyspace, nodes)),
+            ("core thread", shards::homes_text(keyspace, nodes)),
             ("move", running_move(keyspace, nodes)),
         ];
         let places = keyspace.prefix_rules.iter().map(|one| ("place", place(one)));
@@ -293,7 +295,7 @@ impl Show for KeyspaceDetails {
     fn json(&self, _: Style) -> Json {
         object(&self.keyspace)
             .with("timelines", list(self.keyspace.timelines.iter().map(timeline_object)))
-            .with("shards", shards::homes_json(&self.keyspace, &self.nodes))
+            .with("core_threads", shards::homes_json(&self.keyspace, &self.nodes))
             .into()
     }
 
@@ -338,7 +340,7 @@ fn splitting(keyspace: &Keyspace) -> String {
     match (keyspace.settings().split(), keyspace.settings().range_bytes()) {
         (SplitMode::OnDemand, 0 | catalog::DEFAULT_RANGE_BYTES) => String::new(),
         (SplitMode::Never, _) => split_mode(keyspace).to_owned(),
-        _ if keyspace.rules.as_ref().is_some_and(|rules| rules.follows_members) => {
+        _ if keyspace.rules.as_ref().is_some_and(|rules| rules.replicated_on_all_members) => {
             "not by itself, while it has a replica on each member".to_owned()
         }
         (_, bytes) => format!("{}, at {}", split_mode(keyspace), super::text::size(bytes)),

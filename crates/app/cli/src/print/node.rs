@@ -96,7 +96,7 @@ pub(super) fn node_object(node: &Node) -> Object {
         .with("disk_free_bytes", node.disk_free_bytes)
         .with("version", node.version.as_str())
         .with("clock", clocks::json(node))
-        .with("shards", shards::loads_json(node))
+        .with("core_threads", shards::loads_json(node))
 }
 
 /// For example `a -> d (balance)`. If no replica moves: `manual` after `range move`, and otherwise empty.
@@ -116,7 +116,7 @@ pub(crate) fn span(range: &Keyspace) -> String {
     let bound = |key: &[u8]| if key.is_empty() { String::new() } else { text::quoted(key) };
     match &range.span {
         Some(span) => format!("{}..{}", bound(&span.start), bound(&span.end)),
-        None => if range.data_ranges > 0 { "root" } else { "all" }.to_owned(),
+        None => if range.data_ranges > 0 { "sequencer" } else { "all" }.to_owned(),
     }
 }
 
@@ -134,7 +134,7 @@ fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
             if keyspace.leader == 0 { String::new() } else { name_of(nodes, keyspace.leader) },
             names_of(nodes, &keyspace.voters),
             text::size(keyspace.size_bytes),
-            // The root counts the calls of its data ranges.
+            // The sequencer counts the calls of its data ranges.
             if keyspace.span.is_some() { String::new() } else { keyspace.calls_per_s.to_string() },
             keyspace.lag_entries.to_string(),
             span(keyspace),
@@ -254,7 +254,7 @@ impl Overview {
             .with("under_replicated", cluster.under_replicated)
             .with("troubled", cluster.troubled)
             .with("problems", list(cluster.problems.iter().map(status::problem_object)))
-            .with("unsettled", keyspaces(&cluster.unsettled))
+            .with("unconverged", keyspaces(&cluster.unconverged))
             .with("busiest", keyspaces(&cluster.busiest))
             .with("largest", keyspaces(&cluster.largest))
             .with("busiest_keys", keys(&cluster.busiest_keys, "calls_per_s"))
@@ -279,14 +279,14 @@ impl Show for Overview {
                 .map(|one| vec![one.keyspace.clone(), amount(one.amount), text::quoted(&one.key)])
                 .collect()
         };
-        let busiest_headings = [&RANGE_HEADINGS[..7], &["SHARD"]].concat();
+        let busiest_headings = [&RANGE_HEADINGS[..7], &["CORE THREAD"]].concat();
         let mut busiest = range_rows(&self.0.busiest, nodes);
         for (row, keyspace) in busiest.iter_mut().zip(&self.0.busiest) {
             row.truncate(7);
             row.push(shards::of_leader(keyspace, nodes));
         }
         let sections: [(&str, &[&str], Rows); 5] = [
-            ("Moves and problems", RANGE_HEADINGS, range_rows(&self.0.unsettled, nodes)),
+            ("Moves and problems", RANGE_HEADINGS, range_rows(&self.0.unconverged, nodes)),
             ("Busiest keyspaces", &busiest_headings[..], busiest),
             ("Largest keyspaces", &RANGE_HEADINGS[..7], range_rows(&self.0.largest, nodes)),
             (

@@ -66,7 +66,7 @@ impl Drop for Server {
 fn each_benchmark_does_what_its_name_says() {
     let server = Server::start();
 
-    // Every update changes a key, and few updates must be repeated.
+    // Every update changes a key, and few updates must be retried.
     server.bench("put --key-space 1000 --dist sequential --total 1000");
     let before = server.revision();
     let report = server.bench("txn --key-space 1000 --no-fill --clients 16 --total 2000");

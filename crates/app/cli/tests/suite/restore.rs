@@ -1,4 +1,4 @@
-//! Runs `quorate snapshot restore` and `status` with valid, damaged and invalid files.
+//! Runs `quorate snapshot restore` and `status` with valid, corrupt and invalid files.
 
 use std::fs::{self, File};
 use std::path::Path;

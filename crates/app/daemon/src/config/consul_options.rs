@@ -14,7 +14,7 @@ fn items(list: &Option<String>) -> impl Iterator<Item = &str> {
     list.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// `client_bytes` is the memory for clients, which lowers some defaults on a small node.
+/// Reads the options for service discovery. `client_bytes` is the memory for clients, which lowers some defaults on a small node.
 pub(super) fn read(
     flags: &Flags,
     client_bytes: usize,

@@ -21,7 +21,7 @@ pub(super) fn read_for_node(
     read_for_requests(flags, &mut node.limits, warnings)?;
     if let Some(entries) = flags.snapshot_count {
         warnings.push(format!(
-            "--snapshot-count={entries} is ignored: Quorate writes a checkpoint after a number of \
+            "--snapshot-count={entries} is ignored: Quorate flushes its memtables after a number of \
              bytes or seconds, not after a number of entries"
         ));
     }
@@ -134,7 +134,7 @@ fn size(flag: &str, value: Option<u64>) -> Result<Option<usize>, String> {
     }
 }
 
-/// The deletion of a role rewrites all its users in one log entry.
+/// Checks `--max-user-bytes`. The value must fit into half a log entry, because the deletion of a role rewrites all its users in one entry.
 fn accounts_bytes(bytes: u64) -> Result<u64, String> {
     let bytes_max = keyspace::Limits::default().write_batch_bytes_max as u64 / 2;
     if (1..=bytes_max).contains(&bytes) {

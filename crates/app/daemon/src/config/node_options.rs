@@ -18,7 +18,7 @@ const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// A smaller bound is probably a number without a unit in the configuration file, which means nanoseconds.
 const CLOCK_ERROR_MIN: Duration = Duration::from_micros(1);
 
-/// `own` are the advertised peer URLs of this node.
+/// Reads the settings of the node. `own` are its advertised peer URLs.
 pub(super) fn read(
     flags: &Flags,
     data_dir: PathBuf,
@@ -83,7 +83,7 @@ fn address(url: &Url) -> Option<String> {
     url.to_string().split_once("://").map(|(_, address)| address.to_owned())
 }
 
-/// An address without a scheme gets that of this node's `own` peer URLs.
+/// Parses `--join`. An address without a scheme gets the scheme of this node's `own` peer URLs.
 fn join_urls(flags: &Flags, own: &[Url]) -> Result<Vec<String>, String> {
     let scheme = if own.iter().any(|url| url.tls) { "https" } else { "http" };
     let url = |part: &str| {

@@ -101,7 +101,7 @@ fn renamed(path: &Path, now: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// What the names of old files begin and end with.
+/// Returns the prefix and the suffix of the names of old files.
 fn parts(path: &Path) -> (OsString, OsString) {
     let mut stem = path.file_stem().unwrap_or_default().to_owned();
     stem.push("-");

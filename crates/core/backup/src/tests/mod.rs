@@ -122,7 +122,7 @@ fn a_missing_or_swapped_object_is_named_and_never_gives_wrong_data() {
             world.store = intact.clone();
             world.store.objects.remove(name);
             // A restore can do without a summary.
-            let is_damage = replacement.is_some() || !name.contains("summary");
+            let is_corruption = replacement.is_some() || !name.contains("summary");
             world.store.objects.extend(replacement.map(|content| (name.clone(), content)));
             match world.restore(Moment::Newest) {
                 Ok(found) => assert_eq!(found, expected, "without {name}"),
@@ -130,7 +130,7 @@ fn a_missing_or_swapped_object_is_named_and_never_gives_wrong_data() {
             }
             assert_eq!(
                 world.verify().is_err_and(|error| error.to_string().contains(name)),
-                is_damage,
+                is_corruption,
                 "{name}"
             );
         }
@@ -280,7 +280,7 @@ fn a_recovered_catalog_keeps_its_archive_and_its_live_chain() {
 
     let mut survivor = with_short_retention();
     survivor.store = lost.store;
-    survivor.era = 1000;
+    survivor.recovery_epoch = 1000;
     survivor.roster.last_range = 1000;
     survivor.refused = Some("/bases/");
     survivor.elect();
@@ -299,13 +299,13 @@ fn a_late_report_brings_no_erased_chain_back() {
     world.epoch += 1;
     world.assign();
     world.idle(30);
-    world.repeat_reports();
+    world.resend_reports();
     assert_eq!(world.verify(), Ok(1), "after a new chain");
 
     world.streams.remove(Duration::ZERO, RANGE);
     world.roster.archives.clear();
     world.idle(30);
-    world.repeat_reports();
+    world.resend_reports();
     assert_eq!(world.verify(), Ok(0), "after the deletion of the keyspace");
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::split::RangeId;
-use keyspace::{Caller, Command, Evaluated, Machine, Request, protection};
+use keyspace::{Caller, Command, Evaluated, Machine, Request, protected_revision};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{KeySpan, State, View};
 use proto::etcdserverpb as pb;
@@ -40,7 +40,7 @@ impl Contents {
                 .unwrap()
                 .map(Result::unwrap)
                 .collect(),
-            rows: protection::rows(view).unwrap().map(Result::unwrap).collect(),
+            rows: protected_revision::rows(view).unwrap().map(Result::unwrap).collect(),
         }
     }
 }
@@ -54,12 +54,12 @@ pub(super) struct World {
     pub(super) limits: Limits,
     pub(super) retention: Duration,
     pub(super) epoch: u64,
-    pub(super) era: u64,
+    pub(super) recovery_epoch: u64,
     pub(super) range: RangeId,
     /// With commit-wait: by how much the clock that the stream sees is ahead of that of the writes.
     pub(super) clock_ahead_ms: Option<u64>,
     pub(super) streams: Streams,
-    routines: Vec<(Routine<Finished>, EffectResult)>,
+    coroutines: Vec<(Coroutine<Finished>, EffectResult)>,
     indexer: Indexer,
     pub(super) roster: Roster,
     pub(super) asks_to_leave: bool,
@@ -107,11 +107,11 @@ impl World {
             limits,
             retention: Duration::from_secs(1 << 20),
             epoch: 1,
-            era: 0,
+            recovery_epoch: 0,
             range: RANGE,
             clock_ahead_ms: None,
             streams: Streams::new(seed, limits),
-            routines: Vec::new(),
+            coroutines: Vec::new(),
             indexer: Indexer::new(ARCHIVE, Author::default()),
             asks_to_leave: false,
             roster: Roster {
@@ -148,7 +148,10 @@ impl World {
         self.machine.follow();
         self.machine.skip(self.machine.applied().index + 1, self.term);
         self.machine.lead(self.now, self.term).unwrap();
-        self.indexer = Indexer::new(ARCHIVE, Author { era: self.era, term: self.term, process: 1 });
+        self.indexer = Indexer::new(
+            ARCHIVE,
+            Author { recovery_epoch: self.recovery_epoch, term: self.term, process: 1 },
+        );
         self.assign();
     }
 
@@ -163,8 +166,8 @@ impl World {
         let assignment = Assignment {
             target: target.into(),
             keyspace: NAME.into(),
-            epoch: self.epoch + self.era,
-            era: self.era,
+            epoch: self.epoch + self.recovery_epoch,
+            recovery_epoch: self.recovery_epoch,
             recoveries: 0,
             has_commit_wait: self.clock_ahead_ms.is_some(),
             description: Bytes::new(),
@@ -261,20 +264,20 @@ impl World {
         for request in std::mem::take(&mut self.late) {
             let _any = self.store.execute(request);
         }
-        // A routine that needs more steps overlaps with the next requests.
+        // A coroutine that needs more steps overlaps with the next requests.
         for _ in 0..8 {
-            self.tend_stream();
-            for (mut routine, result) in std::mem::take(&mut self.routines) {
-                if routine.is_cancelled() {
+            self.reconcile_stream();
+            for (mut coroutine, result) in std::mem::take(&mut self.coroutines) {
+                if coroutine.is_cancelled() {
                     continue;
                 }
-                match routine.resume(result) {
-                    RoutineStep::Done(finished) => {
+                match coroutine.resume(result) {
+                    CoroutineStep::Done(finished) => {
                         self.streams.finish(self.now, self.range, finished)
                     }
-                    RoutineStep::Needs(effect) => {
+                    CoroutineStep::Needs(effect) => {
                         let result = self.effect(effect);
-                        self.routines.push((routine, result));
+                        self.coroutines.push((coroutine, result));
                     }
                 }
             }
@@ -284,7 +287,7 @@ impl World {
         }
     }
 
-    fn tend_stream(&mut self) {
+    fn reconcile_stream(&mut self) {
         while let Some(range) = self.streams.take_due(self.now) {
             let leader = Leader {
                 time_ms: self.time_ms() + self.clock_ahead_ms.unwrap_or(0),
@@ -292,11 +295,11 @@ impl World {
                 is_quiet: true,
                 state: Some(self.machine.state().reader()),
             };
-            for action in self.streams.tend(self.now, range, &leader).unwrap() {
+            for action in self.streams.reconcile(self.now, range, &leader).unwrap() {
                 match action {
                     Action::Propose(request) => self.execute(Request::Protect(request)),
-                    Action::Run(.., routine) => {
-                        self.routines.push((routine, EffectResult::Continue))
+                    Action::Run(.., coroutine) => {
+                        self.coroutines.push((coroutine, EffectResult::Continue))
                     }
                     Action::Leave(_) => self.asks_to_leave = true,
                     Action::Wake | Action::Log(_) => {}
@@ -313,7 +316,7 @@ impl World {
     }
 
     /// The network delivers all reports again.
-    pub(super) fn repeat_reports(&mut self) {
+    pub(super) fn resend_reports(&mut self) {
         self.run_round(self.sent.clone());
     }
 
@@ -327,11 +330,11 @@ impl World {
         };
         let mut indexer =
             std::mem::replace(&mut self.indexer, Indexer::new(ARCHIVE, Author::default()));
-        let routine = Routine::new(1, async move |io| {
+        let coroutine = Coroutine::new(1, async move |io| {
             let result = indexer.run(&io, round).await;
             (indexer, result)
         });
-        let (indexer, result) = routine.run(|effect| self.effect(effect));
+        let (indexer, result) = coroutine.run(|effect| self.effect(effect));
         self.indexer = indexer;
         self.asks_to_leave |= result == Err(BackupError::SharedArchive);
     }
@@ -361,7 +364,7 @@ impl World {
         self.build(point, NewRange::Whole)
     }
 
-    /// The number of chains, or the first damage.
+    /// The number of chains, or the first corruption.
     pub(super) fn verify(&mut self) -> Result<usize, BackupError> {
         self.store.run(async |io| {
             let chains = Archive::open(&io, ARCHIVE).await?.chains(&io, NAME).await?;

@@ -2,18 +2,18 @@
 //!
 //! - The job runs on a node with a replica of the copy, or on any permitted node while there is none.
 //! - That node loads each snapshot with an ordinary [`Load`], which replaces the only range of the keyspace.
-//! - If the job ends without a takeover, the keyspace is deleted. Otherwise clients could write to both sides.
+//! - If the job ends without a cutover, the keyspace is deleted. Otherwise clients could write to both sides.
 
 use keyspace::{Error, Response, Transaction};
 use migration::{Action, Follow, Stage};
 use placement::{Duty, Health, Node};
 use prost::Message;
 
-use super::{Job, JobState, Load, Step, Work};
+use super::{Job, JobState, JobStep, Load, Work};
 use crate::change::Editor;
-use crate::resizes::{self, ResizeRequest};
+use crate::splits_and_merges::{self, SplitMergeRequest};
 use crate::{
-    Catalog as _, Keyspace, KeyspaceChange, KeyspaceId, KeyspacePhase, following, keyspaces,
+    Catalog as _, Keyspace, KeyspaceChange, KeyspaceId, KeyspacePhase, all_members, keyspaces,
 };
 
 /// The state of the job.
@@ -33,8 +33,9 @@ pub struct FollowJob {
 }
 
 impl FollowJob {
-    /// Whether the next load [raises the quota](Load::fits_quota_to_data). Only the first copy does, for which an administrator waits.
-    /// Otherwise a source could grow without a limit, by compacting the events that the quota has refused.
+    /// Whether the next load [raises the quota](Load::fits_quota_to_data). Only the first copy does, because an administrator is waiting
+    /// for it. Otherwise a source could make its copy grow without a limit: it would compact the events that the quota has refused, which
+    /// forces a new load.
     #[must_use]
     pub fn fits_quota_to_data(&self) -> bool {
         self.has_default_quota && self.record.stage() == Stage::Copying
@@ -73,7 +74,7 @@ fn save(
     editor: &mut Editor<'_, '_>,
     mut job: Job,
     mut follow: FollowJob,
-    step: Step,
+    step: JobStep,
 ) -> Result<(), Error> {
     let record = &mut follow.record;
     if record.stage() < Stage::Promoted {
@@ -100,7 +101,7 @@ pub(crate) fn begin(
     let job = super::begin(editor, &change.name)?;
     let has_former_ranges = found.is_some();
     let has_default_quota = change.settings.quota_bytes.is_none();
-    // The copy has one range, so its boundaries wait in the queue.
+    // The copy must have one range, so the requested splits wait in the queue until the promotion.
     let split_at = std::mem::take(&mut change.split_at);
     let mut keyspace = match found {
         Some(default) if default.id() == KeyspaceId::DEFAULT && default.job == 0 => default,
@@ -110,13 +111,13 @@ pub(crate) fn begin(
             Keyspace { phase: KeyspacePhase::Loading.into(), ..new }
         }
     };
-    following::end_for_split(editor, &mut keyspace)?;
+    all_members::end_for_split(editor, &mut keyspace)?;
     keyspace.follow_job = job.id;
     for key in split_at {
-        resizes::enqueue(
+        splits_and_merges::enqueue(
             editor.txn,
             &mut keyspace,
-            ResizeRequest { key, ..ResizeRequest::default() },
+            SplitMergeRequest { key, ..SplitMergeRequest::default() },
         )?;
     }
     let mut follow =
@@ -145,15 +146,15 @@ pub(crate) fn resume(
     assert!(!record.position.may_be_frozen, "M8: a restored copy owns no alarm");
     assert!(record.position.is_superseded, "M10: a restored copy does not trust its source yet");
     "the copy is from a backup, and has not caught up yet".clone_into(&mut record.trouble);
-    let step = Step::Continues(record.status());
+    let step = JobStep::Continues(record.status());
     save(editor, job, FollowJob { record, keyspace: keyspace.id, ..FollowJob::default() }, step)
 }
 
-/// A recovery begins, so each job may have lost a takeover.
+/// Resets all jobs that follow a source when a recovery begins, because the lost entries may have recorded a cutover (M8).
 pub(crate) fn inherit_all(txn: &mut Transaction<'_>, unix_time_s: u64) -> Result<(), Error> {
     for mut job in txn.running_jobs()? {
         if let Some(Work::Follow(follow)) = &mut job.work {
-            follow.record.inherit(crate::eras::skip(follow.record.epoch, unix_time_s));
+            follow.record.inherit(crate::recovery_epochs::skip(follow.record.epoch, unix_time_s));
             super::put(txn, &job)?;
         }
     }
@@ -170,17 +171,18 @@ pub(super) fn separate(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error
     let Some(keyspace) = ready else { return super::abandon(editor, id) };
     keyspaces::put(editor.txn, &Keyspace { follow_job: 0, ..keyspace })?;
     follow.record.position.set_stage(Stage::Retiring);
-    save(editor, job, follow, Step::Done)
+    save(editor, job, follow, JobStep::Done)
 }
 
-/// A repeated request finds its job. It may name further endpoints of the same source, other files, or a successor of the source. For a
-/// successor, the caller names the timeline of the copy.
+/// Handles a request to follow for a keyspace that already has a job, and returns the id of that job. The request may be a retry, or may
+/// name further endpoints of the same source, other files, or a successor of the source. For a successor, the caller passes the timeline of
+/// the copy.
 fn change_source(editor: &mut Editor<'_, '_>, id: u64, new: Follow) -> Result<u64, Error> {
     let (job, mut follow) = running(editor, id)?;
     let record = &mut follow.record;
     let shares_endpoint =
         new.source.endpoints.iter().any(|one| record.source.endpoints.contains(one));
-    // Two etcds can have one id.
+    // Two etcd clusters can have the same id, so the same source must also share an endpoint.
     let has_same_id = new.identity.cluster_id == record.identity.cluster_id;
     let is_same = has_same_id && shares_endpoint && new.source.keyspace == record.source.keyspace;
     let is_successor = !has_same_id
@@ -203,11 +205,11 @@ fn change_source(editor: &mut Editor<'_, '_>, id: u64, new: Follow) -> Result<u6
         record.assign(record.node);
         describe_again(editor.txn, follow.keyspace)?;
     }
-    let step = Step::Continues(record.status());
+    let step = JobStep::Continues(record.status());
     save(editor, job, follow, step).map(|()| id)
 }
 
-/// The backup of a keyspace names its source. Its leader reads that again when the record of the keyspace is written.
+/// Rewrites the record of a keyspace unchanged. That makes its leader rebuild the description for its backup, which names the source.
 fn describe_again(txn: &mut Transaction<'_>, id: u64) -> Result<(), Error> {
     txn.keyspace(KeyspaceId(id))?.map_or(Ok(()), |keyspace| keyspaces::put(txn, &keyspace))
 }
@@ -230,7 +232,7 @@ pub(crate) fn reload(
         Load { is_copy_of_source: true, fits_quota_to_data: follow.fits_quota_to_data(), ..load };
     follow.has_former_ranges = false;
     follow.record.is_restored = false;
-    let step = Step::Continues(job.status.clone());
+    let step = JobStep::Continues(job.status.clone());
     save(editor, job, follow, step)?;
     keyspaces::drop_copy(editor.txn, &mut keyspace)?;
     super::begin_load(editor, keyspace, load)
@@ -272,9 +274,9 @@ pub(super) fn change(
         keyspaces::put(editor.txn, &Keyspace { follow_job: 0, ..keyspace })?;
     }
     let step = match record.stage() {
-        Stage::Copying if !record.failure.is_empty() => Step::Failed(record.failure.clone()),
-        _ if change.action() == Action::Finish => Step::Done,
-        _ => Step::Continues(record.status()),
+        Stage::Copying if !record.failure.is_empty() => JobStep::Failed(record.failure.clone()),
+        _ if change.action() == Action::Finish => JobStep::Done,
+        _ => JobStep::Continues(record.status()),
     };
     let response = Response::Created(record.epoch);
     save(editor, job, follow, step).map(|()| response)
@@ -292,9 +294,9 @@ pub(super) fn next_step(
     editor: &Editor<'_, '_>,
     follow: &mut FollowJob,
     nodes: &[Node],
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     let Some(keyspace) = editor.txn.keyspace(KeyspaceId(follow.keyspace))? else {
-        return Ok(Step::Done);
+        return Ok(JobStep::Done);
     };
     let record = &mut follow.record;
     let placement = editor.txn.first_range(&keyspace)?.unwrap_or_default().placement;
@@ -306,27 +308,28 @@ pub(super) fn next_step(
             node.duty != Duty::Leaving && keyspace.rules.allow(&node.locality)
         }
     };
-    // Clients wait during a freeze. Otherwise a short silence must not interrupt a snapshot.
+    // During a freeze, clients are waiting, so move the job as soon as its node is silent. At other times, a short silence must not
+    // interrupt a snapshot.
     let failed = if record.position.may_be_frozen { Health::Silent } else { Health::Down };
-    // A node without a replica can still lift an alarm, and report the trouble.
+    // If no node with a replica is available, use any node. It can still lift an alarm, and report the trouble.
     let has_suitable = nodes.iter().filter(is_suitable).any(|node| node.health < failed);
     let candidates =
         nodes.iter().filter(|node| is_suitable(node) || (needs_replica && !has_suitable));
     if !candidates.clone().any(|node| node.id == record.node && node.health < failed) {
-        // The last part spreads the jobs without a copy.
+        // Prefer the leader, and then a healthy node. The hash spreads the jobs that have no copy yet over the nodes.
         let spread = |node: &Node| node.id.wrapping_mul(2 * keyspace.id + 1);
         let rank = |node: &&Node| (node.id != placement.leader, node.health, spread(node));
         match candidates.filter(|node| node.is_up()).min_by_key(rank) {
             Some(node) => record.assign(node.id),
             None => {
-                return Ok(Step::Continues(format!(
+                return Ok(JobStep::Continues(format!(
                     "{}: waiting for a node",
                     record.stage().name()
                 )));
             }
         }
     }
-    Ok(Step::Continues(record.status()))
+    Ok(JobStep::Continues(record.status()))
 }
 
 /// Checks that an administrator may end the job.
@@ -341,7 +344,7 @@ pub(super) fn check_cancel(job: &Job, record: &Follow) -> Result<(), Error> {
     Ok(())
 }
 
-/// The job ends. Deletes the keyspace, unless that has taken over.
+/// Cleans up when the job ends. Without a cutover, this deletes the keyspace, unless it is a `default` that still has its former ranges.
 pub(super) fn ended(editor: &mut Editor<'_, '_>, follow: &FollowJob) -> Result<(), Error> {
     let id = KeyspaceId(follow.keyspace);
     let Some(keyspace) = editor.txn.keyspace(id)? else { return Ok(()) };
@@ -355,7 +358,8 @@ pub(super) fn ended(editor: &mut Editor<'_, '_>, follow: &FollowJob) -> Result<(
     if follow.has_former_ranges {
         return keyspaces::put(editor.txn, &keyspace);
     }
-    // The name of a keyspace that is ready counts as used. `default` keeps its record.
+    // The phase decides whether `delete` marks the name as used, which it must if clients have used the keyspace. `default` keeps its
+    // record, so it must remain not ready.
     let had_clients = follow.record.stage() > Stage::Copying && id != KeyspaceId::DEFAULT;
     keyspace.set_phase(if had_clients { KeyspacePhase::Ready } else { KeyspacePhase::Loading });
     keyspaces::delete(editor.txn, keyspace)

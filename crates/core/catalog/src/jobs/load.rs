@@ -5,13 +5,13 @@
 //! 3. The placement controller adds the other replicas. Then the keyspace is ready.
 //!
 //! In a split keyspace, step 1 spreads the data ranges over the nodes that their rules allow. Step 2 then runs for one range after
-//! the other, the root first. So no node needs space for the whole keyspace.
+//! the other, the sequencer first. So no node needs space for the whole keyspace.
 //!
 //! If a node fails before the end, the next *attempt* begins with step 1. A restore has only one if its data comes
 //! from a client.
 //!
-//! INVARIANT: One process writes the data of a range. After a restart, a node sees old records again while it replays its
-//! log. Without the claim, it could overwrite a range that is already running.
+//! INVARIANT: Only one process writes the data of a range. After a restart, a node sees old records again while it replays its log. Without
+//! the claim, it could overwrite a range that is already running.
 
 use keyspace::Error;
 use keyspace::split::history::Cut;
@@ -19,13 +19,13 @@ use keyspace::timelines::Fork;
 use placement::{Disk, Duty, Health, Node, Placement, Rules};
 use prost::Message;
 
-use super::{Job, JobAction, JobChange, JobState, Step, Work, name_of};
+use super::{Job, JobAction, JobChange, JobState, JobStep, Work, name_of};
 use crate::change::Editor;
 use crate::{
     Catalog as _, Keyspace, KeyspaceId, KeyspacePhase, Placed, RangeDescriptor, keyspaces, ranges,
 };
 
-/// A job gives up after this many attempts, because its data may be what stops the nodes.
+/// A job gives up after this many attempts, because its data may be what crashes the nodes.
 const ATTEMPTS_MAX: u32 = 10;
 
 /// The maximum length of an error in a record.
@@ -67,7 +67,7 @@ pub struct Load {
     /// The node for each range of the attempt, in the order of [`Keyspace::ranges`].
     #[prost(fixed64, repeated, tag = "11")]
     pub loaders: Vec<u64>,
-    /// The number of ranges before `range`.
+    /// The number of ranges that the attempt has written, which are those before `range`.
     #[prost(uint32, tag = "12")]
     pub written: u32,
     /// Their size.
@@ -79,7 +79,7 @@ pub struct Load {
     /// Identifies the history of the source at the beginning of the attempt.
     #[prost(uint64, tag = "15")]
     pub source_version: u64,
-    /// What the first range applies after its data. Its node adds the time and the nonce.
+    /// The fork that the first range applies after its data is loaded. Its node adds the time and the nonce.
     #[prost(message, optional, tag = "16")]
     pub fork: Option<Fork>,
     /// Whether the keyspace begins with the alarm `CORRUPT`, because another one may have taken over from it.
@@ -97,7 +97,7 @@ pub struct Load {
     /// The continuous backup from which the nodes read the data.
     #[prost(message, optional, boxed, tag = "21")]
     pub backup: Option<Box<crate::BackupSource>>,
-    /// Whether the keyspace [follows](crate::FollowJob) the store from which the data is.
+    /// Whether the keyspace [follows](crate::FollowJob) the source that the data comes from.
     #[prost(bool, tag = "22")]
     pub is_copy_of_source: bool,
 }
@@ -109,7 +109,8 @@ impl Load {
         self.is_streamed || self.backup.is_some()
     }
 
-    /// The quota that limits the load into this keyspace. A copy or a refill adds nothing that the cluster has not accepted before.
+    /// Returns the quota that limits a load into this keyspace. Copies and refills have none, because they add only data that the cluster
+    /// has accepted before.
     #[must_use]
     pub fn quota(&self, keyspace: &Keyspace, limits: &keyspace::Limits) -> ImportQuota {
         let applies = self.is_restore() && !self.is_refill && !self.fits_quota_to_data;
@@ -157,7 +158,7 @@ pub struct LoadedState {
     /// Its revisions. The replicas of the source keep this history readable.
     #[prost(message, required, tag = "1")]
     pub cut: Cut,
-    /// For each range with keys of the source, in key order: the revision at which a replica has all changes of the cut.
+    /// For each range of the source that has keys, in key order: the revision that a replica must reach to have all changes of the cut.
     #[prost(int64, repeated, tag = "2")]
     pub needs: Vec<i64>,
 }
@@ -208,26 +209,26 @@ fn begin_attempt(
     load: &mut Load,
     node: &Node,
     nodes: &[Node],
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     keyspace.set_phase(KeyspacePhase::Loading);
     let mut loaders = Vec::new();
     let place = |range: &RangeDescriptor, rules: &Rules| {
         let ranges_on = |node: &Node| loaders.iter().skip(1).filter(|&&id| id == node.id).count();
         let rank =
             |node: &&Node| (node.disk == Disk::Full, node.duty != Duty::Serving, ranges_on(node));
-        let loader = match range.root() {
+        let loader = match range.sequencer() {
             None => node,
             Some(_) => allowed(rules, nodes).min_by_key(rank).ok_or(Error::NoSuitableNode)?,
         };
         loaders.push(loader.id);
-        Ok(Placement::founded(&[loader.id]))
+        Ok(Placement::bootstrapped(&[loader.id]))
     };
     load.range = ranges::replace_with(editor.txn, keyspace, place)?.0;
     (load.loaders, load.written, load.written_bytes, load.state) = (loaders, 0, 0, None);
     load.size_bytes = 0;
     load.source_version = source_version(editor, load)?;
     (load.node, load.attempts) = (node.id, load.attempts + 1);
-    Ok(Step::Continues(format!("loading on {}", node.name)))
+    Ok(JobStep::Continues(format!("loading on {}", node.name)))
 }
 
 /// Why a keyspace with these ranges cannot be copied, if it has lost one.
@@ -252,7 +253,8 @@ fn source_ranges(editor: &Editor<'_, '_>, load: &Load) -> Result<Vec<RangeDescri
     source.map_or(Ok(Vec::new()), |source| editor.txn.ranges_of(&source))
 }
 
-/// Changes when a range of the source is replaced, and before and after a recovery forces one. Its revisions may then mean other writes.
+/// Returns a fingerprint of the source's ranges. It changes when a range is replaced, and both before and after a recovery forces one. The
+/// same revisions may then stand for other writes.
 fn source_version(editor: &Editor<'_, '_>, load: &Load) -> Result<u64, Error> {
     let mut version = 0_u64;
     for range in source_ranges(editor, load)? {
@@ -281,11 +283,11 @@ fn retry(
     keyspace: Keyspace,
     load: &mut Load,
     why: String,
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     if load.is_streamed || load.attempts >= ATTEMPTS_MAX {
-        return Ok(Step::Failed(why));
+        return Ok(JobStep::Failed(why));
     }
-    end_attempt(editor, keyspace, load).map(|()| Step::Continues(why))
+    end_attempt(editor, keyspace, load).map(|()| JobStep::Continues(why))
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]
@@ -294,26 +296,26 @@ pub(super) fn next_step(
     job: &mut Job,
     load: &mut Load,
     nodes: &[Node],
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     if load.is_refill {
         return super::refill::next_step(editor, job, load, nodes);
     }
     let keyspace = editor.txn.keyspace(KeyspaceId(load.keyspace))?;
     let Some(mut keyspace) = keyspace else {
-        return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
+        return Ok(JobStep::Failed(Error::KeyspaceNotFound.to_string()));
     };
     let ranges = editor.txn.ranges_of(&keyspace)?;
     if job.pause().is_some() && !load.is_loaded {
         if !ranges.is_empty() {
             end_attempt(editor, keyspace, load)?;
         }
-        return Ok(Step::Continues(String::new()));
+        return Ok(JobStep::Continues(String::new()));
     }
     if ranges.is_empty() {
         (job.done, job.total) = (0, 0);
         return choose_node(editor, &mut keyspace, load, nodes);
     }
-    // The data of a restore cannot be loaded again, so the job waits for longer.
+    // A client cannot send its data again. So once streamed data is loaded, the job waits longer for the node that has it.
     let gone = if load.is_streamed && load.is_loaded { Health::Dead } else { Health::Down };
     for (range, loader) in ranges.iter().zip(load.loaders.clone()) {
         let is_gone =
@@ -332,13 +334,14 @@ pub(super) fn next_step(
         let placed = Placed { keyspace: keyspace.clone(), range };
         let (placement, possible) = (&placed.range.placement, placed.replicas_possible(nodes));
         is_ready &= placed.is_replicated(nodes) && placement.has_quorum(nodes);
-        // A data replica can apply no write before its node has the root.
-        is_ready &=
-            placement.serving().all(|one| first.serving().any(|root| root.node == one.node));
+        // Each node with a data replica also needs a replica of the sequencer. Without it, the data replica cannot apply any write.
+        is_ready &= placement
+            .serving()
+            .all(|one| first.serving().any(|sequencer| sequencer.node == one.node));
         (has, needs) = (has + placed.ruled().serving().count().min(possible), needs + possible);
     }
     if !is_ready {
-        return Ok(Step::Continues(match needs {
+        return Ok(JobStep::Continues(match needs {
             0 => "waiting for a node that passes the constraints, and is not drained".to_owned(),
             _ => format!("replicating: {has} of {needs} replicas"),
         }));
@@ -347,12 +350,12 @@ pub(super) fn next_step(
         editor.txn,
         &Keyspace { phase: KeyspacePhase::Ready.into(), job: 0, ..keyspace },
     )?;
-    Ok(Step::Done)
+    Ok(JobStep::Done)
 }
 
-fn loading(load: &Load, nodes: &[Node]) -> Step {
+fn loading(load: &Load, nodes: &[Node]) -> JobStep {
     let node = name_of(nodes, load.node);
-    Step::Continues(match load.written {
+    JobStep::Continues(match load.written {
         0 => format!("loading on {node}"),
         place => {
             format!("loading range {place} of {} on {node}", load.loaders.len().saturating_sub(1))
@@ -360,41 +363,42 @@ fn loading(load: &Load, nodes: &[Node]) -> Step {
     })
 }
 
-/// A copy needs a node with a replica of the first range of its source. Later attempts prefer other nodes.
+/// Chooses a node and begins an attempt, or returns why the job must wait or fail. A copy needs a node with a replica of the first range of
+/// its source. Later attempts prefer other nodes.
 fn choose_node(
     editor: &mut Editor<'_, '_>,
     keyspace: &mut Keyspace,
     load: &mut Load,
     nodes: &[Node],
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     let sources = source_ranges(editor, load)?;
     let source = sources.first().map(|first| &first.placement);
     if load.source != 0 && source.is_none() {
-        return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
+        return Ok(JobStep::Failed(Error::KeyspaceNotFound.to_string()));
     }
     if let Some(problem) = lost_source(&sources, nodes) {
-        return Ok(Step::Failed(problem));
+        return Ok(JobStep::Failed(problem));
     }
     let time_ms = editor.facts.unix_time_s.saturating_mul(1000);
     if load.fork.is_some_and(|fork| Fork { time_ms, ..fork }.is_early(mvcc::Revision(0))) {
-        return Ok(Step::Continues(
+        return Ok(JobStep::Continues(
             "waiting until the clock has passed the revisions of the backup".to_owned(),
         ));
     }
     let unmet = keyspace.all_rules().find(|rules| allowed(rules, nodes).next().is_none());
     if let Some(rules) = unmet.filter(|_| keyspace.is_split()) {
         let constraints = rules.constraints.join(",");
-        return Ok(Step::Continues(format!(
+        return Ok(JobStep::Continues(format!(
             "waiting for a node that passes the constraints {constraints}"
         )));
     }
-    // No other one begins before the job has read the source.
+    // Wait for a running split or merge of the source. No further one begins until this job has read the source.
     if editor
         .txn
         .keyspace(KeyspaceId(load.source))?
-        .is_some_and(|one| one.resizes.running.is_some())
+        .is_some_and(|one| one.splits_and_merges.running.is_some())
     {
-        return Ok(Step::Continues(
+        return Ok(JobStep::Continues(
             "waiting for a split or a merge of the keyspace to copy".to_owned(),
         ));
     }
@@ -416,9 +420,9 @@ fn choose_node(
     match turn.checked_rem(possible.len()) {
         Some(at) => begin_attempt(editor, keyspace, load, possible[at], nodes),
         None if load.source == 0 => {
-            Ok(Step::Continues("waiting for a node that passes the constraints".to_owned()))
+            Ok(JobStep::Continues("waiting for a node that passes the constraints".to_owned()))
         }
-        None => Ok(Step::Continues("waiting for a quorum of the keyspace to copy".to_owned())),
+        None => Ok(JobStep::Continues("waiting for a quorum of the keyspace to copy".to_owned())),
     }
 }
 
@@ -435,7 +439,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         return Ok(());
     };
     let error = change.error.chars().take(ERROR_CHARS_MAX).collect();
-    let mut step = Step::Continues(job.status.clone());
+    let mut step = JobStep::Continues(job.status.clone());
     let (action, done) = (change.action(), load.written_bytes.saturating_add(change.done));
     if load.process == Some(change.process) && load.state.is_none() {
         load.state = change.state;
@@ -451,7 +455,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
             )));
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
         }
-        JobAction::Fail | JobAction::Pause => step = Step::Failed(error),
+        JobAction::Fail | JobAction::Pause => step = JobStep::Failed(error),
         JobAction::Loaded if load.is_refill => {
             (load.is_loaded, job.done, job.total) = (true, done, done);
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
@@ -480,7 +484,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
     super::save(editor, Job { work: Some(Work::Load(load)), ..job }, step)
 }
 
-/// Takes over the size of a range that was written, and stores the keyspace.
+/// Adds the size of a written range to the load, and raises the quota to fit if the load asks for that.
 fn count_range(
     editor: &mut Editor<'_, '_>,
     keyspace: &mut Keyspace,
@@ -492,6 +496,6 @@ fn count_range(
         let bytes = keyspace.settings.quota_bytes().max(load.size_bytes.saturating_mul(2));
         keyspace.settings.quota_bytes = Some(bytes);
     }
-    // Each change of this record makes all nodes read all its ranges. So only the first and the last range store it.
+    // Each change of the keyspace's record makes all nodes read all its ranges. So store it only after the first and the last range.
     if load.written == 0 || load.is_loaded { keyspaces::put(editor.txn, keyspace) } else { Ok(()) }
 }

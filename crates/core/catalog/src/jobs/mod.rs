@@ -99,13 +99,13 @@ pub enum Work {
     Separation(Separation),
 }
 
-/// Names a damaged replica until its range has another one. The placement does the work, as in any move.
+/// Tracks the replacement of a corrupt replica, so that operators see it. The placement controller does the work, as for any move.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Repair {
     /// The range.
     #[prost(uint64, tag = "1")]
     pub range: u64,
-    /// The id of the damaged replica.
+    /// The id of the corrupt replica.
     #[prost(uint64, tag = "2")]
     pub replica: u64,
     /// Its node.
@@ -114,7 +114,8 @@ pub struct Repair {
 }
 
 impl Job {
-    /// Why the job waits for an administrator, if it does. It still finishes a takeover, or lifts its freeze, because clients wait for that.
+    /// Returns why the job is paused until an administrator acts, if it is. A job that must finish a cutover or lift its freeze does not
+    /// count as paused, because clients are waiting for that.
     #[must_use]
     pub fn pause(&self) -> Option<&str> {
         let is_urgent = self.follow().is_some_and(|FollowJob { record, .. }| {
@@ -237,7 +238,7 @@ impl JobChange {
 }
 
 /// The result of a step.
-enum Step {
+enum JobStep {
     /// The job continues with this status.
     Continues(String),
     Done,
@@ -278,17 +279,17 @@ pub(crate) fn record(editor: &mut Editor<'_, '_>, job: &Job, what: &str) -> Resu
 }
 
 /// Stores a job after a step.
-fn save(editor: &mut Editor<'_, '_>, job: Job, step: Step) -> Result<(), Error> {
+fn save(editor: &mut Editor<'_, '_>, job: Job, step: JobStep) -> Result<(), Error> {
     match step {
-        Step::Continues(status) => {
+        JobStep::Continues(status) => {
             if editor.txn.job(job.id)?.is_none() {
                 record(editor, &job, "has begun")?;
             }
             let status = job.pause().map_or(status, |reason| format!("paused: {reason}"));
             put(editor.txn, &Job { status, ..job })
         }
-        Step::Done => end(editor, Job { status: String::new(), ..job }, JobState::Done),
-        Step::Failed(status) => end(editor, Job { status, ..job }, JobState::Failed),
+        JobStep::Done => end(editor, Job { status: String::new(), ..job }, JobState::Done),
+        JobStep::Failed(status) => end(editor, Job { status, ..job }, JobState::Failed),
     }
 }
 
@@ -341,7 +342,7 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
     store(editor.txn, &keys::numbered(keys::ENDED_JOBS, job.id), &job)
 }
 
-/// Counts an incident of a running job, or releases the job.
+/// Stores the new incident record of a running job, which may pause the job. `None` releases the job.
 pub(crate) fn set_quarantine(
     editor: &mut Editor<'_, '_>,
     job: Job,
@@ -353,7 +354,7 @@ pub(crate) fn set_quarantine(
     else {
         return advance(editor, job, &editor.nodes()?);
     };
-    // A first copy or a promotion gives up, and a standby shows since when it is behind.
+    // When a job that follows a source is paused, its first copy or promotion gives up, and a standby shows since when it is behind.
     let text = format!("the job is paused: {reason}");
     let change =
         migration::Change { epoch: follow.record.epoch, text, ..migration::Action::GiveUp.into() };
@@ -379,7 +380,7 @@ fn abandon(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
             Err(Error::JobCannotBeCancelled)
         }
         Some(Work::Follow(ref follow)) if follow.record.stage() == migration::Stage::Retiring => {
-            save(editor, job, Step::Done)
+            save(editor, job, JobStep::Done)
         }
         _ => {
             end(editor, Job { status: Error::JobCancelled.to_string(), ..job }, JobState::Cancelled)
@@ -426,23 +427,24 @@ fn advance(
             Some(placed)
                 if placed.range.placement.replicas.iter().any(|one| one.id == repair.replica) =>
             {
-                Step::Continues(format!(
-                    "removing the damaged replica on {}",
+                JobStep::Continues(format!(
+                    "removing the corrupt replica on {}",
                     name_of(nodes, repair.node)
                 ))
             }
             Some(placed) if placed.lacks_replicas(nodes) => {
-                Step::Continues("adding a new replica".to_owned())
+                JobStep::Continues("adding a new replica".to_owned())
             }
-            _ => Step::Done,
+            _ => JobStep::Done,
         },
     };
-    let was_recovery = matches!((&work, &step), (Work::Recovery(_), Step::Done));
+    let was_recovery = matches!((&work, &step), (Work::Recovery(_), JobStep::Done));
     save(editor, Job { work: Some(work), ..job }, step)?;
-    if was_recovery { crate::following::adapt(editor.txn) } else { Ok(()) }
+    if was_recovery { crate::all_members::adapt(editor.txn) } else { Ok(()) }
 }
 
-/// Each damaged replica has one job, so the limit for jobs does not apply.
+/// Begins the job that tracks the replacement of a corrupt replica. The limit for jobs does not apply, because each such replica has only
+/// one.
 pub(crate) fn begin_repair(
     editor: &mut Editor<'_, '_>,
     range: &RangeDescriptor,
@@ -452,7 +454,7 @@ pub(crate) fn begin_repair(
     let name = editor.txn.keyspace(range.keyspace())?.unwrap_or_default().name;
     let work = Some(Work::Repair(Repair { range: range.id().0, replica, node }));
     let job = Job { work, ..begin(editor, &name)? };
-    save(editor, job, Step::Continues(String::new()))
+    save(editor, job, JobStep::Continues(String::new()))
 }
 
 pub(crate) fn name_of(nodes: &[placement::Node], id: u64) -> String {

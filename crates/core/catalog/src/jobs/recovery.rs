@@ -1,13 +1,13 @@
-//! The job that continues after so many nodes are lost for ever that ranges have no quorum.
+//! The job that restores service after so many nodes are permanently lost that some ranges have no quorum.
 //!
-//! If the system range is one of them, its most recent replica has removed the lost ones by force before. Its next leader
-//! notices that, and begins the job even if the administrator's command was interrupted.
+//! If the system range has lost its quorum too, its most up-to-date replica has already removed the lost replicas by force. The next leader
+//! of the system range notices that, and begins the job even if the administrator's command was interrupted.
 //!
 //! 1. The job removes the lost nodes. From now on, all others refuse their connections.
 //! 2. It marks all ranges. Their placements skip the ids that lost entries of the catalog may have used.
 //! 3. The remaining replicas report the ends of their logs. If a range has no quorum, the most recent one removes the lost
 //!    replicas by force ([`RangeRecovery`]). The placement controller then adds new ones.
-//! 4. The root of each split keyspace with such a range bumps the revision, and reports that. Only then do all watches of the lost writes
+//! 4. The sequencer of each split keyspace with such a range bumps the revision, and reports that. Only then do all watches of the lost writes
 //!    end, so the job waits for it.
 
 use keyspace::{Error, Transaction};
@@ -15,7 +15,7 @@ use multiraft::RangeId;
 use placement::{Health, Node, ReplicaState};
 use prost::{Enumeration, Message};
 
-use super::{Job, Step, Work, name_of};
+use super::{Job, JobStep, Work, name_of};
 use crate::change::Editor;
 use crate::members::Members;
 use crate::read::count;
@@ -50,7 +50,8 @@ enum Pass {
     AwaitsBumps = 2,
 }
 
-/// Whether placements may change. During a recovery, they could repeat the ids of replicas.
+/// Whether placements may change. They must not until a recovery has marked all ranges, because a new replica could get an id that a lost
+/// entry has already used.
 pub(crate) fn ranges_may_move(txn: &Transaction<'_>) -> Result<bool, Error> {
     let id = txn.counts()?.recovery;
     Ok(id == 0
@@ -60,7 +61,8 @@ pub(crate) fn ranges_may_move(txn: &Transaction<'_>) -> Result<bool, Error> {
         ))
 }
 
-/// Adapts the records to a forced change of the system range's replicas.
+/// Updates the records of the nodes after the replicas of the system range were changed by force, and begins a recovery if nodes were
+/// removed.
 pub(crate) fn notice_forced_removals(editor: &mut Editor<'_, '_>) -> Result<(), Error> {
     let Some(replicas) = &editor.facts.replicas else { return Ok(()) };
     let mut lost = Vec::new();
@@ -79,7 +81,7 @@ pub(crate) fn notice_forced_removals(editor: &mut Editor<'_, '_>) -> Result<(), 
     if lost.is_empty() {
         return Ok(());
     }
-    crate::eras::begin(editor.txn, editor.facts.unix_time_s)?;
+    crate::recovery_epochs::begin(editor.txn, editor.facts.unix_time_s)?;
     begin(editor, &lost).map(drop)
 }
 
@@ -119,7 +121,7 @@ pub(super) fn next_step(
     editor: &mut Editor<'_, '_>,
     job: &mut Job,
     recovery: &mut Recovery,
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     let nodes = editor.nodes()?;
     if let Some(lost) = nodes.iter().find(|node| recovery.lost.contains(&node.id)) {
         let id = lost.id;
@@ -131,7 +133,7 @@ pub(super) fn next_step(
             let node = nodes::existing(editor.txn, id)?;
             remove(editor, &node)?;
         }
-        return Ok(Step::Continues(format!("removing node {}", name_of(&nodes, id))));
+        return Ok(JobStep::Continues(format!("removing node {}", name_of(&nodes, id))));
     }
     let counts = editor.txn.counts()?;
     job.total = counts.keyspaces.saturating_add(counts.data_ranges);
@@ -145,7 +147,7 @@ pub(super) fn next_step(
             Pass::AwaitsBumps => awaited_bump(editor.txn, &range, &nodes)?,
         };
         if let Some(awaited) = awaited {
-            return Ok(Step::Continues(format!("waiting for {awaited}")));
+            return Ok(JobStep::Continues(format!("waiting for {awaited}")));
         }
         job.done += u64::from(recovery.pass() == Pass::AwaitsReplicas);
         recovery.next = id + 1;
@@ -154,11 +156,11 @@ pub(super) fn next_step(
         recovery.set_pass(match recovery.pass() {
             Pass::Marks => Pass::AwaitsReplicas,
             Pass::AwaitsReplicas if counts.data_ranges > 0 => Pass::AwaitsBumps,
-            Pass::AwaitsReplicas | Pass::AwaitsBumps => return Ok(Step::Done),
+            Pass::AwaitsReplicas | Pass::AwaitsBumps => return Ok(JobStep::Done),
         });
         recovery.next = SYSTEM_RANGE.0;
     }
-    Ok(Step::Continues("examining the keyspaces".to_owned()))
+    Ok(JobStep::Continues("examining the keyspaces".to_owned()))
 }
 
 /// Asks the remaining replicas of a range for the ends of their logs.
@@ -168,16 +170,16 @@ fn mark(
     nodes: &[Node],
 ) -> Result<(), Error> {
     range.placement.skip_lost_changes();
-    // A chosen node that remains may already have acted.
+    // Keep the node that an earlier pass has chosen, if it remains, because it may already have forced the range.
     let chosen = range.recovery.map_or(0, |before| before.chosen);
     let chosen = if nodes.iter().any(|node| node.id == chosen) { chosen } else { 0 };
     let is_needed = !range.placement.is_lost(nodes) && !range.is_refilling;
     range.recovery = is_needed.then(|| RangeRecovery { chosen, ..RangeRecovery::default() });
     ranges::put(txn, &range)?;
-    crate::resizes::recovery::begins(txn, &range)
+    crate::splits_and_merges::recovery::begins(txn, &range)
 }
 
-/// The node whose report a marked range still lacks, as the end of a sentence with "waiting for".
+/// Returns the node that a marked range is waiting for, to follow the words "waiting for". `None` if the range is not marked.
 fn awaited_node(range: &RangeDescriptor, nodes: &[Node]) -> Option<String> {
     let RangeRecovery { logs, chosen } = range.recovery.as_ref()?;
     let listed = range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
@@ -186,13 +188,16 @@ fn awaited_node(range: &RangeDescriptor, nodes: &[Node]) -> Option<String> {
     Some(format!("node {}", name_of(nodes, node)))
 }
 
-/// The bump that a root still owes, as the end of a sentence with "waiting for".
+/// Returns the bump that a sequencer still owes, to follow the words "waiting for". `None` if there is nothing to wait for.
 fn awaited_bump(
     txn: &Transaction<'_>,
     range: &RangeDescriptor,
     nodes: &[Node],
 ) -> Result<Option<String>, Error> {
-    if range.root().is_some() || range.placement.is_lost(nodes) || range.placement.has_isolated() {
+    if range.sequencer().is_some()
+        || range.placement.is_lost(nodes)
+        || range.placement.has_quarantined()
+    {
         return Ok(None);
     }
     let Some(keyspace) = txn.keyspace(range.keyspace())? else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! The job in which a new member takes the place of one that is dead or damaged.
+//! The job in which a new member takes the place of one that is dead or corrupt.
 //!
 //! A node that has lost its data has also lost its votes and promises, so it cannot continue under its old id.
 //!
@@ -11,7 +11,7 @@ use keyspace::{Error, parse_urls};
 use prost::Message;
 use proto::etcdserverpb::MemberAddRequest;
 
-use super::{Job, Step, Work};
+use super::{Job, JobStep, Work};
 use crate::change::Editor;
 use crate::members::{self, Members};
 use crate::{Catalog as _, NodeRecord, nodes};
@@ -31,10 +31,10 @@ pub struct Replacement {
     /// The new member, as soon as it was added.
     #[prost(fixed64, tag = "4")]
     pub new: u64,
-    /// The revision of the catalog in which the job has found it promoted.
+    /// The revision of the catalog at which the job first saw the new member as a voter, or 0. Only a later survey can end the job.
     #[prost(int64, tag = "5")]
     pub promoted_at: i64,
-    /// The locality of the old member, if the new one has its URLs. The new one has it until it publishes another.
+    /// The locality of the old member, if the new member has the same URLs. The new member keeps it until it publishes its own.
     #[prost(string, repeated, tag = "6")]
     pub locality: Vec<String>,
 }
@@ -43,7 +43,7 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, asked: Replacement) -> Result<u
     let peer_urls = parse_urls(&asked.peer_urls)?;
     for job in editor.txn.running_jobs()? {
         match &job.work {
-            // The member that this job has added has failed, too.
+            // The member to replace is the one that a running job has added, so that job can no longer succeed.
             Some(Work::Replacement(running)) if running.new != 0 && running.new == asked.old => {
                 super::cancel(editor, job.id)?;
             }
@@ -52,7 +52,7 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, asked: Replacement) -> Result<u
         }
     }
     super::check_limit(editor)?;
-    // The removal of the old member cannot be undone, so whatever would stop the new one must be noticed now.
+    // The removal of the old member cannot be undone, so check now for anything that would prevent adding the new member.
     let members = Members::of(editor)?;
     members.check_urls_unused(asked.old, &peer_urls)?;
     members.check_place_for_learner(asked.old)?;
@@ -71,18 +71,21 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, asked: Replacement) -> Result<u
     }));
     let job = Job { work, ..super::begin(editor, "")? };
     let id = job.id;
-    super::save(editor, job, Step::Continues(String::new())).map(|()| id)
+    super::save(editor, job, JobStep::Continues(String::new())).map(|()| id)
 }
 
-pub(super) fn next_step(editor: &mut Editor<'_, '_>, job: &mut Replacement) -> Result<Step, Error> {
-    // The calls for members change nothing before their last check.
+pub(super) fn next_step(
+    editor: &mut Editor<'_, '_>,
+    job: &mut Replacement,
+) -> Result<JobStep, Error> {
+    // The functions that change members write nothing before their last check has passed. So the job can continue after their errors.
     let outcome = |doing: &str, result: Result<(), Error>| match result {
-        Ok(()) => Ok(Step::Continues(doing.to_owned())),
+        Ok(()) => Ok(JobStep::Continues(doing.to_owned())),
         Err(error @ Error::Storage(_)) => Err(error),
         Err(error @ (Error::PeerUrlExist | Error::TooManyLearners)) => {
-            Ok(Step::Failed(error.to_string()))
+            Ok(JobStep::Failed(error.to_string()))
         }
-        Err(error) => Ok(Step::Continues(format!("{doing}: {error}"))),
+        Err(error) => Ok(JobStep::Continues(format!("{doing}: {error}"))),
     };
     if nodes::existing(editor.txn, job.old).is_ok() {
         return outcome("removing the old member", members::remove(editor, job.old).map(drop));
@@ -98,13 +101,13 @@ pub(super) fn next_step(editor: &mut Editor<'_, '_>, job: &mut Replacement) -> R
         return outcome("adding the new member", added.map(|id| job.new = id));
     }
     let Ok(new) = nodes::existing(editor.txn, job.new) else {
-        return Ok(Step::Failed("the new member was removed".to_owned()));
+        return Ok(JobStep::Failed("the new member was removed".to_owned()));
     };
     if new.name.is_empty() {
         return outcome("waiting for the start of the new member", Ok(()));
     }
     if job.stays_learner {
-        return Ok(Step::Done);
+        return Ok(JobStep::Done);
     }
     if new.is_learner {
         let promoted =
@@ -116,8 +119,8 @@ pub(super) fn next_step(editor: &mut Editor<'_, '_>, job: &mut Replacement) -> R
     }
     let survey = &editor.facts.survey;
     Ok(match survey.under_replicated {
-        0 if survey.revision >= job.promoted_at => Step::Done,
-        0 => Step::Continues("counting the replicas".to_owned()),
-        count => Step::Continues(format!("ranges that lack a replica: {count}")),
+        0 if survey.revision >= job.promoted_at => JobStep::Done,
+        0 => JobStep::Continues("counting the replicas".to_owned()),
+        count => JobStep::Continues(format!("ranges that lack a replica: {count}")),
     })
 }

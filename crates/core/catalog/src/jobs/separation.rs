@@ -1,14 +1,15 @@
 //! The job that makes copies of a cluster's disks a cluster of their own (N3). No node serves clients before its end.
 //!
-//! 1. The first transaction ends all that reaches the world of the original: backups, following, and join tokens.
-//! 2. The job marks each keyspace, and ends its active checks.
+//! 1. The first transaction ends everything through which the copy could affect the original's environment: backups, jobs that follow a
+//!    source, and join tokens.
+//! 2. The job marks each keyspace, and ends its active health checks.
 //! 3. The leader of each keyspace begins a timeline, with new revisions and a new key for tokens. The job waits for that.
 
 use keyspace::{Error, Transaction};
 use placement::{Health, Node};
 use prost::Message;
 
-use super::{Job, Step, Work};
+use super::{Job, JobStep, Work};
 use crate::change::Editor;
 use crate::read::count;
 use crate::{
@@ -37,7 +38,7 @@ pub(crate) fn begin(editor: &mut Editor<'_, '_>, relocation: &Relocation) -> Res
     count(editor.txn, |counts| counts.copy = relocation.copy)?;
     backups::forget_targets(editor.txn, relocation.nonce)?;
     nodes::delete_tokens(editor, |_| true)?;
-    // Clients find further endpoints in the member list. Each copy publishes its own.
+    // Clients discover endpoints from the member list, so it must not point to the original. Each copied node publishes its own URLs.
     for node in editor.txn.node_records()? {
         nodes::put(editor.txn, &NodeRecord { client_urls: Vec::new(), ..node })?;
     }
@@ -45,22 +46,22 @@ pub(crate) fn begin(editor: &mut Editor<'_, '_>, relocation: &Relocation) -> Res
         let ended = match job.work {
             Some(Work::Follow(_)) => super::follow::separate(editor, job.id),
             Some(Work::Load(_) | Work::Replacement(_)) => super::abandon(editor, job.id),
-            Some(Work::Separation(_)) => super::save(editor, job, Step::Done),
+            Some(Work::Separation(_)) => super::save(editor, job, JobStep::Done),
             Some(Work::Recovery(_) | Work::Repair(_)) | None => Ok(()),
         };
-        // A job that follows also ends its load.
+        // Ending a job that follows a source also ends its load, so that load may have ended already.
         ended.or_else(|error| if error == Error::JobHasEnded { Ok(()) } else { Err(error) })?;
     }
     let work = Work::Separation(Separation { nonce: relocation.nonce, ..Separation::default() });
     let job = Job { work: Some(work), ..super::begin(editor, "")? };
-    super::save(editor, job, Step::Continues("marking the keyspaces".to_owned()))
+    super::save(editor, job, JobStep::Continues("marking the keyspaces".to_owned()))
 }
 
 pub(super) fn next_step(
     txn: &mut Transaction<'_>,
     separation: &mut Separation,
     nodes: &[Node],
-) -> Result<Step, Error> {
+) -> Result<JobStep, Error> {
     let page = txn.keyspaces_after(&separation.after, KEYSPACES_PER_STEP)?;
     let is_last = page.len() < KEYSPACES_PER_STEP;
     for keyspace in page {
@@ -68,21 +69,23 @@ pub(super) fn next_step(
         if !separation.has_marked {
             mark(txn, keyspace, separation.nonce)?;
         } else if keyspace.copy_nonce.is_some() && can_fork(txn, &keyspace, nodes)? {
-            // Its first split has overtaken the mark.
+            // The keyspace had its first split after it was marked. Mark it again, because a split keyspace forks through a bump.
             if keyspace.is_split() && !keyspace.owes_bump() {
                 mark(txn, keyspace, separation.nonce)?;
             }
-            return Ok(Step::Continues(format!("waiting for keyspace {name} to begin a timeline")));
+            return Ok(JobStep::Continues(format!(
+                "waiting for keyspace {name} to begin a timeline"
+            )));
         }
         separation.after = name;
     }
     if is_last {
         if std::mem::replace(&mut separation.has_marked, true) {
-            return Ok(Step::Done);
+            return Ok(JobStep::Done);
         }
         separation.after.clear();
     }
-    Ok(Step::Continues("examining the keyspaces".to_owned()))
+    Ok(JobStep::Continues("examining the keyspaces".to_owned()))
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]
@@ -93,13 +96,14 @@ fn mark(txn: &mut Transaction<'_>, mut keyspace: Keyspace, nonce: u64) -> Result
     // broken CopyKeepsTimelines: return keyspaces::put(txn, &keyspace);
     if keyspace.phase() == KeyspacePhase::Ready {
         keyspace.copy_nonce = Some(nonce ^ keyspace.id);
-        // A root forks together with its data ranges, as after a recovery.
+        // A sequencer forks together with its data ranges, as after a recovery.
         keyspace.recoveries = keyspace.recoveries.saturating_add(keyspace.is_split().into());
     }
     keyspaces::put(txn, &keyspace)
 }
 
-/// A keyspace whose nodes were not copied must not hold up the others for ever. It keeps its mark.
+/// Whether the first range of a keyspace can still reach a quorum. The job does not wait for a keyspace whose nodes were not copied,
+/// because that would block all others forever. Such a keyspace keeps its mark.
 fn can_fork(txn: &Transaction<'_>, keyspace: &Keyspace, nodes: &[Node]) -> Result<bool, Error> {
     let placement = txn.first_range(keyspace)?.unwrap_or_default().placement;
     Ok(!placement.is_lost(nodes)

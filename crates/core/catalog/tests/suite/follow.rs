@@ -56,7 +56,7 @@ fn a_failed_load_keeps_the_keyspace_but_cannot_be_promoted() {
     let load = reload(&mut leader, id, 1).unwrap();
     leader.request(JobChange::new(JobAction::Cancel, load)).unwrap();
     let prod = keyspace(&leader, "prod");
-    assert_eq!((prod.ranges().len(), prod.resizes.queue.len()), (0, 1));
+    assert_eq!((prod.ranges().len(), prod.splits_and_merges.queue.len()), (0, 1));
     assert_eq!(act(&mut leader, id, &[Action::Force]), Err(Error::KeyspaceNotReady));
 }
 
@@ -76,10 +76,10 @@ fn a_promoted_keyspace_outlives_its_job_and_may_split() {
     let (mut leader, id) = following("prod");
     let waits_for = |leader: &Leader| {
         keyspace(leader, "prod")
-            .resize_waits_for(&leader.view(), &leader.view().nodes().unwrap())
+            .split_or_merge_waits_for(&leader.view(), &leader.view().nodes().unwrap())
             .unwrap()
     };
-    act(&mut leader, id, &[Action::Promote, Action::Freeze, Action::TakeOver]).unwrap();
+    act(&mut leader, id, &[Action::Promote, Action::Freeze, Action::Cutover]).unwrap();
     assert_eq!(waits_for(&leader).unwrap(), "the promotion of the keyspace");
     act(&mut leader, id, &[Action::Serve]).unwrap();
     leader.request(JobChange::new(JobAction::Abandon, id)).unwrap();
@@ -100,7 +100,7 @@ fn default_keeps_its_range_until_the_first_load_and_can_be_created_again() {
 }
 
 #[test]
-fn a_repeated_request_finds_its_job_unless_it_names_another_source() {
+fn a_retried_request_finds_its_job_unless_it_names_another_source() {
     let (mut leader, id) = following("prod");
     assert_eq!(follow(&mut leader, "prod", "a:1"), Ok(id));
     assert!(matches!(follow(&mut leader, "prod", "b:1"), Err(Error::Unsafe(_))));

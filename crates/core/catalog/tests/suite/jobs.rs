@@ -48,12 +48,12 @@ fn the_number_of_running_jobs_is_limited_except_for_repairs_and_recoveries() {
     let second = leader.begin(replace(9, 50)).unwrap();
     assert_eq!(leader.begin_load("b"), Err(Error::TooManyJobs));
     assert_eq!(leader.begin(replace(8, 51)), Err(Error::TooManyJobs));
-    assert_eq!(leader.begin(replace(9, 50)), Ok(second), "the command was repeated");
+    assert_eq!(leader.begin(replace(9, 50)), Ok(second), "the command was retried");
     assert_eq!(leader.names(), ["a", "default"]);
     cancel(&mut leader, first).unwrap();
     leader.begin_load("b").unwrap();
     let default = leader.range("default");
-    leader.step(&default, RangeStep::Damaged(default.placement.replicas[1].id));
+    leader.step(&default, RangeStep::Corrupt(default.placement.replicas[1].id));
     observe(&mut leader, &[LEADER, 8]);
     leader.begin(JobChange { lost: vec![9], ..JobChange::new(JobAction::Recover, 0) }).unwrap();
     let kinds: Vec<_> = leader.view().running_jobs().unwrap().iter().map(Job::kind).collect();
@@ -169,9 +169,9 @@ fn the_ranges_of_a_split_keyspace_are_loaded_in_order_on_different_nodes() {
         let current = load(&leader, id);
         assert_eq!((current.range, current.process), (range.id().0, None));
         assert!(range.placement.on(current.node).is_some());
-        nodes.extend(range.root().map(|_| current.node));
+        nodes.extend(range.sequencer().map(|_| current.node));
         complete_load(&mut leader, id);
-        // The node repeats its report, or restarts and sees the old record.
+        // The node resends its report, or restarts and sees the old record.
         report(&mut leader, JobAction::Loaded, id, (current.range, 1));
         report(&mut leader, JobAction::Retry, id, (current.range, 2));
     }

@@ -72,11 +72,11 @@ fn records_that_contradict_each_other_are_found() {
             let mut leader = cluster(&[LEADER], Limits::default());
             leader.change(Create, "a").unwrap();
             let command = Request::from(Publish::default()).into();
-            let damaged = leader.machine.transact(&command, |txn| match value {
+            let corrupt = leader.machine.transact(&command, |txn| match value {
                 Some(garbage) => txn.put(&key.into(), &garbage),
                 None => txn.delete(key.as_bytes()),
             });
-            leader.apply(&damaged.unwrap().1.unwrap());
+            leader.apply(&corrupt.unwrap().1.unwrap());
             assert!(catalog::check_records(&leader.view()).is_err(), "{key}: {value:?}");
         }
     }

@@ -3,25 +3,25 @@
 #![expect(clippy::unwrap_used, reason = "a failed test panics")]
 
 mod admission;
+mod all_members;
 mod backups;
 mod follow;
-mod following;
 mod jobs;
 mod keyspace_settings;
 mod keyspaces;
 mod members;
 mod ranges;
-mod resizes;
 mod safety;
 mod spans;
+mod splits_and_merges;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{
-    Catalog as _, Facts, FoundingMember, KeyspaceAction, KeyspaceChange, Limits, Load, Outcome,
-    Publish, RangeChange, RangeChanges, RangeDescriptor, RangeStep, Settled,
+    Catalog as _, Converged, Facts, InitialMember, KeyspaceAction, KeyspaceChange, Limits, Load,
+    Outcome, Publish, RangeChange, RangeChanges, RangeDescriptor, RangeStep,
 };
 use keyspace::{Command, Error, Machine, Request, Response};
 use mvcc::engine::mem::MemEngine;
@@ -46,11 +46,12 @@ struct Leader {
 
 /// The leader of a cluster with these members. All of them are started and connected.
 fn cluster(ids: &[u64], limits: Limits) -> Leader {
-    let founder = |id: &u64| FoundingMember { id: *id, name: String::new(), peer_urls: url(*id) };
-    let founders: Vec<_> = ids.iter().map(founder).collect();
+    let initial_member =
+        |id: &u64| InitialMember { id: *id, name: String::new(), peer_urls: url(*id) };
+    let initial_members: Vec<_> = ids.iter().map(initial_member).collect();
     let state = State::open(Arc::new(MemEngine::new())).unwrap();
     let found = keyspace::transact_alone(&state.view(), TERM, |txn| {
-        catalog::found_cluster(txn, &founders, None)
+        catalog::bootstrap_cluster(txn, &initial_members, None)
     });
     let config =
         keyspace::Config { member_id: LEADER, limits: keyspace::Limits::default(), seed: 42 };
@@ -162,8 +163,8 @@ impl Leader {
     }
 
     /// Reports that `default` has the replicas that its placement wants.
-    fn settle_default(&mut self) {
-        self.step(&self.range("default"), RangeStep::Settled(Settled::default()));
+    fn converge_default(&mut self) {
+        self.step(&self.range("default"), RangeStep::Converged(Converged::default()));
     }
 
     fn names(&self) -> Vec<String> {

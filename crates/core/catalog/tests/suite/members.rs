@@ -27,7 +27,7 @@ fn remove(leader: &mut Leader, id: u64) -> Result<Vec<u64>, Error> {
     let request = Request::MemberRemove(pb::MemberRemoveRequest { id });
     assert_eq!(leader.attempt(request.clone())?, None);
     assert_eq!(leader.attempt(request.clone())?, None, "`default` still has a replica there");
-    leader.settle_default();
+    leader.converge_default();
     leader.facts.survey.empty.insert(id);
     match leader.request(request)? {
         Response::MemberRemove(response) => {
@@ -92,7 +92,7 @@ fn the_id_of_a_removed_member_is_never_used_again() {
     observe(&mut leader, &[LEADER, id]);
     start(&mut leader, id);
     assert_eq!(promote(&mut leader, id), Err(Error::LearnerNotReady), "it lacks `default`");
-    leader.settle_default();
+    leader.converge_default();
     promote(&mut leader, id).unwrap();
     assert_eq!(promote(&mut leader, id), Err(Error::MemberNotLearner));
     update(&mut leader, id, 51).unwrap();
@@ -130,7 +130,7 @@ fn a_learner_is_promoted_at_90_percent() {
     let mut leader = cluster(&[LEADER], Limits::default());
     let id = add(&mut leader, 50, true).unwrap();
     observe(&mut leader, &[LEADER, id]);
-    leader.settle_default();
+    leader.converge_default();
     let mut holds = |matched| {
         (leader.facts.matched, leader.facts.last_index) = ([(id, matched)].into(), 200);
         promote(&mut leader, id)
@@ -195,8 +195,8 @@ fn the_list_contains_names_and_urls() {
     assert_eq!(ids, [LEADER, 8]);
     let member = &response.members[0];
     assert_eq!((member.name.as_str(), &member.client_urls), ("m7", &url(1007)));
-    let stranger = Publish { node: 99, name: "x".into(), ..Publish::default() };
-    assert_eq!(leader.request(stranger), Err(Error::MemberNotFound));
+    let unknown_node = Publish { node: 99, name: "x".into(), ..Publish::default() };
+    assert_eq!(leader.request(unknown_node), Err(Error::MemberNotFound));
 }
 
 #[test]

@@ -21,8 +21,8 @@ fn led_by(range: &RangeDescriptor, leader: u64) -> RangeStep {
 fn a_change_of_an_earlier_placement_has_no_effect() {
     let (mut leader, first) = with_range();
     let generation = first.placement.generation + 1;
-    let damaged = RangeStep::Damaged(first.placement.replicas[0].id);
-    for step in [led_by(&first, 8), led_by(&first, 9), damaged] {
+    let corrupt = RangeStep::Corrupt(first.placement.replicas[0].id);
+    for step in [led_by(&first, 8), led_by(&first, 9), corrupt] {
         leader.step(&first, step);
         assert_eq!(
             leader.range("a").placement,
@@ -108,7 +108,7 @@ fn a_recovery_ends_only_after_a_split_keyspace_has_bumped_its_revision() {
         }
     }
     let recoveries = leader.view().keyspace_named("a").unwrap().unwrap().recoveries;
-    assert_eq!(recoveries, 3, "the root and both data ranges were forced");
+    assert_eq!(recoveries, 3, "the sequencer and both data ranges were forced");
     jobs::advance(&mut leader);
 
     leader.step(&leader.range("a"), RangeStep::Bumped(recoveries - 1));

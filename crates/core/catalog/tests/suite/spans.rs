@@ -41,7 +41,7 @@ fn a_range_has_the_rules_of_the_longest_prefix() {
     let prefix_rules = vec![prefix(b"eu", Some(1)), prefix(b"e", Some(2))];
     leader.request(KeyspaceChange { prefix_rules, ..split("a", "e,eu,ev,f") }).unwrap();
     let all = |leader: &Leader| leader.view().all_placed().unwrap().into_iter().skip(1);
-    assert!(all(&leader).map(|one| one.range.placement.founders).eq([3, 3, 2, 1, 2, 3]));
+    assert!(all(&leader).map(|one| one.range.placement.initial_members).eq([3, 3, 2, 1, 2, 3]));
     let update = |one| KeyspaceChange {
         prefix_rules: vec![one],
         ..KeyspaceChange::new(KeyspaceAction::Update, "a")
@@ -57,7 +57,7 @@ fn a_range_has_the_rules_of_the_longest_prefix() {
             .next()
             .unwrap()
             .keyspace
-            .resizes
+            .splits_and_merges
             .queue
             .iter()
             .map(|one| &one.key)

@@ -1,32 +1,34 @@
-//! What a node without data does, if all nodes have the same arguments: found the cluster, join it, or wait.
+//! Decides what a node without data does, if all nodes have the same arguments: bootstrap the cluster, join it, or wait.
 //!
-//! Such nodes form a *node set*, and have the numbers 0, 1, 2 and so on. A node without data is an *applicant*. It draws a random id and
-//! stores it. That becomes its member id, so a node that has lost its volume cannot return under its old one. The applicant then asks
-//! all other expected nodes, one round after the other:
+//! Such nodes form a *node set*, and have the numbers 0, 1, 2 and so on. A node without data is a *joining node*. It draws a random id and
+//! stores it. That becomes its member id, so a node that has lost its volume cannot return under its old one. The joining node then asks
+//! all other expected nodes, in repeated rounds:
 //!
-//! | the answers of a round | the applicant |
+//! | the answers of a round | the joining node |
 //! |---|---|
 //! | a member has its id in the catalog | starts |
 //! | a member does not | asks the members to add it, and to remove the previous node with its URL |
-//! | all are applicants | reports their ids from now on |
-//! | all are applicants, and report these same ids | founds the cluster with these ids, if it is node 0 |
+//! | all are joining nodes | reports their ids from now on |
+//! | all are joining nodes, and report these same ids | bootstraps the cluster with these ids, if it is node 0 |
 //! | anything else | waits, and says why |
 //!
-//! INVARIANT: Node 0 founds a cluster only while no expected node has data, or is about to start. "All are applicants" is not enough:
+//! INVARIANT: Node 0 bootstraps a cluster only while no expected node has data, or is about to start. It is not enough that all nodes
+//! answer as joining nodes, as this race shows:
 //!
-//! 1. Node 0 founds a cluster, and answers node 1. This answer is delayed.
-//! 2. Node 0 loses its volume, and finds that all nodes are applicants. It founds a second cluster.
-//! 3. The answer arrives, and node 1 starts as a member of the first one.
+//! 1. Node 0 bootstraps a cluster, and answers node 1. This answer is delayed.
+//! 2. Node 0 loses its volume, and finds that all nodes are joining nodes. It bootstraps a second cluster.
+//! 3. The answer arrives, and node 1 starts as a member of the first cluster.
 //!
-//! An applicant that reports the new id of node 0 has completed a round after the loss. So no older answer can still reach it.
+//! So node 0 also waits until all nodes report its id. A node that reports the new id of node 0 has completed a round after the loss, so no
+//! older answer can still reach it.
 //!
 //! The decision takes effect when the identity of the data directory is written, and the node answers nothing in between. After a
-//! crash before that write, no other node knows the decision, and the applicant begins again.
+//! crash before that write, no other node knows the decision, and the joining node begins again.
 //!
 //! # Caveats
 //!
 //! - Two processes with the same number must not run at the same time during the first start. A StatefulSet guarantees that.
-//! - If all expected nodes lose their volumes, they found a new cluster. It has another id, so no old member accepts it.
+//! - If all expected nodes lose their volumes, they bootstrap a new cluster. It has another id, so no old member accepts it.
 
 #[cfg(test)]
 mod tests;
@@ -41,10 +43,10 @@ use random::{Backoff, Pauses};
 /// The pause between two rounds doubles while nothing changes.
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 
-/// What a node tells an applicant.
+/// What a node tells a joining node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Answer {
-    /// The peer URL of the node. An old DNS record can lead to another node than the applicant wants.
+    /// The peer URL of the answering node. The joining node compares it, because a stale DNS record can lead to the wrong node.
     #[prost(string, tag = "1")]
     pub url: String,
     /// What the node is.
@@ -57,20 +59,20 @@ pub struct Answer {
 pub enum Role {
     /// It has none.
     #[prost(message, tag = "2")]
-    Applicant(ApplicantState),
+    JoiningNode(JoiningNodeState),
     /// It belongs to a cluster.
     #[prost(message, tag = "3")]
     Member(MemberState),
 }
 
-/// The answer of an applicant.
+/// The answer of a joining node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct ApplicantState {
+pub struct JoiningNodeState {
     #[prost(fixed64, tag = "1")]
     id: u64,
     #[prost(uint64, tag = "2")]
     expected: u64,
-    /// The ids of all expected nodes by their numbers, if all were applicants in its last round. Otherwise empty.
+    /// The ids of all expected nodes by their numbers, if all were joining nodes in its last round. Otherwise empty.
     #[prost(fixed64, repeated, tag = "3")]
     seen: Vec<u64>,
 }
@@ -81,10 +83,10 @@ pub struct MemberState {
     /// Its cluster.
     #[prost(message, required, tag = "1")]
     pub cluster: Cluster,
-    /// What its catalog says about the applicant.
+    /// What its catalog says about the joining node.
     #[prost(enumeration = "Admission", tag = "2")]
     pub admission: i32,
-    /// For [`Admission::Pending`]: why the cluster has not added the applicant yet, if the member knows that.
+    /// For [`Admission::Pending`]: why the cluster has not added the joining node yet, if the member knows that.
     #[prost(string, tag = "3")]
     pub obstacle: String,
 }
@@ -95,12 +97,13 @@ pub struct Cluster {
     /// The id of the cluster.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The ids of the first members by their numbers. Each of them writes the same first catalog. Empty if no node set has founded it.
+    /// The ids of the initial members, by their numbers. Each of them writes the same initial catalog. Empty if the cluster was not
+    /// bootstrapped by a node set.
     #[prost(fixed64, repeated, tag = "2")]
-    pub founders: Vec<u64>,
+    pub initial_members: Vec<u64>,
 }
 
-/// Whether an applicant belongs to a cluster. If members differ, the one with the highest value knows the most.
+/// Whether a joining node belongs to a cluster. If members give different answers, the highest value is the most up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum Admission {
     /// Not yet, and the member knows no leader of the catalog.
@@ -113,10 +116,10 @@ pub enum Admission {
     Removed = 3,
 }
 
-/// What the driver of an [`Applicant`] must do next.
+/// What the driver of a [`JoiningNode`] must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Ask all [peers](Applicant::peers) again.
+    /// Ask all [peers](JoiningNode::peers) again.
     Wait {
         /// The time before that round.
         pause: Duration,
@@ -125,35 +128,35 @@ pub enum Decision {
     },
     /// Stop answering, and write the identity of a member of this cluster.
     Start(Cluster),
-    /// Store another id, and begin again with a new [`Applicant`].
+    /// Store another id, and begin again with a new [`JoiningNode`].
     DrawNewId,
 }
 
 /// A node of a set that has no data.
 #[derive(Clone, Debug)]
-pub struct Applicant {
+pub struct JoiningNode {
     id: u64,
     own_url: String,
     /// The peer URLs of the expected nodes by their numbers.
     urls: Vec<String>,
-    /// See [`ApplicantState::seen`].
+    /// See [`JoiningNodeState::seen`].
     seen: Vec<u64>,
     joins: Option<u64>,
     pauses: Pauses,
-    /// That of the last [`Decision::Wait`].
+    /// The reason of the last [`Decision::Wait`].
     reason: String,
 }
 
 /// The answers of one round, each with the URL of its node.
 #[derive(Default)]
 struct Round {
-    applicants: Vec<(String, ApplicantState)>,
+    joining_nodes: Vec<(String, JoiningNodeState)>,
     members: Vec<(String, MemberState)>,
-    /// The other nodes, with the reasons.
+    /// The nodes without a valid answer, each with the reason.
     silent: Vec<String>,
 }
 
-impl Applicant {
+impl JoiningNode {
     /// `id` must be random, not 0, and durable. `urls` are those of the expected nodes by their numbers.
     #[must_use]
     pub fn new(id: u64, own_url: String, urls: Vec<String>) -> Self {
@@ -179,15 +182,15 @@ impl Applicant {
         self.joins
     }
 
-    /// What this node tells other applicants.
+    /// What this node tells other joining nodes.
     #[must_use]
     pub fn answer(&self) -> Answer {
-        let state = ApplicantState {
+        let state = JoiningNodeState {
             id: self.id,
             expected: self.urls.len() as u64,
             seen: self.seen.clone(),
         };
-        Answer { url: self.own_url.clone(), role: Some(Role::Applicant(state)) }
+        Answer { url: self.own_url.clone(), role: Some(Role::JoiningNode(state)) }
     }
 
     /// Takes the answer of each [peer](Self::peers), or the reason why it has none. A round must begin after the previous one has ended.
@@ -202,15 +205,15 @@ impl Applicant {
         assert_eq!(results.len(), self.peers().count(), "a round asks all peers");
         self.seen.clear();
         self.joins = None;
-        // The others would not ask this node before they found a cluster again.
+        // A node outside of the expected ones must not join: the others would not ask it before they bootstrap a new cluster.
         let Some(number) = self.urls.iter().position(|url| *url == self.own_url) else {
             let expected = self.urls.len();
             return self.wait(format!("this node is not among the first {expected}: raise --expected-nodes, and restart it"));
         };
         let round = self.sort(results);
         let has_cluster = !round.members.is_empty();
-        // broken FoundsAgainWithoutQuorum: let has_cluster = round.members.iter().any(|(_, member)| member.admission() != Admission::NoQuorum);
-        if has_cluster { self.join(&round) } else { self.found(number, &round) }
+        // broken BootstrapsAgainWithoutQuorum: let has_cluster = round.members.iter().any(|(_, member)| member.admission() != Admission::NoQuorum);
+        if has_cluster { self.join(&round) } else { self.bootstrap(number, &round) }
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
@@ -224,8 +227,8 @@ impl Applicant {
                     round.silent.push(format!("{url} (another node has its address)"))
                 }
                 Ok(Some(Role::Member(member))) => round.members.push((url, member)),
-                Ok(Some(Role::Applicant(other))) if other.id != 0 => {
-                    round.applicants.push((url, other))
+                Ok(Some(Role::JoiningNode(other))) if other.id != 0 => {
+                    round.joining_nodes.push((url, other))
                 }
                 Ok(_) => round.silent.push(format!("{url} (its answer is invalid)")),
                 Err(reason) => round.silent.push(format!("{url} ({reason})")),
@@ -259,56 +262,59 @@ impl Applicant {
                 "the cluster has no quorum, so it cannot add this node. Nodes with data: {}, without: {}, not answering: {}. Start all \
                  nodes that have data. If most have lost it, run `quorate recover` on {url}",
                 round.members.len(),
-                round.applicants.len() + 1,
+                round.joining_nodes.len() + 1,
                 round.silent.len()
             )),
         }
     }
 
-    /// No member has answered.
+    /// Decides whether to bootstrap a cluster, after a round in which no member has answered. `number` is this node's number in the set.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn found(&mut self, number: usize, round: &Round) -> Decision {
+    fn bootstrap(&mut self, number: usize, round: &Round) -> Decision {
         let expected = self.urls.len();
         // 1. A node that does not answer may have data.
         let is_complete = round.silent.is_empty();
-        // broken FoundsWithMajority: let is_complete = 2 * round.silent.len() < expected;
+        // broken BootstrapsWithMajority: let is_complete = 2 * round.silent.len() < expected;
         if !is_complete {
             return self.wait(format!(
                 "no node with data answers, and a new cluster needs all {expected} nodes. No answer from {}",
                 round.silent.join(", ")
             ));
         }
-        // 2. Step 3 would wait in this case, too, but could not say why.
+        // 2. All nodes must expect the same number of nodes. Step 3 would also wait otherwise, but could not tell the operator why.
         if let Some((url, other)) =
-            round.applicants.iter().find(|(_, other)| other.expected != expected as u64)
+            round.joining_nodes.iter().find(|(_, other)| other.expected != expected as u64)
         {
             return self.wait(format!(
                 "this node expects {expected} nodes, but {url} expects {}: restart the nodes that have the old --expected-nodes",
                 other.expected
             ));
         }
-        // 3. All applicants must have seen each other: see the invariant of this module.
-        self.seen = round.applicants.iter().map(|(_, other)| other.id).collect();
-        self.seen.insert(number.min(round.applicants.len()), self.id);
-        let behind = round.applicants.iter().find(|(_, other)| other.seen != self.seen);
-        // broken FoundsAfterOneRound: let behind = round.applicants.get(expected);
+        // 3. All joining nodes must have seen each other: see the invariant of this module.
+        self.seen = round.joining_nodes.iter().map(|(_, other)| other.id).collect();
+        self.seen.insert(number.min(round.joining_nodes.len()), self.id);
+        let behind = round.joining_nodes.iter().find(|(_, other)| other.seen != self.seen);
+        // broken BootstrapsAfterOneRound: let behind = round.joining_nodes.get(expected);
         if let Some((url, _)) = behind {
             return self
                 .wait(format!("no node has data, but {url} has not reached all others yet"));
         }
         let ids: BTreeSet<u64> = self.seen.iter().copied().collect();
         if ids.len() < self.seen.len() {
-            // The volume is a copy of another one.
+            // Two nodes have the same id, so one volume is a copy of another.
             return Decision::DrawNewId;
         }
-        // 4. Only node 0 decides, because it is among the expected nodes however their number changes. The others ask a member.
+        // 4. Only node 0 bootstraps, because it is among the expected nodes however their number changes. The other nodes join afterwards.
         if number != 0 {
             return self.wait(format!(
-                "no node has data: waiting until {} founds the cluster",
+                "no node has data: waiting until {} bootstraps the cluster",
                 self.urls[0]
             ));
         }
-        Decision::Start(Cluster { id: catalog::cluster_id(&ids), founders: self.seen.clone() })
+        Decision::Start(Cluster {
+            id: catalog::cluster_id(&ids),
+            initial_members: self.seen.clone(),
+        })
     }
 
     fn wait(&mut self, reason: String) -> Decision {
@@ -326,7 +332,8 @@ impl Applicant {
 /// # Errors
 /// If the catalog cannot be read.
 pub fn awaits_replicas(catalog: &impl Catalog, own: u64) -> Result<bool, keyspace::Error> {
-    // A node that has just started has not heard the others yet. With fewer nodes up, fewer replicas would seem enough.
+    // Assume that all nodes are up. A node that has just started has not heard the others yet, and with fewer nodes up, fewer replicas
+    // would seem enough.
     let mut nodes = catalog.nodes()?;
     for node in &mut nodes {
         node.health = Health::Steady;

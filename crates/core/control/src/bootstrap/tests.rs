@@ -1,4 +1,4 @@
-//! Runs the applicants of a StatefulSet under seeded faults. A cluster is only its list of members here.
+//! Runs the joining nodes of a StatefulSet under seeded faults. A cluster is only its list of members here.
 //!
 //! Each request of a round, its end, and the write after a decision are separate steps. So faults fall between all of them.
 
@@ -14,8 +14,8 @@ fn url(number: usize) -> String {
     format!("pod-{number}")
 }
 
-fn applicant(id: u64, number: usize, expected: usize) -> Applicant {
-    Applicant::new(id, url(number), (0..expected).map(url).collect())
+fn joining_node(id: u64, number: usize, expected: usize) -> JoiningNode {
+    JoiningNode::new(id, url(number), (0..expected).map(url).collect())
 }
 
 #[derive(Clone, Default)]
@@ -23,7 +23,7 @@ enum Process {
     #[default]
     Down,
     /// With the results of its round so far.
-    Asking(Applicant, Vec<Option<Result<Answer, String>>>),
+    Asking(JoiningNode, Vec<Option<Result<Answer, String>>>),
     Writing(Cluster),
     Serving,
 }
@@ -85,7 +85,7 @@ impl World {
     }
 
     /// Like the catalog, this takes one step for each request: it removes the previous node, or adds the new one.
-    fn admit(&mut self, cluster: u64, number: usize, asking: &Applicant) -> Admission {
+    fn admit(&mut self, cluster: u64, number: usize, asking: &JoiningNode) -> Admission {
         let has_quorum = self.has_quorum(cluster);
         let members = self.clusters.get_mut(&cluster).unwrap();
         match members.by_number.get(&number) {
@@ -99,7 +99,7 @@ impl World {
         Admission::Pending
     }
 
-    fn ask(&mut self, from: usize, asking: &Applicant, to: usize) -> Result<Answer, String> {
+    fn ask(&mut self, from: usize, asking: &JoiningNode, to: usize) -> Result<Answer, String> {
         let member = |url, cluster, admission: Admission| {
             let state =
                 MemberState { cluster, admission: admission.into(), obstacle: String::new() };
@@ -111,7 +111,7 @@ impl World {
         if self.pods[to].has_stale_address {
             let admission =
                 if asking.joins() == Some(0) { Admission::Admitted } else { Admission::Pending };
-            return member("stranger".to_owned(), Cluster::default(), admission);
+            return member("unknown".to_owned(), Cluster::default(), admission);
         }
         match &self.pods[to].process {
             Process::Down | Process::Writing(_) => Err("refused".to_owned()),
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    fn new_round(asking: Applicant) -> Process {
+    fn new_round(asking: JoiningNode) -> Process {
         let results = vec![None; asking.peers().count()];
         Process::Asking(asking, results)
     }
@@ -135,7 +135,7 @@ impl World {
             Process::Down => {
                 self.last_id += 1;
                 let id = *self.pods[number].id.get_or_insert(self.last_id);
-                Self::new_round(applicant(id, number, self.replicas))
+                Self::new_round(joining_node(id, number, self.replicas))
             }
             Process::Asking(asking, mut results) if results.contains(&None) => {
                 let open: Vec<_> = (0..results.len()).filter(|&at| results[at].is_none()).collect();
@@ -166,9 +166,9 @@ impl World {
         assert_ne!(cluster.id, 0, "pod {number} joins the cluster of another set");
         if !self.clusters.contains_key(&cluster.id) {
             let has_data = self.pods.iter().any(|pod| pod.cluster.is_some());
-            assert!(!has_data, "pod {number} founds a cluster while a pod has data");
-            let by_number = cluster.founders.iter().copied().enumerate().collect();
-            let voters = cluster.founders.iter().copied().collect();
+            assert!(!has_data, "pod {number} bootstraps a cluster while a pod has data");
+            let by_number = cluster.initial_members.iter().copied().enumerate().collect();
+            let voters = cluster.initial_members.iter().copied().collect();
             self.clusters
                 .insert(cluster.id, Members { by_number, voters, removed: BTreeSet::new() });
             self.newest_cluster = Some(cluster.id);
@@ -253,7 +253,7 @@ impl World {
 fn run(seed: u64) -> Result<(), String> {
     let mut world = World { random: seed, ..World::default() };
     world.replicas = [2, 3, 3, 5][world.below(4)];
-    // Each seed has only some kinds of faults. With all of them, few clusters would be founded.
+    // Each seed has only some kinds of faults. With all of them, few clusters would be bootstrapped.
     let kinds = world.below(64);
     let rarity = [2, 6, 20][world.below(3)];
     for _ in 0..STEPS_WITH_FAULTS {
@@ -292,19 +292,19 @@ fn pods_form_one_cluster_under_faults() {
 fn every_variant_is_caught() {
     let mut search = broken::Search::new("bootstrap");
     for name in [
-        "FoundsAgainWithoutQuorum",
+        "BootstrapsAgainWithoutQuorum",
         "TrustsStaleAddress",
         "StartsBeforeAdmission",
         "KeepsRemovedId",
-        "FoundsWithMajority",
-        "FoundsAfterOneRound",
+        "BootstrapsWithMajority",
+        "BootstrapsAfterOneRound",
     ] {
         search.variant(name, None, 0..20_000, run);
     }
     search.end();
 }
 
-fn reason(asking: &mut Applicant, answers: Vec<Answer>) -> String {
+fn reason(asking: &mut JoiningNode, answers: Vec<Answer>) -> String {
     match asking.round_ended(answers.into_iter().map(Ok::<_, String>).collect()) {
         Decision::Wait { reason, .. } => reason,
         other => panic!("{other:?}"),
@@ -312,28 +312,28 @@ fn reason(asking: &mut Applicant, answers: Vec<Answer>) -> String {
 }
 
 fn member(number: usize, cluster: u64) -> Answer {
-    let cluster = Cluster { id: cluster, founders: Vec::new() };
+    let cluster = Cluster { id: cluster, initial_members: Vec::new() };
     let state =
         MemberState { cluster, admission: Admission::Pending.into(), obstacle: String::new() };
     Answer { url: url(number), role: Some(Role::Member(state)) }
 }
 
 #[test]
-fn a_applicant_does_not_choose_between_two_clusters() {
-    let mut asking = applicant(1, 0, 3);
+fn a_joining_node_does_not_choose_between_two_clusters() {
+    let mut asking = joining_node(1, 0, 3);
     assert!(reason(&mut asking, vec![member(1, 7), member(2, 8)]).contains("different clusters"));
     assert_eq!(asking.joins(), None);
 }
 
 #[test]
 fn a_node_beyond_the_expected_ones_does_not_join() {
-    let mut asking = applicant(1, 1, 1);
+    let mut asking = joining_node(1, 1, 1);
     assert!(reason(&mut asking, vec![member(0, 7)]).contains("raise --expected-nodes"));
     assert_eq!(asking.joins(), None);
 }
 
 #[test]
-fn applicants_report_that_they_expect_different_numbers() {
-    let other = applicant(2, 1, 3).answer();
-    assert!(reason(&mut applicant(1, 0, 2), vec![other]).contains("pod-1 expects 3"));
+fn joining_nodes_report_that_they_expect_different_numbers() {
+    let other = joining_node(2, 1, 3).answer();
+    assert!(reason(&mut joining_node(1, 0, 2), vec![other]).contains("pod-1 expects 3"));
 }

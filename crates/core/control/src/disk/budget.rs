@@ -1,6 +1,6 @@
 //! Decides how much of the time background work may take.
 //!
-//! Checkpoints, garbage collection, merges, snapshots and the cleaning of the log share one *budget*. It counts the time
+//! Flushes, garbage collection, LSM compactions, snapshots and the cleaning of the log share one *budget*. It counts the time
 //! in which any of them computes or waits for the disk, so it limits their use of both. The driver enforces it with short
 //! pauses.
 //!
@@ -8,7 +8,7 @@
 //! |---|---|
 //! | clients are active | [`Settings::background_percent`](crate::Settings::background_percent) |
 //! | no client is active | unlimited |
-//! | checkpoints fall behind, the disk is nearly full, or a range splits | unlimited, because clients would soon wait for this work |
+//! | flushes fall behind, the disk is nearly full, or a range splits | unlimited, because clients would soon wait for this work |
 //!
 //! INVARIANT: The budget is unlimited before this member slows down writes (`throttle`).
 
@@ -17,8 +17,8 @@ use std::time::Duration;
 /// Clients count as active for this time after a request or an applied write.
 const ACTIVE_FOR: Duration = Duration::from_millis(500);
 
-/// Checkpoints have fallen behind if the memtables are large enough for this many.
-const CHECKPOINTS_BEHIND: usize = 2;
+/// Flushes have fallen behind if the memtables are this many times as large as the size at which a flush is due.
+const MEMTABLE_FLUSHES_BEHIND: usize = 2;
 
 /// The current budget, and whether clients are active.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Budget {
         self.percent.unwrap_or(100)
     }
 
-    /// Decides on the budget until the next turn. `memtables` is their size, counted in checkpoints.
+    /// Sets the budget until the next turn. `memtables` is the size of the memtables, in multiples of the size at which a flush is due.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn decide(
         &mut self,
@@ -49,8 +49,8 @@ impl Budget {
         is_urgent: bool,
         percent: u32,
     ) {
-        let is_behind = memtables >= CHECKPOINTS_BEHIND;
-        // broken PacesLateCheckpoints: let is_behind = false;
+        let is_behind = memtables >= MEMTABLE_FLUSHES_BEHIND;
+        // broken PacesLateMemtableFlushes: let is_behind = false;
         self.percent =
             (self.are_clients_active(now) && !is_behind && !is_urgent).then_some(percent);
     }

@@ -43,7 +43,7 @@ impl Latency {
         let Some(&(_, began)) = self.pending.front().filter(|first| first.0 <= id) else { return };
         self.pending.drain(..self.pending.partition_point(|write| write.0 <= id));
         let since_last = now.saturating_sub(self.last_slow_at);
-        // One sync ends many writes.
+        // One sync completes many writes, so slow writes that end close together count as one slow sync.
         if now >= began + limit && since_last >= limit / 2 {
             let is_forgotten = since_last >= FORGET_AFTER_TIMEOUTS * election_timeout;
             self.slow_syncs = if is_forgotten { 1 } else { self.slow_syncs.saturating_add(1) };

@@ -4,38 +4,40 @@
 //! |---|---|
 //! | `space` | whether a disk is full |
 //! | `latency` | whether the disk of the log is slow |
-//! | `checkpoints` | when a round of checkpoints begins |
+//! | `memtable_flushes` | when a round of flushes begins |
 //! | `budget` | how much of the time background work may take |
 
 mod budget;
-pub(crate) mod checkpoints;
 pub(crate) mod latency;
+pub(crate) mod memtable_flushes;
 pub(crate) mod space;
 
 use std::time::Duration;
 
 use multiraft::NodeId;
-use mvcc::engine::Merging;
+use mvcc::engine::LsmCompactionMode;
 
 use self::budget::Budget;
-use self::checkpoints::{CheckpointFacts, Checkpoints, turn_after};
+use self::memtable_flushes::{MemtableFlushFacts, MemtableFlushes, turn_after};
 use crate::{Config, Context, DiskSpace, FullDisk, NodeView, Settings, Usage};
 
-/// The log is long if less than this multiple of its entries is free.
+/// The log counts as long if the free space is less than this multiple of the size of its entries.
 const FREE_BYTES_PER_LOG_BYTE: u64 = 16;
 
-/// Postponed merges leave up to half of this size in garbage.
-const ROOM_TO_POSTPONE_BYTES: u64 = 2 << 30;
+/// LSM compactions are only postponed with this much free space, because that can leave half as much garbage.
+const FREE_SPACE_TO_POSTPONE_BYTES: u64 = 2 << 30;
 
-/// With less room than this part of the disk, background work frees space as fast as it can.
-const SHORT_ROOM_PER_DISK: u64 = 3;
+/// If the free space is below the size of the disk divided by this number, background work frees space as fast as it can.
+const LOW_FREE_SPACE_PER_DISK: u64 = 3;
 
 impl NodeView {
-    /// The room of the disks if it is short, but they are not full yet.
+    /// Returns the free space if it is low, but the disks are not full yet. Otherwise `None`.
     #[must_use]
-    pub fn short_room_bytes(&self) -> Option<u64> {
-        let short_bytes = (self.disk_bytes / SHORT_ROOM_PER_DISK).min(ROOM_TO_POSTPONE_BYTES);
-        (self.room_bytes < short_bytes && !self.marks.is_disk_full).then_some(self.room_bytes)
+    pub fn low_free_space_bytes(&self) -> Option<u64> {
+        let short_bytes =
+            (self.disk_bytes / LOW_FREE_SPACE_PER_DISK).min(FREE_SPACE_TO_POSTPONE_BYTES);
+        (self.free_space_bytes < short_bytes && !self.marks.is_disk_full)
+            .then_some(self.free_space_bytes)
     }
 }
 
@@ -50,33 +52,38 @@ pub(crate) struct DiskUse {
 /// See the [module](self).
 pub(crate) struct Disks {
     settings: Settings,
-    facts: CheckpointFacts,
-    checkpoints: Checkpoints,
+    facts: MemtableFlushFacts,
+    memtable_flushes: MemtableFlushes,
     budget: Budget,
 }
 
 impl Disks {
-    pub(crate) fn new(Config { settings, checkpoints: config, .. }: Config) -> Self {
+    pub(crate) fn new(Config { settings, memtable_flushes: config, .. }: Config) -> Self {
         assert!((1..=100).contains(&settings.background_percent), "background work makes progress");
         assert!(
             config.bytes_max <= config.memtable_bytes_max / 4,
-            "a checkpoint is due before writes slow down"
+            "a flush is due before writes slow down"
         );
         let facts =
-            CheckpointFacts { config, memtable_bytes: 0, ranges_awake: 0, is_disk_full: false };
-        Self { settings, facts, checkpoints: Checkpoints::default(), budget: Budget::default() }
+            MemtableFlushFacts { config, memtable_bytes: 0, ranges_awake: 0, is_disk_full: false };
+        Self {
+            settings,
+            facts,
+            memtable_flushes: MemtableFlushes::default(),
+            budget: Budget::default(),
+        }
     }
 
     pub(crate) fn set_state_bytes(&mut self, bytes: u64) {
-        self.checkpoints.state_bytes = bytes;
+        self.memtable_flushes.state_bytes = bytes;
     }
 
     pub(crate) fn leader_reports(&mut self, leader: NodeId, progress: u32) {
-        self.checkpoints.leader = Some((leader, progress));
+        self.memtable_flushes.leader = Some((leader, progress));
     }
 
-    pub(crate) fn checkpoint_progress(&self) -> u32 {
-        self.checkpoints.progress
+    pub(crate) fn memtable_flush_progress(&self) -> u32 {
+        self.memtable_flushes.progress
     }
 
     pub(crate) fn background_percent(&self) -> u32 {
@@ -92,11 +99,12 @@ impl Disks {
         view.mark_space();
         view.marks.is_log_long = found.log_live_bytes > found.log_bytes / FREE_BYTES_PER_LOG_BYTE;
         view.marks.measurements += 1;
-        let log_room = found.log_bytes.saturating_sub(self.needed_bytes(FullDisk::Log, view));
-        view.marks.is_log_too_long = found.log_live_bytes > log_room;
-        let state_room = found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State, view));
-        view.room_bytes = log_room.min(state_room);
-        let used_bytes = self.checkpoints.state_bytes;
+        let log_free_space = found.log_bytes.saturating_sub(self.needed_bytes(FullDisk::Log, view));
+        view.marks.is_log_too_long = found.log_live_bytes > log_free_space;
+        let state_free_space =
+            found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State, view));
+        view.free_space_bytes = log_free_space.min(state_free_space);
+        let used_bytes = self.memtable_flushes.state_bytes;
         view.disk_bytes = used_bytes.saturating_add(found.state_bytes);
         let percent = 100 * u128::from(used_bytes) / u128::from(view.disk_bytes.max(1));
         DiskUse {
@@ -105,7 +113,7 @@ impl Disks {
         }
     }
 
-    /// Decides on the budget, and on the merges of the engine.
+    /// Decides on the budget, and on the LSM compactions of the engine.
     pub(crate) fn set_usage(&mut self, now: Duration, usage: &Usage, view: &mut NodeView) {
         let facts = &mut self.facts;
         facts.memtable_bytes = usage.memtable_bytes;
@@ -115,26 +123,30 @@ impl Disks {
         if let Some(at) = usage.request_at.max(usage.applied_at) {
             self.budget.clients_active(at);
         }
-        let checkpoints = facts.memtable_bytes / self.checkpoints.due_bytes(facts).max(1);
+        let memtable_flushes = facts.memtable_bytes / self.memtable_flushes.due_bytes(facts).max(1);
         self.budget.decide(
             now,
-            checkpoints,
-            facts.is_disk_full || view.short_room_bytes().is_some() || usage.is_resizing,
+            memtable_flushes,
+            facts.is_disk_full
+                || view.low_free_space_bytes().is_some()
+                || usage.is_splitting_or_merging,
             self.settings.background_percent,
         );
         assert!(
             facts.memtable_bytes < facts.config.memtable_bytes_max || self.budget.percent() == 100,
-            "writes do not wait for a paced checkpoint"
+            "writes do not wait for a paced flush"
         );
-        self.checkpoints.progress = self.checkpoints.progress_at(now, facts);
-        view.merging = if facts.is_disk_full {
-            Merging::SaveSpace
-        } else if self.checkpoints.has_few_writes(now) {
-            Merging::Balanced
-        } else if self.budget.are_clients_active(now) && view.room_bytes >= ROOM_TO_POSTPONE_BYTES {
-            Merging::Postpone
+        self.memtable_flushes.progress = self.memtable_flushes.progress_at(now, facts);
+        view.lsm_compaction_mode = if facts.is_disk_full {
+            LsmCompactionMode::SaveSpace
+        } else if self.memtable_flushes.has_few_writes(now) {
+            LsmCompactionMode::Balanced
+        } else if self.budget.are_clients_active(now)
+            && view.free_space_bytes >= FREE_SPACE_TO_POSTPONE_BYTES
+        {
+            LsmCompactionMode::Postpone
         } else {
-            Merging::SaveWork
+            LsmCompactionMode::SaveWork
         };
     }
 
@@ -144,9 +156,9 @@ impl Disks {
     ) -> bool {
         let turn =
             leadership.leader.map(|leader| (leader, turn_after(leader, view.id, &view.nodes.all)));
-        let is_due = self.checkpoints.is_due(now, &self.facts, turn);
+        let is_due = self.memtable_flushes.is_due(now, &self.facts, turn);
         if is_due {
-            self.checkpoints.begin(now);
+            self.memtable_flushes.begin(now);
         }
         is_due
     }

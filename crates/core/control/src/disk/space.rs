@@ -1,7 +1,7 @@
 //! Decides when a member refuses writes because of full disks.
 //!
 //! The driver measures the free space ([`DiskSpace`]). A disk is *full* if less is free than the reserve and what the
-//! next checkpoint needs. The reserve is for deletions and compactions, which free space. A member tells its peers
+//! next flush needs. The reserve is for deletions and compactions, which free space. A member tells its peers
 //! whether its disk is full.
 //!
 //! | full disks | what the leader does |
@@ -15,7 +15,7 @@
 //! A refused write is not proposed, so the refusal is definite. Only requests that make the state grow are refused.
 //!
 //! While no quorum has free space, followers accept all entries, however large their memtables are (`throttle`). The
-//! leader only proposes deletions then, and the checkpoint of a deletion may not fit before a later compaction.
+//! leader only proposes deletions then, and the flush of a deletion may not fit before a later compaction.
 //!
 //! A follower that has used up its reserve cannot write its log, so it falls behind. Its clients must use other members.
 //! etcd ends such a member; this one continues when there is space.
@@ -27,12 +27,12 @@ use multiraft::NodeId;
 /// The maximum number of keyspaces that a node refuses. Each of its reports lists them.
 pub const REFUSED_KEYSPACES_MAX: usize = 64;
 
-/// The maximum space in the state engine for each byte in the memtable. A checkpoint also copies the version that a
+/// The maximum space in the state engine for each byte in the memtable. A flush also copies the version that a
 /// write replaces.
 pub const ENGINE_BYTES_A_BYTE: u64 = 2;
 
-/// A full disk is full until this fraction of the reserve is free in addition. Otherwise each checkpoint, which turns
-/// an estimated size into the real one, could change the decision.
+/// A full disk counts as full until it has an additional margin free: the reserve divided by this number. Without this hysteresis, each
+/// flush could change the decision, because it turns an estimated size into the real one.
 const RESERVE_TO_RESUME: u64 = 3;
 
 /// The free space of a member, in bytes.

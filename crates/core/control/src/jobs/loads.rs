@@ -4,7 +4,7 @@
 //! Claiming ---> Waiting ---> (a copy: Reading) ---> Writing ---> Ended
 //! ```
 //!
-//! The node repeats the report for its stage until the record of the job shows the effect, or names another range.
+//! The node resends the report for its stage until the record of the job shows the effect of that report, or names another range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -25,7 +25,7 @@ const LOADS_AT_ONCE: usize = 4;
 pub struct Progress {
     /// What the thread has written.
     pub bytes: AtomicU64,
-    /// The load must fail beyond this, because the disk has no more room for it.
+    /// The load must fail beyond this, because the disk has no more free space for it.
     pub bytes_max: AtomicU64,
     /// Whether the job has ended.
     pub is_cancelled: AtomicBool,
@@ -50,12 +50,12 @@ pub struct Permit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
     Claiming,
-    /// For a free thread, or since this time for the client's data.
+    /// Waits for a free thread, or for the data of the client. Holds the time at which the wait began.
     Waiting(Duration),
     /// Waits for the read index of the source.
     Reading,
     Writing,
-    /// With the action and the error of the last report.
+    /// The load has ended. Holds the action and the error for the final report.
     Ended(JobAction, String),
 }
 
@@ -87,7 +87,7 @@ pub(crate) struct Loads {
     /// The ranges that threads write. Their jobs may have ended.
     written: BTreeSet<RangeId>,
     /// What the disk could take at its last measurement.
-    room_bytes: Option<u64>,
+    free_space_bytes: Option<u64>,
 }
 
 impl Loads {
@@ -103,16 +103,16 @@ impl Loads {
         &self.written
     }
 
-    /// The disk can take this much before it is full. Until its next measurement, all loads together may take half of that. So a load
-    /// that does not fit fails before the clients of other keyspaces do.
-    pub(crate) fn set_room(&mut self, room_bytes: u64) {
-        self.room_bytes = Some(room_bytes);
-        self.share_room();
+    /// Sets the free space of the disk. Until the next measurement, all loads together may use half of it. So a load that does not fit
+    /// fails before the writes of other keyspaces do.
+    pub(crate) fn set_free_space(&mut self, free_space_bytes: u64) {
+        self.free_space_bytes = Some(free_space_bytes);
+        self.share_free_space();
     }
 
-    fn share_room(&self) {
+    fn share_free_space(&self) {
         let share_bytes =
-            self.room_bytes.unwrap_or(u64::MAX) / 2 / self.written.len().max(1) as u64;
+            self.free_space_bytes.unwrap_or(u64::MAX) / 2 / self.written.len().max(1) as u64;
         for Attempt { progress, .. } in self.attempts.values() {
             progress
                 .bytes_max
@@ -120,7 +120,8 @@ impl Loads {
         }
     }
 
-    /// The record of a job has changed. `own` is this node and its process.
+    /// Starts, advances or drops this node's attempt after the record of a job has changed. `own` has the id of this node and the number of
+    /// its process.
     pub(crate) fn observe(&mut self, now: Duration, id: u64, job: Option<Job>, own: (NodeId, u32)) {
         let load = match job.filter(|job| job.state() == JobState::Running).and_then(|job| job.work)
         {
@@ -156,8 +157,8 @@ impl Loads {
         waiting.map(|(&id, _)| id).take(at_once.saturating_sub(running)).collect()
     }
 
-    /// The jobs that should obtain a read index for their sources. A data range needs none, because its root has had one.
-    /// Neither does a copy from a backup.
+    /// Begins the next copies, and returns each job with the source keyspace for which it needs a read index. That is `None` for a backup,
+    /// and for a data range, because the read index of its sequencer covers it.
     pub(crate) fn next_copies(&mut self, at_once: usize) -> Vec<(u64, Option<KeyspaceId>)> {
         let next = self.next(true, at_once);
         let read = |id| {
@@ -209,7 +210,7 @@ impl Loads {
             load: attempt.load.clone(),
             progress: Arc::clone(&attempt.progress),
         };
-        self.share_room();
+        self.share_free_space();
         Some(permit)
     }
 
@@ -317,15 +318,15 @@ mod tests {
     }
 
     #[test]
-    fn all_loads_together_take_half_of_the_room() {
+    fn all_loads_together_take_half_of_the_free_space() {
         let mut loads = Loads::default();
-        loads.set_room(1000);
+        loads.set_free_space(1000);
         (0..2).for_each(|id| loads.observe(NOW, id, job(10 + id, Some(77)), OWN));
         loads.next_copies(LOADS_AT_ONCE);
         let first = loads.begin(0, 0).unwrap().progress;
         assert_eq!(first.bytes_max.load(Relaxed), 500);
         first.bytes.store(400, Relaxed);
-        loads.set_room(600);
+        loads.set_free_space(600);
         let second = loads.begin(1, 0).unwrap().progress;
         assert_eq!([first, second].map(|one| one.bytes_max.load(Relaxed)), [550, 150]);
     }

@@ -1,8 +1,8 @@
-//! The part of a node in the [jobs](catalog::Job) that write new keyspaces, and the upkeep of its own record.
+//! The part of a node in the [jobs](catalog::Job) that write new keyspaces, and the reconciliation of its own record.
 
 pub(crate) mod error;
 pub(crate) mod loads;
-pub(crate) mod upkeep;
+pub(crate) mod reconciliation;
 
 use std::collections::BTreeSet;
 
@@ -11,19 +11,19 @@ use keyspace::Error;
 use mvcc::View;
 
 use self::loads::Loads;
-use crate::{Command, Context, Upkeep};
+use crate::{Command, Context, Reconciliation};
 
 /// See the [module](self).
 #[derive(Default)]
 pub(crate) struct Jobs {
     pub(crate) loads: Loads,
     pub(crate) description: Option<Publish>,
-    published: Upkeep<Publish>,
+    published: Reconciliation<Publish>,
 }
 
 impl Jobs {
     /// Reads the records of the `changed` jobs, or of all.
-    pub(crate) fn follow(
+    pub(crate) fn handle_changes(
         &mut self,
         Context { now, config, catalog, .. }: Context<'_>,
         changed: Option<&BTreeSet<u64>>,
@@ -73,7 +73,7 @@ impl Jobs {
         Ok(())
     }
 
-    /// `None` if the job has ended meanwhile.
+    /// Returns the command that writes the range of a job, or `None` if the job has ended meanwhile.
     pub(crate) fn load(
         &mut self,
         job: u64,
@@ -83,8 +83,8 @@ impl Jobs {
         Some(Command::Load(self.loads.begin(job, total_bytes)?.into(), source))
     }
 
-    /// The duties that are not urgent.
-    pub(crate) fn tend(
+    /// Does the periodic work: ends restores whose client sends nothing, and resends the description of this node until the catalog has it.
+    pub(crate) fn reconcile(
         &mut self,
         Context { now, config, catalog, .. }: Context<'_>,
         commands: &mut Vec<Command>,

@@ -14,16 +14,17 @@ use random::Backoff;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) is_up: bool,
-    /// Whether it has a slow disk or a stuck shard.
+    /// Whether it has a slow disk or a stalled shard.
     pub(crate) is_slow: bool,
     pub(crate) is_catching_up: bool,
-    /// Whether a failure that begins now says nothing about the node: it was drained, or the observer reaches few nodes.
+    /// Whether a failure that begins now should not count against the node: it was drained, or the observing node reaches no majority
+    /// itself.
     pub(crate) is_excused: bool,
 }
 
 /// The recent past of a node.
 pub(crate) struct History {
-    /// Whether it is up, and since when that is so.
+    /// Whether the node is up, and when that last changed.
     is_up: (bool, Duration),
     /// Since when it is up and fast, if it is.
     good_since: Option<Duration>,
@@ -36,7 +37,7 @@ impl History {
         Self { is_up: (false, now), good_since: None, failures: 0 }
     }
 
-    /// Adds an observation. A node counts as steady, or as down, after the time `settle`.
+    /// Records an observation, and returns the health of the node. A node counts as steady, or as down, after the time `settle`.
     pub(crate) fn observe(
         &mut self,
         now: Duration,
@@ -62,7 +63,7 @@ impl History {
         let lasts = now.saturating_sub(self.is_up.1);
         match seen.is_up {
             true if lasts < settle || seen.is_catching_up => Health::Returned,
-            true if self.good_since.is_none_or(|since| now < since + delay) => Health::Doubted,
+            true if self.good_since.is_none_or(|since| now < since + delay) => Health::Suspect,
             true => Health::Steady,
             false if lasts < settle => Health::Silent,
             false if lasts >= patience.dead_after => Health::Dead,
@@ -123,7 +124,7 @@ mod tests {
         let mut node = Observed::new();
         node.until(UP, Health::Steady);
         let delays = [(); 2].map(|()| {
-            assert_eq!(node.until(Seen { is_slow: true, ..UP }, Health::Doubted), 0);
+            assert_eq!(node.until(Seen { is_slow: true, ..UP }, Health::Suspect), 0);
             node.until(UP, Health::Steady)
         });
         assert_eq!(delays, [2, 8]);

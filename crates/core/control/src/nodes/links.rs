@@ -9,12 +9,12 @@
 //! Each node tells its peers whom it does not hear. A link is *broken* if one of its ends does not hear the other. A frame
 //! passes at most one relay. Meanwhile both ends probe their own link, and return to it when it works.
 //!
-//! A probe carries the report, too. Otherwise two nodes could each choose a relay that does not work, and the reports that
-//! would tell them so would be lost on the same ways.
+//! A probe carries this report, too. Otherwise two nodes could each choose a relay that does not work, and the reports that would tell them
+//! so would be lost on those same relays.
 //!
-//! A peer is *distant* while no range needs its support, and no node has trouble with its links. It then sends a frame only every
-//! second or two, so its link counts as broken much later. But its partners soon report that it has failed. That ends the
-//! distance, and each node checks the peer itself (as in Das et al., *SWIM*, DSN 2002, §4.2).
+//! A peer is *distant* while no range needs its support, and no node has trouble with its links. It then sends a frame only every second or
+//! two, so a failure is detected much later. But its partners soon report the failure. The peer then stops being distant, and each node
+//! checks it directly (as in Das et al., *SWIM*, DSN 2002, §4.2).
 //!
 //! A relay may lose frames or change their order, like any connection. It never duplicates one.
 //!
@@ -36,7 +36,7 @@ pub struct Relay {
     pub since: Duration,
 }
 
-/// The silence after which a link is broken is this many times as long for a distant peer. It must miss two of its frames.
+/// A distant peer may be silent this many times as long as a partner before its link counts as broken. It must have missed two frames.
 const DISTANT_SILENCE_FACTOR: u32 = 9;
 
 #[derive(Clone)]
@@ -94,7 +94,7 @@ impl Links {
         mut needed: BTreeSet<NodeId>,
         linger: Duration,
     ) -> BTreeSet<NodeId> {
-        // The last report of a node that has failed would otherwise count for ever.
+        // Ignore the reports of peers that this node does not hear. The last report of a failed node would otherwise count for ever.
         let heard = self.peers.iter().filter(|(peer, _)| !self.own.unheard.contains(&peer.0));
         let reports = heard.map(|(_, link)| &link.report).chain([&self.own]);
         for report in reports {
@@ -127,14 +127,15 @@ impl Links {
         }
     }
 
-    /// A frame has arrived through a relay. A node that has no peers, because it has no catalog yet, answers on the same way.
+    /// Records that a frame has arrived through a relay. A node that knows no peers, because it has no catalog yet, answers through the
+    /// same relay.
     pub(crate) fn relayed(&mut self, now: Duration, origin: NodeId, relay: NodeId) {
         if self.peers.is_empty() {
             self.relays.entry(origin).or_insert(Relay { node: relay, since: now }).node = relay;
         }
     }
 
-    /// A report has arrived, on any way.
+    /// Stores the link report of a peer, which may have arrived directly or through a relay.
     pub(crate) fn reported(&mut self, peer: NodeId, report: LinkReport) {
         self.peers.entry(peer).and_modify(|link| link.report = report);
     }
@@ -144,7 +145,7 @@ impl Links {
         &self.own
     }
 
-    /// The peers that a peer does not hear. For any other id, those that this node does not hear.
+    /// Returns the ids of the nodes that `node` does not hear. If `node` is not a peer, returns those that this node does not hear.
     pub(crate) fn unheard_by(&self, node: NodeId) -> &[u64] {
         &self.peers.get(&node).map_or(&self.own, |link| &link.report).unheard
     }
@@ -154,7 +155,7 @@ impl Links {
         &self.relays
     }
 
-    /// Whether a peer is heard, but receives nothing from this node on any way.
+    /// Whether this node hears a peer, but cannot send to it, either directly or through a relay.
     pub(crate) fn is_deaf(&self, peer: NodeId) -> bool {
         self.own.unreached.contains(&peer.0) && !self.relays.contains_key(&peer)
     }
@@ -193,7 +194,7 @@ impl Links {
                 self.own.is_whole(node.0) && link.report.is_whole(peer)
             };
             let before = before.get(&NodeId(peer));
-            // The current relay remains. Otherwise the ids spread the links over the relays.
+            // Prefer the current relay. Otherwise rank by a hash of the ids, which spreads the broken links over the relays.
             let rank = |node: &NodeId| {
                 (before.is_none_or(|relay| relay.node != *node), node.0 ^ peer ^ own.0)
             };

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use multiraft::NodeId;
 use placement::{Duty, Health, Node};
 
-use crate::reports::StuckShards;
+use crate::reports::StalledShards;
 
 /// The number of election timeouts after which a node counts as steady, or as down.
 pub(crate) const STEADY_AFTER_TIMEOUTS: u32 = 2;
@@ -28,8 +28,8 @@ pub(crate) struct Condition {
     pub(crate) has_slow_disk: bool,
     /// Whether a write has hung for long. Its peers then count the node as down, although it answers them.
     has_stuck_disk: bool,
-    /// Such a node is only doubted, because its other replicas still count for their quorums.
-    stuck_shards: Option<StuckShards>,
+    /// A node with stalled shards is only suspect, and not down, because its other replicas still count for their quorums.
+    stalled_shards: Option<StalledShards>,
     pub(crate) is_catching_up: bool,
 }
 
@@ -64,7 +64,7 @@ impl Nodes {
         self.all.iter().find(|node| node.id == id.0)
     }
 
-    /// Whether this node can reach a node on any way.
+    /// Whether this node can reach a node, directly or through a relay.
     pub fn is_up(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(Node::is_up)
     }
@@ -74,17 +74,17 @@ impl Nodes {
         self.get(id).is_some_and(|node| node.duty == Duty::Serving)
     }
 
-    /// Whether a node has reported that its shard with this [address](crate::shard_address) is stuck.
-    pub fn is_stuck_for(&self, id: NodeId, address: u64) -> bool {
-        let stuck = self.conditions.get(&id).and_then(|condition| condition.stuck_shards);
-        stuck.is_some_and(|shards| shards.have(address))
+    /// Whether a node has reported that its shard with this [address](crate::shard_address) is stalled.
+    pub fn is_stalled_for(&self, id: NodeId, address: u64) -> bool {
+        let stalled = self.conditions.get(&id).and_then(|condition| condition.stalled_shards);
+        stalled.is_some_and(|shards| shards.have(address))
     }
 
-    /// The nodes whose last report has named stuck shards.
-    pub(crate) fn stuck_shards(&self) -> BTreeMap<NodeId, StuckShards> {
+    /// The nodes whose last report has named stalled shards.
+    pub(crate) fn stalled_shards(&self) -> BTreeMap<NodeId, StalledShards> {
         self.conditions
             .iter()
-            .filter_map(|(&id, condition)| Some((id, condition.stuck_shards?)))
+            .filter_map(|(&id, condition)| Some((id, condition.stalled_shards?)))
             .collect()
     }
 
@@ -92,16 +92,16 @@ impl Nodes {
         self.conditions.get(&id).is_some_and(|condition| condition.has_slow_disk)
     }
 
-    /// Whether a leader that may stay should keep its leadership instead of giving it to `to`. A node with a slow disk would
-    /// soon lose it again, so not even a drained node gives it one.
+    /// Whether `to` would be a worse leader than `own`, so that a leader that is free to stay should not transfer to it. A node with a slow
+    /// disk would soon lose the leadership again, so it is worse even than a drained node.
     pub fn is_worse(&self, to: NodeId, own: NodeId) -> bool {
         let is_slower = self.has_slow_disk(to) && !self.own.has_slow_disk;
-        is_slower || (self.is_doubted(to) && self.is_serving(own) && !self.is_doubted(own))
+        is_slower || (self.is_suspect(to) && self.is_serving(own) && !self.is_suspect(own))
     }
 
-    /// Whether a node should get no leaders for now. The controller may have wished that before it knew.
-    pub fn is_doubted(&self, id: NodeId) -> bool {
-        self.has_slow_disk(id) || self.get(id).is_some_and(|node| node.health == Health::Doubted)
+    /// Whether a node should get no leaders for now, even if a placement asks for that. The controller may have planned before it knew.
+    pub fn is_suspect(&self, id: NodeId) -> bool {
+        self.has_slow_disk(id) || self.get(id).is_some_and(|node| node.health == Health::Suspect)
     }
 
     /// Whether a peer could serve requests immediately if it became a leader.
@@ -114,7 +114,7 @@ impl Nodes {
         self.with_clock.contains(&id)
     }
 
-    /// Whether a peer has deleted more than this number of keyspaces.
+    /// Whether a peer has applied more deletions of keyspaces than `deleted_keyspaces`, which means that the local catalog lacks one.
     pub fn misses_deletion(&self, deleted_keyspaces: u64) -> bool {
         let mut peers = self.deleted_by_peers.iter();
         peers.any(|(&peer, &count)| count > deleted_keyspaces && self.get(peer).is_some())

@@ -10,10 +10,10 @@ use super::health::{History, Seen};
 use super::{Condition, Nodes, STEADY_AFTER_TIMEOUTS};
 use crate::disk::DiskUse;
 use crate::disk::latency::Latency;
-use crate::reports::StuckShards;
+use crate::reports::StalledShards;
 use crate::{Config, NodeReport, NodeView};
 
-/// A node reports a shard that has been stuck for this many election timeouts. An overloaded one recovers earlier.
+/// A node reports a shard that has been stalled for this many election timeouts. An overloaded one recovers earlier.
 const REPORTED_AFTER_TIMEOUTS: u32 = 2;
 
 /// What store liveness knows about a peer from which frames arrive.
@@ -21,7 +21,7 @@ const REPORTED_AFTER_TIMEOUTS: u32 = 2;
 pub enum Contact {
     /// The peer supports this node, or has recently sent other messages of consensus.
     Alive,
-    /// It does neither.
+    /// The peer neither supports this node, nor has recently sent such messages.
     Gone,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Observer {
     /// Whether a range has many committed entries to apply.
     pub(crate) is_behind: bool,
     /// The shards that do not answer, and since when.
-    pub(crate) stuck_shards: BTreeMap<usize, Duration>,
+    pub(crate) stalled_shards: BTreeMap<usize, Duration>,
     pub(crate) deleted_keyspaces: u64,
     /// Whether a node has changed, or accepts leaderships again.
     is_changed: bool,
@@ -77,17 +77,18 @@ impl Observer {
         self.observe_self(now, config, nodes);
     }
 
-    /// A node whose disk is known to be slow does not decline leaderships, because all disks may be.
+    /// Updates the condition of this node: its stalled shards and the speed of its disk. A disk that may be becoming slow makes the node
+    /// decline leaderships. One that is known to be slow does not, because the disks of all nodes may be slow.
     fn observe_self(&mut self, now: Duration, config: &Config, nodes: &mut Nodes) {
         let timeout = config.election_timeout;
         let reported = self
-            .stuck_shards
+            .stalled_shards
             .iter()
             .filter(|&(_, &since)| now >= since + REPORTED_AFTER_TIMEOUTS * timeout);
         let bits: u64 = reported.map(|(shard, _)| 1 << shard).sum();
         self.is_changed |= update(
-            &mut nodes.own.stuck_shards,
-            (bits != 0).then_some(StuckShards { bits, of: config.shards as u64 }),
+            &mut nodes.own.stalled_shards,
+            (bits != 0).then_some(StalledShards { bits, of: config.shards as u64 }),
         );
         nodes.has_hung_disk = self.latency.hangs(now, timeout);
         nodes.own.has_slow_disk = self.latency.is_slow(now, timeout);
@@ -95,13 +96,13 @@ impl Observer {
         self.has_suspect_disk = !nodes.own.has_slow_disk && self.latency.is_suspect(now, timeout);
     }
 
-    /// The report of this node, without its checkpoints and its clock.
+    /// The report of this node, without its flush progress and its clock.
     pub(crate) fn report(&self, view: &NodeView) -> NodeReport {
-        let Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up } =
+        let Condition { has_slow_disk, has_stuck_disk, stalled_shards, is_catching_up } =
             view.nodes.own;
         NodeReport {
             is_disk_full: view.marks.is_disk_full,
-            checkpoint_progress: 0,
+            memtable_flush_progress: 0,
             unix_time_ms: None,
             clock_bound: None,
             // A new leader serves nothing before it has applied its whole log.
@@ -111,18 +112,19 @@ impl Observer {
             deleted_keyspaces: self.deleted_keyspaces,
             has_slow_disk,
             has_stuck_disk,
-            stuck_shards,
+            stalled_shards,
             is_catching_up,
             refused_keyspaces: view.refused_keyspaces.clone(),
         }
     }
 
     fn is_impaired(&self, view: &NodeView) -> bool {
-        self.has_suspect_disk || view.marks.is_disk_full || !self.stuck_shards.is_empty()
+        self.has_suspect_disk || view.marks.is_disk_full || !self.stalled_shards.is_empty()
     }
 
     pub(crate) fn peer_reports(&mut self, peer: NodeId, report: NodeReport, view: &mut NodeView) {
-        let NodeReport { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up, .. } = report;
+        let NodeReport { has_slow_disk, has_stuck_disk, stalled_shards, is_catching_up, .. } =
+            report;
         view.space.peer_reports(peer, report.is_disk_full, report.refused_keyspaces);
         self.disks
             .insert(peer, DiskUse { percent: report.disk_percent, size_mib: report.disk_mib });
@@ -137,10 +139,10 @@ impl Observer {
         }
         let before = nodes.conditions.insert(
             peer,
-            Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up },
+            Condition { has_slow_disk, has_stuck_disk, stalled_shards, is_catching_up },
         );
         self.is_changed |= before.is_some_and(|before| before.has_slow_disk && !has_slow_disk);
-        self.is_changed |= before.and_then(|before| before.stuck_shards) != stuck_shards;
+        self.is_changed |= before.and_then(|before| before.stalled_shards) != stalled_shards;
     }
 
     /// Updates the health and the disks of all nodes.
@@ -157,7 +159,8 @@ impl Observer {
         view.nodes.conditions.insert(own, view.nodes.own);
         self.disks.insert(own, self.own_disk);
 
-        // A peer whose first shard is stuck cannot say so, and the messages of its other shards keep it up. Its next report ends this.
+        // Treat a peer without recent liveness messages as declining leaderships, until its next report. If its first shard is stalled, it
+        // cannot report that, and the messages of its other shards make it seem up.
         for (&peer, &at) in &self.alive_at {
             if now >= at + 2 * settle {
                 view.nodes.declining.insert(peer);
@@ -180,11 +183,11 @@ impl Observer {
         let mut all = std::mem::take(&mut view.nodes.all);
         for (node, is_reached) in all.iter_mut().zip(reached) {
             let id = NodeId(node.id);
-            let Condition { has_slow_disk, has_stuck_disk, stuck_shards, is_catching_up } =
+            let Condition { has_slow_disk, has_stuck_disk, stalled_shards, is_catching_up } =
                 view.nodes.conditions.get(&id).copied().unwrap_or_default();
             let is_excused = is_cut_off || node.duty != Duty::Serving;
             let is_up = is_reached && (id == own || !has_stuck_disk);
-            let is_slow = has_slow_disk || stuck_shards.is_some();
+            let is_slow = has_slow_disk || stalled_shards.is_some();
             let seen = Seen { is_up, is_slow, is_catching_up, is_excused };
             let history = self.histories.entry(id).or_insert_with(|| History::new(now));
             let percent = self.disks.get(&id).map_or(0, |disk| disk.percent);
@@ -205,8 +208,8 @@ impl Observer {
         view.nodes.all = all;
     }
 
-    /// Whether a peer is up although its support has lapsed, because either side asks or answers too late. A node whose disk hangs
-    /// sends no liveness messages at all.
+    /// Whether a peer is up although its support has lapsed: one of the two nodes is known to be slow, and liveness messages still arrive.
+    /// A node whose disk hangs sends none at all, so it counts as down.
     fn is_only_late(
         &self,
         now: Duration,

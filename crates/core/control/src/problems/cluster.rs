@@ -11,7 +11,7 @@ use mvcc::View;
 use placement::{Disk, Health, Node};
 
 use super::{Problem, ProblemKind};
-use crate::reports::StuckShards;
+use crate::reports::StalledShards;
 
 /// The kinds that [`find`] returns.
 pub(super) const KINDS: [ProblemKind; 12] = [
@@ -22,7 +22,7 @@ pub(super) const KINDS: [ProblemKind; 12] = [
     ProblemKind::NoSpace,
     ProblemKind::OverQuota,
     ProblemKind::NoCommitTime,
-    ProblemKind::Isolated,
+    ProblemKind::QuarantinedReplicas,
     ProblemKind::NodeDown,
     ProblemKind::TooFewReplicas,
     ProblemKind::Source,
@@ -65,29 +65,30 @@ impl Affected {
     }
 }
 
-/// The isolated replicas of one keyspace.
+/// The quarantined replicas of one keyspace.
 #[derive(Default)]
-struct Isolated {
+struct QuarantinedReplicas {
     nodes: BTreeSet<String>,
     /// The ranges that have lost their quorum with them.
     without_quorum: Sample,
 }
 
-impl Isolated {
+impl QuarantinedReplicas {
     fn problems(&self, name: &str) -> Vec<Problem> {
         let nodes = self.nodes.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         let remedy = format!(
             "find the cause in the logs of these nodes, and run `quorate keyspace retry {name}`. For other ways, see \"A keyspace \
-             is isolated\" in docs/guides/runbooks.md"
+             is quarantined\" in docs/guides/runbooks.md"
         );
         let text = format!(
-            "keyspace {name} has crashed its nodes, so its replicas are isolated on {nodes}"
+            "keyspace {name} has crashed its nodes, so its replicas are quarantined on {nodes}"
         );
         let mut problems =
-            vec![Problem::new(ProblemKind::Isolated, name, text, &remedy).of([name])];
+            vec![Problem::new(ProblemKind::QuarantinedReplicas, name, text, &remedy).of([name])];
         if self.without_quorum.count > 0 {
-            let text = format!("no quorum in {}, which has isolated replicas", self.without_quorum);
-            let subject = format!("isolated {name}");
+            let text =
+                format!("no quorum in {}, which has quarantined replicas", self.without_quorum);
+            let subject = format!("quarantined {name}");
             problems.push(Problem::new(ProblemKind::NoQuorum, &subject, text, remedy).of([name]));
         }
         problems
@@ -97,18 +98,18 @@ impl Isolated {
 /// What the descriptors of all ranges show.
 #[derive(Default)]
 struct Findings {
-    /// The keyspaces that have lost their only range or their root, and those that have lost data ranges.
+    /// The keyspaces that have lost their only range or their sequencer, and those that have lost data ranges.
     lost: Affected,
     lost_in_part: Affected,
     without_quorum: Affected,
-    /// The keyspaces that would have a quorum without their stuck shards.
-    stuck: Affected,
+    /// The keyspaces that would have a quorum without their stalled shards.
+    stalled: Affected,
     without_space: Affected,
     /// The nodes that have no space for those keyspaces.
     short_nodes: BTreeSet<String>,
     /// The critical problems that concern a single keyspace.
     refusals: Vec<Problem>,
-    isolated: BTreeMap<String, Isolated>,
+    quarantined: BTreeMap<String, QuarantinedReplicas>,
     too_few: Affected,
     violated: Affected,
 }
@@ -118,19 +119,23 @@ impl Findings {
         let Placed { keyspace, range } = placed;
         let found = placed.problems(0, nodes);
         for problem in &found {
-            if let placement::Problem::Isolated(node) = problem {
-                self.isolated.entry(keyspace.name.clone()).or_default().nodes.insert(node.clone());
+            if let placement::Problem::Quarantined(node) = problem {
+                self.quarantined
+                    .entry(keyspace.name.clone())
+                    .or_default()
+                    .nodes
+                    .insert(node.clone());
             }
         }
         match placed.state(nodes) {
             KeyspaceState::Incomplete => return,
-            KeyspaceState::Lost if range.root().is_none() => return self.lost.add(placed),
-            // A root has a lower id than its data ranges, so it was added before.
+            KeyspaceState::Lost if range.sequencer().is_none() => return self.lost.add(placed),
+            // A sequencer has a lower id than its data ranges, so it was added before.
             KeyspaceState::Lost if self.lost.names.contains(&keyspace.name) => return,
             KeyspaceState::Lost => return self.lost_in_part.add(placed),
-            KeyspaceState::Isolated => {
-                let isolated = self.isolated.entry(keyspace.name.clone()).or_default();
-                return isolated.without_quorum.add_range(keyspace, range);
+            KeyspaceState::Quarantined => {
+                let quarantined = self.quarantined.entry(keyspace.name.clone()).or_default();
+                return quarantined.without_quorum.add_range(keyspace, range);
             }
             KeyspaceState::NoQuorum => return self.without_quorum.add(placed),
             KeyspaceState::Corrupt => self.refusals.push(Problem::corruption(&keyspace.name)),
@@ -146,10 +151,10 @@ impl Findings {
             KeyspaceState::OverQuota => self.refusals.push(over_quota(&keyspace.name)),
             KeyspaceState::Ready => {}
         }
-        // The remedies for missing replicas would not help isolated ones.
-        if !range.placement.has_isolated() {
-            use placement::Problem::{Damaged, NodeDown, TooFew};
-            let is_missing = |one: &&_| matches!(one, NodeDown(_) | Damaged(_) | TooFew { .. });
+        // The remedies for missing replicas would not help quarantined ones.
+        if !range.placement.has_quarantined() {
+            use placement::Problem::{Corrupt, NodeDown, TooFew};
+            let is_missing = |one: &&_| matches!(one, NodeDown(_) | Corrupt(_) | TooFew { .. });
             if let Some(problem) = found.iter().find(is_missing) {
                 self.too_few.add_example(placed, problem);
             }
@@ -173,11 +178,11 @@ impl Findings {
         let needs_recovery = !all.is_empty();
         all.extend(down.iter().map(|node| node_down(node, needs_recovery)));
 
-        let restart = "restart the nodes with stuck shards. See \"A shard is stuck\" in docs/guides/runbooks.md";
-        all.extend(self.stuck.problem(
+        let restart = "restart the nodes with stalled core threads. See \"A core thread is stalled\" in docs/guides/runbooks.md";
+        all.extend(self.stalled.problem(
             NoQuorum,
-            "stuck shards",
-            "stuck shards leave no quorum in",
+            "stalled core threads",
+            "stalled core threads leave no quorum in",
             restart,
         ));
         let restore = "restore them from a backup, after deleting them unless it is default";
@@ -186,17 +191,19 @@ impl Findings {
         all.extend(self.lost_in_part.problem(LostRange, "data", "no replica is left of", refill));
 
         let short = Vec::from_iter(self.short_nodes).join(", ");
-        let what = format!("the disks of {short} have no room, so puts fail in");
+        let what = format!("the disks of {short} have no free space, so puts fail in");
         let free = "enlarge these disks or add nodes; or delete keys and compact. `quorate client top --by written` shows who writes. \
                     See \"The disk is full\" in docs/guides/runbooks.md";
         all.extend(self.without_space.problem(NoSpace, "", &what, free));
         all.extend(self.refusals);
-        all.extend(self.isolated.iter().flat_map(|(name, isolated)| isolated.problems(name)));
+        all.extend(
+            self.quarantined.iter().flat_map(|(name, quarantined)| quarantined.problems(name)),
+        );
 
         let add = if needs_recovery {
             "start the nodes that are down"
         } else {
-            "start the nodes that are down, or add nodes; `quorate range list --unsettled` shows the ranges"
+            "start the nodes that are down, or add nodes; `quorate range list --unconverged` shows the ranges"
         };
         all.extend(self.too_few.problem(TooFewReplicas, "", "too few working replicas in", add));
         let change = "add nodes with suitable localities, or change the rules with `quorate keyspace update`";
@@ -205,11 +212,12 @@ impl Findings {
     }
 }
 
-/// Reads all descriptors. A node that has just become silent still counts as up, because that may be a restart.
+/// Returns the problems that the catalog and the health of the nodes show. This reads all descriptors. A node that has just become silent
+/// still counts as up, because it may only be restarting.
 pub(super) fn find(
     catalog: &View,
     mut nodes: Vec<Node>,
-    stuck: &BTreeMap<NodeId, StuckShards>,
+    stalled: &BTreeMap<NodeId, StalledShards>,
 ) -> Result<Vec<Problem>, Error> {
     for node in nodes.iter_mut().filter(|node| node.health == Health::Silent) {
         node.health = Health::Returned;
@@ -219,14 +227,14 @@ pub(super) fn find(
     for placed in catalog.all_placed()? {
         paused.extend(paused_mirror(&placed));
         findings.add(&placed, &nodes);
-        if is_stopped_by(stuck, &placed, &nodes) {
-            findings.stuck.add(&placed);
+        if is_stopped_by(stalled, &placed, &nodes) {
+            findings.stalled.add(&placed);
         }
     }
     let mut problems = findings.into_problems(&nodes);
     problems.extend(paused);
     problems.extend(super::sources::find(catalog)?);
-    // No descriptor shows this.
+    // Check separately whether `default` has no range at all, because no descriptor shows that.
     if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?
         && default.ranges().len() == 0
         && default.job == 0
@@ -234,7 +242,7 @@ pub(super) fn find(
     {
         let text = "keyspace default has no data, because its restore has failed or was cancelled, or it no longer follows its source"
             .to_owned();
-        let remedy = "find the reason with `quorate job list --all`, and repeat the restore. `quorate keyspace create default --root-password TEXT` creates an empty one";
+        let remedy = "find the reason with `quorate job list --all`, and retry the restore. `quorate keyspace create default --root-password TEXT` creates an empty one";
         problems.push(
             Problem::new(ProblemKind::LostRange, "restore of default", text, remedy)
                 .of([default.name]),
@@ -244,14 +252,19 @@ pub(super) fn find(
 }
 
 /// Whether a range has a quorum of running nodes, but not of working shards.
-fn is_stopped_by(stuck: &BTreeMap<NodeId, StuckShards>, placed: &Placed, nodes: &[Node]) -> bool {
+fn is_stopped_by(
+    stalled: &BTreeMap<NodeId, StalledShards>,
+    placed: &Placed,
+    nodes: &[Node],
+) -> bool {
     let address = crate::shard_address(&placed.range);
-    let has_range = |shards: &StuckShards| shards.have(address);
-    if !stuck.values().any(has_range) {
+    let has_range = |shards: &StalledShards| shards.have(address);
+    if !stalled.values().any(has_range) {
         return false;
     }
     let mut working = nodes.to_vec();
-    for node in working.iter_mut().filter(|node| stuck.get(&NodeId(node.id)).is_some_and(has_range))
+    for node in
+        working.iter_mut().filter(|node| stalled.get(&NodeId(node.id)).is_some_and(has_range))
     {
         node.health = Health::Down;
     }
@@ -289,7 +302,7 @@ fn paused_job(job: &catalog::Job) -> Option<Problem> {
 
 fn paused_mirror(Placed { keyspace, range }: &Placed) -> Option<Problem> {
     let reason = keyspace.mirror_pause()?;
-    range.root().is_none().then(|| quarantined(&keyspace.name, "service discovery", reason))
+    range.sequencer().is_none().then(|| quarantined(&keyspace.name, "service discovery", reason))
 }
 
 fn quarantined(name: &str, owner: &str, reason: &str) -> Problem {

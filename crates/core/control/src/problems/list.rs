@@ -48,9 +48,9 @@ kinds! {
     /// A process claims to be a member, but does not answer at its listed address: it has moved, or is a copy.
     WrongAddress = "wrong_address",
     /// Some replicas do not run, because they have crashed their nodes.
-    Isolated = "isolated",
+    QuarantinedReplicas = "quarantined_replicas",
     /// A core thread of this node does not answer, so the node gives up its leaderships.
-    StuckShard = "stuck_shard",
+    StalledCoreThread = "stalled_core_thread",
     /// A thread of this node that serves clients does not answer.
     StuckThread = "stuck_thread",
     /// A job or the service discovery of a keyspace is paused, until an administrator lets it continue.
@@ -59,7 +59,7 @@ kinds! {
     StalledRange = "stalled_range",
     /// The disk of this node is full or almost, or refuses some keyspaces.
     FullDisk = "full_disk",
-    /// A keyspace that this node leads deletes more than the disk has room for, so the deletion fails or a lease expires late.
+    /// A keyspace that this node leads deletes more than the disk has free space for, so the deletion fails or a lease expires late.
     RefusedDeletion = "refused_deletion",
     /// A node cannot be reached on any way.
     NodeDown = "node_down",
@@ -77,7 +77,7 @@ kinds! {
     Quota = "quota",
     /// A range that this node leads is much too large, and cannot split.
     LargeRange = "large_range",
-    /// A shard of this node has been saturated for a while, so writes wait for it.
+    /// A core thread of this node has been saturated for a while, so writes wait for it.
     Saturated = "saturated",
     /// A new replica, a split or a merge of a keyspace that this node leads makes no progress.
     StuckMove = "stuck_move",
@@ -100,12 +100,13 @@ impl ProblemKind {
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{
-            Isolated, NodeDown, Paused, Quarantined, Source, TooFewReplicas, ViolatedRules,
+            NodeDown, Paused, Quarantined, QuarantinedReplicas, Source, TooFewReplicas,
+            ViolatedRules,
         };
         self.is_critical()
             || matches!(
                 self,
-                Isolated
+                QuarantinedReplicas
                     | Quarantined
                     | NodeDown
                     | TooFewReplicas
@@ -225,8 +226,10 @@ impl ProblemList {
         (!std::mem::replace(&mut self.is_published, true)).then(|| self.all().cloned().collect())
     }
 
-    /// The events that this node reports, now that the catalog has a leader. That leader reports what all nodes see, because a
-    /// node that was cut off has seen the others fail. But only the survivors know of an outage of the catalog.
+    /// Returns the events that this node should record in the catalog, and discards the others. Call it when the catalog has a leader.
+    ///
+    /// Only the leader records the problems that all nodes see, because a node that was cut off has wrongly seen the others fail. An outage
+    /// of the catalog is an exception, because only the nodes that were running know of it.
     pub(crate) fn take_events(&mut self, is_leader: bool) -> Vec<Event> {
         let is_own = |Problem { kind, subject, .. }: &Problem| {
             let is_outage = *kind == ProblemKind::NoQuorum && subject == catalog::SYSTEM_KEYSPACE;

@@ -51,7 +51,7 @@ pub(crate) struct Problems {
     is_searching: bool,
     /// The last report of each shard.
     of_shards: BTreeMap<usize, Vec<Problem>>,
-    /// What the driver has found of the kinds that shards find, too.
+    /// The problems that the driver has found, for those kinds that shards also report.
     of_driver: BTreeMap<ProblemKind, Vec<Problem>>,
     /// The keyspaces with the alarm `CORRUPT`, according to the last search.
     corrupt: Vec<Problem>,
@@ -77,7 +77,7 @@ impl Problems {
         self.of_shards.values().flatten().filter(|one| one.kind == kind).cloned().collect()
     }
 
-    /// The catalog has no descriptor, so the first shard reports on it.
+    /// Returns all corruption problems. That of the catalog comes from the first shard, because the catalog has no descriptor to search.
     fn corruptions(&self) -> Vec<Problem> {
         [self.of_shards(ProblemKind::Corruption), self.corrupt.clone()].concat()
     }
@@ -86,7 +86,7 @@ impl Problems {
     pub(crate) fn find(
         &mut self,
         context: Context<'_>,
-        stuck_shards: &BTreeMap<usize, Duration>,
+        stalled_shards: &BTreeMap<usize, Duration>,
         skew: Option<Skew>,
         commands: &mut Vec<Command>,
     ) {
@@ -100,8 +100,8 @@ impl Problems {
             (ProblemKind::LostData, lost_data),
             (ProblemKind::WrongAddress, wrong_address),
             (
-                ProblemKind::StuckShard,
-                stuck_shards.keys().map(|&shard| stuck_shard_problem(own, shard)).collect(),
+                ProblemKind::StalledCoreThread,
+                stalled_shards.keys().map(|&shard| stalled_shard_problem(own, shard)).collect(),
             ),
             (ProblemKind::FullDisk, Vec::from_iter(full_disk_problem(context, own))),
             (ProblemKind::SlowDisk, Vec::from_iter(slow_disk_problem(view, own))),
@@ -139,10 +139,10 @@ impl Problems {
         self.is_searching = true;
         let catalog = catalog.view();
         let nodes = view.nodes.all.clone();
-        let stuck = view.nodes.stuck_shards();
+        let stalled = view.nodes.stalled_shards();
         Some(Command::Run(Box::new(move || Finished {
             began: now,
-            result: cluster::find(&catalog, nodes, &stuck).map(Found::Problems),
+            result: cluster::find(&catalog, nodes, &stalled).map(Found::Problems),
         })))
     }
 
@@ -181,13 +181,13 @@ impl Problems {
     }
 }
 
-fn stuck_shard_problem(own: &Node, shard: usize) -> Problem {
+fn stalled_shard_problem(own: &Node, shard: usize) -> Problem {
     let name = own.label();
     let text = format!(
-        "shard {shard} of node {name} does not answer, so the node gives up its leaderships"
+        "core thread {shard} of node {name} does not answer, so the node gives up its leaderships"
     );
-    let remedy = "check the processors and the disk of the node, and restart it if this lasts. See \"A shard is stuck\" in docs/guides/runbooks.md";
-    Problem::new(ProblemKind::StuckShard, &format!("{name}/{shard}"), text, remedy)
+    let remedy = "check the processors and the disk of the node, and restart it if this lasts. See \"A core thread is stalled\" in docs/guides/runbooks.md";
+    Problem::new(ProblemKind::StalledCoreThread, &format!("{name}/{shard}"), text, remedy)
 }
 
 fn full_disk_problem(context: Context<'_>, own: &Node) -> Option<Problem> {
@@ -225,7 +225,8 @@ fn link_problems(Context { now, config, view, .. }: Context<'_>, own: &Node) -> 
     let relays = view.links.relays().iter();
     let peers = relays.filter(|(_, relay)| now >= relay.since + patience).map(|(&peer, _)| peer);
     let problem = |peer: NodeId| {
-        // A node that has just joined reports that it hears all others, even dead ones. It is no relay to those.
+        // Skip peers that are down. A node that has just joined reports that it hears all others, even dead ones, so it only seems to be a
+        // relay.
         let peer = view.nodes.get(peer).filter(|peer| peer.is_up())?;
         let mut names = [own.label(), peer.label()];
         names.sort_unstable();
@@ -256,7 +257,7 @@ fn clock_problem(own: &Node, skew: Skew) -> Problem {
 }
 
 fn bound_problem(view: &NodeView, own: &Node) -> Option<Problem> {
-    view.clock.is_refuted().then(|| {
+    view.clock.exceeds_clock_offset().then(|| {
 let name = own.label();
 let text = format!(
             "the clock of node {name} and those of its peers differ by more than their error bounds, so it cannot lead \

@@ -11,7 +11,8 @@ use crate::{Nodes, Objection};
 /// A refused process connects twice a second, but each attempt can wait for timeouts. Its problem ends after this time without one.
 const LIFETIME: Duration = Duration::from_secs(10);
 
-/// The last connection of a process can arrive after the first one of its successor. So a refusal must be repeated for this time.
+/// A refusal is only reported once it has recurred for this time, because the last connection of a process can arrive after the first one
+/// of its successor.
 const LASTS_MIN: Duration = Duration::from_secs(1);
 
 struct Refusals {
@@ -31,7 +32,7 @@ impl Objections {
     }
 
     pub(super) fn problems(&mut self, now: Duration, nodes: &Nodes) -> Vec<Problem> {
-        // A node that learns of its rollback ends at once. Its problem remains until it is back, or removed.
+        // A node that learns of its rollback exits at once, so it is not refused again. Keep its problem until it is back, or removed.
         let is_final = |&(member, why): &(NodeId, Objection)| {
             why == Objection::RolledBack && nodes.get(member).is_some() && !nodes.is_up(member)
         };

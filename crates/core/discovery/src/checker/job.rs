@@ -11,7 +11,7 @@ use crate::{Limits, State, duration};
 /// Consul's timeout for a check that names none.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time for a connection in a survey or a confirmation. It allows for one lost SYN (RFC 6298 §2.1).
+/// The time for a connection in a connectivity probe or a confirmation. It allows for one lost SYN (RFC 6298 §2.1).
 pub(super) const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identifies a check in its keyspace.

@@ -3,18 +3,18 @@
 //! Each node has one [`Checker`] for each open keyspace. Its host calls [`Checker::poll`], executes the [`Task`]s, and passes
 //! their results to [`Checker::finish`].
 //!
-//! - `tenure`: The *checking node* holds the key [`layout::CHECKER`](crate::layout::CHECKER) with a lease.
+//! - `leadership`: The *checking node* holds the key [`layout::CHECKER`](crate::layout::CHECKER) with a lease.
 //! - `schedule`: It runs each check after its interval, and counts its successes and failures.
 //! - `results`: It writes what has changed, if it still holds the key.
-//! - `survey`: Before it writes that a host is unreachable, it finds out whether its own network has failed.
+//! - `connectivity_probe`: Before it writes that a host is unreachable, it finds out whether its own network has failed.
 //!
 //! Caveat: The counts for the thresholds are only in memory. They begin again when another node takes over.
 
+mod connectivity_probe;
 mod job;
+mod leadership;
 mod results;
 mod schedule;
-mod survey;
-mod tenure;
 #[cfg(test)]
 mod tests;
 
@@ -22,14 +22,14 @@ use std::time::Duration;
 
 use proto::etcdserverpb as pb;
 
+pub use self::connectivity_probe::Reach;
+use self::connectivity_probe::{Challenger, Prober};
 pub use self::job::{Job, Outcome, Verdict};
+pub use self::leadership::LEASE_TTL;
+pub(crate) use self::leadership::Seat;
+use self::leadership::{Leadership, Wish};
 use self::results::Results;
 use self::schedule::Schedule;
-pub use self::survey::Reach;
-use self::survey::{Appellant, Challenger};
-pub use self::tenure::LEASE_TTL;
-pub(crate) use self::tenure::Seat;
-use self::tenure::{Tenure, Wish};
 use crate::{Error, Limits, State};
 
 /// The longest time between two calls of [`Checker::poll`], unless the checker [is idle](Checker::is_idle).
@@ -51,7 +51,7 @@ pub enum Task {
     /// Runs a check.
     Run(Job),
     /// Connects to the hosts of these checks at the same time, and sends nothing.
-    Survey(Vec<Job>),
+    ConnectivityProbe(Vec<Job>),
 }
 
 /// The result of a [`Task`].
@@ -70,7 +70,7 @@ pub enum Done {
     /// What the check has found.
     Run(Job, Outcome),
     /// How many hosts have accepted or refused the connection.
-    Survey(Reach),
+    ConnectivityProbe(Reach),
 }
 
 /// What one keyspace may use of a node.
@@ -106,7 +106,7 @@ pub struct Summary {
     pub refused: usize,
     /// For how long the next check has been due.
     pub delay: Duration,
-    /// The last survey, if many hosts have not answered it.
+    /// The last connectivity probe, if many hosts have not answered it.
     pub poor_reach: Option<Reach>,
     /// Why the last attempt to write has failed.
     pub error: Option<Error>,
@@ -116,7 +116,7 @@ pub struct Summary {
 struct Checking {
     schedule: Schedule,
     results: Results,
-    appellant: Appellant,
+    prober: Prober,
 }
 
 #[derive(Debug)]
@@ -129,7 +129,7 @@ enum Role {
 #[derive(Debug, Default)]
 struct Unfinished {
     runs: usize,
-    has_survey: bool,
+    has_connectivity_probe: bool,
     has_write: bool,
 }
 
@@ -137,7 +137,7 @@ struct Unfinished {
 #[derive(Debug)]
 pub struct Checker {
     limits: Limits,
-    tenure: Tenure,
+    leadership: Leadership,
     role: Role,
     unfinished: Unfinished,
 }
@@ -147,31 +147,35 @@ impl Checker {
     #[must_use]
     pub fn new(node: String, limits: Limits) -> Self {
         let role = Role::Standby(Challenger::default());
-        Self { limits, tenure: Tenure::new(node), role, unfinished: Unfinished::default() }
+        Self { limits, leadership: Leadership::new(node), role, unfinished: Unfinished::default() }
     }
 
     /// Returns the tasks that are due.
     pub fn poll(&mut self, now: Duration, state: &State, share: Share) -> Vec<Task> {
         let seat = state.seat();
-        self.set_role(self.tenure.holds(now, seat));
+        self.set_role(self.leadership.holds(now, seat));
         let mut tasks = Vec::new();
         let unfinished = &mut self.unfinished;
         let mut sample = None;
         let wish = match &mut self.role {
             Role::Standby(challenger) => {
-                if !unfinished.has_survey {
-                    sample = challenger.begin_survey(now, seat);
+                if !unfinished.has_connectivity_probe {
+                    sample = challenger.begin_connectivity_probe(now, seat);
                 }
                 if challenger.reaches_more(seat) { Wish::Take } else { Wish::Hold(None) }
             }
             Role::Checking(checking) => {
-                let Checking { schedule, results, appellant } = &mut **checking;
-                schedule.follow(now, state);
-                if let Some(time) = appellant.take_clearance(now, seat) {
-                    schedule.confirm_suspects(time);
+                let Checking { schedule, results, prober } = &mut **checking;
+                schedule.handle_state(now, state);
+                if let Some(time) = prober.take_clearance(now, seat) {
+                    schedule.confirm_unreachable_checks(time);
                 }
-                if !unfinished.has_survey {
-                    sample = appellant.begin_survey(now, state, schedule.has_suspects());
+                if !unfinished.has_connectivity_probe {
+                    sample = prober.begin_connectivity_probe(
+                        now,
+                        state,
+                        schedule.has_unreachable_checks(),
+                    );
                 }
                 while unfinished.runs < share.running_max
                     && !results.is_full()
@@ -186,15 +190,19 @@ impl Checker {
                     unfinished.has_write = true;
                     tasks.push(Task::Write(txn));
                 }
-                Wish::Hold(appellant.appeal().cloned())
+                Wish::Hold(prober.indirect_probe().cloned())
             }
         };
         if let Some(sample) = sample {
-            unfinished.has_survey = true;
-            tasks.push(Task::Survey(survey::jobs(&sample, state, &self.limits)));
+            unfinished.has_connectivity_probe = true;
+            tasks.push(Task::ConnectivityProbe(connectivity_probe::jobs(
+                &sample,
+                state,
+                &self.limits,
+            )));
         }
         let wish = if state.directory().active_checks() == 0 { Wish::Leave } else { wish };
-        tasks.extend(self.tenure.poll(now, state, wish));
+        tasks.extend(self.leadership.poll(now, state, wish));
         tasks
     }
 
@@ -205,7 +213,7 @@ impl Checker {
             self.role = Role::Checking(Box::new(Checking {
                 schedule: Schedule::new(self.limits),
                 results: Results::new(self.limits),
-                appellant: Appellant::default(),
+                prober: Prober::default(),
             }));
         }
     }
@@ -213,10 +221,10 @@ impl Checker {
     /// Takes the result of a task.
     pub fn finish(&mut self, now: Duration, state: &State, done: Done) {
         match done {
-            Done::Grant(result) => self.tenure.granted(now, result),
-            Done::Renew(result) => self.tenure.renewed(now, result),
-            Done::Revoke => self.tenure.revoked(),
-            Done::Claim(result) => self.tenure.claimed(now, result),
+            Done::Grant(result) => self.leadership.granted(now, result),
+            Done::Renew(result) => self.leadership.renewed(now, result),
+            Done::Revoke => self.leadership.revoked(),
+            Done::Claim(result) => self.leadership.claimed(now, result),
             Done::Write(result) => {
                 self.unfinished.has_write = false;
                 if let Role::Checking(checking) = &mut self.role {
@@ -227,17 +235,17 @@ impl Checker {
                 self.unfinished.runs -= 1;
                 let Role::Checking(checking) = &mut self.role else { return };
                 if outcome.verdict == Verdict::Unreachable {
-                    checking.appellant.note_silence();
+                    checking.prober.note_silence();
                 }
                 if let Some(finding) = checking.schedule.finish(now, state, job, outcome) {
                     checking.results.add(state, finding);
                 }
             }
-            Done::Survey(reach) => {
-                self.unfinished.has_survey = false;
+            Done::ConnectivityProbe(reach) => {
+                self.unfinished.has_connectivity_probe = false;
                 match &mut self.role {
-                    Role::Standby(challenger) => challenger.surveyed(reach),
-                    Role::Checking(checking) => checking.appellant.surveyed(reach),
+                    Role::Standby(challenger) => challenger.probed(reach),
+                    Role::Checking(checking) => checking.prober.probed(reach),
                 }
             }
         }
@@ -258,18 +266,18 @@ impl Checker {
     /// The lease that the host should revoke when it stops, so that another node takes over at once.
     #[must_use]
     pub fn lease(&self) -> Option<i64> {
-        self.tenure.lease()
+        self.leadership.lease()
     }
 
     /// The figures for metrics and problems.
     #[must_use]
     pub fn summary(&self, now: Duration) -> Summary {
-        let error = self.tenure.error().cloned();
+        let error = self.leadership.error().cloned();
         let Role::Checking(checking) = &self.role else {
             return Summary { error, ..Summary::default() };
         };
         Summary {
-            poor_reach: checking.appellant.appeal().map(|appeal| appeal.reach),
+            poor_reach: checking.prober.indirect_probe().map(|indirect_probe| indirect_probe.reach),
             error: checking.results.error().cloned().or(error),
             ..checking.schedule.summary(now)
         }

@@ -32,11 +32,11 @@ pub(super) struct Finding {
     pub(super) job: Job,
     pub(super) status: Status,
     pub(super) output: String,
-    /// Whether the network of this node may be the reason. Then it may only change the output.
+    /// Whether the network of this node may have caused the failure. Then the finding may change the output, but not the status.
     pub(super) is_doubtful: bool,
     /// See [`Check::is_suspended`](crate::records::Check::is_suspended).
     pub(super) is_suspended: bool,
-    /// Whether it is worth a write. Otherwise it only corrects a result that waits.
+    /// Whether the finding should be written. Otherwise it only corrects a result that already waits to be written.
     pub(super) is_due: bool,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Results {
     count: usize,
     /// The next batch begins after this record, so that all get their turn.
     last_key: Bytes,
-    /// It is 1 after an error, so that a record which is always refused fails alone.
+    /// The number of records in the next batch. It is 1 after an error, so that a record which is always refused fails alone.
     batch_records: usize,
     /// The next batch waits for this time, and until the state has this revision.
     batch_time: Duration,

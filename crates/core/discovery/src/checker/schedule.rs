@@ -13,21 +13,21 @@ use crate::records::Status;
 use crate::{Limits, State, Topic, duration};
 
 /// The pause after a comparison with the state, for each record and check. So comparisons take a small part of the time.
-const FOLLOW_PAUSE: Duration = Duration::from_micros(50);
+const COMPARE_PAUSE: Duration = Duration::from_micros(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RunStep {
     DueAt(Duration),
     RunningSince(Duration),
-    /// It does not run until a survey has cleared the network of this node.
-    Suspect,
+    /// The check does not run until a connectivity probe has found no fault in the network of this node.
+    Unreachable,
 }
 
 #[derive(Debug)]
 struct Scheduled {
     job: Job,
     step: RunStep,
-    /// Whether this run follows a survey, so that the silence of its host counts.
+    /// Whether this run follows a connectivity probe, so that the silence of its host counts.
     is_confirming: bool,
     is_forbidden: bool,
     /// The latest outcomes of one kind in a row. As in Consul, a warning is a success.
@@ -61,12 +61,12 @@ pub(super) struct Schedule {
     checks: BTreeMap<CheckKey, Scheduled>,
     /// The checks in [`RunStep::DueAt`].
     queue: BTreeSet<(Duration, CheckKey)>,
-    /// The checks in [`RunStep::Suspect`], each with the time of its failure.
-    suspects: BTreeMap<CheckKey, Duration>,
+    /// The checks in [`RunStep::Unreachable`], each with the time of its failure.
+    unreachable_checks: BTreeMap<CheckKey, Duration>,
     skipped: usize,
     /// The index of the checks at the last comparison with the state, and the earliest time of the next.
-    followed_index: Option<i64>,
-    follow_time: Duration,
+    compared_index: Option<i64>,
+    compare_time: Duration,
     /// The rate allows the next run at this time.
     start_time: Duration,
     /// The redirects that have not yet counted for the rate.
@@ -79,9 +79,9 @@ impl Schedule {
     }
 
     /// Removes and adds checks, so that they are those of the state. A redefined check is a new one.
-    pub(super) fn follow(&mut self, now: Duration, state: &State) {
+    pub(super) fn handle_state(&mut self, now: Duration, state: &State) {
         let index = Some(state.index(&Topic::Checks));
-        if index == self.followed_index || now < self.follow_time {
+        if index == self.compared_index || now < self.compare_time {
             return;
         }
         self.checks.retain(|key, check| {
@@ -93,11 +93,11 @@ impl Schedule {
             if let RunStep::DueAt(time) = check.step {
                 self.queue.remove(&(time, key.clone()));
             }
-            self.suspects.remove(key);
+            self.unreachable_checks.remove(key);
             false
         });
         // A node that takes over does not write all outputs again.
-        let is_takeover = self.followed_index.is_none();
+        let is_takeover = self.compared_index.is_none();
         let output_time = if is_takeover { self.next_output_time(now) } else { now };
         for (key, _) in active_checks(state) {
             if self.checks.len() >= self.limits.active_checks_max {
@@ -119,9 +119,9 @@ impl Schedule {
             self.checks.insert(key, check);
         }
         self.skipped = state.directory().active_checks() - self.checks.len();
-        self.followed_index = index;
+        self.compared_index = index;
         let work = state.directory().records().len() + self.checks.len();
-        self.follow_time = now + FOLLOW_PAUSE * u32::try_from(work).unwrap_or(u32::MAX);
+        self.compare_time = now + COMPARE_PAUSE * u32::try_from(work).unwrap_or(u32::MAX);
     }
 
     fn next_output_time(&self, now: Duration) -> Duration {
@@ -164,7 +164,7 @@ impl Schedule {
         }
         let stored = job.stored(state);
         let is_forbidden = outcome.verdict == Verdict::Forbidden;
-        // A check that has sent nothing knows nothing. After a failover, all instances would otherwise be critical at once.
+        // A forbidden check that has sent no request keeps its status. After a failover, all instances would otherwise be critical at once.
         let is_suspended = is_forbidden && outcome.redirects == 0;
         let status = match stored {
             Some(stored) if is_suspended => stored.status,
@@ -178,8 +178,8 @@ impl Schedule {
         let is_doubtful = outcome.verdict == Verdict::Unreachable && !is_confirmed;
         // broken TrustsFirstSilence: let is_doubtful = false;
         if counts && is_change && is_doubtful {
-            check.step = RunStep::Suspect;
-            self.suspects.insert(job.key, now);
+            check.step = RunStep::Unreachable;
+            self.unreachable_checks.insert(job.key, now);
             return None;
         }
 
@@ -190,7 +190,7 @@ impl Schedule {
         if !counts {
             return None;
         }
-        // The output of a forbidden check says what to do, so it must neither come nor go late.
+        // The output of a forbidden check says what to do, so it is written at once when the check becomes forbidden or allowed.
         let was_forbidden = std::mem::replace(&mut check.is_forbidden, is_forbidden);
         let is_due = is_change
             || is_first
@@ -204,22 +204,23 @@ impl Schedule {
         Some(Finding { job, status, output: outcome.output, is_doubtful, is_suspended, is_due })
     }
 
-    pub(super) fn has_suspects(&self) -> bool {
-        !self.suspects.is_empty()
+    pub(super) fn has_unreachable_checks(&self) -> bool {
+        !self.unreachable_checks.is_empty()
     }
 
-    /// Lets the checks that have become suspects up to this time run again.
+    /// Lets the checks that have become unreachable up to this time run again.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn confirm_suspects(&mut self, time: Duration) {
-        let suspects = std::mem::take(&mut self.suspects);
-        for (key, since) in suspects {
+    pub(super) fn confirm_unreachable_checks(&mut self, time: Duration) {
+        let unreachable_checks = std::mem::take(&mut self.unreachable_checks);
+        for (key, since) in unreachable_checks {
             if since > time {
-                // broken ForgetsLateSuspects: continue;
-                self.suspects.insert(key, since);
+                // broken ForgetsLateUnreachableChecks: continue;
+                self.unreachable_checks.insert(key, since);
                 continue;
             }
-            let check = self.checks.get_mut(&key).expect("a suspect is a scheduled check");
-            assert_eq!(check.step, RunStep::Suspect, "a suspect does not run");
+            let check =
+                self.checks.get_mut(&key).expect("an unreachable check is a scheduled check");
+            assert_eq!(check.step, RunStep::Unreachable, "an unreachable check does not run");
             check.step = RunStep::DueAt(since);
             check.is_confirming = true;
             self.queue.insert((since, key));

@@ -100,7 +100,7 @@ pub enum Refusal {
 /// The entries that the operations of a transaction return, or the positions and reasons of those that have prevented it.
 pub type Outcome = Result<Vec<Entry>, Vec<(usize, Refusal)>>;
 
-/// If a transaction may return more than a few values, some of the keys that it reads.
+/// Returns `None` if a transaction returns only a few values. Otherwise returns the span of one of its reads.
 #[must_use]
 pub fn large_read(operations: &[Operation]) -> Option<Span> {
     const FEW: usize = 4;
@@ -224,7 +224,7 @@ async fn attempt(host: &impl Host, operations: &[Operation]) -> Result<Option<Ou
     let permission = ops::permission_for(unwritten.map(|one| ops::delete(one.span())).collect());
     if outcome.is_err() {
         host.txn(permission).await?;
-        ensure_upkeep(host, operations, &inputs, compare).await?;
+        ensure_reconciliation(host, operations, &inputs, compare).await?;
         return Ok(Some(outcome));
     }
     if draft.adds_lock() {
@@ -249,8 +249,8 @@ async fn attempt(host: &impl Host, operations: &[Operation]) -> Result<Option<Ou
     Ok(Some(evaluate(&mut Draft::new(&inputs), operations, trees, revision)))
 }
 
-/// A session has failed to acquire an entry. This makes sure that the upkeep releases it if its holder has ended.
-async fn ensure_upkeep(
+/// A session has failed to acquire an entry. This makes sure that the reconciliation releases it if its holder has ended.
+async fn ensure_reconciliation(
     host: &impl Host,
     operations: &[Operation],
     inputs: &Inputs,
@@ -265,7 +265,7 @@ async fn ensure_upkeep(
     }
     // After a restart, no node may have the state of this keyspace.
     host.catch_up(0).await?;
-    // The upkeep only finds an entry by its lock, which is missing after a restore of the entry alone.
+    // The reconciliation only finds an entry by its lock, which is missing after a restore of the entry alone.
     let lost = holders.into_iter().filter(|(key, _)| !inputs.locked.contains(*key));
     let puts: Vec<_> = lost
         .map(|(key, id)| ops::put(layout::lock(key), to_json(&Lock::Session(id.into())), None))
@@ -347,7 +347,7 @@ async fn read_inputs(
     Ok((inputs, compare.collect()))
 }
 
-/// Whether a lock is a lock-delay that is still running. The upkeep removes it only a moment after its end.
+/// Whether a lock is a lock-delay that is still running. The reconciliation removes it only a moment after its end.
 #[cfg_attr(feature = "broken", broken::variants)]
 async fn is_delayed(host: &impl Host, key: &str, lock: &KeyValue) -> Result<bool, Error> {
     let Ok(Lock::Delay(delay)) = from_json(&lock.value) else { return Ok(false) };

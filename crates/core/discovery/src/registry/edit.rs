@@ -157,7 +157,7 @@ impl<'a> Edit<'a> {
 
     /// Removes a check from whichever record has it.
     fn take_check(&mut self, id: &str) -> Option<Check> {
-        // More than one duplicate needs etcd's API, and must not multiply the work.
+        // Only writes through etcd's API can create more than one duplicate, and they must not multiply the work.
         for stored in self.with_check(id).take(2) {
             self.copy(stored.key());
         }
@@ -227,7 +227,7 @@ impl<'a> Edit<'a> {
     ) -> Result<(), Error> {
         let old = self.take_check(&new.id);
         let result = match &old {
-            // The output of another request would mislead. Without one, the first result of the new request is written.
+            // The probe has changed, so the old output would mislead. With an empty output, the first result of the new probe is written.
             Some(old) if !sets_result && new.probe().is_some() && old.kind != new.kind => {
                 Check { output: String::new(), ..old.clone() }
             }

@@ -28,14 +28,15 @@ fn owner(record: &Record) -> Option<String> {
 }
 
 impl Foreign {
-    /// Makes no request unless there are duplicates.
+    /// Finds the services that share an id with the change, and that the caller may not write. Makes no request unless there are
+    /// duplicates.
     pub(super) async fn find(host: &impl Host, change: &Change) -> Result<Self, Error> {
         let claimants = claimants(host.state().directory(), change);
         let mut denied = BTreeSet::new();
         for (name, key) in claimants.iter().take(SERVICES_MAX) {
             match host.txn(ops::permission_for(vec![ops::delete(Span::key(key.clone()))])).await {
                 Ok(_) => {}
-                // If none is left, the caller must get the refusal.
+                // If the caller may write none of these services, it must get the error.
                 Err(error)
                     if error.kind == ErrorKind::Denied && denied.len() + 1 < claimants.len() =>
                 {

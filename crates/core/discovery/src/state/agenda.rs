@@ -1,4 +1,4 @@
-//! The keys that need [upkeep](crate::upkeep), each with its time.
+//! The keys that need [reconciliation](crate::reconciliation), each with its time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The services, sessions and locks of a keyspace, in memory.
 //!
 //! A host [loads](State::load) the keys of one revision, and then [applies](State::apply) the events of a watch. The state derives
-//! two things from them: the index of each result (`changes`), and the keys that need upkeep (`agenda`).
+//! two things from them: the index of each result (`changes`), and the keys that need reconciliation (`agenda`).
 //!
 //! Times are those at which this state has learned of a change. They are never before the change, so a lock-delay is never too
 //! short, and the clocks of nodes need not agree.
@@ -133,7 +133,7 @@ impl State {
     pub fn load(&mut self, now: Duration, stored: &KeyValue) {
         let mut affected = Affected::default();
         self.change(now, &stored.key, Some(stored), &mut affected);
-        self.plan_upkeep(now, &affected);
+        self.plan_reconciliation(now, &affected);
     }
 
     /// Applies all events of the next revision that has any below [`layout::ROOT`]. Returns the topics that have changed.
@@ -145,7 +145,7 @@ impl State {
             let new = (event.r#type() == EventType::Put).then_some(stored);
             self.change(now, &stored.key, new, &mut affected);
         }
-        self.plan_upkeep(now, &affected);
+        self.plan_reconciliation(now, &affected);
         for topic in affected.topics.iter().filter(|topic| !matches!(topic, Topic::Key(_))) {
             self.changes.record(topic, self.revision);
         }
@@ -154,7 +154,7 @@ impl State {
         affected.topics
     }
 
-    /// The watch has delivered all events up to this revision.
+    /// Records that the watch has delivered all events up to this revision.
     pub fn advance(&mut self, revision: i64) {
         self.revision = self.revision.max(revision);
     }
@@ -195,7 +195,7 @@ impl State {
         self.bytes + self.changes.bytes()
     }
 
-    /// Whether the state has, or may get, work for the upkeep without a further call of a client.
+    /// Whether the state has, or may get, work for the reconciliation without a further call of a client.
     #[must_use]
     pub fn has_timers(&self) -> bool {
         !self.sessions.is_empty()
@@ -210,10 +210,10 @@ impl State {
         self.locks_by_session.get(session).next().is_some()
     }
 
-    /// Whether the upkeep has yet to end a session, or to release a lock.
+    /// Whether the reconciliation has yet to end a session, or to release a lock.
     #[must_use]
     pub fn is_ending_sessions(&self, now: Duration) -> bool {
-        // Behind more keys, the work takes too long to wait for it.
+        // If more keys are due first, the reconciliation takes too long for a caller to wait for it.
         const KEYS_MAX: usize = 64;
         let mut due = self.agenda.iter().take_while(|(time, _)| *time <= now).take(KEYS_MAX);
         due.any(|(_, key)| Stored::of(key) != Some(Stored::Record))
@@ -359,7 +359,7 @@ impl State {
         let topic = Topic::Key(name[..end.unwrap_or(name.len())].to_owned());
         if is_deleted {
             self.changes.record(&topic, self.revision);
-            // A client may delete a locked entry without the permission for its lock. The upkeep removes the lock.
+            // A client may delete a locked entry without the permission for its lock. The reconciliation removes the lock.
             if self.locks.get(name).is_some_and(|seen| matches!(seen.lock, Lock::Session(_))) {
                 self.agenda.set(&layout::lock(name), Some(now));
             }
@@ -440,7 +440,7 @@ impl State {
         affected.locks.insert(name);
     }
 
-    fn plan_upkeep(&mut self, now: Duration, affected: &Affected) {
+    fn plan_reconciliation(&mut self, now: Duration, affected: &Affected) {
         for key in &affected.records {
             let time = self.directory.record(key).and_then(|record| {
                 if record.checks.iter().any(|check| self.is_overdue(key, check)) {

@@ -14,7 +14,8 @@ pub(super) fn malformed(reason: impl Display) -> Error {
     ErrorKind::Invalid.because(format!("Request decode failed: {reason}"))
 }
 
-/// Clients send the fields that they do not use with such values, also those of later versions of Consul.
+/// Whether a value is null, false, zero or empty. Clients send such values for the fields that they do not use, also for those of later
+/// versions of Consul.
 pub(super) fn is_unused(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -90,7 +91,7 @@ impl Fields {
         self.0.retain(|name, _| !names.contains(&name.as_str()));
     }
 
-    /// Fails if a remaining field asks for something, because that would not happen.
+    /// Fails if a remaining field is in use, because Quorate would silently ignore it.
     pub(super) fn finish(self) -> Result<(), Error> {
         let Some((name, _)) = self.0.iter().find(|(_, value)| !is_unused(value)) else {
             return Ok(());

@@ -15,7 +15,7 @@ pub(crate) enum Author {
     Client,
     /// A client that releases or deletes entries, or that uses etcd's API.
     Releaser,
-    Upkeep,
+    Reconciliation,
 }
 
 struct Answer {
@@ -52,7 +52,7 @@ impl Oracle {
             let stored = event.kv.as_ref().unwrap();
             if let Some(entry) = Entry::decode(stored) {
                 self.check_entry(now, author, entry);
-            } else if author == Author::Upkeep
+            } else if author == Author::Reconciliation
                 && event.r#type() == EventType::Put
                 && let Ok(record) = Record::decode(stored, &self.limits)
             {
@@ -74,10 +74,10 @@ impl Oracle {
     fn check_entry(&mut self, now: Duration, author: Author, entry: Entry) {
         let old = self.holders.remove(&entry.key);
         let is_alive = |holder: &Holder| self.current.sessions().contains_key(&holder.id);
-        if author == Author::Upkeep {
+        if author == Author::Reconciliation {
             let ended = old
                 .filter(|old| !is_alive(old))
-                .expect("the upkeep only frees entries of ended sessions");
+                .expect("the reconciliation only frees entries of ended sessions");
             self.delayed_until.insert(entry.key.clone(), now + ended.lock_delay);
         } else if old != entry.holder {
             assert!(old.is_none() || author == Author::Releaser, "a session keeps its lock");
@@ -120,7 +120,7 @@ impl Oracle {
         self.failed.clear();
     }
 
-    /// The rules for the time when the upkeep has nothing to do.
+    /// The rules for the time when the reconciliation has nothing to do.
     pub(crate) fn check_settled(&self) {
         let sessions = self.current.sessions();
         assert!(

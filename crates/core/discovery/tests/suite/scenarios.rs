@@ -89,7 +89,7 @@ fn only_a_new_result_is_a_write_and_a_critical_instance_is_deregistered() {
 }
 
 #[test]
-fn a_forged_lock_does_not_make_the_upkeep_change_an_entry() {
+fn a_forged_lock_does_not_make_the_reconciliation_change_an_entry() {
     let world = &World::new(Limits::default());
     let id = call(world, "PUT session/create {'Behavior':'delete'}");
     call(world, &format!("PUT kv/held?acquire={id} v"));

@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use discovery::upkeep::Upkeep;
+use discovery::reconciliation::Reconciliation;
 use discovery::{Limits, sessions};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64;
@@ -15,7 +15,7 @@ use crate::world::{NODES, World, pause};
 
 const STEPS: usize = 4000;
 
-/// The tasks of a node: its upkeep, and clients.
+/// The tasks of a node: its reconciliation, and clients.
 const TASKS: usize = 3;
 
 /// `%` and a letter stand for a random session, key or name.
@@ -85,10 +85,10 @@ async fn client(world: &World, node: usize, calls: &[&str], random: &RefCell<Pcg
     }
 }
 
-async fn upkeep(world: &World, node: usize) {
-    let mut upkeep = Upkeep::default();
+async fn reconciliation(world: &World, node: usize) {
+    let mut reconciliation = Reconciliation::default();
     loop {
-        upkeep.run(&world.host(node, Author::Upkeep)).await.unwrap();
+        reconciliation.run(&world.host(node, Author::Reconciliation)).await.unwrap();
         pause().await;
     }
 }
@@ -103,18 +103,18 @@ pub(crate) fn complete<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Runs the upkeep of all nodes until nothing is due.
+/// Runs the reconciliation of all nodes until nothing is due.
 pub(crate) fn settle(world: &World) {
     for node in 0..NODES {
         while world.deliver(node) {}
-        let mut upkeep = Upkeep::default();
+        let mut reconciliation = Reconciliation::default();
         let mut rounds = 0..100;
-        while upkeep
+        while reconciliation
             .next_time(&world.states[node].borrow())
             .is_some_and(|time| time <= world.now.get())
         {
-            rounds.next().expect("the upkeep comes to an end");
-            complete(upkeep.run(&world.host(node, Author::Upkeep))).unwrap();
+            rounds.next().expect("the reconciliation comes to an end");
+            complete(reconciliation.run(&world.host(node, Author::Reconciliation))).unwrap();
         }
     }
     world.oracle.borrow().check_settled();
@@ -134,7 +134,7 @@ pub(crate) fn run(seed: u64) {
     let world = &World::new(limits);
     let start = |node: usize| -> [Pin<Box<dyn Future<Output = ()>>>; TASKS] {
         let client = || Box::pin(client(world, node, calls, random));
-        [Box::pin(upkeep(world, node)), client(), client()]
+        [Box::pin(reconciliation(world, node)), client(), client()]
     };
     let mut tasks: [_; NODES] = std::array::from_fn(start);
     // One task at a time stands still, so that it continues with what it has read long ago.

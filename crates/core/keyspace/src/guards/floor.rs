@@ -2,7 +2,7 @@
 //!
 //! A restore or a recovery can bring back the key of a client that has lost its lock since. Two steps deal with that:
 //!
-//! 1. **Safety.** The entry that bumps the revision, or founds a copy, also raises the *token floor* to its revision. Guards refuse all
+//! 1. **Safety.** The entry that bumps the revision, or bootstraps a copy, also raises the *token floor* to its revision. Guards refuse all
 //!    tokens up to the floor. This needs no evaluation and no data range, so it precedes every new write.
 //! 2. **Liveness.** Such a key would block its lock for as long as its client renews the lease. So the leader *clears* each guarded lock: if
 //!    it has an old key, one transaction deletes all its keys. The newer ones can only be waiters. The row lists the cleared locks.
@@ -119,7 +119,7 @@ pub(crate) fn clear(draft: &mut Draft<'_>, lock: &Bytes) -> Result<(), Error> {
     mark_cleared(draft, lock)
 }
 
-/// When a leader clears which locks. It makes *rounds* over the uncleared ones, so a lock whose range is down delays no other.
+/// When a leader clears which locks. It makes *rounds* over the uncleared locks, so a lock whose range is down delays no other lock.
 #[derive(Default)]
 pub(crate) struct ClearingRounds {
     next_round: Option<Duration>,
@@ -137,7 +137,7 @@ impl ClearingRounds {
         Ok(rounds)
     }
 
-    /// The guards or the floor have changed.
+    /// Begins the rounds again, because the guards or the floor have changed.
     pub(crate) fn restart(&mut self) {
         self.next_round = Some(Duration::ZERO);
         self.left.clear();

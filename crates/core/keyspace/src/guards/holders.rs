@@ -3,7 +3,7 @@
 //! A search reads the keys of all waiters, and skips those of all former holders since the last compaction. So the leader remembers its
 //! result. A later key has a later create revision, so the oldest key remains the oldest for as long as it exists. One get confirms that.
 //!
-//! Caveat: a search also sees the writes in flight. The leader must drop this cache if one of them is retracted or void, and if its span
+//! Caveat: a search also sees the writes in flight. The leader must drop this cache if one of them is retracted or aborted, and if its span
 //! changes. It drops all its [`Checks`](crate::keyspace::Checks) then.
 
 use std::cmp::Ordering;
@@ -49,10 +49,10 @@ impl LockHolders {
             };
             previous = Some((lock, oldest));
             let Some(oldest) = oldest else { continue };
-            // The key may be in flight. The root then confirms this comparison (W6).
+            // The key may be in flight. The sequencer then confirms this comparison (W6).
             let order = state.compare_revision(oldest, *token);
             // broken AcceptsTokenOfWaiter: let order = order.max(Ordering::Equal);
-            // Newer keys say nothing, because another range may have the holder.
+            // A newer key decides nothing, because another range may have the holder.
             if order != Ordering::Greater {
                 results.add(position, order == Ordering::Equal);
             }

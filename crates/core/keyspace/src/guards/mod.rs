@@ -18,7 +18,7 @@
 //!
 //! This module has the list of [`Guards`]. It is one row of the keyspace's first range, and a change of it ends all epochs (W2).
 //!
-//! Source: the sequencers of Chubby (Burrows, OSDI 2006, §2.4).
+//! Source: Chubby's lock sequencers, which are its fencing tokens (Burrows, OSDI 2006, §2.4).
 
 mod fence;
 pub(crate) mod floor;
@@ -179,7 +179,7 @@ fn is_below_lock(key: &[u8], lock: &[u8]) -> bool {
     key.strip_prefix(lock).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// A client has no token yet when it creates its key for a lock.
+/// Refuses a guard whose prefix overlaps the keys of a lock, because a client has no token yet when it creates its key for a lock.
 fn check_lock_is_open(prefix: &[u8], lock: &[u8]) -> Result<(), Error> {
     if !lock.starts_with(prefix) && !is_below_lock(prefix, lock) {
         return Ok(());

@@ -4,11 +4,11 @@
 //! 2. Each replica hashes its state directly after this entry, so all hashes must be equal. It sends the result as a
 //!    [`HashReport`].
 //! 3. The leader evaluates each report. A hash that a majority of the voters has reported is correct, and each replica with
-//!    another hash is *damaged*. It must serve no more clients, and the others continue.
+//!    another hash is *corrupt*. It must serve no more clients, and the others continue.
 //! 4. While hashes differ and none has a majority, the correct copy is *unclear*. The alarm CORRUPT then stops all writes,
-//!    because the leader may be the damaged replica. The alarm ends as soon as a hash has a majority.
+//!    because the leader may be the corrupt replica. The alarm ends as soon as a hash has a majority.
 //!
-//! A replica that is down or slow only delays the result. A damaged replica remains so until it is removed.
+//! A replica that is down or slow only delays the result. A corrupt replica remains so until it is removed.
 
 use std::collections::BTreeMap;
 
@@ -51,9 +51,9 @@ pub struct Check {
     /// The reported hashes by replica.
     #[prost(btree_map = "fixed64, fixed32", tag = "2")]
     pub hashes: BTreeMap<u64, u32>,
-    /// The replicas that this or an earlier check has found damaged. The range may have removed them since.
+    /// The replicas that this or an earlier check has found corrupt. The range may have removed them since.
     #[prost(fixed64, repeated, tag = "3")]
-    pub damaged: Vec<u64>,
+    pub corrupt: Vec<u64>,
     /// Whether hashes have differed, and no hash has had a majority since.
     #[prost(bool, tag = "4")]
     pub is_unclear: bool,
@@ -63,9 +63,9 @@ pub struct Check {
     /// The compacted revision at that time.
     #[prost(int64, tag = "6")]
     pub compacted: i64,
-    /// The [kept](View::kept) revision at that time.
+    /// The [oldest protected](View::protected_from) revision at that time.
     #[prost(int64, tag = "7")]
-    pub kept: i64,
+    pub protected_from: i64,
 }
 
 impl Check {
@@ -96,9 +96,16 @@ impl Check {
 pub(super) fn begin(draft: &mut Draft<'_>, began_s: u64) -> Result<(), Error> {
     let last = Check::read(draft)?;
     let compacted = draft.compacted().0;
-    let kept = draft.kept().0;
-    Check { number: last.number + 1, hashes: BTreeMap::new(), began_s, compacted, kept, ..last }
-        .write(draft);
+    let protected_from = draft.protected_from().0;
+    Check {
+        number: last.number + 1,
+        hashes: BTreeMap::new(),
+        began_s,
+        compacted,
+        protected_from,
+        ..last
+    }
+    .write(draft);
     Ok(())
 }
 
@@ -111,22 +118,22 @@ pub(super) fn report(draft: &mut Draft<'_>, report: &HashReport) -> Result<(), E
         return Ok(());
     }
     check.hashes.insert(report.replica, report.hash);
-    check.damaged.retain(|id| replicas.contains_key(id));
+    check.corrupt.retain(|id| replicas.contains_key(id));
     let voters: Vec<u64> =
         replicas.iter().filter(|(_, votes)| **votes).map(|(id, _)| *id).collect();
     match check.correct_hash(&voters) {
         Some(correct) => {
             let differing = check.hashes.iter().filter(|(_, hash)| **hash != correct);
-            check.damaged.extend(differing.map(|(id, _)| id));
-            check.damaged.sort_unstable();
-            check.damaged.dedup();
+            check.corrupt.extend(differing.map(|(id, _)| id));
+            check.corrupt.sort_unstable();
+            check.corrupt.dedup();
             if std::mem::take(&mut check.is_unclear) {
                 alarm::deactivate(draft, NO_MEMBER, AlarmType::Corrupt as i32)?;
             }
         }
         None => {
-            // A learner never becomes the leader, and neither does a replica that is known to be damaged.
-            let trusted = voters.iter().filter(|id| !check.damaged.contains(id));
+            // A learner never becomes the leader, and neither does a replica that is known to be corrupt.
+            let trusted = voters.iter().filter(|id| !check.corrupt.contains(id));
             let hashes: Vec<_> = trusted.filter_map(|id| check.hashes.get(id)).collect();
             if hashes.iter().any(|hash| *hash != hashes[0]) {
                 check.is_unclear = true;

@@ -274,7 +274,7 @@ impl Leader {
         facts
     }
 
-    /// A request was evaluated, and needs no proposal.
+    /// Updates the deadlines for a request that was evaluated, and needs no proposal.
     pub(crate) fn answered(&mut self, now: Duration, event: Option<LeaseEvent>) {
         // There is no deadline if the grant is not applied yet.
         if let Some(LeaseEvent::Renewed { id, ttl_s }) = event
@@ -284,7 +284,7 @@ impl Leader {
         }
     }
 
-    /// A write batch is in flight from now on.
+    /// Updates the deadlines and caches for a write batch that is in flight from now on.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn proposed(&mut self, write_batch: &WriteBatch, event: Option<LeaseEvent>) {
         let changes_users = write_batch.auth_row().is_some();

@@ -23,7 +23,7 @@ use crate::kv::draft::Draft;
 use crate::kv::txn::lease_id;
 use crate::limits::Limits;
 use crate::request::{Request, Response, header};
-use crate::{guards, meta, protection};
+use crate::{guards, meta, protected_revision};
 
 /// A response, and how the request changes the deadline of a lease.
 pub(crate) type Executed = Result<(Response, Option<LeaseEvent>), Error>;
@@ -59,9 +59,11 @@ pub(crate) fn evaluate(
         Request::BeginCheck(now_s) => check::begin(draft, *now_s).map(|()| Response::Stored)?,
         Request::ReportHash(report) => check::report(draft, report).map(|()| Response::Stored)?,
         Request::Protect(request) => {
-            protection::protect(draft, request).map(|()| Response::Stored)?
+            protected_revision::protect(draft, request).map(|()| Response::Stored)?
         }
-        Request::TrimJournal => protection::trim_journal(draft).map(|()| Response::Stored)?,
+        Request::TrimJournal => {
+            protected_revision::trim_journal(draft).map(|()| Response::Stored)?
+        }
         _ => unreachable!("the request belongs to another part"),
     };
     Ok((response, None))
@@ -82,7 +84,7 @@ pub(crate) fn compact(
         Some(Bytes::copy_from_slice(&revision.to_be_bytes())),
     );
     if revision > 0 {
-        draft.compact(Revision(revision), protection::keep_from(draft)?);
+        draft.compact(Revision(revision), protected_revision::keep_from(draft)?);
     }
     Ok(pb::CompactionResponse { header: header(draft.base()) })
 }

@@ -1,12 +1,12 @@
-//! What a write in a data range assumes about the root of its keyspace (W3, W6).
+//! What a write in a data range assumes about the sequencer of its keyspace (W3, W6).
 //!
 //! The leader of a data range does not know the revision of a write when it evaluates it. It uses a *provisional* revision,
-//! which is above all real ones. Sorting needs nothing more, and neither does a comparison with a revision that the root has
-//! reached. For any other revision the leader assumes that the root will still not have reached it, and the root checks that.
+//! which is above all real ones. Sorting needs nothing more, and neither does a comparison with a revision that the sequencer has
+//! reached. For any other revision the leader assumes that the sequencer will still not have reached it, and the sequencer checks that.
 //!
-//! For example, the root is at 40, and a put of `a` is in flight. A client compares the revision of `a` with 45. The leader
-//! finds it lower, under the condition that the comparison takes effect at revision 43 or earlier. If the root is at 50 by
-//! then, the write is void, and the leader evaluates it again with the real revision of `a`.
+//! For example, the sequencer is at 40, and a put of `a` is in flight. A client compares the revision of `a` with 45. The leader
+//! finds it lower, under the condition that the comparison takes effect at revision 43 or earlier. If the sequencer is at 50 by
+//! then, the write is aborted, and the leader evaluates it again with the real revision of `a`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use prost::Message;
 /// All provisional revisions are above this one, and no real one is.
 pub(crate) const REAL_MAX: Revision = Revision(7 << 60);
 
-/// What must be true in the root when it accepts a write.
+/// What must be true in the sequencer when it accepts a write.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Assumptions {
     /// Whether each of these leases exists.
@@ -31,9 +31,9 @@ pub(crate) struct Assumptions {
     pub(crate) compacted_max: Option<i64>,
 }
 
-/// The state of the root in which a data range evaluates one request.
+/// The state of the sequencer in which a data range evaluates one request.
 pub(crate) struct Basis {
-    pub(crate) root: View,
+    pub(crate) sequencer: View,
     /// The range has applied all its writes up to this revision.
     pub(crate) reached: Revision,
     /// The revision of the request's own changes.

@@ -49,7 +49,7 @@ struct Own {
 pub(crate) struct Draft<'a> {
     view: &'a View,
     overlay: Option<&'a Overlay>,
-    /// Present in a data range. All meta rows except those of attached keys are then the root's.
+    /// Present in a data range. All meta rows except those of attached keys are then the sequencer's.
     basis: Option<&'a Basis>,
     /// The revision before the request.
     base: Revision,
@@ -133,11 +133,11 @@ impl<'a> Draft<'a> {
 
     /// Makes this the draft of a write in a data range, if there is a basis.
     pub(crate) fn based_on(self, basis: Option<&'a Basis>) -> Self {
-        let Some(Basis { root, provisional, .. }) = basis else { return self };
+        let Some(Basis { sequencer, provisional, .. }) = basis else { return self };
         Self {
             basis,
             base: provisional.previous(),
-            compacted: self.compacted.max(root.compacted()),
+            compacted: self.compacted.max(sequencer.compacted()),
             ..self
         }
     }
@@ -170,7 +170,7 @@ impl<'a> Draft<'a> {
     /// The state that has a meta row, with its proposals in flight.
     fn home_of(&self, key: &[u8]) -> (&'a View, Option<&'a Overlay>) {
         let basis = self.basis.filter(|_| !key.starts_with(meta::ATTACHED));
-        basis.map_or((self.view, self.overlay), |basis| (&basis.root, None))
+        basis.map_or((self.view, self.overlay), |basis| (&basis.sequencer, None))
     }
 
     /// The keys of the meta rows that the request has written.
@@ -301,7 +301,7 @@ impl<'a> Draft<'a> {
         self.own.contains_key(key)
     }
 
-    /// Ends an evaluation that does not run alone, so that a long-running operation repeats it.
+    /// Ends an evaluation that does not run alone, so that a long-running operation retries it.
     pub(super) fn must_run_alone(&self) -> Result<(), Error> {
         assert!(self.budget.is_some() || self.overlay.is_none(), "a short write has a budget");
         self.budget.map_or(Ok(()), |budget| Err(budget.exhaust()))
@@ -573,15 +573,17 @@ impl<'a> Draft<'a> {
         self.rows.insert(key, value);
     }
 
-    /// The oldest revision of the kept history, after the proposals in flight.
-    pub(crate) fn kept(&self) -> Revision {
-        self.view.kept().max(self.overlay.and_then(Overlay::kept).unwrap_or(Revision(0)))
+    /// The oldest revision of the protected history, after the proposals in flight.
+    pub(crate) fn protected_from(&self) -> Revision {
+        self.view
+            .protected_from()
+            .max(self.overlay.and_then(Overlay::protected_from).unwrap_or(Revision(0)))
     }
 
     /// Makes the revisions before this one unreadable. See [`mvcc::Batch::keep_from`].
     pub(crate) fn compact(&mut self, revision: Revision, keep_from: Option<Revision>) {
         assert!(self.compacted <= revision && revision <= self.base, "the revision can be read");
-        assert!(self.kept() < revision, "the compaction is new, or has waited");
+        assert!(self.protected_from() < revision, "the compaction is new, or has waited");
         self.keep_from = keep_from;
         self.bytes += KEEP_FROM_BYTES;
         self.compact = Some(revision);

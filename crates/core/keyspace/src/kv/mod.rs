@@ -6,7 +6,7 @@
 //! - `check`: the syntax of requests
 //! - `draft`: the state as one request sees it, including the proposals in flight (`overlay`)
 //! - `range`, `stream`, `txn`, `delete`: the operations
-//! - `basis`: what a write in a data range assumes about the root of its keyspace
+//! - `basis`: what a write in a data range assumes about the sequencer of its keyspace
 //! - `budget`: how much of them may run on a shared thread
 //! - `write_batch`: the content of a log entry
 
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     /// In a keyspace with several ranges, the revisions of one range have gaps, and the leases are in another range.
-    /// The evaluation supports this. `Machine` only has dense mode, and refuses to apply such write batches.
+    /// The evaluation supports this. `Machine` only has single-range mode, and refuses to apply such write batches.
     #[test]
     fn the_caller_provides_revisions_and_leases() {
         let mut state = State::open(Arc::new(MemEngine::new())).unwrap();

@@ -29,7 +29,7 @@ struct Pending {
     /// The newest revision and the newest compacted revision of all proposals up to this one.
     revision: Option<Revision>,
     compacted: Option<Revision>,
-    kept: Option<Revision>,
+    protected_from: Option<Revision>,
 }
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(crate) struct Overlay {
     /// The size of their payloads.
     bytes: usize,
     /// The part of that size in splits and in steps of merges.
-    resize_bytes: usize,
+    split_merge_bytes: usize,
     /// For each key, its versions in flight, oldest first. No list is empty.
     keys: BTreeMap<Bytes, VecDeque<Version>>,
     /// For each meta key, its values in flight, oldest first. No list is empty.
@@ -64,7 +64,7 @@ impl Overlay {
 
     /// The size of the proposals that counts for the quota. A step of a merge only copies keys that another range counts.
     pub(crate) fn growth_bytes(&self) -> usize {
-        self.bytes - self.resize_bytes
+        self.bytes - self.split_merge_bytes
     }
 
     /// The newest revision that was proposed since the overlay was last empty.
@@ -77,9 +77,9 @@ impl Overlay {
         self.pending.back()?.compacted
     }
 
-    /// Like [`Overlay::revision`], for the oldest revision of the kept history.
-    pub(crate) fn kept(&self) -> Option<Revision> {
-        self.pending.back()?.kept
+    /// Like [`Overlay::revision`], for the oldest revision of the protected history.
+    pub(crate) fn protected_from(&self) -> Option<Revision> {
+        self.pending.back()?.protected_from
     }
 
     /// The version of `key` at `at` in the proposals; the outer `None` means that no proposal changes it.
@@ -149,11 +149,11 @@ impl Overlay {
         assert!(own.is_none() || self.revision() < own, "revisions increase");
         let (revision, compacted) =
             (own.or(self.revision()), write_batch.compact.or(self.compacted()));
-        let kept = write_batch.kept().max(self.kept());
+        let protected_from = write_batch.protected_from().max(self.protected_from());
         let bytes = encoded.len();
         self.bytes += bytes;
-        if write_batch.is_resize() {
-            self.resize_bytes += bytes;
+        if write_batch.is_split_or_merge() {
+            self.split_merge_bytes += bytes;
         }
         self.pending.push_back(Pending {
             write_batch,
@@ -162,14 +162,14 @@ impl Overlay {
             is_indexed,
             revision,
             compacted,
-            kept,
+            protected_from,
         });
     }
 
     fn uncount(&mut self, write_batch: &WriteBatch, bytes: usize) {
         self.bytes -= bytes;
-        if write_batch.is_resize() {
-            self.resize_bytes -= bytes;
+        if write_batch.is_split_or_merge() {
+            self.split_merge_bytes -= bytes;
         }
     }
 

@@ -108,7 +108,7 @@ impl RangeStream {
     }
 
     /// Like [`RangeStream::next`]. If the response has a single part, it asks `keep` as [`read_within`](crate::read_within)
-    /// does. After a refusal, repeat the call with an earlier clone of the stream.
+    /// does. After a refusal, retry the call with an earlier clone of the stream.
     ///
     /// # Errors
     /// See [`RangeStream::next`].

@@ -6,7 +6,7 @@
 //! # Caveats
 //!
 //! - A small deletion of short keys is never refused, because it may release a lock.
-//! - A lease whose keys do not fit expires late: when its keyspace has been compacted, or the disk has room.
+//! - A lease whose keys do not fit expires late: when its keyspace has been compacted, or the disk has free space.
 //! - A new leader begins with a count of zero.
 
 use std::collections::VecDeque;
@@ -21,7 +21,8 @@ use crate::error::Error;
 /// A request may always delete short keys of this total length, such as those of an ordinary lease.
 const ALWAYS_BYTES: u64 = 64 << 10;
 
-/// The bytes of a key beyond this length count several times. The engine's index repeats them, and merges need more room for them.
+/// The bytes of a key beyond this length count several times. The engine's index repeats them, and LSM compactions need more free space for
+/// them.
 const SHORT_KEY_BYTES: u64 = 1 << 10;
 const LONG_KEY_FACTOR: u64 = 4;
 
@@ -79,7 +80,7 @@ impl Tombstones {
         }
     }
 
-    /// Takes the revisions of the state, and returns the count.
+    /// Updates the count for these revisions of the state, and returns it.
     pub(crate) fn observe(&mut self, applied: Revision, collected: Revision) -> u64 {
         self.applied = applied;
         while let Some(&(_, bytes)) = self.entries.front().filter(|(before, _)| *before < collected)
@@ -101,8 +102,8 @@ pub(crate) fn check(commit: &Commit, bytes_max: u64) -> Result<(), Refusal> {
     }
     let keys: u64 = deleted_keys(commit).map(|(keys, _)| keys).sum();
     let fitting = u128::from(keys) * u128::from(bytes_max) / u128::from(bytes);
-    Err(Refusal::NoRoomForDeletion(Error::Unsafe(format!(
-        "the disk has room for the history of about {fitting} of these {keys} deleted keys: delete fewer at a time, and compact after each part. The room returns some seconds after the compaction"
+    Err(Refusal::NoFreeSpaceForDeletion(Error::Unsafe(format!(
+        "the disk has free space for the history of about {fitting} of these {keys} deleted keys: delete fewer at a time, and compact after each part. The free space returns some seconds after the compaction"
     ))))
 }
 

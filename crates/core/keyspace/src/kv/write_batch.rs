@@ -12,7 +12,7 @@
 //! 5 compact    the new compacted revision
 //! 6 format     see below
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
-//! 8 preamble   only in a data range, and always first: what the root must know, and its earlier decisions
+//! 8 preamble   only in a data range, and always first: what the sequencer must know, and its earlier decisions
 //! 9 fork       alone, without a term: begins a timeline
 //! 10 time      the commit time; absent if the entry has none
 //! 11 keep_from the compaction keeps the history from this revision on, for a backup
@@ -35,7 +35,7 @@ use crate::split::Preamble;
 use crate::timelines::Fork;
 use crate::times::Stamp;
 
-/// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
+/// Why a write batch cannot be applied. It is corrupt, or another program has proposed it. The member must stop, and a
 /// retry fails, too.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedWriteBatch {
@@ -236,13 +236,13 @@ pub(crate) struct WriteBatch {
 
 impl WriteBatch {
     /// An entry of a data range that changes nothing.
-    pub(crate) fn of_note(term: u64, preamble: Preamble) -> Self {
+    pub(crate) fn of_resolution(term: u64, preamble: Preamble) -> Self {
         Self { term, preamble: Some(Box::new(preamble)), ..Self::default() }
     }
 
-    /// Whether this is the part of a data range in a split or a merge.
-    pub(crate) fn is_resize(&self) -> bool {
-        self.preamble.as_ref().is_some_and(|preamble| preamble.resize.is_some())
+    /// Whether this is the intent of a data range in a split or a merge.
+    pub(crate) fn is_split_or_merge(&self) -> bool {
+        self.preamble.as_ref().is_some_and(|preamble| preamble.split_or_merge.is_some())
     }
 
     /// Decodes only the preamble.
@@ -302,7 +302,7 @@ impl WriteBatch {
     }
 
     /// The revision up to which the compaction removes history from the disk.
-    pub(crate) fn kept(&self) -> Option<Revision> {
+    pub(crate) fn protected_from(&self) -> Option<Revision> {
         self.compact.map(|to| self.keep_from.map_or(to, |from| from.min(to)))
     }
 
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_detected() {
+    fn corruption_is_detected() {
         let bytes = write_batch().encode();
         for end in 0..bytes.len() {
             if let Ok(cut) = WriteBatch::decode(&bytes.slice(..end)) {
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_bytes_never_cause_a_panic() {
+    fn corrupt_bytes_never_cause_a_panic() {
         let whole = write_batch().encode();
         let mut refused = 0;
         for position in 0..whole.len() {

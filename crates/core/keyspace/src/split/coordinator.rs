@@ -1,24 +1,24 @@
-//! Runs the transactions over several ranges, in the memory of the root's leader (T1 to T5, T7).
+//! Runs the transactions over several ranges, in the memory of the sequencer's leader (T1 to T5, T7).
 //!
 //! ```text
 //!     Asking ---> Queued ---------------------------------> Committing ---> Decided ---> response
 //!       ^            `---> Holding ---(---> Measuring ---)----^  |
-//!       `--------------------------------------------------------'  a part is refused or void, or a range is silent
+//!       `--------------------------------------------------------'  an intent is refused or aborted, or a range is silent
 //! ```
 //!
 //! Take `if value(a) = 1 then put a, put z`, with `a` in range A and `z` in range B.
 //!
-//! 1. The coordinator *asks* both ranges for their verdicts. A answers that the compare holds. Nothing waits for the
-//!    transaction yet, so a range that is down delays no other.
-//! 2. It numbers an *attempt*, and sends each range its *part*. A checks the compare again and commits `put a`. B commits `put z`.
-//! 3. When both parts are the next undecided writes of their ranges, the root accepts them with one revision.
-//! 4. The ranges apply their parts and answer. The coordinator combines the answers.
+//! 1. The coordinator *asks* both ranges for their prepare results. A answers that the compare holds. Nothing waits for the
+//!    transaction yet, so a range that is down delays no other transaction.
+//! 2. It numbers an *attempt*, and sends each range its *intent*. A checks the compare again and commits `put a`. B commits `put z`.
+//! 3. When both intents are the next undecided writes of their ranges, the sequencer accepts them with one revision.
+//! 4. The ranges apply their intents and answer. The coordinator combines the answers.
 //!
-//! If `a` has changed meanwhile, A refuses. The coordinator forgets the attempt, so the root makes B's part void. The next
-//! attempt is exclusive in A and B, which *hold* back their other writes between verdict and part. If a range has refused
+//! If `a` has changed meanwhile, A refuses. The coordinator forgets the attempt, so the sequencer aborts B's intent. The next
+//! attempt is exclusive in A and B, which *hold* back their other writes between prepare result and intent. If a range has refused
 //! because its share of the limits was too small, that attempt also *measures* what each range needs (`shares`).
 //!
-//! INVARIANT: The root accepts only attempts that its coordinator knows. So a forgotten attempt never has an effect, and the
+//! INVARIANT: The sequencer accepts only attempts that its coordinator knows. So a forgotten attempt never has an effect, and the
 //! protocol needs no transaction records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,21 +30,21 @@ use random::Backoff;
 use super::RangeId;
 use super::locks::{LockMode, RangeLocks};
 use super::merging::Page;
-use super::messages::{AttemptId, Part, Subrequest, Subresponse};
-use super::shares::{PartSize, Shares};
+use super::messages::{AttemptId, Intent, Subrequest, Subresponse};
+use super::shares::{IntentSize, Shares};
 use super::transaction::{Accepted, Purpose};
 use super::{Branches, DistributedTxn};
 use crate::error::{Effect, Error};
 use crate::request::{Command, Request, Response};
 use crate::{Caller, Limits};
 
-/// With this number of running expiries, further leases wait.
+/// The maximum number of lease expiries that run at the same time. Further expired leases wait.
 const EXPIRIES_MAX: usize = 256;
-/// After silence, the next attempt waits twice as long, up to this factor. The ranges may only be slow.
+/// After a range has timed out, the next attempt has twice the timeout, up to this factor. The range may only be slow.
 const PATIENCE_FACTOR_MAX: u32 = 4;
-/// Transactions that need a silent range may use one in this many subrequests, so that the others continue.
+/// Transactions that need a silent range may use only `1 / SILENT_SHARE` of the limit for subrequests, so that the others continue.
 const SILENT_SHARE: usize = 4;
-/// How often the coordinator checks the deadlines during its patience.
+/// How often the coordinator checks the deadlines within one timeout (`patience`).
 const CHECKS_PER_PATIENCE: u32 = 4;
 
 /// Identifies a subrequest, so that a late answer is ignored.
@@ -63,7 +63,7 @@ pub enum CoordinatorAction<C> {
     Send(SubrequestId, Command),
     /// Answer the client.
     Answer(C, Result<Response, Error>),
-    /// Execute this command on the leader of the root, as the request of this client. It has had no effect yet.
+    /// Execute this command on the leader of the sequencer, as the request of this client. It has had no effect yet.
     Again(C, Command),
 }
 
@@ -73,17 +73,17 @@ struct TxnId(u64);
 
 /// What a transaction waits for.
 enum Stage {
-    /// The verdicts of its ranges.
+    /// The prepare results of its ranges.
     Asking,
     /// The locks of its ranges.
     Queued,
-    /// The verdicts of ranges that hold back their other writes.
+    /// The prepare results of ranges that hold back their other writes.
     Holding(AttemptId),
-    /// The sizes of its parts in a trial.
+    /// The sizes of its intents in a trial.
     Measuring(AttemptId),
-    /// The decision of the root about its parts.
+    /// The decision of the sequencer about its intents.
     Committing(AttemptId),
-    /// The responses of the ranges, which they send when they have applied their parts.
+    /// The responses of the ranges, which they send when they have applied their intents.
     Decided(Box<Accepted>),
 }
 
@@ -98,12 +98,12 @@ impl Stage {
     }
 }
 
-/// A transaction whose parts the root may accept.
+/// A transaction whose intents the sequencer may accept.
 pub(super) struct Committing<'a> {
     pub(super) txn: &'a DistributedTxn,
-    /// Otherwise its parts are empty, and only give its error a place in the order.
+    /// Whether the transaction succeeds. If not, its intents are empty, and only serialize its error with the other writes.
     pub(super) succeeds: bool,
-    /// Whether it is a step of a merge, and further ones must follow.
+    /// Whether it is a step of a merge, but not the last step.
     pub(super) continues_merge: bool,
 }
 
@@ -112,7 +112,7 @@ pub(super) struct Committing<'a> {
 pub struct MergeProgress {
     /// The [number](super::LayoutChange::number) of the merge.
     pub number: u64,
-    /// The part of the keys that the left range has staged.
+    /// The percentage of the keys that the left range has staged.
     pub percent: u64,
 }
 
@@ -127,13 +127,13 @@ struct Running<C> {
     mode: LockMode,
     /// Whether a range has needed more than its share.
     needs_trial: bool,
-    /// For how long an attempt survives the silence of a range.
+    /// The timeout after which an attempt ends if one of its ranges is silent.
     patience: Duration,
     /// The ranges that have not answered in this round, and when each was last heard.
     awaited: BTreeMap<RangeId, Duration>,
-    /// The responses of the other ranges.
+    /// The responses of the ranges that have answered in this round.
     responses: BTreeMap<RangeId, Subresponse>,
-    /// What the transaction does according to the last verdicts, or the error for its client.
+    /// What the transaction does according to the last prepare results, or the error for its client.
     branches: Result<Branches, Error>,
     /// The progress after this attempt, if it is a step of a merge, but not the last one.
     merge_progress: Option<MergeProgress>,
@@ -143,20 +143,20 @@ impl<C> Running<C> {
     /// The subrequests of a new round, from the responses of the previous one.
     fn subrequests(&mut self, limits: &Limits) -> Vec<(RangeId, Subrequest)> {
         let mut responses = std::mem::take(&mut self.responses);
-        let mut verdicts =
-            responses.values().filter_map(|response| response.verdict.merge.as_ref());
-        let cursor = verdicts.find_map(|verdict| verdict.cursor.clone());
+        let mut prepare_results =
+            responses.values().filter_map(|response| response.prepare_result.merge.as_ref());
+        let cursor = prepare_results.find_map(|prepare_result| prepare_result.cursor.clone());
         let page = responses.values_mut().find_map(|response| response.page.take());
         let page = if self.branches.is_ok() { page } else { None };
         self.merge_progress = match (&self.txn.purpose, &page) {
-            (Purpose::Resize(change, _), Some(page)) if !page.is_last => {
+            (Purpose::SplitOrMerge(change, _), Some(page)) if !page.is_last => {
                 Some(MergeProgress { number: change.number, percent: page.percent() })
             }
             _ => None,
         };
         let shares = match self.stage {
             Stage::Committing(_) if self.branches.is_ok() => self.divide(&responses, limits),
-            // A trial keeps nothing, and neither does the part of a transaction that fails.
+            // The limits do not apply to a trial or to the intents of a failing transaction, because neither keeps a result.
             _ => None,
         };
         let mut subrequests = Vec::with_capacity(self.txn.ranges.len());
@@ -164,10 +164,11 @@ impl<C> Running<C> {
             let mut subrequest =
                 Subrequest { attempt: self.stage.attempt(), ..self.txn.subrequest(range) };
             if let Stage::Measuring(_) | Stage::Committing(_) = self.stage {
-                let previous = responses.remove(&range).expect("T1: a part follows a verdict");
-                subrequest.part = Some(self.part(&subrequest, previous, shares));
+                let previous =
+                    responses.remove(&range).expect("T1: an intent follows a prepare result");
+                subrequest.intent = Some(self.intent(&subrequest, previous, shares));
             }
-            // In a merge, the right range gets the cursor of the left one, and that then gets the page after it (P7).
+            // In a merge, the right range gets the cursor of the left range. The left range then gets the page after this cursor (P7).
             if let Some(step) = &mut subrequest.merge {
                 let is_left = step.merged.id() == range;
                 match self.stage {
@@ -182,17 +183,22 @@ impl<C> Running<C> {
         subrequests
     }
 
-    fn part(&self, subrequest: &Subrequest, previous: Subresponse, shares: Option<Shares>) -> Part {
+    fn intent(
+        &self,
+        subrequest: &Subrequest,
+        previous: Subresponse,
+        shares: Option<Shares>,
+    ) -> Intent {
         let operations = match &self.branches {
             Ok(branches) => {
-                let own = subrequest.piece.operations.keys().copied();
+                let own = subrequest.sub_txn.operations.keys().copied();
                 own.filter(|position| branches.operations.binary_search(position).is_ok()).collect()
             }
             Err(_) => Vec::new(),
         };
         let size = previous.size.unwrap_or_default();
-        Part {
-            expected: previous.verdict,
+        Intent {
+            expected: previous.prepare_result,
             operations,
             fails: self.branches.is_err(),
             share: shares.map(|shares| shares.of(size)).unwrap_or_default(),
@@ -201,14 +207,14 @@ impl<C> Running<C> {
         }
     }
 
-    /// Divides the limits among the ranges (T7). Lets the transaction fail if they need more.
+    /// Divides the limits among the ranges (T7). If they need more in total, sets the error of the transaction and returns `None`.
     fn divide(
         &mut self,
         responses: &BTreeMap<RangeId, Subresponse>,
         limits: &Limits,
     ) -> Option<Shares> {
         assert_eq!(responses.len(), self.txn.ranges.len(), "T7: all ranges share the limits");
-        let all = PartSize {
+        let all = IntentSize {
             returned_bytes: limits.response_bytes_max.min(self.txn.response_bytes_max) as u64,
             kept_bytes: limits.write_batch_bytes_max as u64,
         };
@@ -229,8 +235,8 @@ impl<C> Running<C> {
     }
 }
 
-/// The sum of the ranges of all running transactions. The [urgent](DistributedTxn::is_urgent) ones have a limit of their own, so that no
-/// flood of other transactions changes for how long a lease lives.
+/// The number of subrequests of all running transactions, one for each of their ranges. [Urgent](DistributedTxn::is_urgent) transactions
+/// have their own limit, so that a flood of other transactions cannot delay keep-alives and expiries.
 #[derive(Default)]
 struct SubrequestCounts {
     ordinary: usize,
@@ -244,7 +250,7 @@ impl SubrequestCounts {
     }
 }
 
-/// The transactions of one root. `docs/internals/split-protocol.md` has a picture of one.
+/// The transactions of one sequencer. `docs/internals/split-protocol.md` has a picture of one.
 pub struct Coordinator<C> {
     patience: Duration,
     limits: Limits,
@@ -263,7 +269,7 @@ pub struct Coordinator<C> {
     silent: BTreeMap<RangeId, Duration>,
     check_at: Duration,
     actions: Vec<CoordinatorAction<C>>,
-    /// The ranges whose attempt has ended, so that the root can decide their writes.
+    /// The ranges whose attempt has ended, so that the sequencer can decide their writes.
     released: BTreeSet<RangeId>,
     merge_progress: Option<MergeProgress>,
 }
@@ -304,7 +310,7 @@ impl<C> Coordinator<C> {
     pub fn follow(&mut self) {
         for id in self.running.keys().copied().collect::<Vec<_>>() {
             let may_take_effect = matches!(self.running[&id].stage, Stage::Decided(_));
-            // broken RepeatsDecidedTransaction: let may_take_effect = false;
+            // broken RetriesDecidedTransaction: let may_take_effect = false;
             if !may_take_effect {
                 self.hand_back(id);
             }
@@ -319,7 +325,7 @@ impl<C> Coordinator<C> {
         }
     }
 
-    /// The number of transactions.
+    /// The number of running transactions.
     #[must_use]
     pub fn under_way(&self) -> usize {
         self.running.len()
@@ -337,7 +343,7 @@ impl<C> Coordinator<C> {
         self.merge_progress
     }
 
-    /// Whether the root should look for expired leases.
+    /// Whether the sequencer should look for expired leases.
     #[must_use]
     pub fn takes_expiries(&self) -> bool {
         self.expiring.len() < EXPIRIES_MAX
@@ -351,7 +357,7 @@ impl<C> Coordinator<C> {
         client: Option<C>,
         deadline: Duration,
     ) {
-        assert!(!txn.ranges.is_empty(), "the root executes a request without ranges alone");
+        assert!(!txn.ranges.is_empty(), "the sequencer executes a request without ranges alone");
         if !self.has_room_for(now, &txn) {
             self.answer(client, Err(Error::TooManyRequests));
             return;
@@ -392,14 +398,14 @@ impl<C> Coordinator<C> {
             return false;
         }
         match txn.purpose {
-            // The root checks the lease again later.
+            // The sequencer checks the lease again later.
             Purpose::Expiry(lease) => !needs_silent && !self.expiring.contains(&lease),
-            Purpose::Recovery(..) | Purpose::Resize(..) => !self.changes_layout(),
+            Purpose::Recovery(..) | Purpose::SplitOrMerge(..) => !self.changes_layout(),
             Purpose::Request(_) | Purpose::Permission(_) => true,
         }
     }
 
-    /// From this number of subrequests on, no transaction may wait for a silent range.
+    /// With this many subrequests running, the coordinator admits no further transaction that needs a silent range.
     fn silent_count_max(&self) -> usize {
         self.limits.max_proposals_in_flight.div_ceil(SILENT_SHARE)
     }
@@ -442,18 +448,18 @@ impl<C> Coordinator<C> {
                     self.end_round(now, id);
                 }
             }
-            // The committed part was void, so the entry with the decision was lost.
+            // The committed intent was aborted, so the entry with the decision was lost.
             Ok(Response::Subrequest(_)) if is_decided => self.hand_back(id),
             // The transaction may have taken effect, so it must not run again (W9).
             _ if is_decided => self.finish(id, Err(Error::Timeout)),
-            // In all further cases there is no decision, so forgetting the attempt makes it void.
+            // In all other cases the sequencer has not decided yet, so forgetting the attempt aborts it.
             Ok(Response::Subrequest(refusal)) => {
                 running.needs_trial |= refusal.size.is_some();
                 self.retry(now, id);
             }
             // The request needs a plan for the new layout.
             Err(Error::RangeChanged) => self.hand_back(id),
-            // A long part continues without its client, as in a keyspace with one range.
+            // A slow intent continues after the timeout, as a long request does in a single-range keyspace.
             Err(Error::Timeout) if matches!(running.stage, Stage::Committing(_)) => {}
             Err(error) if error.effect() == Effect::NotApplied => self.finish(id, Err(error)),
             _ => self.retry(now, id),
@@ -481,14 +487,14 @@ impl<C> Coordinator<C> {
             if let Err(denial) = running.branches.clone() {
                 self.finish(id, Err(denial));
             } else {
-                // All permissions are checked. With this caller, the root does not ask the ranges again.
+                // All permissions are checked. With this caller, the sequencer does not ask the ranges again.
                 command.caller = Caller::Node;
                 self.hand_back(id);
             }
             return;
         }
         match running.stage {
-            // A failing transaction also needs an attempt, because its verdicts are from different times (W4).
+            // A failing transaction also needs an attempt, because its prepare results are from different times (W4).
             Stage::Asking => {
                 running.stage = Stage::Queued;
                 self.queue.push_back(id);
@@ -499,13 +505,15 @@ impl<C> Coordinator<C> {
             Stage::Holding(attempt) | Stage::Measuring(attempt) => {
                 self.begin_round(now, id, Stage::Committing(attempt));
             }
-            // No correct range reports an accepted part before the decision.
+            // No correct range reports an accepted intent before the decision.
             Stage::Committing(_) => self.finish(id, Err(Error::Timeout)),
-            Stage::Queued | Stage::Decided(_) => unreachable!("these stages await no verdict"),
+            Stage::Queued | Stage::Decided(_) => {
+                unreachable!("these stages await no prepare result")
+            }
         }
     }
 
-    /// Begins the attempts whose turn it is, and returns what the caller must do.
+    /// Checks the deadlines, begins the queued attempts whose locks are free, and returns what the caller must do.
     pub fn take_actions(&mut self, now: Duration) -> Vec<CoordinatorAction<C>> {
         if self.next_deadline().is_some_and(|at| at <= now) {
             self.check_at = now + self.patience / CHECKS_PER_PATIENCE;
@@ -573,7 +581,7 @@ impl<C> Coordinator<C> {
         } else if let Stage::Asking = running.stage
             && let Some(range) = running.silent_range(now, patience_max)
         {
-            // No write waits for this transaction. But it must leave room for the transactions and expiries of other ranges.
+            // No write waits for this transaction. But it counts for the limits that the transactions and expiries of other ranges need.
             self.silent.insert(range, now + patience_max);
             let others = *self.counts.of(&running.txn) - running.txn.ranges.len();
             let is_expiry = matches!(running.txn.purpose, Purpose::Expiry(_));
@@ -581,7 +589,7 @@ impl<C> Coordinator<C> {
                 self.finish(id, Err(Error::Timeout));
             }
         } else if is_late && let Stage::Committing(_) = running.stage {
-            // All ranges still work on their parts, so the attempt continues without its client.
+            // All ranges still work on their intents, so the attempt continues without its client.
             let client = running.client.take();
             self.answer(client, Err(Error::Timeout));
         } else if is_late {
@@ -589,7 +597,7 @@ impl<C> Coordinator<C> {
         }
     }
 
-    /// The leader of a range has reported that it works on an attempt.
+    /// Restarts the timeout for a range whose leader has reported that it still works on the attempt.
     pub(super) fn heard(&mut self, now: Duration, range: RangeId, attempt: AttemptId) {
         if let Some(&id) = self.attempts.get(&attempt)
             && let Some(heard) = self.get(id).awaited.get_mut(&range)
@@ -607,7 +615,7 @@ impl<C> Coordinator<C> {
         std::mem::take(&mut self.released)
     }
 
-    /// The transaction of an attempt, if the root may accept it.
+    /// The transaction of an attempt, if the sequencer may accept it.
     pub(super) fn committing(&self, attempt: AttemptId) -> Option<Committing<'_>> {
         let running = &self.running[self.attempts.get(&attempt)?];
         matches!(running.stage, Stage::Committing(_)).then_some(Committing {
@@ -617,7 +625,7 @@ impl<C> Coordinator<C> {
         })
     }
 
-    /// The root proposes to accept an attempt.
+    /// Marks an attempt as decided, because the sequencer proposes to accept it.
     pub(super) fn accept(&mut self, attempt: AttemptId, accepted: Accepted) {
         let id = self.attempts[&attempt];
         self.end_attempt(id);
@@ -628,12 +636,12 @@ impl<C> Coordinator<C> {
         }
     }
 
-    /// A part of an attempt is void.
+    /// Retries the transaction of an attempt, because one of its intents is aborted.
     pub(super) fn abort(&mut self, now: Duration, attempt: AttemptId) {
         self.retry(now, self.attempts[&attempt]);
     }
 
-    /// The root has changed so that the request of an attempt needs a new admission.
+    /// Ends an attempt whose request must be admitted again, because the state of the sequencer has changed.
     pub(super) fn readmit(&mut self, attempt: AttemptId) {
         self.hand_back(self.attempts[&attempt]);
     }
@@ -685,8 +693,8 @@ impl<C> Coordinator<C> {
         self.answer(client, answer);
     }
 
-    /// Ends a transaction that has had no effect, so that the root's leader admits and plans its request again. The root repeats its own
-    /// transactions by itself.
+    /// Ends a transaction that has had no effect, so that the sequencer's leader admits and plans its request again. The sequencer retries
+    /// its own transactions by itself.
     fn hand_back(&mut self, id: TxnId) {
         let Running { client, txn, .. } = self.remove(id);
         if let Some(client) = client

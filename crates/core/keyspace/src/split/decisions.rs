@@ -1,7 +1,7 @@
-//! The decisions of the root about the writes of one data range.
+//! The decisions of the sequencer about the writes of one data range.
 //!
-//! Consecutive writes usually get consecutive revisions, so the list stores runs. For example, "the 3 writes from index 7 of
-//! term 2 on have the revisions from 41 on" is one run.
+//! Consecutive writes usually get consecutive revisions, so the list stores write runs. For example, "the 3 writes from index 7 of
+//! term 2 on have the revisions from 41 on" is one write run.
 
 use mvcc::Revision;
 use prost::Message;
@@ -23,27 +23,27 @@ impl From<mvcc::AppliedMark> for WriteId {
     }
 }
 
-/// What becomes of a write.
+/// The sequencer's result for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// It has no effect, and its response is invalid.
-    Void,
-    /// It takes effect directly after this revision. If it changes keys, it has the next one.
+    Aborted,
+    /// It takes effect directly after this revision. If it changes keys, it gets the next revision.
     After(Revision),
 }
 
-/// The value of [`Run::after`] for void writes. No revision is that low.
-const VOID: i64 = 0;
+/// The value of [`WriteRun::after`] for aborted writes. No revision is that low.
+const ABORTED: i64 = 0;
 
 /// The decisions about consecutive entries of one term.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-struct Run {
+struct WriteRun {
     #[prost(message, required, tag = "1")]
     first: WriteId,
     /// The number of writes after the first.
     #[prost(uint32, tag = "2")]
     more: u32,
-    /// The revision before the first write, or [`VOID`].
+    /// The revision before the first write, or [`ABORTED`].
     #[prost(int64, tag = "3")]
     after: i64,
     /// Whether the revision increases with each write.
@@ -51,7 +51,7 @@ struct Run {
     increases: bool,
 }
 
-impl Run {
+impl WriteRun {
     fn last(&self) -> WriteId {
         WriteId { index: self.first.index.saturating_add(self.more.into()), ..self.first }
     }
@@ -61,7 +61,7 @@ impl Run {
         self.after.saturating_add_unsigned((index - self.first.index) * u64::from(self.increases))
     }
 
-    /// The rest after the write `id`.
+    /// The part of this write run after the write `id`, or `None` if nothing follows that write.
     fn beyond(self, id: WriteId) -> Option<Self> {
         if id < self.first {
             return Some(self);
@@ -79,54 +79,56 @@ impl Run {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Decisions {
     #[prost(message, repeated, tag = "1")]
-    runs: Vec<Run>,
+    write_runs: Vec<WriteRun>,
 }
 
 impl Decisions {
     /// The last write in the list.
     #[must_use]
     pub fn last(&self) -> Option<WriteId> {
-        self.runs.last().map(Run::last)
+        self.write_runs.last().map(WriteRun::last)
     }
 
     /// The decision about a write, if the list has it.
     #[must_use]
     pub fn get(&self, id: WriteId) -> Option<Decision> {
-        let run = self.runs.get(self.runs.partition_point(|run| run.last() < id))?;
-        if !(run.first..=run.last()).contains(&id) {
+        let write_run = self
+            .write_runs
+            .get(self.write_runs.partition_point(|write_run| write_run.last() < id))?;
+        if !(write_run.first..=write_run.last()).contains(&id) {
             None
-        } else if run.after <= VOID {
-            Some(Decision::Void)
+        } else if write_run.after <= ABORTED {
+            Some(Decision::Aborted)
         } else {
-            Some(Decision::After(Revision(run.after_at(id.index))))
+            Some(Decision::After(Revision(write_run.after_at(id.index))))
         }
     }
 
     /// Adds the decision about a write that follows all others.
     pub fn push(&mut self, id: WriteId, decision: Decision) {
         let after = match decision {
-            Decision::Void => VOID,
+            Decision::Aborted => ABORTED,
             Decision::After(revision) => revision.0,
         };
-        if let Some(run) = self.runs.last_mut()
-            && run.first.term == id.term
-            && run.last().index.checked_add(1) == Some(id.index)
-            && run.more < u32::MAX
+        if let Some(write_run) = self.write_runs.last_mut()
+            && write_run.first.term == id.term
+            && write_run.last().index.checked_add(1) == Some(id.index)
+            && write_run.more < u32::MAX
         {
-            // The second write of a run determines whether its revisions increase.
-            if run.more == 0 && run.after > VOID && after > run.after {
-                run.increases = true;
+            // The second write of a write run determines whether its revisions increase.
+            if write_run.more == 0 && write_run.after > ABORTED && after > write_run.after {
+                write_run.increases = true;
             }
-            if run.after_at(id.index) == after {
-                run.more += 1;
+            if write_run.after_at(id.index) == after {
+                write_run.more += 1;
                 return;
             }
         }
-        self.runs.push(Run { first: id, more: 0, after, increases: false });
+        self.write_runs.push(WriteRun { first: id, more: 0, after, increases: false });
     }
 
-    /// Adds the decisions about a write and `more` entries after it. If they `change_keys`, each follows the revision of the previous one.
-    pub(super) fn push_run(
+    /// Adds the decisions about a write and `more` entries after it. If they `change_keys`, they get consecutive revisions.
+    pub(super) fn push_write_run(
         &mut self,
         first: WriteId,
         more: u32,
@@ -136,27 +138,41 @@ impl Decisions {
         if more == 0 {
             return self.push(first, decision);
         }
-        self.runs.push(match decision {
-            Decision::Void => Run { first, more, after: VOID, increases: false },
-            Decision::After(base) => Run { first, more, after: base.0, increases: change_keys },
+        self.write_runs.push(match decision {
+            Decision::Aborted => WriteRun { first, more, after: ABORTED, increases: false },
+            Decision::After(base) => {
+                WriteRun { first, more, after: base.0, increases: change_keys }
+            }
         });
     }
 
     /// Adds decisions that follow all others.
     pub(super) fn append(&mut self, later: Self) {
-        self.runs.extend(later.runs);
+        self.write_runs.extend(later.write_runs);
     }
 
     /// The decisions before a write that is not in the list.
     pub(super) fn before(&self, id: WriteId) -> Self {
-        Self { runs: self.runs.iter().copied().filter(|run| run.last() < id).collect() }
+        Self {
+            write_runs: self
+                .write_runs
+                .iter()
+                .copied()
+                .filter(|write_run| write_run.last() < id)
+                .collect(),
+        }
     }
 
     /// The decisions about the writes after `id`.
     #[must_use]
     pub fn beyond(&self, id: WriteId) -> Self {
-        let first = self.runs.partition_point(|run| run.last() <= id);
-        Self { runs: self.runs[first..].iter().filter_map(|run| run.beyond(id)).collect() }
+        let first = self.write_runs.partition_point(|write_run| write_run.last() <= id);
+        Self {
+            write_runs: self.write_runs[first..]
+                .iter()
+                .filter_map(|write_run| write_run.beyond(id))
+                .collect(),
+        }
     }
 }
 
@@ -165,9 +181,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_return_what_was_pushed() {
+    fn write_runs_return_what_was_pushed() {
         let decision =
-            |after| if after == 0 { Decision::Void } else { Decision::After(Revision(after)) };
+            |after| if after == 0 { Decision::Aborted } else { Decision::After(Revision(after)) };
         let ids = [(1, 3), (1, 4), (1, 5), (1, 6), (2, 7), (2, 9)]
             .map(|(term, index)| WriteId { term, index });
         for digits in 0..4_i64.pow(6) {
@@ -187,11 +203,11 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_puts_are_one_run() {
+    fn a_thousand_puts_are_one_write_run() {
         let mut list = Decisions::default();
         (1..1000).for_each(|index| {
             list.push(WriteId { term: 1, index }, Decision::After(Revision(index.cast_signed())))
         });
-        assert_eq!(list.runs.len(), 1);
+        assert_eq!(list.write_runs.len(), 1);
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::{Answer, AnswerKind, Query, QueryKind};
 
-/// Queries and pages leave out longer keys where these only save work.
+/// The maximum length of a key that is only an optimization. Queries and pages leave out longer ones.
 pub(crate) const HINT_BYTES_MAX: usize = 1 << 10;
 
 /// The maximum size of a page without its first event, and of the changes that a replica reads for it.
@@ -142,7 +142,7 @@ impl EventsQuery {
         self.answer_until(view, |read_bytes| read_bytes > PAGE_BYTES_MAX)
     }
 
-    /// The same with a page that ends when the replica has read enough. The test gets the size of the changes so far.
+    /// Like `answer`, but the page ends when `is_enough` returns true for the size of the changes that were read so far.
     pub(super) fn answer_until(
         &self,
         view: &View,

@@ -8,7 +8,7 @@ use mvcc::{KeySpan, View};
 use prost::Message;
 
 use super::RangeId;
-use super::{LayoutChange, Totals, holders, rows};
+use super::{LayoutChange, Totals, leased_ranges, rows};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 
@@ -103,7 +103,7 @@ impl Layout {
         Ok(Self::new(ranges)?.with_version(version))
     }
 
-    /// The layout in the view of a root. `None` for other ranges. This takes linear time, so keep the result.
+    /// The layout in the view of a sequencer. `None` for other ranges. This takes linear time, so keep the result.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -111,24 +111,28 @@ impl Layout {
         view.meta_get(rows::LAYOUT)?.map(Self::decode).transpose()
     }
 
-    /// The layout in another view of the same root, if it differs from this one. Otherwise this takes constant time.
+    /// The layout in another view of the same sequencer, if it differs from this one. Otherwise this takes constant time.
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn replaced_in(&self, root: &View) -> Result<Option<Self>, Error> {
-        if Totals::of(root)?.layout_version == self.version { Ok(None) } else { Self::of(root) }
+    pub fn replaced_in(&self, sequencer: &View) -> Result<Option<Self>, Error> {
+        if Totals::of(sequencer)?.layout_version == self.version {
+            Ok(None)
+        } else {
+            Self::of(sequencer)
+        }
     }
 
     /// The layout after the proposals in flight.
     pub(super) fn latest(
         self: &Arc<Self>,
-        root: &Draft<'_>,
+        sequencer: &Draft<'_>,
         totals: &Totals,
     ) -> Result<Arc<Self>, Error> {
         if totals.layout_version == self.version {
             return Ok(Arc::clone(self));
         }
-        Self::decode(root.meta_get(rows::LAYOUT)?.unwrap_or_default()).map(Arc::new)
+        Self::decode(sequencer.meta_get(rows::LAYOUT)?.unwrap_or_default()).map(Arc::new)
     }
 
     /// The layout after a change. `None` if the change does not fit.
@@ -141,7 +145,7 @@ impl Layout {
             Some(&right) if change.is_merge && right == left + 1 => {
                 ranges[left].end = ranges.remove(right).end;
             }
-            // A split: the heir takes the keys from the boundary on.
+            // A split: the right-hand range takes the keys from the boundary on.
             None if !change.is_merge => {
                 let start = change.key.clone();
                 let end = std::mem::replace(&mut ranges[left].end, start.clone());
@@ -164,14 +168,14 @@ impl Layout {
     }
 
     /// The ids of the ranges that may have keys of any of these leases, in ascending order.
-    pub(super) fn holders<'a>(
+    pub(super) fn leased_ranges<'a>(
         &self,
-        root: &Draft<'_>,
+        sequencer: &Draft<'_>,
         leases: impl IntoIterator<Item = &'a i64>,
     ) -> Result<Vec<RangeId>, Error> {
-        let held = holders::held(root, leases)?;
+        let leased_spans = leased_ranges::spans_of(sequencer, leases)?;
         let mut ids: Vec<_> =
-            held.iter().flat_map(|span| self.overlapping(span)).map(DataSpan::id).collect();
+            leased_spans.iter().flat_map(|span| self.overlapping(span)).map(DataSpan::id).collect();
         ids.sort_unstable();
         ids.dedup();
         Ok(ids)

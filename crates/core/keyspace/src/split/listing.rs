@@ -16,7 +16,7 @@ use super::RangeId;
 use super::merge::{merge, partial};
 use super::pages::KeysPage;
 use super::query::{Query, QueryKind};
-use super::read::{Keep, RootState};
+use super::read::{Keep, SequencerState};
 use crate::RangeStream;
 use crate::error::Error;
 use crate::kv::range::keys_read_max;
@@ -70,8 +70,8 @@ impl Listing {
         keys_read_max(&self.request).saturating_sub(self.received)
     }
 
-    /// The queries that follow when all earlier ones are answered. None if the listing is complete.
-    pub(super) fn queries(&mut self, root: &RootState) -> Vec<(RangeId, Query)> {
+    /// The next queries, once all earlier ones are answered. The list is empty if the listing is complete.
+    pub(super) fn queries(&mut self, sequencer: &SequencerState) -> Vec<(RangeId, Query)> {
         if self.places.is_empty() {
             return Vec::new();
         }
@@ -83,8 +83,8 @@ impl Listing {
         }
         let query = |place: usize| {
             // A later range gets the same span for each page of the client, so it finds its count in the cache.
-            let key = (&self.next).max(&root.layout.ranges()[place].start).clone();
-            root.query(
+            let key = (&self.next).max(&sequencer.layout.ranges()[place].start).clone();
+            sequencer.query(
                 place,
                 request.revision,
                 QueryKind::Keys(pb::RangeRequest { key, ..request.clone() }),
@@ -94,7 +94,7 @@ impl Listing {
             // Counts do not depend on each other, so all remaining ranges work at the same time.
             return self.places.by_ref().filter_map(query).collect();
         }
-        // The limit for a range depends on the ranges before it, so only the first one with keys works.
+        // The limit for a range depends on the ranges before it, so this asks only the first range with keys.
         while !self.places.is_empty() {
             if let Some(first) = query(self.places.start) {
                 return vec![first];
@@ -126,8 +126,8 @@ impl Listing {
         self.kvs.len() > 1 && self.wanted() > 0 && !self.places.is_empty()
     }
 
-    /// Returns all records but the newest one. That may be the last of the stream, which etcd sends together with the header, `more`
-    /// and `count`. Kubernetes stops reading when it has the keys of its page.
+    /// Returns all records but the newest one. That one may be the last record of the stream, which must be sent together with the header,
+    /// `more` and `count`, as in etcd. Kubernetes stops reading when it has the keys of its page.
     pub(super) fn take_part(&mut self) -> wire::RangeResponse {
         assert!(self.is_in_order(), "R4: a sorted read needs the records of all ranges");
         let newest = self.kvs.split_off(self.kvs.len() - 1);

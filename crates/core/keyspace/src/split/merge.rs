@@ -11,7 +11,7 @@ use proto::{etcdserverpb as pb, wire};
 use crate::error::Error;
 use crate::kv::range;
 
-/// The request for each range. A range has only its own keys, so the span remains.
+/// The request for each range. It keeps the whole span of the client, because a range has only its own keys.
 #[must_use]
 pub fn partial(request: &pb::RangeRequest) -> pb::RangeRequest {
     let mut partial = request.clone();

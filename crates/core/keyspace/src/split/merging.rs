@@ -1,14 +1,15 @@
 //! The steps of a merge (P6, P7). Each is a transaction of the two ranges, and moves one page of keys from right to left.
 //!
-//! 1. The verdict of the left range has its [`Cursor`]: how far it has [staged](mvcc::staging) the keys.
-//! 2. The right range holds back its writes, and sends the [`Page`] after that cursor. Its verdict has its revision.
-//! 3. The left range commits the page as its part, and the right range an empty part. Each refuses if its verdict has changed.
-//! 4. The root accepts both. The left range stages the keys, and the layout stays as it is.
+//! 1. The prepare result of the left range has its [`Cursor`]: how far it has [staged](mvcc::staging) the keys.
+//! 2. The right range holds back its writes, and sends the [`Page`] after that cursor. Its prepare result has its revision.
+//! 3. The left range commits the page as its intent, and the right range an empty intent. Each refuses if its prepare result has changed.
+//! 4. The sequencer accepts both. The left range stages the keys, and the layout stays as it is.
 //!
-//! The step with the last page also changes the span of the left range, which shows all keys, and the root removes the right range.
-//! If the right range sends no page, the step fails. The root then refuses the merge, and the left range drops what it has staged.
+//! The step with the last page also extends the span of the left range, which makes the staged keys visible. The sequencer removes the
+//! right range.
+//! If the right range sends no page, the step fails. The sequencer then refuses the merge, and the left range drops what it has staged.
 //!
-//! Only the left range stores the progress, so any leader of the root continues a merge. `merge_model.rs` in the tests checks all orders.
+//! Only the left range stores the progress, so any leader of the sequencer continues a merge. `merge_model.rs` in the tests checks all orders.
 //!
 //! INVARIANT: All staged keys were read at one revision of the right range, at which it had no events.
 
@@ -16,15 +17,16 @@ use bytes::Bytes;
 use mvcc::{KeySpan, ReadError, Record, Revision, View};
 use prost::Message;
 
-use super::{DataSpan, Resize};
+use super::{DataSpan, SplitOrMerge};
 use crate::error::Error;
 use crate::evaluate::Evaluation;
 use crate::kv::draft::Draft;
 
-/// A page leaves this part of the longest write batch for the rest of its entry. A request leaves more, so its record fits.
+/// A page leaves `1 / SPARE_SHARE` of the longest write batch for the rest of its entry. A request must leave more than that, so any stored
+/// record fits into a page.
 const SPARE_SHARE: usize = 32;
 
-/// What a subrequest of a merge adds.
+/// The additional fields of a subrequest in a merge.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct MergeStep {
     /// The span of the left range after the merge. Its version is the number of the change.
@@ -33,7 +35,7 @@ pub(super) struct MergeStep {
     /// For the right range: it sends the page after this cursor.
     #[prost(message, optional, tag = "2")]
     pub(super) after: Option<Cursor>,
-    /// With the parts of a step that succeeds. The right range gets it without the records.
+    /// With the intents of a step that succeeds. The right range gets it without the records.
     #[prost(message, optional, tag = "3")]
     pub(super) page: Option<Page>,
 }
@@ -51,9 +53,9 @@ pub(super) struct Cursor {
     revision: i64,
 }
 
-/// What a range adds to its verdict in a merge.
+/// What a range adds to its prepare result in a merge.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct MergeVerdict {
+pub(super) struct MergePrepareResult {
     /// Only from the left range.
     #[prost(message, optional, tag = "1")]
     pub(super) cursor: Option<Cursor>,
@@ -89,7 +91,7 @@ pub(super) struct Contents {
     #[prost(uint64, tag = "4")]
     pub(super) change: u64,
     #[prost(int64, tag = "5")]
-    kept: i64,
+    protected_from: i64,
 }
 
 impl MergeStep {
@@ -97,21 +99,21 @@ impl MergeStep {
         self.merged.id == own.id
     }
 
-    /// The verdict of the range with the span `own`.
+    /// The prepare result of the range with the span `own`.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn verdict(
+    pub(super) fn prepare_result(
         &self,
         own: &DataSpan,
         on: &Evaluation<'_>,
-    ) -> Result<MergeVerdict, Error> {
+    ) -> Result<MergePrepareResult, Error> {
         if self.is_for_left(own) {
-            return Ok(MergeVerdict { cursor: Some(self.cursor(on.view)?), idle_at: None });
+            return Ok(MergePrepareResult { cursor: Some(self.cursor(on.view)?), idle_at: None });
         }
-        // The root forgets the decisions of a merged range, so even a write without changes would lose its response.
+        // The sequencer forgets the decisions of a merged range, so even a write without changes would lose its response.
         let has_writes = on.usage().proposals > 0;
         // broken MergesDespiteWrite: let has_writes = false;
         let is_idle = !has_writes && !has_events(on.view)?;
-        Ok(MergeVerdict { cursor: None, idle_at: is_idle.then_some(on.view.revision().0) })
+        Ok(MergePrepareResult { cursor: None, idle_at: is_idle.then_some(on.view.revision().0) })
     }
 
     fn cursor(&self, left: &View) -> Result<Cursor, Error> {
@@ -124,14 +126,17 @@ impl MergeStep {
         Ok(Cursor { keys: staged.keys, last_key, revision: staged.revision.0 })
     }
 
-    /// The page that a range with this verdict sends. Without one from the right range, the root refuses the merge.
+    /// Reads the page that the right range sends with this prepare result. If the right range returns `None`, the sequencer refuses the
+    /// merge.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn read_page(
         &self,
-        verdict: &MergeVerdict,
+        prepare_result: &MergePrepareResult,
         on: &Evaluation<'_>,
     ) -> Result<Option<Page>, Error> {
-        let (Some(after), Some(revision)) = (&self.after, verdict.idle_at) else { return Ok(None) };
+        let (Some(after), Some(revision)) = (&self.after, prepare_result.idle_at) else {
+            return Ok(None);
+        };
         // A compaction may have removed the events of a write since the earlier steps (P7).
         let has_changed = after.keys > 0 && after.revision != revision;
         // broken MergesOutdatedKeys: let has_changed = false;
@@ -160,38 +165,49 @@ impl MergeStep {
         }
         let sent_keys = after.keys.saturating_add(records.len() as u64);
         let compacted = on.view.compacted().0;
-        let kept = on.view.kept().0;
+        let protected_from = on.view.protected_from().0;
         Ok(Some(Page {
             after: after.clone(),
-            contents: Contents { records, revision, compacted, kept, change: self.merged.version },
+            contents: Contents {
+                records,
+                revision,
+                compacted,
+                protected_from,
+                change: self.merged.version,
+            },
             remaining_keys: on.view.live_keys().saturating_sub(sent_keys),
             is_last,
         }))
     }
 
-    /// Whether the page continues the staged keys of a range with this verdict. A former leader may have told an older cursor (P7).
+    /// Whether the page continues the staged keys of a range with this prepare result. A former leader may have reported an older cursor
+    /// (P7).
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn follows(&self, verdict: &MergeVerdict) -> bool {
+    pub(super) fn follows(&self, prepare_result: &MergePrepareResult) -> bool {
         // broken TrustsOlderCursor: return true;
-        match (&self.page, &verdict.cursor) {
+        match (&self.page, &prepare_result.cursor) {
             (Some(page), Some(cursor)) => page.after == *cursor,
             _ => true,
         }
     }
 
-    /// What the part does in the range with the span `own` and the state `view`.
+    /// What the intent does in the range with the span `own` and the state `view`.
     ///
     /// # Errors
-    /// If no right range can have sent the page.
+    /// If the page is invalid, so that no correct right range can have sent it.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn resize(&self, own: &DataSpan, view: &View) -> Result<Option<Resize>, Error> {
+    pub(super) fn split_or_merge(
+        &self,
+        own: &DataSpan,
+        view: &View,
+    ) -> Result<Option<SplitOrMerge>, Error> {
         let Some(Page { after, contents, is_last, .. }) = &self.page else {
             // broken KeepsStagedKeys: return Ok(None);
-            return Ok(Resize::dropping_staged(own, view));
+            return Ok(SplitOrMerge::dropping_staged(own, view));
         };
         if !self.is_for_left(own) {
-            // A merged range keeps its span, but a resize in flight stops its writes (P3).
-            return Ok(is_last.then(|| Resize::to(own.clone())));
+            // A merged range keeps its span, but a split or merge in flight stops its writes (P3).
+            return Ok(is_last.then(|| SplitOrMerge::to(own.clone())));
         }
         let start = own.end.clone().max([&after.last_key[..], &[0]].concat().into());
         let is_valid = contents.change == self.merged.version
@@ -200,16 +216,16 @@ impl MergeStep {
             return Err(Error::NotCapable);
         }
         let span = if *is_last { &self.merged } else { own }.clone();
-        Ok(Some(Resize { span, merged: Some(contents.clone()), ..Resize::default() }))
+        Ok(Some(SplitOrMerge { span, merged: Some(contents.clone()), ..SplitOrMerge::default() }))
     }
 }
 
-/// A merge moves no events. So no watch, no read and no backup may still need one of the right range.
+/// Whether the range still has events. A merge moves none, so no watch, read or backup may still need an event of the right range.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn has_events(view: &View) -> Result<bool, Error> {
     // broken MergesRangeWithHistory: return Ok(false);
-    let all = &view.with_kept_history();
-    // broken MergesKeptHistory: let all = view;
+    let all = &view.with_protected_history();
+    // broken MergesProtectedHistory: let all = view;
     let mut events = all.events(all.compacted()..=all.revision())?;
     while let Some(part) = events.next_keys().map_err(ReadError::from)? {
         if !part.changes.is_empty() {
@@ -220,12 +236,12 @@ fn has_events(view: &View) -> Result<bool, Error> {
 }
 
 impl Page {
-    /// All that the right range needs for its part.
+    /// A copy with only `is_last`, which is all that the right range needs for its intent.
     pub(super) fn without_records(&self) -> Self {
         Self { is_last: self.is_last, ..Self::default() }
     }
 
-    /// The part of the keys that the left range has after this page, in percent.
+    /// The percentage of the keys that the left range has after this page.
     pub(super) fn percent(&self) -> u64 {
         let sent_keys = self.after.keys.saturating_add(self.contents.records.len() as u64);
         let all_keys = sent_keys.saturating_add(self.remaining_keys);
@@ -234,23 +250,25 @@ impl Page {
 }
 
 impl Contents {
-    /// The keys as they arrive in a range without staged ones. `None` unless a range with the keys of `span` can have them.
+    /// Decodes the keys for a range that has staged none yet. Returns `None` if they are invalid for a range with the keys of `span`.
     pub(super) fn decode(&self, span: &KeySpan) -> Option<mvcc::Arrival> {
         let revision = Revision(self.revision);
         let compacted = Revision(self.compacted);
-        let kept = Revision(self.kept);
+        let protected_from = Revision(self.protected_from);
         let records = self.records.iter().map(|encoded| Record::decode(encoded.clone()).ok());
         let records: Vec<_> = records.collect::<Option<_>>()?;
         let is_valid = (self.compacted..=mvcc::NUMBER_MAX).contains(&self.revision)
-            && kept <= compacted
+            && protected_from <= compacted
             && records.is_sorted_by(|one, next| one.key() < next.key())
-            && records.iter().all(|one| one.mod_revision < kept && span.contains(&one.key()));
+            && records
+                .iter()
+                .all(|one| one.mod_revision < protected_from && span.contains(&one.key()));
         is_valid.then(|| mvcc::Arrival {
             from: span.start.clone(),
             records,
             revision,
             compacted,
-            kept,
+            protected_from,
             keeps_staged: false,
             staged_for: None,
         })

@@ -1,8 +1,8 @@
-//! One keyspace in many ranges: the data ranges store, and the root numbers.
+//! One keyspace in many ranges: the data ranges store the keys, and the sequencer assigns the revisions.
 //!
-//! The *root* of a split keyspace has no keys. It stores the revision, the leases, users and alarms, the [`Layout`], and a
-//! [`RangeRow`] for each *data range*. A data range commits a write without a revision. The root then *decides* the write: it
-//! accepts it, or makes it *void*. An accepted write that changes keys gets the next revision, so revisions have no gaps.
+//! The *sequencer* of a split keyspace has no keys. It stores the revision, the leases, users and alarms, the [`Layout`], and a
+//! [`RangeRow`] for each *data range*. A data range commits a write without a revision. The sequencer then *decides* the write: it
+//! accepts it, or *aborts* it. An accepted write that changes keys gets the next revision, so revisions have no gaps.
 //!
 //! INVARIANT: A replica of a data range whose state has the revision r contains all changes of its span up to r.
 //!
@@ -11,11 +11,11 @@
 //!
 //! | subject | modules |
 //! |---|---|
-//! | what is stored and sent | `layout`, `rows`, `decisions`, `holders`, `messages`, `role` |
-//! | a write in one range | `data`, `write`, `reports`, `root`, `unapplied`, `provisional` |
+//! | what is stored and sent | `layout`, `rows`, `decisions`, `leased_ranges`, `messages`, `role` |
+//! | a write in one range | `data`, `write`, `reports`, `sequencer`, `unapplied`, `provisional` |
 //! | a transaction over several ranges | `transaction`, `plan`, `coordinator`, `locks`, `shares` |
-//! | reads and watches | `read`, `root_cache`, `partial_result`, `listing`, `merge`, `query`, `pages`, `events` |
-//! | splits and merges | `resize`, `merging` |
+//! | reads and watches | `read`, `sequencer_cache`, `partial_result`, `listing`, `merge`, `query`, `pages`, `events` |
+//! | splits and merges | `split_or_merge`, `merging` |
 //! | snapshots and copies | [`history`] |
 //!
 //! A field of a protobuf message must be a plain number or text. A method with the name of such a field returns its typed value, as
@@ -30,8 +30,8 @@ mod data;
 mod decisions;
 mod events;
 pub mod history;
-mod holders;
 mod layout;
+mod leased_ranges;
 mod listing;
 mod locks;
 pub mod merge;
@@ -44,12 +44,12 @@ pub(crate) mod provisional;
 mod query;
 mod read;
 mod reports;
-mod resize;
 mod role;
-mod root;
-mod root_cache;
 pub mod rows;
+mod sequencer;
+mod sequencer_cache;
 mod shares;
+mod split_or_merge;
 mod transaction;
 mod unapplied;
 mod write;
@@ -59,20 +59,20 @@ pub use data::{DataRange, LeaderFacts};
 pub use decisions::{Decision, Decisions, WriteId};
 pub(crate) use events::HINT_BYTES_MAX;
 pub use events::{EventCursor, EventPage, EventsQuery, PageEvent};
-pub(crate) use holders::{HOLDERS_BYTES_MAX, Holders};
 pub use layout::{DataSpan, Layout};
+pub(crate) use leased_ranges::{LEASED_RANGES_BYTES_MAX, LeasedRanges};
 pub(crate) use messages::Preamble;
 pub use messages::{Report, Subrequest, Subresponse};
 pub use multiraft::RangeId;
 pub use pages::{CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
-pub use plan::{Branches, CheckResults, Piece, Plan};
+pub use plan::{Branches, CheckResults, Plan, SubTxn};
 pub(crate) use plan::{Item, visit};
 pub use query::{Answer, AnswerKind, Query, QueryKind, ROW_BYTES, SMALL_QUERY_BYTES};
 pub use read::{Keep, Read, ReadKind, ReadStep};
 pub use reports::Reports;
-pub use resize::{LayoutChange, Resize};
 pub(crate) use role::{Role, Scope};
-pub(crate) use root::end_epochs;
-pub use root_cache::{CachedRoot, RootCache};
 pub use rows::{RangeRow, Totals};
+pub(crate) use sequencer::end_epochs;
+pub use sequencer_cache::{CachedSequencer, SequencerCache};
+pub use split_or_merge::{LayoutChange, SplitOrMerge};
 pub use transaction::DistributedTxn;

@@ -14,7 +14,7 @@ use prost::Message;
 use proto::{etcdserverpb as pb, wire};
 
 use super::merge::merge;
-use super::{CheckResults, Piece};
+use super::{CheckResults, SubTxn};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::range::{self, Target};
@@ -24,7 +24,7 @@ use crate::limits::Limits;
 use crate::request::Request;
 use crate::split::merge::decode;
 
-/// One query hashes as many bytes as this number of pages have.
+/// One query hashes at most this many pages' worth of bytes.
 const HASHED_PAGES: usize = 16;
 
 /// A part of the response to a Range request.
@@ -41,7 +41,7 @@ pub struct KeysPage {
     pub next: Bytes,
 }
 
-/// The revision at which a replica has the keys of the keyspace's revision `at`, if it can answer the query at all.
+/// The revision at which a replica must read to see the keyspace's revision `at`. Fails if that is compacted.
 #[cfg_attr(feature = "broken", broken::variants)]
 fn own_revision(view: &View, at: i64) -> Result<Revision, Error> {
     // broken ReadsNewestOfReplica: let at = view.revision().0;
@@ -81,7 +81,7 @@ fn scan(
 ) -> Result<KeysPage, Error> {
     let limit =
         usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    // Only a read in key order can stop at its limit. Any other must see all records, and keeps the best ones.
+    // Only a read in key order can stop at its limit. Any other read must see all records, and keeps those that sort first.
     let stops = range::keys_read_max(request) < usize::MAX;
     // The next page of this query, or that of the client, needs the number of keys after `last`.
     let count_all = |last: &[u8], up_to_last: i64| {
@@ -99,7 +99,7 @@ fn scan(
     // The last record that the page counts.
     let mut last = None;
     let mut add = |encoded: Bytes| {
-        // A full page ends, unless sorting drops half of it.
+        // A full page ends here, unless sorting it and applying the limit frees half of it.
         if bytes >= bytes_max && page.keep_best(request, limit, &mut bytes)? > bytes_max / 2 {
             return Ok(Some(PageEnd::Full));
         }
@@ -172,7 +172,7 @@ pub struct CompareQuery {
     /// The revision to read.
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// See [`Piece::compares`].
+    /// See [`SubTxn::compares`].
     #[prost(btree_map = "uint32, message", tag = "2")]
     pub compares: BTreeMap<u32, pb::Compare>,
 }
@@ -232,10 +232,10 @@ impl HashQuery {
 /// Asks for the share of a range in the [preview](Request::preview) of a request.
 #[derive(Clone, PartialEq, Message)]
 pub struct PreviewQuery {
-    /// The piece of a transaction. The operations of all its branches count.
+    /// The sub-transaction for this range. The operations of all its branches count.
     #[prost(message, optional, tag = "1")]
-    pub piece: Option<Piece>,
-    /// Without a piece: the lease whose keys the request reads.
+    pub sub_txn: Option<SubTxn>,
+    /// Without a sub-transaction: the lease whose keys the request reads.
     #[prost(int64, tag = "2")]
     pub lease: i64,
     /// Whether it also returns them.
@@ -245,10 +245,10 @@ pub struct PreviewQuery {
 
 impl PreviewQuery {
     pub(super) fn answer(&self, view: &View) -> Result<u64, Error> {
-        let request = match &self.piece {
-            Some(piece) => Request::Txn(pb::TxnRequest {
-                compare: piece.compares.values().cloned().collect(),
-                success: piece.operations.values().cloned().collect(),
+        let request = match &self.sub_txn {
+            Some(sub_txn) => Request::Txn(pb::TxnRequest {
+                compare: sub_txn.compares.values().cloned().collect(),
+                success: sub_txn.operations.values().cloned().collect(),
                 failure: Vec::new(),
             }),
             None if self.returns_keys => {

@@ -2,7 +2,7 @@
 //!
 //! - A transaction first asks for the results of its compares, and then lists the ranges of its branch, all at one revision.
 //! - A hash passes through the ranges in key order, and each continues the checksum. So it does not depend on the boundaries.
-//! - A preview adds up those of the ranges.
+//! - A preview adds up the previews of the ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,9 +16,9 @@ use super::RangeId;
 use super::listing::Listing;
 use super::pages::{CompareQuery, HashPage, HashQuery, PreviewQuery};
 use super::query::{Answer, AnswerKind, Query, QueryKind};
-use super::read::{Keep, ReadKind, ReadStep, RootState};
+use super::read::{Keep, ReadKind, ReadStep, SequencerState};
 use super::rows;
-use super::{CachedRoot, Piece, Plan};
+use super::{CachedSequencer, Plan, SubTxn};
 use crate::admission::{self, Admitted};
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -38,60 +38,62 @@ pub(super) enum PartialResult {
 }
 
 impl PartialResult {
-    /// Also returns the queries that must be answered before [`PartialResult::next`].
+    /// Begins a read. Also returns the queries that must be answered before [`PartialResult::next`].
     pub(super) fn new(
-        root: &mut CachedRoot<'_>,
-        state: &mut RootState,
+        sequencer: &mut CachedSequencer<'_>,
+        state: &mut SequencerState,
         kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<(Self, Queries), Error> {
         let partial = match kind {
             ReadKind::Response(request) => match Admitted::read(request, limits)?.request() {
-                Request::Range(request) => Self::Range(listing(root, state, request)?),
-                Request::Txn(request) => return ReadOnlyTxn::begin(root, state, request, limits),
-                Request::Hash(_) => Self::Hash(Hashing::new(root, state, None)?),
+                Request::Range(request) => Self::Range(listing(sequencer, state, request)?),
+                Request::Txn(request) => {
+                    return ReadOnlyTxn::begin(sequencer, state, request, limits);
+                }
+                Request::Hash(_) => Self::Hash(Hashing::new(sequencer, state, None)?),
                 Request::HashKv(request) => {
-                    Self::Hash(Hashing::new(root, state, Some(request.revision))?)
+                    Self::Hash(Hashing::new(sequencer, state, Some(request.revision))?)
                 }
                 _ => return Err(Error::NotCapable),
             },
             ReadKind::Stream(request) => {
                 RangeStream::check(request)?;
-                Self::of_stream(listing(root, state, request)?)
+                Self::of_stream(listing(sequencer, state, request)?)
             }
             ReadKind::Rest(stream) => {
-                let mut listing = listing(root, state, &stream.unsent())?;
+                let mut listing = listing(sequencer, state, &stream.unsent())?;
                 listing.add_sent(stream.sent);
                 // The header has the revision at which the stream has begun.
                 state.revision = stream.newest;
                 Self::of_stream(listing)
             }
             ReadKind::Preview(request) => {
-                return Ok((Self::Preview(0), previews(root, state, request, limits)?));
+                return Ok((Self::Preview(0), previews(sequencer, state, request, limits)?));
             }
         };
         Ok((partial, Vec::new()))
     }
 
-    /// A stream in another order needs all records before it can send the first.
+    /// A stream that is not in key order needs all records before it can send the first, so it runs like a Range request.
     fn of_stream(listing: Listing) -> Self {
         if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
     }
 
-    /// The next step when all queries are answered. It may ask any number of them.
-    pub(super) fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
+    /// The next step, once all queries are answered. The step may contain any number of new queries.
+    pub(super) fn next(&mut self, sequencer: &SequencerState) -> Result<ReadStep, Error> {
         Ok(match self {
             Self::Stream(listing) if listing.has_part() => ReadStep::Part(listing.take_part()),
             Self::Range(listing) | Self::Stream(listing) => {
-                let queries = listing.queries(root);
+                let queries = listing.queries(sequencer);
                 if queries.is_empty() {
-                    ReadStep::Done(Response::Range(respond(listing, root)?))
+                    ReadStep::Done(Response::Range(respond(listing, sequencer)?))
                 } else {
                     ReadStep::Ask(queries)
                 }
             }
-            Self::Txn(transaction) => transaction.next(root)?,
-            Self::Hash(hashing) => hashing.next(root)?,
+            Self::Txn(transaction) => transaction.next(sequencer)?,
+            Self::Hash(hashing) => hashing.next(sequencer)?,
             Self::Preview(bytes) => ReadStep::Previewed(*bytes),
         })
     }
@@ -153,29 +155,32 @@ impl PartialResult {
 }
 
 fn listing(
-    root: &mut CachedRoot<'_>,
-    state: &mut RootState,
+    sequencer: &mut CachedSequencer<'_>,
+    state: &mut SequencerState,
     request: &pb::RangeRequest,
 ) -> Result<Listing, Error> {
-    let at = range::revision(&Draft::new(root.view, None), request.revision)?;
+    let at = range::revision(&Draft::new(sequencer.view, None), request.revision)?;
     let places = state.layout.places(&request.key, &request.range_end);
-    Ok(Listing::new(request, at, state.include(root, places)?))
+    Ok(Listing::new(request, at, state.include(sequencer, places)?))
 }
 
-fn respond(listing: &mut Listing, root: &RootState) -> Result<wire::RangeResponse, Error> {
-    Ok(wire::RangeResponse { header: header(root.revision), ..listing.respond()? })
+fn respond(
+    listing: &mut Listing,
+    sequencer: &SequencerState,
+) -> Result<wire::RangeResponse, Error> {
+    Ok(wire::RangeResponse { header: header(sequencer.revision), ..listing.respond()? })
 }
 
 /// Queries at the newest revision, for the ranges with these ids.
 fn ask(
-    root: &mut CachedRoot<'_>,
-    state: &mut RootState,
+    sequencer: &mut CachedSequencer<'_>,
+    state: &mut SequencerState,
     mut kinds: BTreeMap<RangeId, QueryKind>,
 ) -> Result<Queries, Error> {
     let mut queries = Vec::new();
     for place in 0..state.layout.ranges().len() {
         if let Some(kind) = kinds.remove(&state.layout.ranges()[place].id()) {
-            state.include(root, place..place + 1)?;
+            state.include(sequencer, place..place + 1)?;
             queries.extend(state.query(place, state.revision.0, kind));
         }
     }
@@ -197,17 +202,17 @@ pub(super) struct ReadOnlyTxn {
 
 impl ReadOnlyTxn {
     fn begin(
-        root: &mut CachedRoot<'_>,
-        state: &mut RootState,
+        sequencer: &mut CachedSequencer<'_>,
+        state: &mut SequencerState,
         request: &pb::TxnRequest,
         limits: &Limits,
     ) -> Result<(PartialResult, Queries), Error> {
         let mut operation = |op: &pb::RequestOp| {
             let Some(Op::RequestRange(range)) = &op.request else { return Err(Error::NotLeader) };
-            txn::check_range(&Draft::new(root.view, None), range)?;
-            listing(root, state, range)
+            txn::check_range(&Draft::new(sequencer.view, None), range)?;
+            listing(sequencer, state, range)
         };
-        // Both branches need this state of the root (R1). An error counts only if its branch is chosen.
+        // Both branches need this state of the sequencer (R1). An error counts only if its branch is chosen.
         let branches = Some(
             [&request.success, &request.failure]
                 .map(|ops| ops.iter().map(&mut operation).collect()),
@@ -219,10 +224,13 @@ impl ReadOnlyTxn {
             pb::TxnRequest { compare: compares.clone(), ..Default::default() },
             limits,
         )?;
-        let kind = |(id, piece): &(RangeId, Piece)| {
-            (*id, QueryKind::Compares(CompareQuery { revision, compares: piece.compares.clone() }))
+        let kind = |(id, sub_txn): &(RangeId, SubTxn)| {
+            (
+                *id,
+                QueryKind::Compares(CompareQuery { revision, compares: sub_txn.compares.clone() }),
+            )
         };
-        let queries = ask(root, state, plan.pieces().iter().map(kind).collect())?;
+        let queries = ask(sequencer, state, plan.sub_txns().iter().map(kind).collect())?;
         let txn = Self {
             compares,
             holds: BTreeMap::new(),
@@ -234,7 +242,7 @@ impl ReadOnlyTxn {
         Ok((PartialResult::Txn(txn), queries))
     }
 
-    fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
+    fn next(&mut self, sequencer: &SequencerState) -> Result<ReadStep, Error> {
         // The first call has the results of all compares, and chooses the branch.
         if let Some([success, failure]) = self.branches.take() {
             let holds = |(position, compare)| {
@@ -247,7 +255,7 @@ impl ReadOnlyTxn {
             self.listings = if self.succeeded { success } else { failure }?;
         }
         while let Some(listing) = self.listings.get_mut(self.complete) {
-            let queries = listing.queries(root);
+            let queries = listing.queries(sequencer);
             if !queries.is_empty() {
                 return Ok(ReadStep::Ask(queries));
             }
@@ -255,12 +263,12 @@ impl ReadOnlyTxn {
         }
         let response = |listing| {
             Ok(wire::ResponseOp {
-                response: Some(wire::Response::ResponseRange(respond(listing, root)?)),
+                response: Some(wire::Response::ResponseRange(respond(listing, sequencer)?)),
             })
         };
         let responses = self.listings.iter_mut().map(response).collect::<Result<_, Error>>()?;
         Ok(ReadStep::Done(Response::Txn(wire::TxnResponse {
-            header: header(root.revision),
+            header: header(sequencer.revision),
             succeeded: self.succeeded,
             responses,
         })))
@@ -271,7 +279,7 @@ impl ReadOnlyTxn {
 pub(super) struct Hashing {
     query: HashQuery,
     places: Range<usize>,
-    /// For a Hash request: the root, until its leases, users and alarms are hashed.
+    /// For a Hash request: the sequencer, until its leases, users and alarms are hashed.
     records: Option<View>,
     /// For a HashKV request: the compacted revision of its response.
     compact_mark: Option<i64>,
@@ -280,38 +288,38 @@ pub(super) struct Hashing {
 impl Hashing {
     /// `keys_at` is the revision of a HashKV request.
     fn new(
-        root: &mut CachedRoot<'_>,
-        state: &mut RootState,
+        sequencer: &mut CachedSequencer<'_>,
+        state: &mut SequencerState,
         keys_at: Option<i64>,
     ) -> Result<Self, Error> {
-        let draft = Draft::new(root.view, None);
+        let draft = Draft::new(sequencer.view, None);
         let last = range::revision(&draft, keys_at.unwrap_or(0))?.0;
-        let first = if keys_at.is_some() { last } else { root.view.compacted().0 };
+        let first = if keys_at.is_some() { last } else { sequencer.view.compacted().0 };
         Ok(Self {
             query: HashQuery { first, last, after: HashPage::default() },
-            places: state.include(root, 0..state.layout.ranges().len())?,
-            records: keys_at.is_none().then(|| root.view.clone()),
+            places: state.include(sequencer, 0..state.layout.ranges().len())?,
+            records: keys_at.is_none().then(|| sequencer.view.clone()),
             compact_mark: keys_at.map(|_| draft.compact_mark()).transpose()?,
         })
     }
 
-    fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
+    fn next(&mut self, sequencer: &SequencerState) -> Result<ReadStep, Error> {
         if let Some(records) = &self.records {
             // The other rows change in the background, without a request of a client.
             self.query.after.sum = records.hash_meta(&|key| {
-                !key.starts_with(rows::PREFIX) && !key.starts_with(mvcc::kept::PREFIX)
+                !key.starts_with(rows::PREFIX) && !key.starts_with(mvcc::protected::PREFIX)
             })?;
             self.records = None;
         }
         // A range remains the first one until a page reaches its end. Ranges that have never had a key need no query.
         while !self.places.is_empty() {
             let kind = QueryKind::Hash(self.query.clone());
-            if let Some(query) = root.query(self.places.start, self.query.last, kind) {
+            if let Some(query) = sequencer.query(self.places.start, self.query.last, kind) {
                 return Ok(ReadStep::Ask(vec![query]));
             }
             self.places.start += 1;
         }
-        let header = header(root.revision);
+        let header = header(sequencer.revision);
         let hash = self.query.after.sum;
         Ok(ReadStep::Done(match self.compact_mark {
             Some(compact_revision) => Response::HashKv(pb::HashKvResponse {
@@ -327,15 +335,16 @@ impl Hashing {
 
 /// The queries for a preview. A request that the leader will refuse needs none.
 fn previews(
-    root: &mut CachedRoot<'_>,
-    state: &mut RootState,
+    sequencer: &mut CachedSequencer<'_>,
+    state: &mut SequencerState,
     request: &Request,
     limits: &Limits,
 ) -> Result<Queries, Error> {
     let mut of_lease = |lease, returns_keys| {
-        let holders = state.layout.holders(&Draft::new(root.view, None), [&lease])?;
-        let kind = QueryKind::Preview(PreviewQuery { piece: None, lease, returns_keys });
-        ask(root, state, holders.into_iter().map(|id| (id, kind.clone())).collect())
+        let leased_ranges =
+            state.layout.leased_ranges(&Draft::new(sequencer.view, None), [&lease])?;
+        let kind = QueryKind::Preview(PreviewQuery { sub_txn: None, lease, returns_keys });
+        ask(sequencer, state, leased_ranges.into_iter().map(|id| (id, kind.clone())).collect())
     };
     let txn = match request {
         Request::LeaseTimeToLive(get) if get.keys => return of_lease(get.id, true),
@@ -349,18 +358,18 @@ fn previews(
         Request::Txn(txn) => txn.clone(),
         _ => return Ok(Vec::new()),
     };
-    let kind = |(id, mut piece): (RangeId, Piece)| {
+    let kind = |(id, mut sub_txn): (RangeId, SubTxn)| {
         // Values do not change the preview, so they need not be sent.
-        for compare in piece.compares.values_mut() {
+        for compare in sub_txn.compares.values_mut() {
             compare.target_union = None;
         }
-        for operation in piece.operations.values_mut() {
+        for operation in sub_txn.operations.values_mut() {
             if let Some(Op::RequestPut(put)) = &mut operation.request {
                 put.value = Bytes::new();
             }
         }
-        (id, QueryKind::Preview(PreviewQuery { piece: Some(piece), ..Default::default() }))
+        (id, QueryKind::Preview(PreviewQuery { sub_txn: Some(sub_txn), ..Default::default() }))
     };
     let Ok(plan) = Plan::new(&state.layout, txn, limits) else { return Ok(Vec::new()) };
-    ask(root, state, plan.pieces().iter().cloned().map(kind).collect())
+    ask(sequencer, state, plan.sub_txns().iter().cloned().map(kind).collect())
 }

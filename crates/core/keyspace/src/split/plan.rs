@@ -4,10 +4,10 @@
 //!
 //! | | compares | operations, with their positions |
 //! |---|---|---|
-//! | [`Piece`] of the first range | `value(a) = 1` | 0 `put a`, 1 `delete [m, z)` |
-//! | piece of the second range | | 1 `delete [m, z)`, 2 `get z` |
+//! | [`SubTxn`] of the first range | `value(a) = 1` | 0 `put a`, 1 `delete [m, z)` |
+//! | sub-transaction of the second range | | 1 `delete [m, z)`, 2 `get z` |
 //!
-//! Each range examines its piece, and returns its [`CheckResults`]. From all of them, [`Plan::choose`] finds the [`Branches`]: the
+//! Each range examines its sub-transaction, and returns its [`CheckResults`]. From all of them, [`Plan::choose`] finds the [`Branches`]: the
 //! operations 0 and 1 run. [`Plan::respond`] adds up the two responses to operation 1.
 
 use std::collections::BTreeMap;
@@ -26,15 +26,16 @@ use crate::kv::{LeaseExists, txn};
 use crate::limits::Limits;
 use crate::request::header;
 
-/// What a compare or an operation counts in each of its ranges, in addition to its encoding.
+/// The size that a compare or an operation counts for in each of its ranges, in addition to its encoding.
 const ITEM_BYTES: usize = 64;
-/// To copy items takes this many times as long as to read their bytes from the state.
+/// Copying items takes this many times as long as reading their bytes from the state.
 const COPY_COST: usize = 8;
 
-/// A request may need this many copies of its items for each operation that [`Limits::max_txn_ops`] permits, or would by default.
+/// A request may need this many copies of its items for each operation that [`Limits::max_txn_ops`] permits. If that limit is below its
+/// default, the default counts.
 const COPIES_PER_OPERATION: usize = 128;
 
-/// Checks how often the compares, operations or leases of a request must be sent to further ranges. The root's leader handles
+/// Checks how often the compares, operations or leases of a request must be sent to further ranges. The sequencer's leader handles
 /// each copy several times, on the thread that all keyspaces share.
 pub(super) fn check_copies(copies: usize, limits: &Limits) -> Result<(), Error> {
     let operations = limits.max_txn_ops.max(Limits::default().max_txn_ops);
@@ -44,7 +45,7 @@ pub(super) fn check_copies(copies: usize, limits: &Limits) -> Result<(), Error> 
 
 /// The compares and operations of a transaction that concern one range, from all branches, by their positions.
 #[derive(Clone, PartialEq, Message)]
-pub struct Piece {
+pub struct SubTxn {
     /// The compares.
     #[prost(btree_map = "uint32, message", tag = "1")]
     pub compares: BTreeMap<u32, pb::Compare>,
@@ -53,7 +54,7 @@ pub struct Piece {
     pub operations: BTreeMap<u32, pb::RequestOp>,
 }
 
-/// What the state of one range says about its piece.
+/// What the state of one range says about its sub-transaction.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CheckResults {
     /// Whether each compare holds for the keys of this range. A compare is missing if it has none here.
@@ -85,7 +86,7 @@ impl From<Failure> for Error {
     }
 }
 
-impl Piece {
+impl SubTxn {
     /// Evaluates the compares, and checks the operations.
     pub(crate) fn examine(
         &self,
@@ -127,11 +128,11 @@ pub struct Branches {
     pub operations: Vec<u32>,
 }
 
-/// A transaction with its pieces.
+/// A transaction with its sub-transactions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     txn: pb::TxnRequest,
-    pieces: Vec<(RangeId, Piece)>,
+    sub_txns: Vec<(RangeId, SubTxn)>,
 }
 
 /// A compare, or an operation that is no transaction.
@@ -203,7 +204,7 @@ impl Plan {
     /// [`Error::RequestTooLarge`] if the copies of items that concern several ranges exceed [`Limits::write_batch_bytes_max`].
     /// [`Error::TooManyOps`] if there are more than 128 times [`Limits::max_txn_ops`] of them.
     pub fn new(layout: &Layout, txn: pb::TxnRequest, limits: &Limits) -> Result<Self, Error> {
-        // An item goes to each of its ranges, so a small request can be large in pieces. Count the copies before making them.
+        // An item goes to each of its ranges, so a small request can have large sub-transactions. Count the copies before making them.
         let mut copies = 0;
         let mut copied_bytes = 0;
         visit(&txn, &mut |item| {
@@ -221,13 +222,17 @@ impl Plan {
         }
         crate::kv::budget::spend_bytes(COPY_COST * copied_bytes)?;
 
-        // The positions count the items of all branches, so that they are the same in all pieces.
-        let mut pieces = BTreeMap::<usize, Piece>::new();
+        // The positions count the items of all branches, so that they are the same in all sub-transactions.
+        let mut sub_txns = BTreeMap::<usize, SubTxn>::new();
         let mut next = Cursor::default();
         visit(&txn, &mut |item| match item {
             Item::Compare(compare) => {
                 for place in item.places(layout) {
-                    pieces.entry(place).or_default().compares.insert(next.compare, compare.clone());
+                    sub_txns
+                        .entry(place)
+                        .or_default()
+                        .compares
+                        .insert(next.compare, compare.clone());
                 }
                 next.compare += 1;
             }
@@ -237,7 +242,7 @@ impl Plan {
                         Op::RequestRange(range) => Op::RequestRange(merge::partial(range)),
                         other => other.clone(),
                     });
-                    pieces
+                    sub_txns
                         .entry(place)
                         .or_default()
                         .operations
@@ -246,20 +251,21 @@ impl Plan {
                 next.operation += 1;
             }
         });
-        let pieces = pieces.into_iter().map(|(place, piece)| (layout.ranges()[place].id(), piece));
-        Ok(Self { txn, pieces: pieces.collect() })
+        let sub_txns =
+            sub_txns.into_iter().map(|(place, sub_txn)| (layout.ranges()[place].id(), sub_txn));
+        Ok(Self { txn, sub_txns: sub_txns.collect() })
     }
 
-    /// The ids of the ranges with their pieces, in key order.
+    /// The ids of the ranges with their sub-transactions, in key order.
     #[must_use]
-    pub fn pieces(&self) -> &[(RangeId, Piece)] {
-        &self.pieces
+    pub fn sub_txns(&self) -> &[(RangeId, SubTxn)] {
+        &self.sub_txns
     }
 
     /// Chooses the branches from the check results of all ranges.
     ///
     /// # Errors
-    /// That of the first operation which would run and fail.
+    /// The error of the first operation that would run and fail.
     pub fn choose<'a>(
         &self,
         checked: impl IntoIterator<Item = &'a CheckResults>,
@@ -267,7 +273,7 @@ impl Plan {
         self.choose_permitted(checked, |_| Ok(()))
     }
 
-    /// Like [`Plan::choose`]. But `permit` may refuse the branches, which precedes the errors of their operations.
+    /// Like [`Plan::choose`], but `permit` may refuse the branches. Its error has priority over the errors of their operations.
     pub(super) fn choose_permitted<'a>(
         &self,
         checked: impl IntoIterator<Item = &'a CheckResults>,
@@ -371,7 +377,7 @@ struct Assembly<'a> {
     positions: std::slice::Iter<'a, u32>,
     answers: BTreeMap<u32, Vec<OpResponse>>,
     base: Revision,
-    /// The revision of the next header. It follows `base` from the first change on.
+    /// The revision for the next header: `base` until an operation has changed a key, and then the revision after `base`.
     revision: Revision,
 }
 

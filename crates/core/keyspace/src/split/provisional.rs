@@ -1,7 +1,7 @@
 //! Replaces provisional revisions by real ones, in write batches and in responses (W6).
 //!
 //! Take two puts of a new key that are in flight together, with the provisional revisions P and Q. The second has stored
-//! `create_revision` P, and its response contains the version of the first. The root decides on 41 and 45. Each replica then
+//! `create_revision` P, and its response contains the version of the first. The sequencer decides on 41 and 45. Each replica then
 //! stores the first version with 41. For the second, it takes `create_revision` from the first. The leader remembers that P
 //! is 41 until it has sent the second response.
 
@@ -40,14 +40,14 @@ pub(crate) fn settle(
     view: &View,
 ) -> Result<(), MalformedWriteBatch> {
     match (decision, &mut batch.commit) {
-        (Some(Decision::Void), _) => {
+        (Some(Decision::Aborted), _) => {
             batch.commit = None;
             batch.rows.clear();
         }
         (Some(Decision::After(base)), Some(commit)) if base < REAL_MAX => {
             renumber_commit(Arc::make_mut(commit), base.next(), view)?;
         }
-        // No entry may change keys without a real revision from the root.
+        // No entry may change keys without a real revision from the sequencer.
         (_, Some(_)) => return Err(MalformedWriteBatch::Change),
         // A compaction can be ahead of this range, because other ranges have written the revisions up to it.
         (_, None) => {
@@ -98,7 +98,7 @@ fn includes_write(provisional: Revision) -> bool {
 #[derive(Default)]
 pub(super) struct Provisional {
     issued: i64,
-    /// Those of the last accepted writes in ascending order, each with its real revision.
+    /// The provisional revisions of the last accepted writes in ascending order, each with its real revision.
     real: VecDeque<(Revision, Revision)>,
 }
 
@@ -112,7 +112,8 @@ impl Provisional {
         Revision(REAL_MAX.0 + self.issued)
     }
 
-    /// A response can mention only the writes that were in flight together with its own, which are at most `kept_max`.
+    /// Records the real revision of an accepted write, and drops the oldest record beyond `kept_max`. A response can mention only the
+    /// writes that were in flight together with its own write, and there are at most `kept_max` of them.
     pub(super) fn accepted(&mut self, provisional: Revision, real: Revision, kept_max: usize) {
         if self.real.len() > kept_max {
             self.real.pop_front();
@@ -120,7 +121,7 @@ impl Provisional {
         self.real.push_back((provisional, real));
     }
 
-    /// No response waits any more.
+    /// Drops all recorded revisions. Call this when no response waits any more.
     pub(super) fn forget(&mut self) {
         self.real.clear();
     }

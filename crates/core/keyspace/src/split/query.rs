@@ -1,6 +1,6 @@
 //! What a node asks any replica of a range, and what the replica answers (R2).
 //!
-//! A [`Query`] changes nothing, so it may be repeated at any replica that has reached the revision [`Query::needs`]. Each
+//! A [`Query`] changes nothing, so it may be retried at any replica that has reached the revision [`Query::needs`]. Each
 //! [`Answer`] is a page of about [`Limits::stream_chunk_bytes`] at most, and says where the next query continues.
 
 use std::sync::Arc;
@@ -24,10 +24,10 @@ pub const SMALL_QUERY_BYTES: usize = 32 << 10;
 /// The changes that a frontend reads for one page of events: a few milliseconds of work.
 const DIRECT_PAGE_BYTES: u64 = 512 << 10;
 
-/// A frontend leaves pages with more keys to the core.
+/// A frontend passes queries for more keys than this to the core.
 const DIRECT_KEYS_MAX: i64 = 128;
 
-/// A large row counts once more for each of these numbers of bytes.
+/// A row counts as one more row for each `ROW_BYTES` of its size.
 pub const ROW_BYTES: usize = 1 << 10;
 
 /// A question to any replica of a range.
@@ -135,7 +135,7 @@ impl Query {
         Self { needs: needs.0, span_version, is_urgent: false, kind: Some(kind) }
     }
 
-    /// Whether a replica with this state need not wait: it has all changes that the answer depends on, or a later span.
+    /// Whether a replica with this state can respond at once: it has all changes that the answer depends on, or a later span version.
     #[must_use]
     pub fn is_answerable_in(&self, view: &View) -> bool {
         (view.span_version(), view.revision().0) >= (self.span_version, self.needs)
@@ -182,15 +182,16 @@ impl Query {
     pub fn may_be_direct(&self) -> bool {
         let is_suitable = match &self.kind {
             Some(QueryKind::Keys(request)) => request.limit <= DIRECT_KEYS_MAX,
-            // Old events, too. On a worker with a low priority, a watch that has once fallen behind would never catch up with busy writers.
+            // This includes old events. On a worker with a low priority, a watch that has fallen behind would never catch up with busy
+            // writers.
             Some(QueryKind::Compares(_) | QueryKind::Events(_)) => true,
             _ => false,
         };
         is_suitable && !self.is_large()
     }
 
-    /// Answers on a frontend thread, without the core. Returns `None` if the replica lags, if the answer needs a worker thread, and
-    /// instead of any error. The sender must then ask through its core.
+    /// Answers on a frontend thread, without the core. Returns `None` if the replica lags, if the answer needs a worker thread, or after
+    /// any error. The sender must then ask through its core.
     #[must_use]
     pub fn answer_directly(&self, view: &View, limits: &Limits) -> Option<Answer> {
         if !self.may_be_direct() {
@@ -232,9 +233,9 @@ impl Query {
     /// Fails unless a replica with this state may answer (R2, P3).
     #[cfg_attr(feature = "broken", broken::variants)]
     fn check(&self, view: &View) -> Result<(), Error> {
-        let is_resized = view.span_version() > self.span_version;
-        // broken AnswersForOldSpan: let is_resized = false;
-        if is_resized {
+        let was_split_or_merged = view.span_version() > self.span_version;
+        // broken AnswersForOldSpan: let was_split_or_merged = false;
+        if was_split_or_merged {
             return Err(Error::RangeChanged);
         }
         if !self.is_answerable_in(view) {

@@ -2,14 +2,14 @@
 //!
 //! For example, a client lists `[a, z)`, with a boundary at `n`:
 //!
-//! 1. [`Read::begin`] looks at one state of the local root. Its revision is 50. The first range has last changed at 41, and the
+//! 1. [`Read::begin`] looks at one state of the local sequencer. Its revision is 50. The first range has last changed at 41, and the
 //!    second at 50.
 //! 2. [`Read::advance`] finds a local replica of the first range, with the revision 41. That is enough, so it reads there.
 //! 3. The local replica of the second range has only 47. So the result is [`ReadStep::Ask`], with a query that needs 50.
 //! 4. A replica with the revision 53 answers with the keys that it had at 50. The driver passes them to [`Read::receive`].
-//! 5. The next step is [`ReadStep::Done`]. The header has the revision 50, which the local root has reached.
+//! 5. The next step is [`ReadStep::Done`]. The header has the revision 50, which the local sequencer has reached.
 //!
-//! If that replica had been compacted at 52, the step would be [`ReadStep::Outdated`]. So only a root decides whether a client gets
+//! If that replica had been compacted at 52, the step would be [`ReadStep::Outdated`]. So only a sequencer decides whether a client gets
 //! [`Error::Compacted`] or [`Error::FutureRev`].
 //!
 //! Caveat: A stream pins no view, as in a keyspace with one range. A compaction of its revision ends it.
@@ -24,7 +24,7 @@ use proto::{etcdserverpb as pb, wire};
 use super::RangeId;
 use super::partial_result::PartialResult;
 use super::query::{Answer, AnswerKind, Query, QueryKind};
-use super::{CachedRoot, Layout, RootCache};
+use super::{CachedSequencer, Layout, SequencerCache};
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::request::{Request, Response};
@@ -35,11 +35,11 @@ const QUERIES_AT_ONCE: usize = 16;
 /// How often compactions, splits and merges may overtake a read before it fails.
 const ATTEMPTS_MAX: u32 = 8;
 
-/// Asked before a read keeps a record of this size: see [`read_within`](crate::read_within).
+/// Decides whether a read may keep a record of this size in memory: see [`read_within`](crate::read_within).
 pub type Keep<'a> = &'a mut dyn FnMut(usize) -> bool;
 
-/// What a read knows about one state of the root.
-pub(super) struct RootState {
+/// What a read knows about one state of the sequencer.
+pub(super) struct SequencerState {
     pub(super) layout: Arc<Layout>,
     pub(super) revision: Revision,
     /// The last revisions of the ranges that the read may need, by their positions in the layout.
@@ -48,17 +48,21 @@ pub(super) struct RootState {
     visits: usize,
 }
 
-impl RootState {
+impl SequencerState {
     /// Looks up the ranges at these positions, and returns the positions.
     pub(super) fn include(
         &mut self,
-        root: &mut CachedRoot<'_>,
+        sequencer: &mut CachedSequencer<'_>,
         places: Range<usize>,
     ) -> Result<Range<usize>, Error> {
-        assert_eq!(root.view.revision(), self.revision, "R1: a read uses one state of the root");
+        assert_eq!(
+            sequencer.view.revision(),
+            self.revision,
+            "R1: a read uses one state of the sequencer"
+        );
         self.visits += places.len();
         for place in places.clone() {
-            self.changed.insert(place, root.last_change(place)?);
+            self.changed.insert(place, sequencer.last_change(place)?);
         }
         Ok(places)
     }
@@ -68,7 +72,7 @@ impl RootState {
     pub(super) fn query(&self, place: usize, at: i64, kind: QueryKind) -> Option<(RangeId, Query)> {
         assert!(
             at <= self.revision.0,
-            "R2: a read is not ahead of its root, which knows the changes only so far"
+            "R2: a read is not ahead of its sequencer, which knows the changes only so far"
         );
         // The range has no change after this revision. So even a replica of an idle range with a low revision can answer.
         let changed = self.changed[&place];
@@ -86,7 +90,7 @@ pub enum ReadKind<'a> {
     Response(&'a Request),
     /// The response to a Range request in parts, like a [`RangeStream`](crate::RangeStream).
     Stream(&'a pb::RangeRequest),
-    /// The parts that a stream has not sent before the first split.
+    /// The rest of a stream that has begun before the first split.
     Rest(&'a crate::RangeStream),
     /// The [preview](Request::preview) of a request for the leader.
     Preview(&'a Request),
@@ -97,7 +101,7 @@ pub enum ReadKind<'a> {
 pub enum ReadStep {
     /// Sends these queries to the ranges with these ids, and passes all results to [`Read::receive`], in any order.
     Ask(Vec<(RangeId, Query)>),
-    /// Waits for a read index of the root, and calls [`Read::begin_again`].
+    /// Waits for a read index of the sequencer, and calls [`Read::begin_again`].
     Outdated,
     /// Calls [`Read::advance`] again on a thread that has more time. The monitor of a local view has stopped a scan.
     Interrupted,
@@ -111,7 +115,7 @@ pub enum ReadStep {
 
 /// A read of a split keyspace, at one revision. It does no I/O: its driver executes each [`ReadStep`].
 pub struct Read {
-    root: RootState,
+    sequencer: SequencerState,
     partial: PartialResult,
     /// Queries that do not depend on each other: those that may have a local replica, and those that have none.
     planned: VecDeque<(RangeId, Query)>,
@@ -126,7 +130,7 @@ pub struct Read {
 }
 
 impl Request {
-    /// Whether a request that needs no leader reads keys. The root of a split keyspace answers all others alone.
+    /// Whether a request that needs no leader reads keys. The sequencer of a split keyspace answers all others alone.
     #[must_use]
     pub fn reads_keys(&self) -> bool {
         matches!(self, Self::Range(_) | Self::Txn(_) | Self::Hash(_) | Self::HashKv(_))
@@ -134,24 +138,24 @@ impl Request {
 }
 
 impl Read {
-    /// Begins a read in a state of the root. It checks no permissions.
+    /// Begins a read in a state of the sequencer. It checks no permissions.
     ///
     /// # Errors
     /// Those of the request that do not depend on keys.
     pub fn begin(
-        mut root: CachedRoot<'_>,
+        mut sequencer: CachedSequencer<'_>,
         kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<Self, Error> {
-        let mut state = RootState {
-            layout: Arc::clone(root.layout()),
-            revision: root.view.revision(),
+        let mut state = SequencerState {
+            layout: Arc::clone(sequencer.layout()),
+            revision: sequencer.view.revision(),
             changed: BTreeMap::new(),
             visits: 0,
         };
-        let (partial, planned) = PartialResult::new(&mut root, &mut state, kind, limits)?;
+        let (partial, planned) = PartialResult::new(&mut sequencer, &mut state, kind, limits)?;
         Ok(Self {
-            root: state,
+            sequencer: state,
             partial,
             planned: planned.into(),
             remote: Vec::new(),
@@ -163,24 +167,26 @@ impl Read {
         })
     }
 
-    /// Begins again after [`ReadStep::Outdated`], in a newer state of the root. A stream continues after its last part.
+    /// Begins again after [`ReadStep::Outdated`], in a newer state of the sequencer. A stream continues after its last part.
     ///
     /// # Errors
     /// Those of [`Read::begin`]; [`Error::TimeoutWaitAppliedIndex`] after too many attempts.
     pub fn begin_again(
         &self,
-        root: &View,
+        sequencer: &View,
         kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<Self, Error> {
-        let layout = match self.root.layout.replaced_in(root)? {
+        let layout = match self.sequencer.layout.replaced_in(sequencer)? {
             Some(new) => Arc::new(new),
-            None => Arc::clone(&self.root.layout),
+            None => Arc::clone(&self.sequencer.layout),
         };
-        let rest = if self.has_sent_part { self.partial.rest(self.root.revision) } else { None };
+        let rest =
+            if self.has_sent_part { self.partial.rest(self.sequencer.revision) } else { None };
         let kind = rest.as_ref().map_or(kind, ReadKind::Rest);
-        // An error of the request, such as a compacted revision, says more than a timeout.
-        let next = Self::begin(RootCache::default().of(root, || Ok(layout))?, kind, limits)?;
+        // Check the request first, because its error, such as a compacted revision, tells the client more than a timeout.
+        let next =
+            Self::begin(SequencerCache::default().of(sequencer, || Ok(layout))?, kind, limits)?;
         if self.attempts >= ATTEMPTS_MAX {
             return Err(Error::TimeoutWaitAppliedIndex);
         }
@@ -191,13 +197,13 @@ impl Read {
     #[must_use]
     pub fn is_large(&self, rows_max: usize) -> bool {
         self.partial.is_hash()
-            || (self.root.visits.max(self.rows) > rows_max && !self.partial.has_part())
+            || (self.sequencer.visits.max(self.rows) > rows_max && !self.partial.has_part())
     }
 
     /// The number of data ranges that the read concerns.
     #[must_use]
     pub fn ranges(&self) -> usize {
-        self.root.changed.len()
+        self.sequencer.changed.len()
     }
 
     /// Whether results of the last [`ReadStep::Ask`] are missing.
@@ -227,7 +233,7 @@ impl Read {
         assert!(!self.is_waiting(), "all queries have their results");
         loop {
             match &self.failure {
-                // A replica is ahead of the local root. A stream that has begun cannot change its revision, so it fails.
+                // A replica is ahead of the local sequencer. A stream that has begun cannot change its revision, so it fails.
                 Some(Error::Compacted) if !self.has_sent_part => return Ok(ReadStep::Outdated),
                 // A range that was merged into another one no longer exists.
                 Some(Error::RangeChanged | Error::KeyspaceNotFound) => {
@@ -256,7 +262,7 @@ impl Read {
                 return Ok(ReadStep::Ask(std::mem::take(&mut self.remote)));
             } else {
                 // 3. All queries are answered. The result is complete, or it determines the next queries.
-                match self.partial.next(&self.root)? {
+                match self.partial.next(&self.sequencer)? {
                     ReadStep::Ask(queries) => self.planned = queries.into(),
                     step => {
                         self.has_sent_part |= matches!(step, ReadStep::Part(_));

@@ -1,7 +1,7 @@
-//! The reports of data ranges, between their arrival at the root's leader and their decision (W8).
+//! The reports of data ranges, between their arrival at the sequencer's leader and their decision (W8).
 //!
-//! Reports may be lost, late or repeated. Each reported write names the one before it, so the root notices a gap. For example, the root
-//! has decided write 6, and receives "write 8, after 7". It keeps write 8 until the leader of the range repeats write 7.
+//! Reports may be lost, delayed or duplicated. Each reported write names the one before it, so the sequencer notices a gap. For example,
+//! the sequencer has decided write 6, and receives "write 8, after 7". It keeps write 8 until the leader of the range resends write 7.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,10 +12,10 @@ use super::messages::{RangeState, Report, ReportedWrite};
 use super::{Coordinator, Layout, RangeId, WriteId};
 use crate::timelines::Fork;
 
-/// The maximum number of runs that wait in the root for one range. Its leader reports the others again.
+/// The maximum number of write runs that wait in the sequencer for one range. Its leader reports the others again.
 const WAITING_MAX: usize = 1 << 14;
 
-/// The reports that the leader of a root has received and not decided yet. They may be dropped at any time.
+/// The reports that the leader of a sequencer has received and not decided yet. They may be dropped at any time.
 pub struct Reports {
     /// The layout after the proposals in flight.
     layout: Arc<Layout>,
@@ -77,7 +77,7 @@ impl Reports {
     }
 
     /// Lets the next decision replace the layout, because a recovery has lost or undone changes up to the number `last_change`.
-    /// It does nothing if the root has proposed a successor of `old` by then.
+    /// It does nothing if the sequencer has proposed a successor of `old` by then.
     pub fn restore_layout(&mut self, old: &Layout, new: Layout, last_change: u64) {
         self.restored = Some(RestoredLayout { replaces: old.version, layout: new, last_change });
     }
@@ -86,7 +86,7 @@ impl Reports {
         self.restored.take()
     }
 
-    /// Lets the next decision bump the revision and compact, unless the root has done that for this number of recoveries.
+    /// Lets the next decision bump the revision and compact, unless the sequencer has done that for this number of recoveries.
     ///
     /// The [transaction after a recovery](crate::Machine::after_recoveries) does the same, but it needs all ranges. While one is down,
     /// the clients of the others would not learn that their keys have gone back in time.
@@ -102,11 +102,11 @@ impl Reports {
     pub fn receive<C>(&mut self, now: Duration, report: Report, coordinator: &mut Coordinator<C>) {
         let range = report.range();
         let Report { term, writes, state, attempts, .. } = report;
-        // The range may have been merged, or the root may not know its split yet.
+        // The range may have been merged, or the sequencer may not know its split yet.
         let Some(known) = self.ranges.get_mut(&range) else { return };
         let is_possible = state.revision <= mvcc::NUMBER_MAX
             && (0..=state.revision).contains(&state.compacted)
-            && (0..=state.compacted).contains(&state.kept_revisions);
+            && (0..=state.compacted).contains(&state.protected_revisions);
         if term < known.term || !is_possible || !writes.iter().all(ReportedWrite::is_possible) {
             return;
         }
@@ -129,7 +129,7 @@ impl Reports {
 
     /// Whether [`Machine::decide`](crate::Machine::decide) has anything to look at.
     #[must_use]
-    pub fn has_news<C>(&self, coordinator: &Coordinator<C>) -> bool {
+    pub fn has_updates<C>(&self, coordinator: &Coordinator<C>) -> bool {
         !self.due.is_empty()
             || coordinator.has_released_ranges()
             || self.restored.is_some()
@@ -140,7 +140,7 @@ impl Reports {
         self.due.insert(range);
     }
 
-    /// The due ranges take turns, so that a busy one cannot fill all entries of the root.
+    /// Removes and returns the next due range in round-robin order, so that a busy range cannot fill all entries of the sequencer.
     pub(super) fn take_due_range(&mut self) -> Option<RangeId> {
         let start = self.last_served.map_or(Bound::Unbounded, Bound::Excluded);
         let range = *self.due.range((start, Bound::Unbounded)).next().or(self.due.first())?;
@@ -158,7 +158,7 @@ impl Reports {
         self.ranges.get(&range).is_some_and(|known| !known.writes.is_empty())
     }
 
-    /// The run that directly follows `decided`, if it was reported. Forgets the earlier ones.
+    /// The write run that directly follows `decided`, if it was reported. Forgets the earlier ones.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn write_after(
         &mut self,
@@ -166,7 +166,7 @@ impl Reports {
         decided: WriteId,
     ) -> Option<ReportedWrite> {
         let writes = &mut self.ranges.get_mut(&range)?.writes;
-        while writes.first_key_value().is_some_and(|(_, run)| run.last() <= decided) {
+        while writes.first_key_value().is_some_and(|(_, write_run)| write_run.last() <= decided) {
             writes.pop_first();
         }
         let first = writes.values().next()?;
@@ -210,27 +210,28 @@ mod tests {
         assert_eq!(reports.write_after(RANGE, id(7)).unwrap().id, id(8));
     }
 
-    fn receive_run(reports: &mut Reports, index: u64, more: u32) {
-        let run = ReportedWrite { id: id(index), more, ..Default::default() };
-        let report = Report { range: RANGE.0, term: 1, writes: vec![run], ..Report::default() };
+    fn receive_write_run(reports: &mut Reports, index: u64, more: u32) {
+        let write_run = ReportedWrite { id: id(index), more, ..Default::default() };
+        let report =
+            Report { range: RANGE.0, term: 1, writes: vec![write_run], ..Report::default() };
         let mut coordinator = Coordinator::<()>::new(Duration::ZERO, crate::Limits::default());
         reports.receive(Duration::ZERO, report, &mut coordinator);
     }
 
     #[test]
-    fn a_repeated_run_loses_the_writes_that_are_decided() {
+    fn a_resent_write_run_loses_the_writes_that_are_decided() {
         let mut reports = reports();
-        receive_run(&mut reports, 7, 5);
+        receive_write_run(&mut reports, 7, 5);
         let rest = reports.write_after(RANGE, id(9)).unwrap();
         assert_eq!((rest.id, rest.last()), (id(10), id(12)));
         assert_eq!(reports.write_after(RANGE, id(12)), None);
     }
 
     #[test]
-    fn an_impossible_run_is_ignored() {
+    fn an_impossible_write_run_is_ignored() {
         let mut reports = reports();
-        receive_run(&mut reports, 7, ReportedWrite::MORE_MAX + 1);
-        receive_run(&mut reports, u64::MAX, 1);
+        receive_write_run(&mut reports, 7, ReportedWrite::MORE_MAX + 1);
+        receive_write_run(&mut reports, u64::MAX, 1);
         assert!(!reports.has_writes(RANGE));
     }
 

@@ -1,4 +1,4 @@
-//! What a range is in its keyspace.
+//! The role of a range in its keyspace: the only range, the sequencer, or a data range.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::request::Request;
 pub(crate) enum Role {
     /// The only range.
     Whole,
-    Root(Arc<Layout>),
+    Sequencer(Arc<Layout>),
     Data(Box<DataRange>),
 }
 
@@ -22,12 +22,12 @@ pub(crate) enum Role {
 pub(crate) enum Scope {
     /// Nothing: the request concerns only this range.
     Local,
-    Root(Arc<Layout>),
+    Sequencer(Arc<Layout>),
     Data(Result<WriteContext, Error>),
 }
 
 impl<E: Engine> Machine<E> {
-    /// Finds out from the state whether this is a root or a data range, and its timeline. Call this once, before the first entry of the log.
+    /// Reads the role and the timeline of this range from its state. Call this once, before the first entry of the log.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -35,17 +35,17 @@ impl<E: Engine> Machine<E> {
         let view = self.view();
         self.timeline = crate::timelines::Lineage::of(&view)?.current().map(|timeline| timeline.id);
         self.role = match (Layout::of(&view)?, DataSpan::of(&view)?) {
-            (Some(layout), _) => Role::Root(Arc::new(layout)),
+            (Some(layout), _) => Role::Sequencer(Arc::new(layout)),
             (None, Some(span)) => Role::Data(Box::new(DataRange::new(span, view.applied()))),
             (None, None) => Role::Whole,
         };
         Ok(())
     }
 
-    /// The data ranges, if this is the root of a split keyspace.
+    /// The data ranges, if this is the sequencer of a split keyspace.
     #[must_use]
     pub fn layout(&self) -> Option<&Arc<Layout>> {
-        if let Role::Root(layout) = &self.role { Some(layout) } else { None }
+        if let Role::Sequencer(layout) = &self.role { Some(layout) } else { None }
     }
 
     /// The writes of this replica, if it belongs to a data range.
@@ -61,7 +61,7 @@ impl<E: Engine> Machine<E> {
 
     pub(crate) fn scope(&mut self, request: &Request) -> Scope {
         match (&mut self.role, &mut self.leading) {
-            (Role::Root(layout), _) => Scope::Root(Arc::clone(layout)),
+            (Role::Sequencer(layout), _) => Scope::Sequencer(Arc::clone(layout)),
             (Role::Data(data), _) if data.span.refuses(request) => {
                 Scope::Data(Err(Error::RangeChanged))
             }

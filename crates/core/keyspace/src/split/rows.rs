@@ -2,11 +2,11 @@
 //!
 //! | key | in | value |
 //! |---|---|---|
-//! | `split/holders/` lease | root | the spans that may have keys of the lease |
-//! | `split/layout` | root | the [`Layout`] |
-//! | `split/range/` id | root | a [`RangeRow`]; absent before the first report of the range |
+//! | `split/holders/` lease | sequencer | the spans that may have keys of the lease |
+//! | `split/layout` | sequencer | the [`Layout`] |
+//! | `split/range/` id | sequencer | a [`RangeRow`]; absent before the first report of the range |
 //! | `split/span` | data range | its [`DataSpan`] |
-//! | `split/totals` | root | the [`Totals`] |
+//! | `split/totals` | sequencer | the [`Totals`] |
 
 use bytes::Bytes;
 use mvcc::{LeaseId, Revision, View};
@@ -15,20 +15,20 @@ use prost::Message;
 use super::RangeId;
 use super::layout::LayoutRow;
 use super::messages::RangeState;
-use super::{DataSpan, Decisions, Holders, Layout, WriteId};
+use super::{DataSpan, Decisions, Layout, LeasedRanges, WriteId};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::restore::Row;
 
 /// The prefix of all these rows.
 pub const PREFIX: &[u8] = b"split/";
-pub(crate) const HOLDERS: &[u8] = b"split/holders/";
+pub(crate) const LEASED_RANGES: &[u8] = b"split/holders/";
 pub(crate) const LAYOUT: &[u8] = b"split/layout";
 pub(crate) const RANGES: &[u8] = b"split/range/";
 pub(crate) const SPAN: &[u8] = b"split/span";
 pub(crate) const TOTALS: &[u8] = b"split/totals";
 
-/// What the root knows about a data range.
+/// What the sequencer knows about a data range.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RangeRow {
     /// The last revision that has changed keys of the range, or 0. A replica with this revision has all its changes.
@@ -51,22 +51,22 @@ pub struct RangeRow {
     pub decided: WriteId,
     /// The decisions that are not known to be in the log of the range.
     #[prost(message, required, tag = "7")]
-    pub unnoted: Decisions,
+    pub unrecorded: Decisions,
     /// Whether the replicas of the range differ, and no majority has the same data.
     #[prost(bool, tag = "8")]
     pub is_unclear: bool,
     /// The [version](DataSpan::version) of its span in the layout.
     #[prost(uint64, tag = "9")]
     pub span_version: u64,
-    /// The number of revisions before `compacted` that the range [keeps](mvcc::kept) for a backup.
+    /// The number of revisions before `compacted` that the range [keeps](mvcc::protected) for a backup.
     #[prost(int64, tag = "10")]
-    pub kept_revisions: i64,
+    pub protected_revisions: i64,
     /// Their size, which is not part of `size_bytes`.
     #[prost(uint64, tag = "11")]
-    pub kept_bytes: u64,
+    pub protected_bytes: u64,
 }
 
-/// What the root knows about all data ranges together.
+/// What the sequencer knows about all data ranges together.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Totals {
     /// The sum of [`RangeRow::size_bytes`].
@@ -78,30 +78,31 @@ pub struct Totals {
     /// Increases when users or alarms change.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// The number of recoveries of the keyspace after which the root has brought the ranges to one revision.
+    /// The number of recoveries of the keyspace after which the sequencer has brought the ranges to one revision.
     #[prost(uint64, tag = "4")]
     pub recoveries: u64,
     /// Increases when the [`Layout`] changes.
     #[prost(uint64, tag = "5")]
     pub layout_version: u64,
-    /// The number of the last [change](super::LayoutChange) that the root has accepted or refused.
+    /// The number of the last [change](super::LayoutChange) that the sequencer has accepted or refused.
     #[prost(uint64, tag = "6")]
     pub last_change: u64,
-    /// The size of the rows with the holders of leases, in bytes. Writes to data ranges add them, so they count for their quota.
+    /// The size of the rows that list the ranges with leased keys, in bytes. Writes to data ranges add these rows, so they count for the
+    /// quota.
     #[prost(uint64, tag = "7")]
-    pub holders_bytes: u64,
-    /// The number of recoveries after which the root has bumped the revision alone, because a range could not take part.
+    pub leased_ranges_bytes: u64,
+    /// The number of recoveries after which the sequencer has bumped the revision alone, because a range could not take part.
     #[prost(uint64, tag = "8")]
     pub announced_recoveries: u64,
 }
 
 impl RangeRow {
-    /// The row of a data range in the view of its root.
+    /// The row of a data range in the view of its sequencer.
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn of(root: &View, range: RangeId) -> Result<Self, Error> {
-        decode(root.meta_get(&range_key(range))?.unwrap_or_default())
+    pub fn of(sequencer: &View, range: RangeId) -> Result<Self, Error> {
+        decode(sequencer.meta_get(&range_key(range))?.unwrap_or_default())
     }
 
     /// The current epoch of the range. It has two summands, so that a change of users need not write the row of each range.
@@ -111,27 +112,28 @@ impl RangeRow {
 
     /// The oldest revision that the range has on disk.
     #[must_use]
-    pub fn kept(&self) -> i64 {
-        self.compacted.saturating_sub(self.kept_revisions)
+    pub fn protected_from(&self) -> i64 {
+        self.compacted.saturating_sub(self.protected_revisions)
     }
 
-    /// Whether the range has history that the compaction of its root hides or removes.
+    /// Whether the range has history that the compaction of its sequencer hides or removes.
     #[must_use]
-    pub fn needs_compaction(&self, root: &View) -> bool {
+    pub fn needs_compaction(&self, sequencer: &View) -> bool {
         let lags = |own: i64, goal: Revision| own <= self.revision && own < goal.0;
         self.revision > 0
-            && (lags(self.compacted, root.compacted()) || lags(self.kept(), root.kept()))
+            && (lags(self.compacted, sequencer.compacted())
+                || lags(self.protected_from(), sequencer.protected_from()))
     }
 
     /// This row after a report.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn updated(&self, state: &RangeState) -> Self {
-        let RangeState { revision, compacted, size_bytes, keys, noted, is_unclear, .. } = *state;
-        // The root may forget only the decisions that the log of the range has (W7).
+        let RangeState { revision, compacted, size_bytes, keys, recorded, is_unclear, .. } = *state;
+        // The sequencer may forget only the decisions that the log of the range has (W7).
 
-        // broken ForgetsUnnotedDecisions: let noted = self.decided;
-        let unnoted = self.unnoted.beyond(noted);
-        // The range knows a later change than the root only after a recovery. A compaction increases its revision without a change.
+        // broken ForgetsUnrecordedDecisions: let recorded = self.decided;
+        let unrecorded = self.unrecorded.beyond(recorded);
+        // The range knows a later change than the sequencer only after a recovery. A compaction increases its revision without a change.
         let is_of_change = revision > compacted.max(Revision::FIRST.0);
         let revision = if is_of_change { self.revision.max(revision) } else { self.revision };
         Self {
@@ -139,28 +141,28 @@ impl RangeRow {
             compacted,
             size_bytes,
             keys,
-            unnoted,
+            unrecorded,
             is_unclear,
-            kept_revisions: state.kept_revisions,
-            kept_bytes: state.kept_bytes,
+            protected_revisions: state.protected_revisions,
+            protected_bytes: state.protected_bytes,
             ..*self
         }
     }
 }
 
 impl Totals {
-    /// The number of recoveries after which the root has bumped its revision, alone or with all ranges.
+    /// The number of recoveries after which the sequencer has bumped its revision, alone or with all ranges.
     #[must_use]
     pub fn bumped_recoveries(&self) -> u64 {
         self.recoveries.max(self.announced_recoveries)
     }
 
-    /// The totals in the view of a root. All are 0 in other ranges.
+    /// The totals in the view of a sequencer. All are 0 in other ranges.
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn of(root: &View) -> Result<Self, Error> {
-        read(&Draft::new(root, None), TOTALS)
+    pub fn of(sequencer: &View) -> Result<Self, Error> {
+        read(&Draft::new(sequencer, None), TOTALS)
     }
 
     /// A number that changes with each bump after a recovery.
@@ -168,10 +170,10 @@ impl Totals {
         self.recoveries.wrapping_add(self.announced_recoveries)
     }
 
-    /// The row of a lease has changed.
-    pub(super) fn count_holders(&mut self, before: &Holders, after: &Holders) {
-        let others = self.holders_bytes.saturating_sub(before.encoded_len() as u64);
-        self.holders_bytes = others.saturating_add(after.encoded_len() as u64);
+    /// Updates `leased_ranges_bytes` after the row of a lease has changed.
+    pub(super) fn count_leased_ranges(&mut self, before: &LeasedRanges, after: &LeasedRanges) {
+        let others = self.leased_ranges_bytes.saturating_sub(before.encoded_len() as u64);
+        self.leased_ranges_bytes = others.saturating_add(after.encoded_len() as u64);
     }
 }
 
@@ -180,7 +182,7 @@ pub(crate) fn decode<M: Message + Default>(row: Bytes) -> Result<M, Error> {
         .map_err(|error| Error::Storage(format!("invalid row of a split keyspace: {error}")))
 }
 
-/// A missing row has the default values.
+/// Reads and decodes a row. A missing row has the default values.
 pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Result<M, Error> {
     decode(state.meta_get(key)?.unwrap_or_default())
 }
@@ -195,16 +197,16 @@ pub(crate) fn range_key(range: RangeId) -> Bytes {
     [RANGES, &range.0.to_be_bytes()].concat().into()
 }
 
-/// The reverse of [`holders_key`].
-pub(crate) fn lease_of_holders(key: &[u8]) -> Option<LeaseId> {
-    key.strip_prefix(HOLDERS)?.try_into().ok().map(|id| LeaseId(i64::from_be_bytes(id)))
+/// The reverse of [`leased_ranges_key`].
+pub(crate) fn lease_of_leased_ranges(key: &[u8]) -> Option<LeaseId> {
+    key.strip_prefix(LEASED_RANGES)?.try_into().ok().map(|id| LeaseId(i64::from_be_bytes(id)))
 }
 
-pub(crate) fn holders_key(lease: LeaseId) -> Bytes {
-    [HOLDERS, &lease.0.to_be_bytes()].concat().into()
+pub(crate) fn leased_ranges_key(lease: LeaseId) -> Bytes {
+    [LEASED_RANGES, &lease.0.to_be_bytes()].concat().into()
 }
 
-/// The row that makes a state a root.
+/// The row that makes a state a sequencer.
 #[must_use]
 pub fn layout_row(layout: &Layout) -> Row {
     let row = LayoutRow { ranges: layout.ranges().to_vec(), version: layout.version };
@@ -217,13 +219,13 @@ pub fn span_row(span: &DataSpan) -> Row {
     (SPAN.into(), span.encode_to_vec().into())
 }
 
-/// The root's row for a data range.
+/// The sequencer's row for a data range.
 #[must_use]
 pub fn range_row(range: RangeId, row: &RangeRow) -> Row {
     (range_key(range), row.encode_to_vec().into())
 }
 
-/// The root's row with the sums of all [`range_row`]s.
+/// The sequencer's row with the sums of all [`range_row`]s.
 #[must_use]
 pub fn totals_row(totals: &Totals) -> Row {
     (TOTALS.into(), totals.encode_to_vec().into())

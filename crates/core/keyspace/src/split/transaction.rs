@@ -1,11 +1,11 @@
-//! Which ranges a request concerns, and what it does in them and in the root.
+//! Which ranges a request concerns, and what it does in them and in the sequencer.
 //!
 //! | request | ranges |
 //! |---|---|
 //! | Put, DeleteRange, Txn | those of its keys, in all branches |
 //! | such a write of guarded keys, with a fencing token | also those with the keys of the lock |
-//! | the revocation or expiry of a lease; the list of its keys | the *holders* of the lease: all that have attached a key to it |
-//! | a put with a lease, or a keep-alive, by a user without the role `root` | also the holders, which check the permissions |
+//! | the revocation or expiry of a lease; the list of its keys | the *ranges with leased keys*: all that have attached a key to the lease |
+//! | a put with a lease, or a keep-alive, by a user without the role `root` | also the ranges with leased keys, which check the permissions |
 //! | the list of all leases, by such a user | all |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +21,8 @@ use super::RangeId;
 use super::merging::MergeStep;
 use super::messages::{LeaseWork, Subrequest, Subresponse};
 use super::plan::{Item, check_copies, visit};
-use super::{Branches, Layout, Plan, Totals, holders, rows};
-use super::{DataSpan, LayoutChange, Resize};
+use super::{Branches, Layout, Plan, Totals, leased_ranges, rows};
+use super::{DataSpan, LayoutChange, SplitOrMerge};
 use crate::error::Error;
 use crate::guards::{self, Claim, ClaimResults, Fence, FenceRules};
 use crate::keyspace::{Checks, LeaseFacts, lease};
@@ -31,9 +31,9 @@ use crate::kv::draft::Draft;
 use crate::request::{Command, Request, Response, header};
 use crate::{Caller, Limits};
 
-/// A request may name this many leases for each operation that [`Limits::max_txn_ops`] permits. The root checks each of them.
+/// A request may name this many leases for each operation that [`Limits::max_txn_ops`] permits. The sequencer checks each of them.
 const LEASES_PER_OPERATION: usize = 8;
-/// It may never name more than this. One entry of the root has space for the holders of all of them.
+/// No request may name more leases than this. One entry of the sequencer has space for the rows of that many leases.
 pub(super) const LEASES_MAX: usize = 2048;
 
 /// The memory that the coordinator and the router need for each range of a transaction, and for each compare or operation in a range.
@@ -41,7 +41,7 @@ const SUBREQUEST_BYTES: usize = 512;
 const ITEM_BYTES: usize = 512;
 
 impl Layout {
-    /// The data range that executes a request alone. All other requests go to the root.
+    /// The data range that executes a request alone. All other requests go to the sequencer.
     #[must_use]
     pub fn only_range(&self, request: &Request) -> Option<RangeId> {
         // All places from the first to the last one that the request names.
@@ -62,10 +62,10 @@ impl Layout {
     /// `is_restricted` says whether the permissions of the caller depend on the keys.
     ///
     /// # Errors
-    /// If the root cannot be read.
+    /// If the sequencer cannot be read.
     pub fn visits(
         &self,
-        root: &View,
+        sequencer: &View,
         command: &Command,
         is_restricted: bool,
     ) -> Result<usize, Error> {
@@ -77,10 +77,11 @@ impl Layout {
             _ if is_restricted => named_leases(request),
             _ => BTreeSet::new(),
         };
-        let held = holders::held(&Draft::new(root, None), leases.iter().take(LEASES_MAX))?;
-        let mut places: Vec<_> = held.iter().map(|span| self.places_of(span)).collect();
+        let leased_spans =
+            leased_ranges::spans_of(&Draft::new(sequencer, None), leases.iter().take(LEASES_MAX))?;
+        let mut places: Vec<_> = leased_spans.iter().map(|span| self.places_of(span)).collect();
         request.visit_keys(|key, range_end| places.push(self.places(key, range_end)));
-        places.extend(self.places_of_locks(root, command)?);
+        places.extend(self.places_of_locks(sequencer, command)?);
         // The intervals may overlap, and each range counts once.
         places.sort_by_key(|places| places.start);
         let mut count = 0;
@@ -93,13 +94,17 @@ impl Layout {
     }
 
     /// The places of the ranges that examine the fencing tokens of a request. All ranges count if it would take long to find them.
-    fn places_of_locks(&self, root: &View, command: &Command) -> Result<Vec<Range<usize>>, Error> {
+    fn places_of_locks(
+        &self,
+        sequencer: &View,
+        command: &Command,
+    ) -> Result<Vec<Range<usize>>, Error> {
         if command.fencing_tokens.as_slice().is_empty()
             && !matches!(command.request, Request::Txn(_))
         {
             return Ok(Vec::new());
         }
-        let rules = FenceRules::read(&Draft::new(root, None))?;
+        let rules = FenceRules::read(&Draft::new(sequencer, None))?;
         let _budget = Budget::new(&Limits::default());
         let Ok(fence) = Fence::of(&rules, command) else {
             return Ok(vec![self.places_of(&KeySpan::all())]);
@@ -169,18 +174,18 @@ pub(super) fn checked_leases(
 /// Why a transaction runs.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Purpose {
-    /// The request of a client takes effect with the parts.
+    /// The request of a client takes effect with the intents.
     Request(Command),
-    /// The ranges only check permissions. Then the root executes the request alone.
+    /// The ranges only check permissions. Then the sequencer executes the request alone.
     Permission(Command),
     Expiry(LeaseId),
     /// Brings all ranges to one revision, and to their spans in the layout, after this number of recoveries.
     Recovery(u64, crate::timelines::Fork),
     /// A split or a merge, and the layout after it.
-    Resize(LayoutChange, Arc<Layout>),
+    SplitOrMerge(LayoutChange, Arc<Layout>),
 }
 
-/// A transaction over several ranges, for the [`Coordinator`](super::Coordinator). Its request has passed the admission in the root.
+/// A transaction over several ranges, for the [`Coordinator`](super::Coordinator). Its request has passed the admission in the sequencer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DistributedTxn {
     pub(super) purpose: Purpose,
@@ -189,7 +194,7 @@ pub struct DistributedTxn {
     /// The claims of the fence that each range examines, by their positions.
     claims: BTreeMap<RangeId, BTreeMap<u32, Claim>>,
     pub(super) leases: LeaseWork,
-    /// The ids of the ranges, each with the position of its piece in the plan.
+    /// The ids of the ranges, each with the position of its sub-transaction in the plan.
     pub(super) ranges: BTreeMap<RangeId, Option<usize>>,
     /// The [epoch](Totals::epoch) of the admission.
     pub(super) epoch: u64,
@@ -200,7 +205,7 @@ pub struct DistributedTxn {
     pub(super) response_bytes_max: usize,
 }
 
-/// What the root has contributed to an accepted transaction.
+/// What the sequencer has contributed to an accepted transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Accepted {
     /// The revisions before and after it.
@@ -212,15 +217,19 @@ pub(super) struct Accepted {
 
 impl LeaseWork {
     /// The ranges that have keys of these leases.
-    pub(super) fn holders(&self, root: &Draft<'_>, layout: &Layout) -> Result<Vec<RangeId>, Error> {
-        layout.holders(root, self.writes.iter().chain(&self.lists).chain(&self.revokes))
+    pub(super) fn leased_ranges(
+        &self,
+        sequencer: &Draft<'_>,
+        layout: &Layout,
+    ) -> Result<Vec<RangeId>, Error> {
+        layout.leased_ranges(sequencer, self.writes.iter().chain(&self.lists).chain(&self.revokes))
     }
 }
 
 impl DistributedTxn {
-    /// Returns `None` if the root can execute the request alone.
+    /// Returns `None` if the sequencer can execute the request alone.
     pub(crate) fn of_request(
-        root: &Draft<'_>,
+        sequencer: &Draft<'_>,
         layout: &Arc<Layout>,
         command: &Command,
         checks: &mut Checks,
@@ -228,7 +237,7 @@ impl DistributedTxn {
         limits: &Limits,
     ) -> Result<Option<Self>, Error> {
         let mut leases = LeaseWork {
-            writes: checked_leases(root, command, checks, limits)?,
+            writes: checked_leases(sequencer, command, checks, limits)?,
             ..LeaseWork::default()
         };
         // A request for keys runs as a transaction with one operation.
@@ -249,7 +258,7 @@ impl DistributedTxn {
                 txn = Some(single(Op::RequestDeleteRange(delete.clone())))
             }
             Request::Txn(request) => txn = Some(request.clone()),
-            Request::ClearLock(lock) => txn = Some(guards::floor::clearing(root, lock)?),
+            Request::ClearLock(lock) => txn = Some(guards::floor::clearing(sequencer, lock)?),
             Request::LeaseRevoke(revoke) => leases.revokes = Some(revoke.id),
             Request::LeaseKeepAlive(renewal) => {
                 // A late keep-alive may report the expiry only when that is decided (T5).
@@ -257,21 +266,21 @@ impl DistributedTxn {
             }
             Request::LeaseTimeToLive(get) if get.keys => leases.lists = Some(get.id),
             Request::LeaseLeases(_) => {
-                leases.reads_all = checks.is_restricted(root, &command.caller)?
+                leases.reads_all = checks.is_restricted(sequencer, &command.caller)?
             }
             _ => return Ok(None),
         }
         let plan = txn.map(|txn| Plan::new(layout, txn, limits)).transpose()?;
         let purpose = match leases.revokes.or(leases.lists) {
-            // The root answers that the lease does not exist.
-            Some(id) if lease::find(root, LeaseId(id))?.is_none() => return Ok(None),
+            // The sequencer answers that the lease does not exist.
+            Some(id) if lease::find(sequencer, LeaseId(id))?.is_none() => return Ok(None),
             None if plan.is_none() => Purpose::Permission(command.clone()),
             _ => Purpose::Request(command.clone()),
         };
-        let Some(mut txn) = Self::new(root, layout, purpose, plan, leases)? else {
+        let Some(mut txn) = Self::new(sequencer, layout, purpose, plan, leases)? else {
             return Ok(None);
         };
-        if let Some(fence) = checks.fence(root, command)? {
+        if let Some(fence) = checks.fence(sequencer, command)? {
             txn.add_fence(fence, limits)?;
         }
         // Each further range gets a copy of the list of leases.
@@ -298,12 +307,12 @@ impl DistributedTxn {
 
     /// Returns `None` if no range has keys of the lease.
     pub(crate) fn of_expiry(
-        root: &Draft<'_>,
+        sequencer: &Draft<'_>,
         layout: &Arc<Layout>,
         id: LeaseId,
     ) -> Result<Option<Self>, Error> {
         Self::new(
-            root,
+            sequencer,
             layout,
             Purpose::Expiry(id),
             None,
@@ -313,25 +322,25 @@ impl DistributedTxn {
 
     /// Collects the ranges of a transaction. Returns `None` if it has none.
     pub(super) fn new(
-        root: &Draft<'_>,
+        sequencer: &Draft<'_>,
         layout: &Arc<Layout>,
         purpose: Purpose,
         plan: Option<Plan>,
         leases: LeaseWork,
     ) -> Result<Option<Self>, Error> {
         let mut ranges: BTreeMap<_, _> =
-            leases.holders(root, layout)?.into_iter().map(|id| (id, None)).collect();
+            leases.leased_ranges(sequencer, layout)?.into_iter().map(|id| (id, None)).collect();
         if leases.reads_all || matches!(purpose, Purpose::Recovery(..)) {
             ranges.extend(layout.ranges().iter().map(|range| (range.id(), None)));
         }
         if let Some(plan) = &plan {
-            for (at, (range, _)) in plan.pieces().iter().enumerate() {
+            for (at, (range, _)) in plan.sub_txns().iter().enumerate() {
                 ranges.insert(*range, Some(at));
             }
         }
-        if let Purpose::Resize(change, _) = &purpose {
+        if let Purpose::SplitOrMerge(change, _) = &purpose {
             ranges.insert(change.left(), None);
-            // The heir of a split has no log yet.
+            // The right-hand range of a split has no log yet.
             if change.is_merge {
                 ranges.insert(change.right(), None);
             }
@@ -339,7 +348,7 @@ impl DistributedTxn {
         if ranges.is_empty() {
             return Ok(None);
         }
-        let Totals { epoch, last_change, .. } = rows::read(root, rows::TOTALS)?;
+        let Totals { epoch, last_change, .. } = rows::read(sequencer, rows::TOTALS)?;
         Ok(Some(Self {
             purpose,
             plan,
@@ -359,9 +368,9 @@ impl DistributedTxn {
         self.response_bytes_max = bytes_max;
     }
 
-    /// Turns the step of a merge into its refusal, which needs only the left range. That drops the keys that it has staged.
+    /// Turns the step of a merge into its refusal, which needs only the left range. The left range then drops its staged keys.
     pub fn refuse_merge(&mut self) {
-        if let Purpose::Resize(change, _) = &self.purpose {
+        if let Purpose::SplitOrMerge(change, _) = &self.purpose {
             self.ranges.remove(&change.right());
         }
     }
@@ -369,9 +378,9 @@ impl DistributedTxn {
     /// The approximate memory that its subrequests need, in bytes. The request itself is not included.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let pieces = self.plan.iter().flat_map(Plan::pieces);
+        let sub_txns = self.plan.iter().flat_map(Plan::sub_txns);
         let items: usize =
-            pieces.map(|(_, piece)| piece.compares.len() + piece.operations.len()).sum();
+            sub_txns.map(|(_, sub_txn)| sub_txn.compares.len() + sub_txn.operations.len()).sum();
         let claims: usize = self.claims.values().map(BTreeMap::len).sum();
         let subrequest_bytes = SUBREQUEST_BYTES + size_of_val(&self.leases.writes[..]);
         self.ranges.len() * subrequest_bytes + (items + claims) * ITEM_BYTES
@@ -380,11 +389,11 @@ impl DistributedTxn {
     pub(super) fn caller(&self) -> Caller {
         match &self.purpose {
             Purpose::Request(command) | Purpose::Permission(command) => command.caller.clone(),
-            Purpose::Expiry(_) | Purpose::Recovery(..) | Purpose::Resize(..) => Caller::Node,
+            Purpose::Expiry(_) | Purpose::Recovery(..) | Purpose::SplitOrMerge(..) => Caller::Node,
         }
     }
 
-    /// Whether it decides for how long a lease lives.
+    /// Whether it renews a lease or ends an expired one, so that a delay would change the lifetime of the lease.
     pub(super) fn is_urgent(&self) -> bool {
         self.is_expiry()
             || matches!(
@@ -402,7 +411,7 @@ impl DistributedTxn {
         )
     }
 
-    /// The subrequest that asks one of its ranges for a verdict.
+    /// The subrequest that asks one of its ranges for a prepare result.
     pub(super) fn subrequest(&self, range: RangeId) -> Subrequest {
         let own = self.layout.range(range).expect("the transaction was planned for this layout");
         let mut subrequest = Subrequest {
@@ -415,24 +424,28 @@ impl DistributedTxn {
         if let Some(plan) = &self.plan
             && let Some(at) = self.ranges[&range]
         {
-            let (_, piece) = &plan.pieces()[at];
-            subrequest.piece = piece.clone();
+            let (_, sub_txn) = &plan.sub_txns()[at];
+            subrequest.sub_txn = sub_txn.clone();
         }
         match &self.purpose {
-            // The range may have lost a split or a merge. It takes its span from the layout, whichever one it has.
+            // The range may have lost a split or a merge. So it takes its span from the layout, whatever span it has now.
             Purpose::Recovery(..) => {
                 subrequest.span_version = None;
-                subrequest.resize = Some(Box::new(Resize::to(own.clone())));
+                subrequest.split_or_merge = Some(Box::new(SplitOrMerge::to(own.clone())));
                 subrequest.last_change = self.last_change;
             }
-            Purpose::Resize(change, after) => {
+            Purpose::SplitOrMerge(change, after) => {
                 let span = after.range(change.left()).expect("the left range remains").clone();
                 if change.is_merge {
                     let step = MergeStep { merged: span, after: None, page: None };
                     subrequest.merge = Some(Box::new(step));
                 } else {
-                    let heir = after.range(change.right()).cloned();
-                    subrequest.resize = Some(Box::new(Resize { span, heir, ..Resize::default() }));
+                    let right_hand = after.range(change.right()).cloned();
+                    subrequest.split_or_merge = Some(Box::new(SplitOrMerge {
+                        span,
+                        right_hand,
+                        ..SplitOrMerge::default()
+                    }));
                 }
             }
             Purpose::Request(_) | Purpose::Permission(_) | Purpose::Expiry(_) => {}
@@ -442,14 +455,14 @@ impl DistributedTxn {
 
     /// Whether it is a split, a merge, or the transaction after a recovery.
     pub(super) fn changes_layout(&self) -> bool {
-        matches!(self.purpose, Purpose::Recovery(..) | Purpose::Resize(..))
+        matches!(self.purpose, Purpose::Recovery(..) | Purpose::SplitOrMerge(..))
     }
 
     pub(super) fn is_merge(&self) -> bool {
-        matches!(&self.purpose, Purpose::Resize(change, _) if change.is_merge)
+        matches!(&self.purpose, Purpose::SplitOrMerge(change, _) if change.is_merge)
     }
 
-    /// The operations that run with the verdicts of these responses, or the error for the client.
+    /// The operations that run with the prepare results of these responses, or the error for the client.
     pub(super) fn choose<'a>(
         &self,
         responses: impl Iterator<Item = &'a Subresponse> + Clone,
@@ -458,18 +471,18 @@ impl DistributedTxn {
         if self.is_merge() && responses.clone().all(|response| response.page.is_none()) {
             return Err(Error::RangeChanged);
         }
-        let verdicts = responses.map(|response| &response.verdict);
+        let prepare_results = responses.map(|response| &response.prepare_result);
         let mut claims = ClaimResults::default();
-        for verdict in verdicts.clone() {
-            verdict.check_permission()?;
-            claims.add_all(&verdict.claims);
+        for prepare_result in prepare_results.clone() {
+            prepare_result.check_permission()?;
+            claims.add_all(&prepare_result.claims);
         }
         let Some(plan) = &self.plan else { return Ok(Branches::default()) };
         let permit = |branches: &Branches| match &self.fence {
             Some(fence) => fence.check(&claims, plan.running(branches)),
             None => Ok(()),
         };
-        plan.choose_permitted(verdicts.map(|verdict| &verdict.checked), permit)
+        plan.choose_permitted(prepare_results.map(|prepare_result| &prepare_result.checked), permit)
     }
 
     /// The response to the client. `None` if the results do not belong to the request.
@@ -504,8 +517,8 @@ impl DistributedTxn {
             }
             _ => {
                 let plan = self.plan.as_ref()?;
-                // The pieces are in key order, but the ids of ranges are not.
-                let results = plan.pieces().iter().filter_map(|(range, _)| results.remove(range));
+                // The sub-transactions are in key order, but the ids of ranges are not.
+                let results = plan.sub_txns().iter().filter_map(|(range, _)| results.remove(range));
                 let mut txn = plan
                     .respond(branches, results.flat_map(|result| result.responses), accepted.base)
                     .ok()?;

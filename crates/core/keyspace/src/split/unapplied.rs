@@ -1,13 +1,13 @@
 //! The writes that a replica of a data range has committed and not applied (W7).
 //!
-//! A replica learns a decision from the root on its own node, or from a *note* in its own log:
+//! A replica learns a decision from the sequencer on its own node, or from a *resolution record* in its own log:
 //!
 //! ```text
-//!     log:    7 put a     8 put b     9 put c, note "7 and 8 follow revision 40"
+//!     log:    7 put a     8 put b     9 put c, resolution record "7 and 8 follow revision 40"
 //! ```
 //!
-//! A current replica finds the decision about write 7 in its root, before entry 9 exists. When entry 9 is committed, the root
-//! forgets the decision. So a late replica waits at write 7, and reads ahead until it finds the note.
+//! A current replica finds the decision about write 7 in its sequencer, before entry 9 exists. When entry 9 is committed, the sequencer
+//! forgets the decision. So a late replica waits at write 7, and reads ahead until it finds the resolution record.
 
 use std::collections::VecDeque;
 
@@ -22,16 +22,16 @@ pub(super) struct Unapplied {
     undecided: VecDeque<(WriteId, Summary)>,
     /// The last committed entry that the replica has seen.
     pub(super) committed: WriteId,
-    /// The last write that a committed note has mentioned.
-    pub(super) noted: WriteId,
-    /// The decisions about later writes.
-    pub(super) unnoted: Decisions,
+    /// The last write that a committed resolution record has mentioned.
+    pub(super) recorded: WriteId,
+    /// The known decisions about the writes after `recorded`.
+    pub(super) unrecorded: Decisions,
     /// The highest revision that a decision has given to a write.
     pub(super) revision: i64,
-    /// The term and epoch of the last void write that changes keys.
-    voided: Option<(u64, u64)>,
+    /// The term and epoch of the last aborted write that changes keys.
+    aborted: Option<(u64, u64)>,
     /// The writes that change the span.
-    resizes: VecDeque<WriteId>,
+    splits_and_merges: VecDeque<WriteId>,
 }
 
 impl Unapplied {
@@ -44,34 +44,34 @@ impl Unapplied {
     pub(super) fn commit(&mut self, id: WriteId, preamble: Option<Preamble>) {
         assert!(id > self.committed, "entries are committed in order");
         self.committed = id;
-        let Some(Preamble { write, note, resize }) = preamble else { return };
-        if resize.is_some() {
-            self.resizes.push_back(id);
+        let Some(Preamble { write, resolution, split_or_merge }) = preamble else { return };
+        if split_or_merge.is_some() {
+            self.splits_and_merges.push_back(id);
         }
-        // broken IgnoresNotes: let note = Decisions::default();
-        self.decide(&note);
-        // The log has these decisions now, so no later note needs to repeat them.
-        if let Some(last) = note.last()
-            && last > self.noted
+        // broken IgnoresResolutions: let resolution = Decisions::default();
+        self.decide(&resolution);
+        // The log has these decisions now, so no later resolution record needs to repeat them.
+        if let Some(last) = resolution.last()
+            && last > self.recorded
         {
-            self.noted = last;
-            self.unnoted = self.unnoted.beyond(last);
+            self.recorded = last;
+            self.unrecorded = self.unrecorded.beyond(last);
         }
         if let Some(summary) = write {
             self.undecided.push_back((id, summary));
         }
     }
 
-    /// Takes the decisions from a state of the root.
+    /// Takes the decisions from a state of the sequencer.
     pub(super) fn learn(&mut self, row: &RangeRow) {
-        let mut unnoted = std::mem::take(&mut self.unnoted);
-        let known = unnoted.last().unwrap_or(self.noted);
+        let mut unrecorded = std::mem::take(&mut self.unrecorded);
+        let known = unrecorded.last().unwrap_or(self.recorded);
         // A replica that receives no entries must not collect decisions for ever.
         if known < self.committed {
-            unnoted.append(row.unnoted.beyond(known));
+            unrecorded.append(row.unrecorded.beyond(known));
         }
-        self.decide(&unnoted);
-        self.unnoted = unnoted;
+        self.decide(&unrecorded);
+        self.unrecorded = unrecorded;
     }
 
     /// Takes the decisions about the next undecided writes, up to the first one that the list lacks.
@@ -82,7 +82,7 @@ impl Unapplied {
             if summary.changes_keys {
                 match decision {
                     Decision::After(base) => self.revision = base.0.saturating_add(1),
-                    Decision::Void => self.voided = Some((id.term, summary.epoch)),
+                    Decision::Aborted => self.aborted = Some((id.term, summary.epoch)),
                 }
             }
             self.decided.push_back((*id, decision));
@@ -96,12 +96,12 @@ impl Unapplied {
     }
 
     /// Whether the next entry is an accepted write that changes the span.
-    pub(super) fn is_resize(&self, id: WriteId) -> bool {
-        self.resizes.front() == Some(&id)
+    pub(super) fn is_split_or_merge(&self, id: WriteId) -> bool {
+        self.splits_and_merges.front() == Some(&id)
             && self
                 .decided
                 .front()
-                .is_some_and(|&(first, decision)| first == id && decision != Decision::Void)
+                .is_some_and(|&(first, decision)| first == id && decision != Decision::Aborted)
     }
 
     /// The replica applies an entry. Returns its decision if it is a write.
@@ -111,7 +111,7 @@ impl Unapplied {
             "W7: a write waits for its decision"
         );
         self.committed = self.committed.max(id);
-        self.resizes.retain(|&later| later > id);
+        self.splits_and_merges.retain(|&later| later > id);
         match self.decided.front() {
             Some(&(first, decision)) if first == id => {
                 self.decided.pop_front();
@@ -121,31 +121,31 @@ impl Unapplied {
         }
     }
 
-    /// The first run of undecided writes after `sent`, for the root.
-    pub(super) fn run_after(&self, sent: WriteId) -> Option<ReportedWrite> {
+    /// The first undecided write run after `sent`, for the sequencer.
+    pub(super) fn write_run_after(&self, sent: WriteId) -> Option<ReportedWrite> {
         let first = self.undecided.partition_point(|(id, _)| *id <= sent);
         let (id, summary) = self.undecided.get(first)?.clone();
-        let mut run = ReportedWrite {
+        let mut write_run = ReportedWrite {
             id,
-            follows_void: self.voided == Some((id.term, summary.epoch)),
+            follows_aborted: self.aborted == Some((id.term, summary.epoch)),
             previous: first.checked_sub(1).map(|at| self.undecided[at].0),
             summary,
             more: 0,
         };
         for (id, summary) in self.undecided.range(first + 1..) {
-            if !run.extend(*id, summary) {
+            if !write_run.extend(*id, summary) {
                 break;
             }
         }
-        Some(run)
+        Some(write_run)
     }
 
-    /// A note that makes all undecided writes void.
-    pub(super) fn void_all(&self) -> Decisions {
-        let mut note = self.unnoted.before(self.first_undecided().unwrap_or_default());
+    /// A resolution record that aborts all undecided writes.
+    pub(super) fn abort_all(&self) -> Decisions {
+        let mut resolution = self.unrecorded.before(self.first_undecided().unwrap_or_default());
         for (id, _) in &self.undecided {
-            note.push(*id, Decision::Void);
+            resolution.push(*id, Decision::Aborted);
         }
-        note
+        resolution
     }
 }

@@ -1,8 +1,8 @@
 //! Evaluates a request or a [`Subrequest`] on the leader of a data range (W3, W4, T1).
 //!
-//! The code is that of a keyspace with one range. But the draft reads leases, users and alarms from the root, and records
-//! what it assumes about them. Each result that depends on the state becomes a write, even if it changes nothing, so that
-//! the root checks the assumptions and gives it a place in the order.
+//! The code is the same as for a single-range keyspace. But the draft reads leases, users and alarms from the sequencer, and records what
+//! it assumes about them. Each result that depends on the state becomes a write, even if it changes nothing, so that the sequencer checks
+//! the assumptions and orders the result among the other writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::{self, Response as OpResponse};
 
 use super::messages::{
-    AttemptId, Denial, LeaseWork, Part, Preamble, Subrequest, Subresponse, Summary, Verdict,
+    AttemptId, Denial, Intent, LeaseWork, Preamble, PrepareResult, Subrequest, Subresponse, Summary,
 };
-use super::resize::Resize;
-use super::shares::PartSize;
-use super::{DataSpan, Decisions, holders, transaction};
+use super::shares::IntentSize;
+use super::split_or_merge::SplitOrMerge;
+use super::{DataSpan, Decisions, leased_ranges, transaction};
 use crate::admission::{Admitted, Refusal};
 use crate::error::Error;
 use crate::evaluate::{Evaluation, Outcome, execute};
@@ -28,7 +28,7 @@ use crate::kv::draft::Draft;
 use crate::kv::{check, delete, range, txn};
 use crate::request::{Command, Request, Response, header};
 
-/// A part may name this many bytes of deleted keys, however many ranges its transaction has. Otherwise the smallest deletions would
+/// An intent may name this many bytes of deleted keys, however many ranges its transaction has. Otherwise the smallest deletions would
 /// have to run alone.
 const NAMED_DELETION_BYTES_MIN: usize = 16 << 10;
 
@@ -39,11 +39,11 @@ pub(crate) struct WriteContext {
     pub(super) epoch: u64,
     /// The size of the other ranges, which counts for the quota.
     pub(super) other_bytes: u64,
-    /// The leader refuses parts of earlier attempts (T2).
+    /// The leader refuses intents of earlier attempts (T2).
     pub(super) next_attempt: AttemptId,
     /// The decisions that no proposal contains yet.
-    pub(super) note: Decisions,
-    /// Whether the keyspace has had a recovery whose bump the local root lacks.
+    pub(super) resolution: Decisions,
+    /// Whether the keyspace has had a recovery whose bump the local sequencer lacks.
     pub(super) awaits_bump: bool,
 }
 
@@ -65,7 +65,7 @@ impl WriteContext {
         let mut summary = Summary::default();
         let response = match self.execute(on, command, checks, &mut draft, &mut summary) {
             Ok(response) => Ok(response),
-            // These two errors depend on writes in flight or on the local root, and both may turn out to be wrong. So the root must
+            // These two errors depend on writes in flight or on the local sequencer, and both may turn out to be wrong. So the sequencer must
             // confirm them like any other result (W4).
             Err(Refusal::InState(error)) => Err(error),
             Err(Refusal::OverQuota) => {
@@ -98,8 +98,8 @@ impl WriteContext {
 
         // The admission has checked the permission only for those keys of a lease that are in this range (T6).
         summary.checked_leases = transaction::checked_leases(draft, command, checks, limits)?;
-        let held = holders::held(draft, &summary.checked_leases)?;
-        if !held.iter().all(|keys| self.has_all(keys)) {
+        let leased_spans = leased_ranges::spans_of(draft, &summary.checked_leases)?;
+        if !leased_spans.iter().all(|keys| self.has_all(keys)) {
             return Err(Refusal::Invalid(Error::NeedsCoordinator));
         }
 
@@ -129,7 +129,8 @@ impl WriteContext {
         claims: impl Iterator<Item = (u32, &'a Claim)>,
         checks: &mut Checks,
     ) -> Result<ClaimResults, Error> {
-        // This range may have gone back to a former holder. The bump will make all present tokens invalid anyway (G4).
+        // A recovery may have restored a former holder of the lock in this range. The bump will make all present tokens invalid anyway
+        // (G4).
         let awaits_bump = self.awaits_bump;
         // broken TrustsTokensBeforeBump: let awaits_bump = false;
         if awaits_bump {
@@ -144,7 +145,7 @@ impl WriteContext {
         draft.writing_at(self.basis.provisional, &on.config.limits)
     }
 
-    /// Turns a draft into a log entry, whose preamble has all that the root needs for its decision (W3).
+    /// Turns a draft into a log entry, whose preamble has all that the sequencer needs for its decision (W3).
     #[cfg_attr(feature = "broken", broken::variants)]
     fn finish(
         &self,
@@ -152,7 +153,7 @@ impl WriteContext {
         draft: Draft<'_>,
         response: Result<Response, Error>,
         summary: Summary,
-        resize: Option<Box<Resize>>,
+        split_or_merge: Option<Box<SplitOrMerge>>,
     ) -> Result<Outcome, Error> {
         assert!(response.is_ok() || draft.is_clean(), "W4: an error is a write without changes");
         // broken AnswersFailedCompareAlone: if response.is_err() { return Ok(Outcome::new(response, None)); }
@@ -172,7 +173,8 @@ impl WriteContext {
             attaches: attaches.into_iter().collect(),
             ..summary
         };
-        let preamble = Preamble { write: Some(summary), note: self.note.clone(), resize };
+        let preamble =
+            Preamble { write: Some(summary), resolution: self.resolution.clone(), split_or_merge };
         write_batch.preamble = Some(Box::new(preamble));
         Ok(Outcome::new(response, Some(write_batch)))
     }
@@ -190,23 +192,23 @@ impl WriteContext {
         let without_write =
             |result| Ok(Outcome::new(Ok(Response::Subrequest(Box::new(result))), None));
 
-        // 1. Each subrequest needs the verdict. One without a part asks for nothing else, except for the page of a merge.
-        let verdict = verdict(on, self, &draft, command, subrequest, checks)?;
-        let merge = subrequest.merge.as_deref().zip(verdict.merge.as_deref());
-        let (Some(part), Some(attempt)) = (&subrequest.part, subrequest.attempt) else {
+        // 1. Each subrequest needs the prepare result. One without an intent asks for nothing else, except for the page of a merge.
+        let prepare_result = prepare_result(on, self, &draft, command, subrequest, checks)?;
+        let merge = subrequest.merge.as_deref().zip(prepare_result.merge.as_deref());
+        let (Some(intent), Some(attempt)) = (&subrequest.intent, subrequest.attempt) else {
             let page = match merge {
                 Some((step, own)) => step.read_page(own, on)?.map(Box::new),
                 None => None,
             };
-            return without_write(Subresponse { verdict, page, ..Subresponse::default() });
+            return without_write(Subresponse { prepare_result, page, ..Subresponse::default() });
         };
 
-        // 2. The coordinator has chosen the branches from an earlier verdict, which must still hold (T1). All ranges must log their parts
-        //    in the same order, or the root would wait for ever (T2).
-        let is_unchanged = verdict == part.expected;
+        // 2. The coordinator has chosen the branches from an earlier prepare result, which must still hold (T1). All ranges must log their intents
+        //    in the same order, or the sequencer would wait for ever (T2).
+        let is_unchanged = prepare_result == intent.expected;
         // broken TrustsEarlierCompare: let is_unchanged = true;
         let is_in_order = attempt >= self.next_attempt;
-        // broken LogsPartsInAnyOrder: let is_in_order = true;
+        // broken LogsIntentsInAnyOrder: let is_in_order = true;
         if !is_unchanged || !is_in_order || merge.is_some_and(|(step, own)| !step.follows(own)) {
             return without_write(Subresponse { is_refused: true, ..Subresponse::default() });
         }
@@ -215,23 +217,23 @@ impl WriteContext {
             return Err(Error::TooManyRequests);
         }
 
-        // 3. The operations run. After a trial, or beyond the share, only their size remains (T7).
+        // 3. Run the operations. In a trial, or if they exceed the share, discard the changes and return only their size (T7).
         let mut result = Subresponse::default();
-        let size = run_within_share(&mut draft, subrequest, part, &mut result)?;
-        let fits = size.fits_into(part.share);
+        let size = run_within_share(&mut draft, subrequest, intent, &mut result)?;
+        let fits = size.fits_into(intent.share);
         // broken CommitsBeyondShare: let fits = true;
-        if part.is_trial || !fits {
-            let is_refused = !part.is_trial;
+        if intent.is_trial || !fits {
+            let is_refused = !intent.is_trial;
             return without_write(Subresponse {
                 is_refused,
-                verdict,
+                prepare_result,
                 size: Some(size),
                 ..Subresponse::default()
             });
         }
 
         // 4. The coordinator has checked the quota, but knows neither the writes in flight nor the values that puts keep. The write that
-        //    raises the alarm is no part, so the attempt fails.
+        //    raises the alarm is no intent, so the attempt fails.
         let growth_bytes = command.request.growth_bytes(limits) + draft.kept_bytes as u64;
         let size_bytes = (usage.size_bytes + growth_bytes).saturating_add(self.other_bytes);
         if growth_bytes > 0 && limits.quota_bytes.is_some_and(|quota| size_bytes >= quota) {
@@ -239,61 +241,66 @@ impl WriteContext {
             return self.finish(on, self.draft(on), Err(Error::NoSpace), summary, None);
         }
 
-        // 5. The part becomes a write, even if it only reads. So no other write of this range can come between its verdict and its revision.
-        assert!(!part.fails || draft.is_clean(), "T1: all parts of a failed transaction are empty");
+        // 5. The intent becomes a write, even if it only reads. So no other write of this range can come between its prepare result and its
+        //    revision.
+        assert!(
+            !intent.fails || draft.is_clean(),
+            "T1: all intents of a failed transaction are empty"
+        );
         result.header = header(draft.revision());
-        let resize = self.resize(subrequest, part, on.view)?.map(Box::new);
-        let is_possible = |resize: &Resize| {
-            draft.is_clean() && resize.moved_keys(&self.span, on.view, None).is_some()
+        let split_or_merge = self.split_or_merge(subrequest, intent, on.view)?.map(Box::new);
+        let is_possible = |split_or_merge: &SplitOrMerge| {
+            draft.is_clean() && split_or_merge.moved_keys(&self.span, on.view, None).is_some()
         };
-        if !resize.as_deref().is_none_or(is_possible) {
+        if !split_or_merge.as_deref().is_none_or(is_possible) {
             return Err(Error::NotCapable);
         }
         let summary = Summary { attempt: Some(attempt), ..Summary::default() };
-        self.finish(on, draft, Ok(Response::Subrequest(Box::new(result))), summary, resize)
+        self.finish(on, draft, Ok(Response::Subrequest(Box::new(result))), summary, split_or_merge)
     }
 
-    /// What a part does to the span and to the staged keys.
-    fn resize(
+    /// What an intent does to the span and to the staged keys.
+    fn split_or_merge(
         &self,
         subrequest: &Subrequest,
-        part: &Part,
+        intent: &Intent,
         view: &View,
-    ) -> Result<Option<Resize>, Error> {
+    ) -> Result<Option<SplitOrMerge>, Error> {
         if let Some(step) = &subrequest.merge {
-            return step.resize(&self.span, view);
+            return step.split_or_merge(&self.span, view);
         }
-        let Some(resize) = subrequest.resize.as_deref() else { return Ok(None) };
-        if part.fails {
+        let Some(split_or_merge) = subrequest.split_or_merge.as_deref() else { return Ok(None) };
+        if intent.fails {
             return Ok(None);
         }
-        // After a recovery, a range keeps a span that is correct already, or that a running split has given to it. No merge continues.
+        // After a recovery, a range keeps a span that is correct already, or that a running split has given to it. It drops the keys that a
+        // merge has staged.
         if subrequest.span_version.is_none()
-            && (resize.span == *self.span || subrequest.last_change < self.span.version)
+            && (split_or_merge.span == *self.span || subrequest.last_change < self.span.version)
         {
-            return Ok(Resize::dropping_staged(&self.span, view));
+            return Ok(SplitOrMerge::dropping_staged(&self.span, view));
         }
-        Ok(Some(resize.clone()))
+        Ok(Some(split_or_merge.clone()))
     }
 }
 
 /// Everything in this range that determines what a transaction does (T1).
-fn verdict(
+fn prepare_result(
     on: &Evaluation<'_>,
     context: &WriteContext,
     draft: &Draft<'_>,
     command: &Command,
     subrequest: &Subrequest,
     checks: &mut Checks,
-) -> Result<Verdict, Error> {
+) -> Result<PrepareResult, Error> {
     let records = draft.before();
     let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
-    let checked = subrequest.piece.examine(draft, &lease_exists)?;
+    let checked = subrequest.sub_txn.examine(draft, &lease_exists)?;
     let denial = denial(draft, command, &subrequest.leases, checks)?;
     let merge =
-        subrequest.merge.as_ref().map(|step| step.verdict(&context.span, on)).transpose()?;
+        subrequest.merge.as_ref().map(|step| step.prepare_result(&context.span, on)).transpose()?;
     let claims = subrequest.claims.iter().map(|(&position, claim)| (position, claim));
-    Ok(Verdict::new(checked, denial, merge, context.examine_claims(draft, claims, checks)?))
+    Ok(PrepareResult::new(checked, denial, merge, context.examine_claims(draft, claims, checks)?))
 }
 
 /// Checks the permissions for the keys that leases have in this range (T6). The coordinator has checked all others.
@@ -303,7 +310,7 @@ fn denial(
     work: &LeaseWork,
     checks: &mut Checks,
 ) -> Result<Option<Denial>, Error> {
-    // These requests never run. They need exactly the permissions in question.
+    // These requests are only authorized, and never executed. They need exactly the permissions that must be checked.
     let mut requests = Vec::new();
     for &id in &work.writes {
         requests.push(Request::LeaseRevoke(pb::LeaseRevokeRequest { id }));
@@ -327,22 +334,22 @@ fn denial(
     Ok(None)
 }
 
-/// Evaluates a part, and returns its size. If that exceeds its share, `result` is incomplete.
+/// Evaluates an intent, and returns its size. If that exceeds its share, `result` is incomplete.
 fn run_within_share(
     draft: &mut Draft<'_>,
     subrequest: &Subrequest,
-    part: &Part,
+    intent: &Intent,
     result: &mut Subresponse,
-) -> Result<PartSize, Error> {
-    if part.fails {
-        return Ok(PartSize::default());
+) -> Result<IntentSize, Error> {
+    if intent.fails {
+        return Ok(IntentSize::default());
     }
     let named_bytes = draft.named_deletion_bytes;
-    let share = named_bytes / part.ranges.max(1) as usize;
+    let share = named_bytes / intent.ranges.max(1) as usize;
     draft.named_deletion_bytes = share.max(named_bytes.min(NAMED_DELETION_BYTES_MIN));
-    draft.response_bytes_max = usize::try_from(part.share.returned_bytes).unwrap_or(usize::MAX);
+    draft.response_bytes_max = usize::try_from(intent.share.returned_bytes).unwrap_or(usize::MAX);
     run(draft, subrequest, result)?;
-    Ok(PartSize {
+    Ok(IntentSize {
         returned_bytes: draft.returned_bytes() as u64,
         kept_bytes: draft.kept_bytes as u64,
     })
@@ -354,10 +361,10 @@ fn run(
     subrequest: &Subrequest,
     result: &mut Subresponse,
 ) -> Result<(), Error> {
-    // No correct coordinator sends such a part, and a draft would not accept its changes.
+    // No correct coordinator sends such an intent, and a draft would not accept its changes.
     let positions = subrequest.running().map(|(position, _)| position);
     let revokes_and_writes =
-        subrequest.leases.revokes.is_some() && !subrequest.piece.operations.is_empty();
+        subrequest.leases.revokes.is_some() && !subrequest.sub_txn.operations.is_empty();
     if revokes_and_writes || !positions.is_sorted_by(|one, next| one < next) {
         return Err(Error::NotCapable);
     }

@@ -72,7 +72,7 @@ impl CommitClock {
         Ok(Self { latest_ms, commit_wait: CommitWaitSetting::stored(&Draft::new(view, None))? })
     }
 
-    pub(crate) fn follow(&mut self, setting: CommitWaitSetting) {
+    pub(crate) fn handle_setting(&mut self, setting: CommitWaitSetting) {
         self.commit_wait = self.commit_wait.or_newer(setting);
     }
 

@@ -8,7 +8,7 @@
 //! | 40 | 14:02:59.998 |
 //! | 43 | 14:03:00.004 |
 //!
-//! Here a read at 14:03 uses revision 42. All functions of this module take a view of the first range: the root, or the only one.
+//! Here a read at 14:03 uses revision 42. All functions of this module take a view of the first range: the sequencer, or the only one.
 //!
 //! INVARIANT: Times never decrease. If the clock of a leader is behind the latest time, it repeats that time.
 //!
@@ -33,7 +33,7 @@ use mvcc::{Batch, Revision, View};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
-use crate::{meta, protection};
+use crate::{meta, protected_revision};
 pub(crate) use clock::{CommitClock, Stamp, TimeSource, stamp};
 pub(crate) use table::check;
 use table::{Table, TimeStep};
@@ -175,7 +175,7 @@ fn oldest_needed(view: &View, batch: &Batch) -> Result<Revision, Error> {
     let compacted = Revision(row[..].try_into().map_or(0, i64::from_be_bytes));
     let (compacted, keep_from) = match batch.compact {
         Some(revision) => (revision, batch.keep_from),
-        None => (compacted, protection::keep_from(&Draft::new(view, None))?),
+        None => (compacted, protected_revision::keep_from(&Draft::new(view, None))?),
     };
     Ok(keep_from.map_or(compacted, |from| from.min(compacted)))
 }

@@ -13,7 +13,7 @@ use super::*;
 use crate::split::history::{Builder, Cut};
 use crate::{Config, Evaluated, Expected, Limits, Long, Machine, Origin, Request, check_state};
 
-/// A root, and the expected time of each revision.
+/// A sequencer, and the expected time of each revision.
 struct Replica {
     state: State<MemEngine>,
     recorder: Recorder,
@@ -123,7 +123,7 @@ fn a_copy_keeps_the_times() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 #[test]
-fn an_import_refuses_a_damaged_table() {
+fn an_import_refuses_a_corrupt_table() {
     let longer = Replica::with_steps(3 * PAGE_STEPS).state.view();
     for row in [
         (Bytes::from(HEAD), None),

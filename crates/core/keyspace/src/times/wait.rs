@@ -35,9 +35,9 @@ fn drift(measured: Duration) -> Duration {
 /// Two times since 1970, between which the true time lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interval {
-    /// This time has passed.
+    /// The true time is at least this.
     pub earliest: Duration,
-    /// No later time has come.
+    /// The true time is at most this.
     pub latest: Duration,
 }
 

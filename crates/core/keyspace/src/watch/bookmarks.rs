@@ -163,7 +163,7 @@ impl Bookmarks {
     /// All watches have received their events up to this revision.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn complete_up_to(&mut self, revision: i64) {
-        // A hub that lags knows less than the previous one. Its revision may still be news for the watches that were created since.
+        // A hub that lags knows less than the previous one. Its revision may still be new to the watches that were created since.
         let goes_back = revision < self.progress.1;
         // broken BookmarksFollowLaggingHub: let goes_back = false;
         if goes_back {

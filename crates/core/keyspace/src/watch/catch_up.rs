@@ -22,7 +22,7 @@ use super::work::Work;
 /// The maximum number of watchers that read a window together. The rest of a cohort reads it later.
 const READERS_MAX: usize = 4096;
 
-/// For what the hub reads history.
+/// What the hub reads history for.
 pub(super) enum Reading {
     Window(Window),
     Fragment(Fragment),

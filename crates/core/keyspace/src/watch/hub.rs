@@ -74,7 +74,7 @@ pub(super) struct Watcher {
     pub(super) state: WatcherState,
     /// The requested start, or else the newest revision at its creation. It gets no progress notification below that.
     pub(super) start: Revision,
-    /// In a split keyspace, the root's compacted revision at its creation.
+    /// In a split keyspace, the sequencer's compacted revision at its creation.
     pub(super) compacted: Revision,
     pub(super) fragment: bool,
     /// Its approximate memory.
@@ -510,7 +510,7 @@ impl Hub {
         Ok(())
     }
 
-    /// The same for the [`Bookmarks`] of the node that forwards the stream. That node does not pass it on.
+    /// Like `progress`, but for the [`Bookmarks`] of the node that forwards the stream. That node does not pass the notification on.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -523,7 +523,7 @@ impl Hub {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn send_progress(&mut self, key: StreamKey, id: i64) -> bool {
         let revision = self.revision;
-        // broken ReportsRootRevisionAsProgress: let revision = self.newest();
+        // broken ReportsSequencerRevisionAsProgress: let revision = self.newest();
         let stream = &mut self.streams[key];
         while stream.future.first().is_some_and(|(start, _)| *start <= revision) {
             stream.future.pop_first();
@@ -545,7 +545,7 @@ impl Hub {
     }
 
     /// Sends progress notifications to all watchers that have requested them and have received nothing else since the
-    /// last deadline of their stream. Stops waiting for silent ranges, and repeats failed [queries](Hub::next_query).
+    /// last deadline of their stream. Stops waiting for silent ranges, and retries failed [queries](Hub::next_query).
     pub fn tick(&mut self, now: Duration) {
         if let Some(ranges) = &mut self.ranges {
             ranges.tick(now);

@@ -31,7 +31,7 @@ pub enum Kind {
         compacted: Revision,
     },
     /// The watch was cancelled because its events of one revision do not fit into a message. To a client this looks like a
-    /// compaction, so it reads the keys again instead of repeating the watch.
+    /// compaction, so it reads the keys again instead of retrying the watch.
     TooLarge {
         /// The watch has received all events before this revision.
         revision: Revision,

@@ -1,6 +1,6 @@
 //! Compares the state machine with a simple model of etcd. Both receive the same random requests, and all responses
 //! must be equal. Meanwhile proposals are applied late, retracted, or lost with the leadership, and followers write
-//! checkpoints and restart.
+//! flushes and restart.
 
 use crate::support::Leader;
 use crate::support::cluster::{Cluster, Counts, Profile};
@@ -28,7 +28,7 @@ fn run(seeds: std::ops::Range<u64>, profile: &Profile) -> Counts {
         total.retracted += cluster.counts.retracted;
         total.lost += cluster.counts.lost;
         total.compacted += cluster.counts.compacted;
-        total.checkpoints += cluster.counts.checkpoints;
+        total.flushes += cluster.counts.flushes;
         total.collections += cluster.counts.collections;
         total.restarts += cluster.counts.restarts;
     }
@@ -54,7 +54,7 @@ fn several_proposals_are_in_flight() {
 fn proposals_are_retracted_and_lost() {
     let total = run(2000..2150, &Profile { in_flight_max: 12, failures: true });
     assert!(total.retracted > 500 && total.lost > 100, "{total:?}");
-    assert!(total.checkpoints > 500 && total.collections > 50, "{total:?}");
+    assert!(total.flushes > 500 && total.collections > 50, "{total:?}");
     assert!(total.restarts > 100, "{total:?}");
 }
 

@@ -1,5 +1,5 @@
-//! An explicit-state model of the first split: the only range W of a keyspace becomes the root,
-//! and its log entry S gives all keys to one data range, the *heir*. [`Rule`] lists the rules.
+//! An explicit-state model of the first split: the only range W of a keyspace becomes the sequencer,
+//! and its log entry S gives all keys to one data range, the *right-hand range*. [`Rule`] lists the rules.
 //!
 //! There are three nodes, one key, one lease and two requests. S comes between or after the
 //! requests; the large model, an ignored test, also puts S first. Nodes crash any number of times,
@@ -14,7 +14,7 @@
 //! durable at once. Other applied state becomes durable only with S.
 //!
 //! Not modelled: terms, stale leaders, delayed messages, steps that overlap on one node, snapshots
-//! from before S, membership changes, compaction, epochs, notes, void writes and time. The heir has
+//! from before S, membership changes, compaction, epochs, resolution records, aborted writes and time. The right-hand range has
 //! at most one undecided write. The model shares no code with the implementation.
 
 #![expect(clippy::disallowed_types, reason = "the search visits all states, in any order")]
@@ -27,29 +27,29 @@ enum Rule {
     LeaderPauses,
     /// A new leader applies its whole log before it evaluates.
     NewLeaderApplies,
-    /// A node has a replica of the heir before it applies S.
-    HeirExists,
-    /// One disk write changes both W and the heir.
+    /// A node has a replica of the right-hand range before it applies S.
+    RightHandExists,
+    /// One disk write changes both W and the right-hand range.
     AtomicWrite,
-    /// That write is durable before the heir uses its log.
+    /// That write is durable before the right-hand range uses its log.
     DurableWrite,
-    /// The heir's row comes from the state in which S is applied.
+    /// The right-hand range's row comes from the state in which S is applied.
     RowAtApply,
-    /// The holders of leases come from the state in which S is applied.
-    HoldersAtApply,
-    /// S does not change an heir that has data.
-    HeirKeepsData,
-    /// If W skips S by a snapshot, the local heir stays blank.
-    HeirStaysBlank,
-    /// W sends no snapshot that contains S before the heir has committed an entry.
+    /// The ranges with leased keys come from the state in which S is applied.
+    LeasedRangesAtApply,
+    /// S does not change a right-hand range that has data.
+    RightHandKeepsData,
+    /// If W skips S by a snapshot, the local right-hand range stays uninitialized.
+    RightHandStaysUninitialized,
+    /// W sends no snapshot that contains S before the right-hand range has committed an entry.
     SnapshotWaits,
-    /// A blank heir votes.
-    BlankVotes,
-    /// A blank heir accepts a snapshot, even if the local W has not reached S.
-    BlankAcceptsSnapshot,
+    /// An uninitialized right-hand range votes.
+    UninitializedVotes,
+    /// An uninitialized right-hand range accepts a snapshot, even if the local W has not reached S.
+    UninitializedAcceptsSnapshot,
     /// A reader takes the role of W from the view that it reads.
     OneView,
-    /// A reader asks only an heir that has reached the revision of its row.
+    /// A reader asks only a right-hand range that has reached the revision of its row.
     ReaderChecksRow,
 }
 
@@ -85,11 +85,11 @@ fn is_leased(keys: History) -> bool {
 enum Entry {
     /// A change that W has evaluated as the only range, with its revision.
     Write(Request, usize),
-    /// A revocation that has found no key or no holder.
+    /// A revocation that has found no key, or no range with leased keys.
     DropLease,
     /// S. Only broken variants use the keys that the leader had applied when it proposed S.
     Split(History),
-    /// The root numbers the write at this index of the heir's log.
+    /// The sequencer numbers the write at this index of the right-hand range's log.
     Decide(Request, u8),
 }
 
@@ -98,16 +98,16 @@ enum Entry {
 struct View {
     keys: History,
     revision: usize,
-    /// The last revision of the heir. Only a root has this row.
+    /// The last revision of the right-hand range. Only a sequencer has this row.
     row: Option<usize>,
-    heir_holds_lease: bool,
+    right_hand_holds_lease: bool,
 }
 
 const W: usize = 0;
-const HEIR: usize = 1;
-/// The heir's log index for the state that S creates.
-const FOUNDED: u8 = 1;
-/// The index of the empty entry of the heir's first leader. Writes follow it.
+const RIGHT_HAND: usize = 1;
+/// The right-hand range's log index for the state that S creates.
+const BOOTSTRAPPED: u8 = 1;
+/// The index of the empty entry of the right-hand range's first leader. Writes follow it.
 const FIRST_ENTRY: u8 = 2;
 
 /// Log indexes. The log may be truncated up to `durable`.
@@ -123,7 +123,7 @@ struct Replica {
 struct Node {
     is_lost: bool,
     replicas: [Replica; 2],
-    /// The data of the heir, unless it is blank.
+    /// The data of the right-hand range, unless it is uninitialized.
     keys: Option<History>,
     durable_keys: Option<History>,
     /// The leader of W evaluates nothing until it has applied its whole log.
@@ -131,11 +131,15 @@ struct Node {
 }
 
 impl Node {
-    fn found_heir(&mut self, keys: History, is_durable: bool) {
+    fn bootstrap_right_hand(&mut self, keys: History, is_durable: bool) {
         (self.keys, self.durable_keys) = (Some(keys), is_durable.then_some(keys));
-        if self.replicas[HEIR].last == 0 {
-            self.replicas[HEIR] =
-                Replica { leads: false, last: FOUNDED, applied: FOUNDED, durable: FOUNDED };
+        if self.replicas[RIGHT_HAND].last == 0 {
+            self.replicas[RIGHT_HAND] = Replica {
+                leads: false,
+                last: BOOTSTRAPPED,
+                applied: BOOTSTRAPPED,
+                durable: BOOTSTRAPPED,
+            };
         }
     }
 
@@ -167,7 +171,7 @@ impl State {
         self.nodes[at].replicas[W].last += 1;
     }
 
-    /// The index of the heir's first write that W's log has not decided up to `last`.
+    /// The index of the right-hand range's first write that W's log has not decided up to `last`.
     fn undecided(&self, last: u8) -> u8 {
         self.entries(last).fold(FIRST_ENTRY + 1, |next, entry| {
             next + u8::from(matches!(entry, Entry::Decide(..)))
@@ -176,12 +180,12 @@ impl State {
 }
 
 /// Takes the name of a step, whether the step must happen eventually, and its effect.
-type Step<'a> = dyn FnMut(&'static str, bool, &dyn Fn(&mut State)) + 'a;
+type StepVisitor<'a> = dyn FnMut(&'static str, bool, &dyn Fn(&mut State)) + 'a;
 
 struct Model {
     requests: [Request; 2],
     without: Option<Rule>,
-    /// S follows at least one request, and the heir applies its entries without delay.
+    /// S follows at least one request, and the right-hand range applies its entries without delay.
     is_small: bool,
 }
 
@@ -202,12 +206,12 @@ impl Model {
                     let keys = std::mem::take(&mut view.keys);
                     let source = |rule| if self.has(rule) { keys } else { proposed };
                     view.row = Some(last_revision(source(Rule::RowAtApply)));
-                    view.heir_holds_lease = is_leased(source(Rule::HoldersAtApply));
+                    view.right_hand_holds_lease = is_leased(source(Rule::LeasedRangesAtApply));
                 }
                 Entry::Decide(request, _) => {
                     view.revision += 1;
                     view.row = Some(view.revision);
-                    view.heir_holds_lease |= request == Request::PutWithLease;
+                    view.right_hand_holds_lease |= request == Request::PutWithLease;
                 }
             }
         }
@@ -218,25 +222,31 @@ impl Model {
     fn next_request(&self, s: &State, last: u8) -> Option<(Request, bool)> {
         let done = s.entries(last).filter(|entry| !matches!(entry, Entry::Split(_))).count();
         let (request, view) = (*self.requests.get(done)?, self.view(s, last));
-        Some((request, request != Request::Revoke || view.heir_holds_lease || is_leased(view.keys)))
+        Some((
+            request,
+            request != Request::Revoke || view.right_hand_holds_lease || is_leased(view.keys),
+        ))
     }
 
-    fn evaluate(&self, s: &State, at: usize, step: &mut Step<'_>) {
-        let [w, heir] = s.nodes[at].replicas;
+    fn evaluate(&self, s: &State, at: usize, step: &mut StepVisitor<'_>) {
+        let [w, right_hand] = s.nodes[at].replicas;
         let (view, overlay) = (self.view(s, w.applied), self.view(s, w.last));
-        let is_idle =
-            heir.leads && heir.applied == heir.last && heir.last + 1 == s.undecided(w.applied);
+        let is_idle = right_hand.leads
+            && right_hand.applied == right_hand.last
+            && right_hand.last + 1 == s.undecided(w.applied);
         if is_idle
             && view.row.is_some()
             && matches!(self.next_request(s, w.applied), Some((_, true)))
         {
-            step("heir proposes", true, &|s| s.nodes[at].replicas[HEIR].last += 1);
+            step("right-hand range proposes", true, &|s| {
+                s.nodes[at].replicas[RIGHT_HAND].last += 1
+            });
         }
         if !w.leads || s.nodes[at].is_paused {
             return;
         }
         if overlay.row.is_none() && (w.last > 0 || !self.is_small) {
-            let is_used = !self.has(Rule::RowAtApply) || !self.has(Rule::HoldersAtApply);
+            let is_used = !self.has(Rule::RowAtApply) || !self.has(Rule::LeasedRangesAtApply);
             step("W proposes S", true, &|s| {
                 s.propose(at, Entry::Split(if is_used { view.keys } else { History::default() }));
                 s.nodes[at].is_paused = self.has(Rule::LeaderPauses);
@@ -246,13 +256,13 @@ impl Model {
         let entry = match self.next_request(s, w.last) {
             Some((_, false)) => Entry::DropLease,
             Some((request, _)) if view.row.is_none() => Entry::Write(request, overlay.revision + 1),
-            Some((request, _)) if index <= s.committed[HEIR] => Entry::Decide(request, index),
+            Some((request, _)) if index <= s.committed[RIGHT_HAND] => Entry::Decide(request, index),
             _ => return,
         };
         step("W proposes", true, &|s| s.propose(at, entry));
     }
 
-    fn apply_in_w(&self, s: &State, at: usize, step: &mut Step<'_>) {
+    fn apply_in_w(&self, s: &State, at: usize, step: &mut StepVisitor<'_>) {
         let w = s.nodes[at].replicas[W];
         if w.applied >= w.last.min(s.committed[W]) {
             return;
@@ -264,20 +274,22 @@ impl Model {
         if is_split && self.has(Rule::DurableWrite) {
             node.replicas[W].durable = w.applied + 1;
         }
-        if is_split && !self.has(Rule::HeirExists) {
-            step("W applies S without an heir", false, &|s| s.nodes[at] = node);
+        if is_split && !self.has(Rule::RightHandExists) {
+            step("W applies S without a right-hand range", false, &|s| s.nodes[at] = node);
         }
-        if is_split && (node.keys.is_none() || !self.has(Rule::HeirKeepsData)) {
+        if is_split && (node.keys.is_none() || !self.has(Rule::RightHandKeepsData)) {
             let is_durable = self.has(Rule::AtomicWrite) && self.has(Rule::DurableWrite);
-            node.found_heir(self.view(s, w.applied).keys, is_durable);
+            node.bootstrap_right_hand(self.view(s, w.applied).keys, is_durable);
         }
         step(if is_split { "W applies S" } else { "W applies" }, true, &|s| s.nodes[at] = node);
     }
 
-    fn apply_in_heir(&self, s: &State, at: usize, step: &mut Step<'_>) {
-        let Node { replicas: [w, heir], keys: Some(mut keys), .. } = s.nodes[at] else { return };
-        let next = heir.applied + 1;
-        if next > heir.last.min(s.committed[HEIR]) || next >= s.undecided(w.applied) {
+    fn apply_in_right_hand(&self, s: &State, at: usize, step: &mut StepVisitor<'_>) {
+        let Node { replicas: [w, right_hand], keys: Some(mut keys), .. } = s.nodes[at] else {
+            return;
+        };
+        let next = right_hand.applied + 1;
+        if next > right_hand.last.min(s.committed[RIGHT_HAND]) || next >= s.undecided(w.applied) {
             return;
         }
         for (entry, applied) in s.entries(w.applied).zip(1..) {
@@ -287,28 +299,28 @@ impl Model {
                 keys[self.view(s, applied).revision - 1] = Some(request);
             }
         }
-        step("heir applies", true, &|s| {
-            (s.nodes[at].keys, s.nodes[at].replicas[HEIR].applied) = (Some(keys), next)
+        step("right-hand range applies", true, &|s| {
+            (s.nodes[at].keys, s.nodes[at].replicas[RIGHT_HAND].applied) = (Some(keys), next)
         });
     }
 
     fn catch_up(&self, s: &mut State) {
         // A replica can lag by the empty entry and one write.
         for at in [0, 0, 1, 1, 2, 2] {
-            self.apply_in_heir(&{ *s }, at, &mut |_, _, change| change(s));
+            self.apply_in_right_hand(&{ *s }, at, &mut |_, _, change| change(s));
         }
     }
 
-    fn elect(&self, s: &State, at: usize, range: usize, step: &mut Step<'_>) {
+    fn elect(&self, s: &State, at: usize, range: usize, step: &mut StepVisitor<'_>) {
         let Replica { last, applied, .. } = s.nodes[at].replicas[range];
         let has_data = |node: &Node| range == W || node.keys.is_some();
-        let voters = s.live().filter(|node| has_data(node) || self.has(Rule::BlankVotes));
+        let voters = s.live().filter(|node| has_data(node) || self.has(Rule::UninitializedVotes));
         let votes =
             voters.filter(|node| node.replicas[range].last.min(s.committed[range]) <= last).count();
         if votes < 2 || !has_data(&s.nodes[at]) || s.live().any(|node| node.replicas[range].leads) {
             return;
         }
-        step(["W elects", "heir elects"][range], true, &|s| {
+        step(["W elects", "right-hand range elects"][range], true, &|s| {
             for node in &mut s.nodes {
                 node.replicas[range].last = node.replicas[range].last.min(last);
             }
@@ -317,19 +329,19 @@ impl Model {
                 s.log[usize::from(last)..].fill(None);
                 s.nodes[at].is_paused = applied < last && self.has(Rule::NewLeaderApplies);
             } else {
-                s.nodes[at].replicas[HEIR].last = last.max(FIRST_ENTRY);
+                s.nodes[at].replicas[RIGHT_HAND].last = last.max(FIRST_ENTRY);
             }
         });
     }
 
-    fn replicate(&self, s: &State, at: usize, range: usize, step: &mut Step<'_>) {
+    fn replicate(&self, s: &State, at: usize, range: usize, step: &mut StepVisitor<'_>) {
         let Some(from) = s.live().find(|node| node.replicas[range].leads) else { return };
         let (Replica { last, applied, durable, .. }, mut node) =
             (from.replicas[range], s.nodes[at]);
         let held = node.replicas[range].last;
-        if held < last && (range == W || held >= FOUNDED) {
+        if held < last && (range == W || held >= BOOTSTRAPPED) {
             // Progress must not depend on entries that the leader may have truncated.
-            step(["W appends", "heir appends"][range], held >= durable, &|s| {
+            step(["W appends", "right-hand range appends"][range], held >= durable, &|s| {
                 (s.nodes[at].replicas[range].last, s.committed[range]) = (last, last);
             });
         }
@@ -337,26 +349,27 @@ impl Model {
             return;
         }
         node.replicas[range] = Replica { leads: false, last: applied, applied, durable: applied };
-        let is_root = self.view(s, node.replicas[W].applied).row.is_some();
-        if range == HEIR && (is_root || self.has(Rule::BlankAcceptsSnapshot)) {
+        let is_sequencer = self.view(s, node.replicas[W].applied).row.is_some();
+        if range == RIGHT_HAND && (is_sequencer || self.has(Rule::UninitializedAcceptsSnapshot)) {
             (node.keys, node.durable_keys) = (from.keys, from.keys);
-            step("heir installs a snapshot", held < durable, &|s| s.nodes[at] = node);
+            step("right-hand range installs a snapshot", held < durable, &|s| s.nodes[at] = node);
         }
-        // The sender learns of the heir's commit from its local replica of the heir.
-        let may_send = from.replicas[HEIR].applied >= FIRST_ENTRY || !self.has(Rule::SnapshotWaits);
-        if range == W && is_root && may_send {
-            if node.keys.is_none() && !self.has(Rule::HeirStaysBlank) {
-                node.found_heir(History::default(), true);
+        // The sender learns of the right-hand range's commit from its local replica of the right-hand range.
+        let may_send =
+            from.replicas[RIGHT_HAND].applied >= FIRST_ENTRY || !self.has(Rule::SnapshotWaits);
+        if range == W && is_sequencer && may_send {
+            if node.keys.is_none() && !self.has(Rule::RightHandStaysUninitialized) {
+                node.bootstrap_right_hand(History::default(), true);
             }
             step("W installs a snapshot", held < durable, &|s| s.nodes[at] = node);
         }
     }
 
-    fn steps(&self, s: &State, at: usize, step: &mut Step<'_>) {
+    fn steps(&self, s: &State, at: usize, step: &mut StepVisitor<'_>) {
         self.evaluate(s, at, step);
         self.apply_in_w(s, at, step);
-        self.apply_in_heir(s, at, step);
-        for range in [W, HEIR] {
+        self.apply_in_right_hand(s, at, step);
+        for range in [W, RIGHT_HAND] {
             self.elect(s, at, range, step);
             self.replicate(s, at, range, step);
         }
@@ -476,16 +489,16 @@ fn each_rule_is_needed() {
     for (rule, requests, violation) in [
         (Rule::LeaderPauses, PUTS, Violation::WrongRead),
         (Rule::NewLeaderApplies, PUTS, Violation::WrongRead),
-        (Rule::HeirExists, PUTS, Violation::LostWrite),
+        (Rule::RightHandExists, PUTS, Violation::LostWrite),
         (Rule::AtomicWrite, PUTS, Violation::LostWrite),
         (Rule::DurableWrite, UNUSED_LEASE, Violation::LostWrite),
         (Rule::RowAtApply, PUTS, Violation::MissedEvent),
-        (Rule::HoldersAtApply, USED_LEASE, Violation::KeyOutlivesLease),
-        (Rule::HeirKeepsData, PUTS, Violation::LostWrite),
-        (Rule::HeirStaysBlank, PUTS, Violation::LostWrite),
+        (Rule::LeasedRangesAtApply, USED_LEASE, Violation::KeyOutlivesLease),
+        (Rule::RightHandKeepsData, PUTS, Violation::LostWrite),
+        (Rule::RightHandStaysUninitialized, PUTS, Violation::LostWrite),
         (Rule::SnapshotWaits, UNUSED_LEASE, Violation::LostWrite),
-        (Rule::BlankVotes, PUTS, Violation::Stuck),
-        (Rule::BlankAcceptsSnapshot, PUTS, Violation::Stuck),
+        (Rule::UninitializedVotes, PUTS, Violation::Stuck),
+        (Rule::UninitializedAcceptsSnapshot, PUTS, Violation::Stuck),
         (Rule::OneView, PUTS, Violation::WrongRead),
         (Rule::ReaderChecksRow, PUTS, Violation::WrongRead),
     ] {

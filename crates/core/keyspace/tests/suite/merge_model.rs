@@ -2,7 +2,7 @@
 //! shows them all with the last one. [`Rule`] lists the rules.
 //!
 //! R begins with three keys. Clients change or delete them twice, and compact at any time. The operator asks for two merges, one
-//! after the other. At any time, the root may forget its attempt, a former leader of L may answer from an older state, and a snapshot
+//! after the other. At any time, the sequencer may forget its attempt, a former leader of L may answer from an older state, and a snapshot
 //! may replace the state of L.
 //!
 //! In every state, the keys that the ranges show are compared with those of a single etcd.
@@ -24,11 +24,11 @@ enum Rule {
     NoEvents,
     /// R has the same revision in all steps.
     SameRevision,
-    /// R refuses its part if it has changed since it has sent the keys.
-    RightChecksVerdict,
+    /// R refuses its intent if it has changed since it has sent the keys.
+    RightChecksPrepareResult,
     /// L takes only the keys that follow its staged ones.
     LeftChecksCursor,
-    /// R evaluates nothing after its part of the last step.
+    /// R evaluates nothing after its intent of the last step.
     RightStops,
     /// L drops the staged keys when the merge is refused.
     RefusalDrops,
@@ -75,7 +75,7 @@ enum Attempt {
     Asked(Cursor),
     /// R has sent a page, or has none.
     Read(Option<Page>),
-    /// Both ranges have committed their parts.
+    /// Both ranges have committed their intents.
     Committed(Option<Page>),
 }
 
@@ -119,7 +119,7 @@ impl Model {
 
     fn commit(&self, s: &State, page: Option<Page>) -> Attempt {
         let Some(sent) = page else { return Attempt::Committed(None) };
-        let is_unchanged = sent.revision == s.writes || !self.has(Rule::RightChecksVerdict);
+        let is_unchanged = sent.revision == s.writes || !self.has(Rule::RightChecksPrepareResult);
         let follows = sent.after == s.cursor || !self.has(Rule::LeftChecksCursor);
         if is_unchanged && follows { Attempt::Committed(page) } else { Attempt::None }
     }
@@ -154,9 +154,9 @@ impl Model {
             all.push((name, next));
         };
 
-        // A write that follows a part in the log of R takes effect after its decision. Unless R stops, it also follows the last part.
-        let is_before_parts = !matches!(s.attempt, Attempt::Committed(_));
-        if s.writes < WRITES && (is_before_parts || !self.has(Rule::RightStops)) {
+        // A write that follows an intent in the log of R takes effect after its decision. Unless R stops, it also follows the last intent.
+        let is_before_intents = !matches!(s.attempt, Attempt::Committed(_));
+        if s.writes < WRITES && (is_before_intents || !self.has(Rule::RightStops)) {
             for key in 0..KEYS {
                 for version in [Some(s.writes + 1), None] {
                     step("write", &|s| {
@@ -172,7 +172,7 @@ impl Model {
             }
         }
         step("compaction", &|s| s.has_events = false);
-        step("the root forgets the attempt", &|s| s.attempt = Attempt::None);
+        step("the sequencer forgets the attempt", &|s| s.attempt = Attempt::None);
         if !self.has(Rule::SnapshotHasStaged) {
             step("snapshot", &|s| s.left = Keys::default());
         }
@@ -185,7 +185,7 @@ impl Model {
             Attempt::Asked(after) => {
                 step("R reads", &|s| s.attempt = Attempt::Read(self.read(s, after)));
             }
-            Attempt::Read(page) => step("parts", &|s| s.attempt = self.commit(s, page)),
+            Attempt::Read(page) => step("intents", &|s| s.attempt = self.commit(s, page)),
             Attempt::Committed(page) => step("decision", &|s| self.decide(s, page)),
         }
         all
@@ -241,7 +241,7 @@ fn each_rule_is_needed() {
         (Rule::SnapshotHasStaged, Violation::WrongKeys),
         (Rule::NoEvents, Violation::MissedEvent),
         (Rule::SameRevision, Violation::WrongKeys),
-        (Rule::RightChecksVerdict, Violation::WrongKeys),
+        (Rule::RightChecksPrepareResult, Violation::WrongKeys),
         (Rule::LeftChecksCursor, Violation::WrongKeys),
         (Rule::RightStops, Violation::WrongKeys),
         (Rule::RefusalDrops, Violation::Garbage),

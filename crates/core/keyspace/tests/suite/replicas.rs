@@ -56,7 +56,7 @@ fn begin_check(leader: &mut Leader) -> u64 {
     Check::of(&leader.machine.view()).unwrap().number
 }
 
-/// Reports a hash. Returns the damaged replicas, and whether writes are possible.
+/// Reports a hash. Returns the corrupt replicas, and whether writes are possible.
 fn report(
     leader: &mut Leader,
     all: Replicas<'_>,
@@ -68,7 +68,7 @@ fn report(
     leader.request(Request::ReportHash(HashReport { check, replica, hash, replicas })).unwrap();
     let write = leader.put(support::put("k", "v")).map(drop);
     assert!(matches!(write, Ok(()) | Err(Error::Corrupt)), "{write:?}");
-    (Check::of(&leader.machine.view()).unwrap().damaged, write.is_ok())
+    (Check::of(&leader.machine.view()).unwrap().corrupt, write.is_ok())
 }
 
 #[test]
@@ -77,11 +77,11 @@ fn writes_stop_until_a_majority_has_the_same_hash() {
     let check = begin_check(leader);
     assert_eq!(report(leader, THREE, check, LEADER, 1), (vec![], true));
     assert_eq!(report(leader, THREE, check, 8, 2), (vec![], false));
-    // Neither a second report of a replica nor that of a stranger decides.
+    // Neither a second report of a replica nor that of an unknown replica decides.
     assert_eq!(report(leader, THREE, check, 8, 1), (vec![], false));
     assert_eq!(report(leader, THREE, check, 55, 1), (vec![], false));
     assert_eq!(report(leader, THREE, check, 9, 1), (vec![8], true));
-    // A replica remains damaged until it is removed.
+    // A replica remains corrupt until it is removed.
     let next = begin_check(leader);
     assert_eq!(report(leader, THREE, next, 9, 5), (vec![8], true));
     assert_eq!(report(leader, THREE, check, LEADER, 6), (vec![8], true));

@@ -587,7 +587,7 @@ fn entries_of_another_term_have_no_effect() {
 }
 
 #[test]
-fn a_damaged_entry_is_an_error_and_changes_nothing() {
+fn a_corrupt_entry_is_an_error_and_changes_nothing() {
     let mut leader = Leader::new();
     leader.put(put("a", "1")).unwrap();
     let before = leader.machine.view().hash().unwrap();

@@ -66,7 +66,7 @@ async fn has_same_grants(member: &Member<'_, impl Clock>, own: &Accounts) -> Res
     let same_role = async |role: &authpb::Role| {
         let request = pb::AuthRoleGetRequest { role: String::from_utf8_lossy(&role.name).into() };
         let found: pb::AuthRoleGetResponse = member.call(auth::ROLE_GET, &request).await?;
-        // Some versions invent a permission for this role.
+        // Some versions of etcd report a permission for `root` that is not stored.
         Ok::<_, Stop>(found.perm == role.key_permission || role.name == "root")
     };
     let mut verdicts = Vec::new();

@@ -1,8 +1,8 @@
 //! Compares all keys of both sides, while the source writes and compacts.
 //!
-//! Both sides read each page at one revision, but later pages use later ones. That suffices, because the replay keeps equal keys equal.
-//! A single revision could be compacted before the last page. The copy chooses the end of each page, so the source never counts or
-//! returns much more than one page.
+//! Both sides read each page at the same revision, but later pages use later revisions, because a single one could be compacted before the
+//! last page. That suffices, because the replay keeps equal keys equal. The copy chooses the end of each page, so the source never counts
+//! or returns much more than one page.
 
 use bytes::Bytes;
 use keyspace::Error;
@@ -71,7 +71,8 @@ impl Comparison {
     }
 }
 
-/// Requires that the source has made the last change of the copy, too, unless it has compacted that revision.
+/// Checks that the source has the same version as the copy of a key that changed in the copy's last revision (M9). Succeeds without a check
+/// if the source has compacted that revision.
 pub(super) async fn last_change(member: &Member<'_, impl Clock>, copy: View) -> Result<(), Stop> {
     let revision = copy.revision();
     let last = copy
@@ -93,7 +94,7 @@ pub(super) async fn last_change(member: &Member<'_, impl Clock>, copy: View) -> 
     Err(Stop::Replaced(Divergence::KeyDiffers { key: shown_key(&key), revision: revision.0 }))
 }
 
-/// The keys from `start` on, and the first key after them.
+/// Returns one page of keys from `start` on, and the first key of the next page, if there is one.
 fn page(copy: View, start: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
     let mut found = Vec::new();
     let mut bytes = 0;

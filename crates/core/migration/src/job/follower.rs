@@ -1,4 +1,5 @@
-//! Copies what a watch does not report, and promotes the copy. The [`Replayer`] runs beside it all the time.
+//! Copies the state that a watch does not report (leases, users, guards and compaction), and promotes the copy. The [`Replayer`] runs
+//! concurrently.
 
 use std::time::Duration;
 
@@ -24,10 +25,10 @@ const POLL: Duration = Duration::from_secs(1);
 /// A copy keeps up if it reaches the revision of the source within this time.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
-/// A watch that brings no revision for this time, although the source has some, is given up.
+/// A watch counts as stalled if it delivers no revision for this time, although the source has newer ones.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Before the freeze, the job catches up until that takes less than this time, but at most so often.
+/// Before the freeze, the job catches up in rounds until one takes less than `SHORT_LAG`, but for at most `CATCH_UPS_MAX` rounds.
 const SHORT_LAG: Duration = Duration::from_millis(100);
 const CATCH_UPS_MAX: usize = 10;
 
@@ -46,7 +47,7 @@ pub(super) struct Follower<'a, H: Host> {
 }
 
 impl<H: Host> Follower<'_, H> {
-    /// Returns when the catalog has recorded the takeover.
+    /// Follows the source, and promotes the copy on request. Returns when the catalog has recorded the cutover.
     pub(super) async fn run(
         session: &Session<'_, H>,
         member: &Member<'_, H>,
@@ -65,16 +66,18 @@ impl<H: Host> Follower<'_, H> {
         let mut follower =
             Follower { session, host: session.host, member, replayer, leases: Leases::default() };
         follower.source_revision().await?;
-        // A watch may begin at the compacted revision. But before 3.5.16, etcd omits the deletions of that revision.
+        // The source must still have the copy's own revision, not just the next one. A watch may begin at the compacted revision, but
+        // before 3.5.16, etcd omits the deletions of that revision.
         let own = replayer.revision();
         if member.oldest_revision(own, own + 1).await? > own {
             return Err(Stop::Outdated(Staleness::Compacted));
         }
-        // Each fork that the job accepts compacts, so the copy is on the current timeline now.
+        // Every fork that the job accepts compacts the source, and the check above has found no such compaction after the copy's revision.
+        // So the copy is on the source's current timeline.
         if Lineage::of(&replica.view())? != member.history.lineage {
             replayer.write(Replayed::Lineage(member.history.lineage.clone())).await?;
         }
-        // A copy above its quota can replay nothing before this.
+        // Compact first, because a copy above its quota cannot replay anything.
         follower.copy_compaction().await?;
         let steps = async {
             Box::pin(follower.follow()).await?;
@@ -87,7 +90,7 @@ impl<H: Host> Follower<'_, H> {
     async fn source_revision(&self) -> Result<i64, Stop> {
         let own = self.replayer.revision();
         let revision = self.member.revision().await?;
-        // No report may hide a restore of the source from the next session.
+        // Check before recording the revisions. Otherwise a report could hide a restore of the source from the next session.
         check_revision(self.member, own, revision)?;
         self.session.findings.revision.set(own);
         self.session.findings.source_revision.set(revision);
@@ -130,7 +133,7 @@ impl<H: Host> Follower<'_, H> {
         Ok(reached.is_some())
     }
 
-    /// An idle source causes no write.
+    /// Reports both revisions to the catalog, unless the record would not change. So an idle source causes no writes.
     async fn report_progress(&self, keeps_up: bool) -> Result<(), Stop> {
         let source_revision = self.source_revision().await?;
         let revision = self.replayer.revision().min(source_revision);
@@ -151,8 +154,8 @@ impl<H: Host> Follower<'_, H> {
         let mut changed = stored.clone();
         changed.apply(&change)?;
         if changed != stored {
-            // The replay continues while the catalog has no quorum.
-            let _next_report_repeats_it = self.session.change(change).await;
+            // Ignore a failure, so that the replay continues while the catalog has no quorum.
+            let _next_report_resends_it = self.session.change(change).await;
         }
         Ok(())
     }
@@ -182,7 +185,7 @@ impl<H: Host> Follower<'_, H> {
         accounts::compare(self.member, self.replayer.replica.view()).await
     }
 
-    /// Takes the accounts from a new snapshot, unless their likeness is `sufficient` or better.
+    /// Copies the users and roles from a new snapshot, unless they compare as equal or as `sufficient`.
     async fn copy_accounts(&self, sufficient: Likeness) -> Result<(), Stop> {
         if ![Likeness::Equal, sufficient].contains(&self.compare_accounts().await?) {
             let accounts = self.session.download(self.member).await?.accounts().await?;
@@ -192,7 +195,7 @@ impl<H: Host> Follower<'_, H> {
     }
 
     async fn promote(&mut self) -> Result<(), Stop> {
-        // 1. All that depends on the size of the data happens while the source still writes.
+        // 1. Do all work that grows with the data while the source still accepts writes. That keeps the freeze short.
         self.check_alarms(None).await?;
         self.compare_keys().await?;
         self.copy_accounts(Likeness::Equal).await?;
@@ -210,11 +213,12 @@ impl<H: Host> Follower<'_, H> {
             }
         }
 
-        // 2. After any failure from here on, the next session lifts the alarm (M1, M2).
+        // 2. Record the freeze, raise the alarm, and record the cutover. After any failure from here on, the next session lifts the alarm
+        //    (M1, M2).
         self.session.report(Action::Freeze, "").await?;
         let frozen = until(self.host.sleep(FREEZE_MAX), self.freeze()).await;
         let revision = frozen.ok_or(Stop::Refused(Refusal::SlowFreeze(FREEZE_MAX)))??;
-        Ok(self.session.change(Change { revision, ..Action::TakeOver.into() }).await?)
+        Ok(self.session.change(Change { revision, ..Action::Cutover.into() }).await?)
     }
 
     async fn compare_keys(&self) -> Result<(), Stop> {
@@ -256,7 +260,7 @@ impl<H: Host> Follower<'_, H> {
         if has_changed {
             return Err(Stop::Failed(Setback::AccountsChanged));
         }
-        // `etcdctl alarm disarm` may have ended the freeze. In etcd 3.4 and 3.5, any change of NOSPACE does so, too.
+        // Check that the freeze has held. `etcdctl alarm disarm` may have ended it, and in etcd 3.4 and 3.5, so does any change of NOSPACE.
         self.check_alarms(Some(alarm)).await?;
         if self.source_revision().await? != revision {
             return Err(Stop::Refused(Refusal::WritesDespiteAlarm));

@@ -24,12 +24,14 @@ impl Leases {
         self.0.len()
     }
 
-    /// Asks for all TTLs again at the next copy. A client can revoke a lease, and grant its id with another TTL.
+    /// Clears the cache, so that the next copy reads all TTLs again. A client may have revoked a lease, and granted its id again with
+    /// another TTL.
     pub(super) fn forget(&mut self) {
         self.0.clear();
     }
 
-    /// Makes the leases of the copy those of the member. Returns whether that has succeeded for all: it need not while the source writes.
+    /// Makes the leases of the copy equal to those of the member. Returns whether all are equal now, which may be false while the source
+    /// accepts writes.
     pub(super) async fn copy(
         &mut self,
         member: &Member<'_, impl Clock>,
@@ -65,7 +67,7 @@ impl Leases {
         Ok(differences.is_empty() && self.0.len() == ids.len())
     }
 
-    /// The TTLs that the copy needs; 0 for a lease that it must remove.
+    /// Returns the id and the source's TTL of each lease that differs in the copy. The TTL is 0 for a lease that the copy must remove.
     fn differences(&self, replayer: &Replayer<'_, impl Replica>) -> Result<Vec<(i64, i64)>, Stop> {
         let mut differences = self.0.clone();
         for (id, ttl_s) in keyspace::leases(&replayer.replica.view())? {

@@ -1,7 +1,7 @@
 //! The calls of the job to one member of the source.
 //!
-//! Some answers show only what that member has applied, such as its list of leases. After [`Member::revision`] they include all
-//! earlier writes, because the member remains the same.
+//! Some responses show only what this member has applied, such as its list of leases. [`Member::revision`] is a linearizable read, and all
+//! calls go to the same member. So the responses after it include all earlier writes.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -29,7 +29,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The time in which a member must answer its first call, so that one which hangs does not delay the others for long.
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The size of the events that arrive while the copy writes the previous ones. The jobs of a node divide [`WINDOWS_BYTES`].
+/// The bounds of the flow-control window: the size of the events that can arrive while the copy writes the previous ones. The jobs of a
+/// node share [`WINDOWS_BYTES`].
 const WINDOW_BYTES: RangeInclusive<usize> = MODEST_BYTES_MAX..=4 << 20;
 const WINDOWS_BYTES: usize = 64 << 20;
 
@@ -48,14 +49,14 @@ impl Share {
     }
 }
 
-/// A connection with the identity of the user that copies.
+/// A connection to one member, logged in as the user that the job copies with.
 pub(super) struct Member<'a, C> {
     clock: &'a C,
     connection: Rc<dyn Connection>,
     calls: UnaryCalls,
     login: Option<pb::AuthenticateRequest>,
     credentials: RefCell<Credentials>,
-    /// What the member has said when the job connected.
+    /// The history that the member reported when the job connected.
     pub(super) history: History,
     /// Whether the source is a Quorate cluster.
     pub(super) is_quorate: bool,
@@ -88,7 +89,7 @@ impl<'a, C: Clock> Member<'a, C> {
             history: History::default(),
             is_quorate: false,
         };
-        // Even an error shows that the member runs.
+        // Any response, even an error, shows that the member is running.
         let greeting = member.call_as::<()>(Credentials::OfNode, proto::method::health::CHECK, &());
         if until(clock.sleep(FIRST_CALL_TIMEOUT), greeting).await.is_none() {
             return Err(CallError::NotSent(format!("{endpoint} does not respond")));
@@ -102,7 +103,8 @@ impl<'a, C: Clock> Member<'a, C> {
         Ok(member)
     }
 
-    /// Asks again. An etcd cannot change its history without ending the connection.
+    /// Returns the source's current history. Only a Quorate cluster is asked, because an etcd cannot change its history without closing the
+    /// connection.
     pub(super) async fn current_history(&self) -> Result<History, CallError> {
         if !self.is_quorate {
             return Ok(self.history.clone());
@@ -171,13 +173,14 @@ impl<'a, C: Clock> Member<'a, C> {
         Ok(header.revision)
     }
 
-    /// The oldest revision from `low` to `high` that the member can read, or else `high`. No call returns it, so this is a binary search.
+    /// Returns the oldest revision from `low` to `high` that the member can read, or else `high`. etcd's API has no call for the compacted
+    /// revision, so this is a binary search.
     pub(super) async fn oldest_revision(
         &self,
         mut low: i64,
         mut high: i64,
     ) -> Result<i64, CallError> {
-        // Usually nothing has changed.
+        // Try `low` first, because usually there was no new compaction.
         let mut revision = low;
         while low < high {
             let request = pb::RangeRequest { revision, serializable: true, ..smallest_read() };
@@ -191,7 +194,8 @@ impl<'a, C: Clock> Member<'a, C> {
         Ok(low)
     }
 
-    /// Whether the source takes a call with these credentials for one without a user. It never does while authentication is disabled.
+    /// Whether the source refuses a call with these credentials because it has no user. That never happens while authentication is
+    /// disabled.
     pub(super) async fn lacks_user(&self, credentials: Credentials) -> Result<bool, CallError> {
         match self.call_as::<pb::RangeResponse>(credentials, kv::RANGE, &smallest_read()).await {
             Err(error) if error.is(&Error::UserEmpty) => Ok(true),
@@ -200,7 +204,7 @@ impl<'a, C: Clock> Member<'a, C> {
         }
     }
 
-    /// etcd has none.
+    /// Returns the guards of the source. An etcd has none.
     pub(super) async fn guards(&self) -> Result<Guards, CallError> {
         if !self.is_quorate {
             return Ok(Guards::default());

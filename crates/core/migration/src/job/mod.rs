@@ -10,7 +10,7 @@
 //! | `replayer`, `revisions`, `turn` | the events of the watch |
 //! | `follower` | what is not in the watch; the promotion |
 //! | `leases`, `accounts`, `compare` | the comparisons of both sides |
-//! | `retirement` | the source after the takeover |
+//! | `retirement` | the source after the cutover |
 //! | `member` | typed calls to the source |
 //! | `stop` | why a session ends |
 //! | `probe` | the check of a source before a job begins |
@@ -49,7 +49,7 @@ use crate::time::{Clock, until};
 /// The pause after a failed session. It triples with each further one.
 const BACKOFF: Backoff = Backoff::growing(Duration::from_millis(50), Duration::from_secs(3), 300);
 
-/// What a session leaves to the next ones on its node. Another node finds it out again.
+/// What a session passes on to later sessions on the same node. It is not replicated, so another node must find it out again.
 #[derive(Default)]
 struct Findings {
     needs_snapshot: Cell<bool>,
@@ -78,25 +78,25 @@ pub trait Host: Clock {
     /// A fork for a forced promotion, with the time of this node.
     fn fork(&self) -> Fork;
 
-    /// The way to the source.
+    /// Connects to the source.
     fn dialer(&self) -> &dyn Dialer;
 
     /// The number of jobs that follow a source on this node.
     fn jobs(&self) -> usize;
 
-    /// The limit that they share for large responses to single calls.
+    /// The memory limit that these jobs share for large responses to unary calls.
     fn arrivals(&self) -> ArrivalLimit;
 
-    /// Waits until the record in this node's catalog passes a test. It never returns after the end of the job.
+    /// Waits until the record in this node's catalog passes `test`, and returns the record. Once the job has ended, this waits forever.
     async fn record(&self, test: impl Fn(&Follow) -> bool) -> Follow;
 
     /// Lets the catalog [apply](Follow::apply) a change, and returns the epoch after it.
     ///
     /// # Errors
-    /// Those of the change. After others, the outcome is unknown.
+    /// The errors with which the record refuses the change. After any other error, the change may or may not have been applied.
     async fn change(&self, change: Change) -> Result<u64, Error>;
 
-    /// This node's replica of the copy. Waits while a snapshot is being loaded, and returns `None` if none has been.
+    /// Returns this node's replica of the copy, or `None` if no snapshot was ever loaded. Waits while a snapshot is being loaded.
     ///
     /// # Errors
     /// If this node has no replica.
@@ -111,16 +111,16 @@ pub trait Host: Clock {
 
 /// A replica of the copy.
 pub trait Replica {
-    /// The permission to hold a large batch of events, until it is dropped.
+    /// A permit to hold a large batch of events in memory. Dropping it releases it.
     type Turn;
 
-    /// Waits until few other jobs of this node hold one.
+    /// Waits for a permit. Only a few jobs of a node can hold one at the same time.
     async fn turn(&self) -> Self::Turn;
 
-    /// Waits until the rate limit of the keyspace has made up for the revisions so far, also for those of earlier sessions.
+    /// Waits until the rate limit of the keyspace permits more writes. The revisions that earlier sessions have replayed count too.
     async fn pace(&self);
 
-    /// Its state, with all requests that have returned.
+    /// Returns the state of the replica, which includes all requests that have returned.
     fn view(&self) -> View;
 
     /// Executes a request. Concurrent ones usually keep the order in which they were first polled.
@@ -132,10 +132,10 @@ pub trait Replica {
 
 /// A snapshot of the source, in a temporary file.
 pub trait Download {
-    /// Adds a chunk, after which so many bytes follow.
+    /// Appends a chunk. `remaining_bytes` is the size of the rest of the snapshot.
     ///
     /// # Errors
-    /// If the disk has no room for the whole snapshot.
+    /// If the disk has no free space for the whole snapshot.
     fn append(&mut self, chunk: &[u8], remaining_bytes: u64) -> Result<(), Stop>;
 
     /// Reads the users and roles.
@@ -157,14 +157,14 @@ pub async fn run(host: &impl Host) -> std::convert::Infallible {
     let findings = &Findings::default();
     loop {
         let began = host.now();
-        // After a load, the source would compact past the new copy during a pause.
+        // Do not pause after a successful session. After a snapshot was loaded, the source could compact past the new copy meanwhile.
         if run_session(host, findings).await {
             continue;
         }
         if host.now() >= began + 2 * BACKOFF.max() {
             pause = BACKOFF.first();
         }
-        // Clients wait while the source is frozen, and after the takeover.
+        // Shorten the pause if clients are waiting: while the source may be frozen, and between the cutover and the start of serving.
         let is_urgent =
             |record: &Follow| record.position.may_be_frozen || record.stage() == Stage::Promoted;
         host.sleep(pause / 8).await;

@@ -17,7 +17,7 @@ pub struct Probed {
     pub history: crate::History,
     /// Whether authentication is enabled.
     pub has_authentication: bool,
-    /// Whether it also takes the name in a certificate for a user.
+    /// Whether it also accepts the name in a client certificate as the user.
     pub identifies_certificates: bool,
 }
 
@@ -42,7 +42,7 @@ pub async fn probe(
         Ok(Probed { history: member.history, has_authentication, identifies_certificates })
     };
     let mut answers: Vec<Result<Probed, Stop>> = join_all(source.endpoints.iter().map(ask)).await;
-    // A refusal says more than a member that is down.
+    // Prefer a success, and then a refusal, which tells the operator more than a member that is down.
     answers.sort_by_key(|answer| (answer.is_err(), !matches!(answer, Err(Stop::Refused(_)))));
     let mut found = answers.first().cloned().ok_or(Stop::Refused(Refusal::NoEndpoint))??;
     for other in answers.into_iter().flatten() {

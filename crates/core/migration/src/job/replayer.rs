@@ -25,17 +25,17 @@ const REVISIONS_AT_ONCE: usize = 1024;
 /// A larger batch of events needs a [`Turn`].
 const SMALL_BATCH_BYTES: usize = 1 << 20;
 
-/// How often a wait looks at the copy. It is short at first, because clients wait for the last one.
+/// The pauses between checks of the copy's revision. They start short, because clients are blocked while the job waits during a freeze.
 const POLL: Backoff = Backoff::growing(Duration::from_millis(2), Duration::from_millis(50), 150);
 
 /// Writes to the copy for one session.
 pub(super) struct Replayer<'a, R> {
     pub(super) replica: &'a R,
     pub(super) epoch: u64,
-    /// Those of the watch.
+    /// The request stream of the watch.
     pub(super) requests: Box<dyn Requests>,
     pub(super) is_quorate: bool,
-    /// Whether the rate limit holds it up, and not the source.
+    /// Whether the replay is waiting for the rate limit, and not for the source.
     pub(super) waits_for_rate: Cell<bool>,
 }
 
@@ -56,7 +56,8 @@ impl<R: Replica> Replayer<'_, R> {
         needs_fragments: &Cell<bool>,
     ) -> Result<(), Stop> {
         let last = self.revision();
-        // etcd needs minutes to divide 100,000 small events. So it does that only after a response that was too large.
+        // etcd needs minutes to split 100,000 small events into fragments. So ask an etcd for fragments only after a response was too
+        // large.
         let fragment = needs_fragments.take() || self.is_quorate;
         let watch = WatchCreateRequest {
             key: FIRST_KEY,
@@ -71,7 +72,8 @@ impl<R: Replica> Replayer<'_, R> {
         let mut watch =
             Watch { responses, received: None, turn, has_fragments: fragment, needs_fragments };
         loop {
-            // The first fragments of a revision remain after its batch. Otherwise other jobs get the turn while this one waits.
+            // Release the turn, so that other jobs can have it while this job waits. But keep it if the first fragments of an incomplete
+            // revision still take much memory.
             if revisions.bytes() <= SMALL_BATCH_BYTES {
                 watch.turn.release();
                 self.waits_for_rate.set(true);
@@ -79,13 +81,13 @@ impl<R: Replica> Replayer<'_, R> {
                 self.waits_for_rate.set(false);
             }
             let mut read = watch.next(revisions.bytes(), RESPONSE_BYTES_MAX).await;
-            // What has arrived before a failure may be the last that a lost source has sent.
+            // Collect a batch. Write it even after a failure: if the source is lost, these are the last events that it will ever send.
             let outcome = loop {
                 let pushed = read.and_then(|response| revisions.push(response));
                 if pushed.is_err() || revisions.is_full(REVISIONS_AT_ONCE) {
                     break pushed;
                 }
-                // A large response begins the next batch. Otherwise its buffer could outlast the turn of this one.
+                // Leave a large response for the next batch. Otherwise its buffer could outlive the turn of this batch.
                 match watch.next(revisions.bytes(), SMALL_BATCH_BYTES).now_or_never() {
                     Some(next) => read = next,
                     None => break Ok(()),
@@ -110,7 +112,8 @@ impl<R: Replica> Replayer<'_, R> {
                 }
                 Err(error) => return Err(error.clone().into()),
             }
-            // A later one may only have exceeded a limit for requests in flight, or overtaken another one.
+            // Retry from the first failed revision. It may only have exceeded the limit for requests in flight, or overtaken an earlier
+            // one.
             rest = &rest[outcomes.iter().take_while(|outcome| outcome.is_ok()).count()..];
         }
         Ok(())
@@ -120,7 +123,7 @@ impl<R: Replica> Replayer<'_, R> {
     pub(super) async fn reach(&self, clock: &impl Clock, revision: i64) {
         let mut pause = POLL.first();
         while self.revision() < revision {
-            // Its last revisions may have no events.
+            // The last revisions of a Quorate source may have no events, so only a progress response reveals them.
             if self.is_quorate && pause == POLL.max() {
                 self.requests.send(progress_request()).await;
             }
@@ -133,23 +136,23 @@ impl<R: Replica> Replayer<'_, R> {
 /// The responses of the watch.
 struct Watch<'a, C, R: Replica> {
     responses: &'a mut dyn Responses,
-    /// A response that needs the turn for its decoded form.
+    /// A response that was received, but must wait for the turn before it is decoded.
     received: Option<Bytes>,
     turn: Turn<'a, C, R>,
     has_fragments: bool,
-    /// Whether the next session must ask for them.
+    /// Whether the next session must ask for fragments.
     needs_fragments: &'a Cell<bool>,
 }
 
 impl<C: Clock, R: Replica> Watch<'_, C, R> {
-    /// The next response for a batch that has `batch_bytes` so far. Waits for ever if that response has more than `bytes_max`, and leaves it
-    /// to a later call. Dropping the future loses nothing.
+    /// Returns the next response for a batch that has `batch_bytes` so far. If that response is larger than `bytes_max`, this waits
+    /// forever, and leaves the response to a later call. It is cancel-safe: dropping the future loses nothing.
     async fn next(&mut self, batch_bytes: usize, bytes_max: usize) -> Result<WatchResponse, Stop> {
         let response = match self.received.take() {
             Some(response) => response,
             None => self.receive(bytes_max).await?,
         };
-        // Short events need thirty times their length, so only decoding shows whether the batch stays small.
+        // Short events grow thirtyfold when they are decoded, so only decoding shows whether the batch needs the turn.
         if !self.turn.is_held() {
             let room_bytes = SMALL_BATCH_BYTES.saturating_sub(batch_bytes + response.len());
             match source::decode(&response, room_bytes) {
@@ -186,14 +189,14 @@ impl<C: Clock, R: Replica> Watch<'_, C, R> {
             self.turn.take().await?;
         }
         let response = self.turn.limit(self.responses.next()).await;
-        // Smaller responses may arrive in time.
+        // The response did not arrive within the turn. Fragments are smaller, and may arrive in time.
         if response.is_err() {
             self.needs_fragments.set(true);
         }
         self.of_source(response?)
     }
 
-    /// A source may have a limit for its responses, too.
+    /// Unwraps a result of the stream. If the source's own size limit has refused a response, the next session asks for fragments.
     fn of_source<T>(&self, result: Result<Option<T>, source::CallError>) -> Result<T, Stop> {
         if result.as_ref().is_err_and(|error| error.has_code(Code::ResourceExhausted)) {
             self.needs_fragments.set(true);

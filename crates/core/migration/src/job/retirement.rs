@@ -1,4 +1,4 @@
-//! After the takeover, the job reports a problem for as long as the source can answer a forgotten client.
+//! After the cutover, the job reports a problem for as long as the source can still answer a client that was not moved.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ enum Former {
     /// A member answers with an error.
     Failing,
     Silent,
-    /// Its keyspace was deleted. It may exist again, and even have taken over from this one.
+    /// The source keyspace was deleted. It may have been created again, and may even have been promoted in place of this keyspace.
     Deleted,
 }
 
@@ -40,8 +40,8 @@ impl Former {
     }
 }
 
-/// Lets the keyspace serve, and ends the job when the source is deleted. Even a frozen source can return and write at any time, from a
-/// member or a backup that has missed the freeze. So silence does not end the job.
+/// Lets the keyspace serve clients, and then polls the former source until it is deleted. A source that does not answer does not end the
+/// job. Even a frozen source can come back and accept writes at any time, from a member or a backup that has missed the freeze.
 pub(super) async fn watch_source(
     session: &Session<'_, impl Host>,
     is_forced: bool,
@@ -64,7 +64,7 @@ pub(super) async fn watch_source(
 
 async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
     let alarms = match session.connect().await {
-        // A new keyspace at its address follows this one.
+        // The address now leads to a new keyspace that follows this one, so the old source is gone.
         Ok(member) if member.history.identity.cluster_id == session.host.cluster_id() => {
             return Ok(Former::Deleted);
         }

@@ -12,10 +12,10 @@ use crate::handover::progress_of;
 /// The maximum size of the events of one revision, which must fit into one log entry. Only a snapshot can bring a larger one.
 const REVISION_BYTES_MAX: usize = 8 << 20;
 
-/// The same for their number, because a short event needs twenty times its size in memory.
+/// The maximum number of events in one revision. It is limited too, because a short event needs twenty times its encoded size in memory.
 const REVISION_EVENTS_MAX: usize = 1 << 17;
 
-/// A gap is filled with empty revisions until so many wait for their write.
+/// A gap is filled with empty revisions only while fewer than this many revisions wait to be written.
 const FILLED_MAX: usize = 100_000;
 
 /// See the [module](self).
@@ -25,9 +25,10 @@ pub(crate) struct Revisions {
     /// The size of its encoded events.
     open_bytes: usize,
     complete: Vec<ReplayedRevision>,
-    /// Their memory.
+    /// The memory that `complete` uses.
     complete_bytes: usize,
-    /// In Quorate, a transaction that creates a key and deletes it again has no event. In etcd, a gap means that events are lost.
+    /// Whether a revision may have no events. In Quorate, a transaction that creates a key and deletes it again has none. In etcd, a gap
+    /// means that events were lost.
     may_have_gaps: bool,
 }
 

@@ -18,7 +18,7 @@ use crate::record::{Action, Change, Follow, Stage};
 use crate::source::{CallError, receive};
 use crate::time::until;
 
-/// How often a session reports its progress. All nodes write each report.
+/// How often a session reports its progress. Each report is a write to the catalog, which every node replicates.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time in which the next chunk of a snapshot must arrive. A Quorate node writes the whole file first.
@@ -31,10 +31,11 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// etcd has no timelines. If its revision has grown by more than this, it was restored with `--bump-revision`.
 const ETCD_ADVANCE_MAX: u64 = 500_000_000;
 
-/// How often a forced promotion looks whether the clock has passed the known revisions.
+/// How often a forced promotion checks whether the clock permits its fork.
 const CLOCK_POLL: Duration = Duration::from_millis(200);
 
-/// Requires that the source can have come from the revision `known` to `revision`.
+/// Checks that normal writes can have taken the source from the revision `known` to `revision`. Otherwise the source was restored or
+/// rebuilt.
 pub(super) fn check_revision<C>(
     member: &Member<'_, C>,
     known: i64,
@@ -58,14 +59,15 @@ pub(super) struct Session<'a, H> {
 }
 
 impl<'a, H: Host> Session<'a, H> {
-    /// Succeeds when the job is done, or when a new session must continue with a new copy or a new record.
+    /// Runs the session. Returns `Ok` when the job is done, or when a new session must continue because the copy or the record has changed.
     pub(super) async fn run(&self) -> Result<(), Stop> {
         if self.record.stage() >= Stage::Promoted {
             return self.serve(self.record.position.last_revision.is_none()).await;
         }
 
-        // 1. Clients wait for the end of an aborted freeze, so that must not depend on a quorum of the copy. But if a recovery of the
-        //    catalog has lost the takeover, the keyspace already serves, and the alarm must stay.
+        // 1. Lift the alarm of an aborted freeze. Clients wait for that, so it must not depend on a quorum of the copy, and the check of
+        //    the replica has a time limit. That check finds a keyspace that already serves, because a recovery of the catalog has lost the
+        //    cutover. The alarm must then stay.
         if let Some(Ok(Some(replica))) =
             until(self.host.sleep(Duration::from_secs(1)), self.host.replica()).await
             && !keyspace::replay::is_copy(&replica.view())?
@@ -87,13 +89,13 @@ impl<'a, H: Host> Session<'a, H> {
             return Ok(());
         }
 
-        // 2. Afterwards no earlier session can write to the copy, and the view has all that they have written.
+        // 2. Write this epoch to the copy. Afterwards no earlier session can write to the copy, and the view has all their writes.
         let replica = self.host.replica().await?;
         if let Some(replica) = &replica {
             replica.replay(Replay { epoch: self.epoch, change: None }).await?;
         }
 
-        // 3. A source that was rebuilt after a disaster must not replace the last copy of its data.
+        // 3. Check the history of the source. A source that was rebuilt after a disaster must not overwrite the last copy of its old data.
         self.check_history(&member, replica.as_ref().map(|replica| replica.view())).await?;
         if member.history.identity != self.record.identity {
             let identity = member.history.identity;
@@ -148,15 +150,16 @@ impl<'a, H: Host> Session<'a, H> {
         }
     }
 
-    /// A session copies from a member only after [`Session::run`] has checked both.
+    /// Asserts that the session may copy from this member. [`Session::run`] has checked the record and the member before.
     pub(super) fn assert_may_copy(&self, member: &Member<'_, H>) {
-        assert!(self.record.stage() < Stage::Promoted, "M2: the copying ends with the takeover");
+        assert!(self.record.stage() < Stage::Promoted, "M2: the copying ends with the cutover");
         assert!(!self.record.is_halted, "M9: a halted job copies nothing");
         let identity = member.history.identity;
         assert_eq!(identity, self.record.identity, "M9: the record names the history of the copy");
     }
 
-    /// The gates of a halted job still pass calls on, so they need the new cluster id. And a forced promotion must know the new revisions.
+    /// Records the source's new identity and revision while the job is halted. The gates still forward calls, so they need the new cluster
+    /// id. A forced promotion must know the highest revision that clients may have seen.
     async fn visit_other_history(&self) -> Result<(), Stop> {
         let member = self.connect().await?;
         self.examine_alarms(&member).await?;
@@ -169,7 +172,7 @@ impl<'a, H: Host> Session<'a, H> {
         Ok(())
     }
 
-    /// Lifts aborted freezes, and reports whether another one remains (M10).
+    /// Lifts the alarms of aborted freezes, and records in the catalog whether the source has a freeze that this job does not own (M10).
     pub(super) async fn examine_alarms(&self, member: &Member<'_, H>) -> Result<(), Stop> {
         let others = self.lift_aborted(member).await?;
         let is_superseded = others.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt);
@@ -183,7 +186,7 @@ impl<'a, H: Host> Session<'a, H> {
     /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.
     pub(super) async fn connect(&self) -> Result<Member<'a, H>, CallError> {
         let Follow { source, identity, .. } = &self.record;
-        // A failed session takes two epochs.
+        // A failed session uses two epochs, so halve the epoch to reach every endpoint in turn.
         let first = usize::from((self.epoch / 2).to_le_bytes()[0]);
         let mut failure = None;
         for endpoint in source.endpoints.iter().cycle().skip(first).take(source.endpoints.len()) {
@@ -194,7 +197,7 @@ impl<'a, H: Host> Session<'a, H> {
                 Ok(_) => CallError::NotSent(format!("{endpoint} now belongs to another cluster")),
                 Err(error) => error,
             };
-            // An answer says more than a member that is down.
+            // Keep an error response of a member, which tells the operator more than a member that is down.
             if !matches!(failure, Some(CallError::Status { .. })) {
                 failure = Some(error);
             }
@@ -202,7 +205,8 @@ impl<'a, H: Host> Session<'a, H> {
         Err(failure.unwrap_or_else(crate::source::ended))
     }
 
-    /// Lifts the alarms of earlier sessions (M3), and returns the others. The request that raises one can arrive at any later time.
+    /// Lifts the alarms of this job's earlier sessions (M3), and returns all other alarms. It is called again and again, because a delayed
+    /// request of an earlier session can raise its alarm at any time.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) async fn lift_aborted(
         &self,
@@ -255,7 +259,7 @@ impl<'a, H: Host> Session<'a, H> {
         }
     }
 
-    /// After the takeover: makes the copy an ordinary keyspace, and watches the former source.
+    /// After the cutover: makes the copy an ordinary keyspace, and watches the former source.
     async fn serve(&self, is_forced: bool) -> Result<(), Stop> {
         let replica = self.host.replica().await?.ok_or(Error::KeyspaceNotReady)?;
         if keyspace::replay::is_copy(&replica.view())? {
@@ -271,12 +275,12 @@ impl<'a, H: Host> Session<'a, H> {
         retirement::watch_source(self, is_forced).await
     }
 
-    /// The fork of a copy with this revision, as soon as the clock permits it.
+    /// Returns the fork for a forced promotion of a copy with this revision. Waits until the clock permits that fork.
     async fn fork(&self, revision: mvcc::Revision) -> Fork {
         loop {
             let fork = Fork {
                 first_timeline: Some(self.record.identity.timeline),
-                // The source can claim any revision.
+                // Limit the revision, because the source is not trusted and can claim any number.
                 known_revision: self.record.source_revision.min(keyspace::BUMPED_REVISION_MAX),
                 bump: self.record.bump,
                 is_of_backup: self.record.is_restored,

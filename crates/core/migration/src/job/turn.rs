@@ -1,7 +1,7 @@
-//! A job's turn at the memory for large batches of events.
+//! A *turn* is a job's permit to hold a large batch of events in memory.
 //!
-//! After an outage, all jobs of a node get their largest batches at once, so only few of them may hold one. A source can stop in the middle
-//! of a batch. So a turn has a time limit, after which the session ends and frees its memory.
+//! After an outage, all jobs of a node receive their largest batches at once, so only a few of them may hold one at a time. A source can
+//! stop in the middle of a batch. So a turn has a time limit, after which the session ends and frees its memory.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::time::{Clock, until};
 /// The time in which a large batch must arrive and be written.
 const TURN_MAX: Duration = Duration::from_secs(20);
 
-/// The wait outlasts the turn of another job. Together with this job's turn, it ends before the job takes its watch for stalled.
+/// The maximum wait for a turn. It is longer than the turn of another job. Together with this job's own turn, it is shorter than the time
+/// after which the watch counts as stalled.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// See the [module](self).
@@ -23,7 +24,7 @@ pub(super) struct Turn<'a, C, R: Replica> {
 }
 
 impl<'a, C: Clock, R: Replica> Turn<'a, C, R> {
-    /// The job does not have it yet.
+    /// Creates a turn that is not held yet.
     pub(super) fn new(clock: &'a C, replica: &'a R) -> Self {
         Self { clock, replica, held: None }
     }
@@ -46,7 +47,7 @@ impl<'a, C: Clock, R: Replica> Turn<'a, C, R> {
         self.held = None;
     }
 
-    /// Runs `work` until the end of the turn, or for any time without one.
+    /// Runs `work`, and fails if the turn ends first. There is no time limit while the turn is not held.
     pub(super) async fn limit<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
         let Some((_, end)) = self.held else { return Ok(work.await) };
         until(self.clock.sleep(end.saturating_sub(self.clock.now())), work)

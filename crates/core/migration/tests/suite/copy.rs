@@ -39,7 +39,7 @@ pub(crate) fn a_deposed_session_cannot_take_over() {
         apply(action, 0).unwrap();
     }
     apply(Action::Freeze, 1).unwrap();
-    assert_eq!(apply(Action::TakeOver, 0), Err(Error::ReplayDeposed));
+    assert_eq!(apply(Action::Cutover, 0), Err(Error::ReplayDeposed));
     assert_eq!(record.stage(), Stage::Freezing);
 }
 

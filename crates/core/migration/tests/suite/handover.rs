@@ -1,4 +1,4 @@
-//! Where the watches of a client continue after the takeover. The source is frozen at revision 90.
+//! Where the watches of a client continue after the cutover. The source is frozen at revision 90.
 
 use std::cell::RefCell;
 

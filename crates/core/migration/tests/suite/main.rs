@@ -17,7 +17,7 @@ fn every_variant_is_caught() {
     for name in [
         "ExpiresLeasesOfCopy",
         "LiftsAlarmOfSuccessor",
-        "RepeatsLostWriteAtSource",
+        "RetriesLostWriteAtSource",
         "ReplaysFragmentAsRevision",
         "TakesOverBeforeLastEvents",
         "TakesOverWithOldUsers",
@@ -33,11 +33,11 @@ fn every_variant_is_caught() {
         ("FollowsOtherTimeline", simulation::a_source_on_another_timeline_halts_the_job),
         (
             "LiftsInheritedFreeze",
-            simulation::a_survivor_that_has_missed_the_takeover_keeps_the_freeze,
+            simulation::a_survivor_that_has_missed_the_cutover_keeps_the_freeze,
         ),
         (
             "ReadsSupersededSource",
-            simulation::a_survivor_that_has_missed_the_takeover_keeps_the_freeze,
+            simulation::a_survivor_that_has_missed_the_cutover_keeps_the_freeze,
         ),
         ("FollowsRebuiltSource", simulation::a_rebuilt_source_does_not_change_the_copy),
         ("AcceptsDeposedSession", copy::a_deposed_session_cannot_take_over),

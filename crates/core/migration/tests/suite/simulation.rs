@@ -174,7 +174,7 @@ async fn disturb(world: &World, nodes: &[Node]) {
         world.executor.sleep(ms(50)).await;
         assert!(
             world.stage() < Stage::Promoted || world.source().is_frozen(),
-            "M3: the alarm of the takeover stays"
+            "M3: the alarm of the cutover stays"
         );
         let mut record = world.record.borrow_mut();
         let odds = if record.stage() == Stage::Freezing { 8 } else { 60 };
@@ -244,7 +244,7 @@ fn check_end(world: &World, acknowledged: &Acknowledged) {
     assert_eq!(
         Some(world.source().view().revision().0),
         last,
-        "M3: the source has not changed since the takeover"
+        "M3: the source has not changed since the cutover"
     );
     let copy = world.copy().view();
     for key in &*acknowledged.keys.borrow() {
@@ -257,7 +257,7 @@ fn check_end(world: &World, acknowledged: &Acknowledged) {
         assert!(roles.iter().any(|role| role.name == name), "M4: an acknowledged role exists");
     }
     let later = world.executor.now() + ms(7000);
-    assert_eq!(world.copy().at(later).content().leases, [], "leases expire after the takeover");
+    assert_eq!(world.copy().at(later).content().leases, [], "leases expire after the cutover");
 }
 
 /// The events of the new source would fit, because it writes other keys.
@@ -298,7 +298,7 @@ pub(crate) fn a_source_on_another_timeline_halts_the_job() {
 }
 
 #[test]
-pub(crate) fn a_survivor_that_has_missed_the_takeover_keeps_the_freeze() {
+pub(crate) fn a_survivor_that_has_missed_the_cutover_keeps_the_freeze() {
     let world = World::create(0);
     world.executor.run(async {
         let node = start_node(&world, 1);

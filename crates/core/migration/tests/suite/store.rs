@@ -17,7 +17,7 @@ pub(crate) struct Store {
     pub(crate) now: Duration,
 }
 
-/// What must be equal on both sides at the takeover.
+/// What must be equal on both sides at the cutover.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Content {
     revision: Revision,

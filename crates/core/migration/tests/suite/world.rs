@@ -218,7 +218,7 @@ impl Host for Node {
             {
                 assert!(
                     world.copy().content() == world.source().content(),
-                    "M4: both sides are equal at the takeover"
+                    "M4: both sides are equal at the cutover"
                 );
             }
             Ok(epoch)

@@ -3,8 +3,8 @@
 //! The delay grows with the square of the lag beyond its tolerance. So it is gentle near the limit, and still slows thousands of clients,
 //! each of which waits for its last write. It has a maximum, so backpressure alone never makes a write time out.
 //!
-//! A delay rises at once, but fades slowly. A lag shows an overload only afterwards, so writers that were released at once would fill
-//! the queue again before it could tell.
+//! A delay rises at once, but fades slowly. A lag shows an overload only afterwards, so writers that were released at once would fill the
+//! queue again before its lag had risen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(crate) struct Delays<W> {
     delay_max: Duration,
     lags: BTreeMap<(RangeId, Queue), Pressure>,
     faded_at: Duration,
-    /// By the end of their delay, and their number. Their senders limit how many there are.
+    /// The delayed writes, by the end of their delay and their sequence number. Their senders limit how many there are.
     held: BTreeMap<(Duration, u64), W>,
     /// The number of writes that were held so far.
     count: u64,

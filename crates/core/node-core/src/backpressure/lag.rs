@@ -69,7 +69,7 @@ impl Lag {
 #[derive(Default)]
 pub struct LagMeter {
     measured_at: Option<Duration>,
-    /// Since the last measurement.
+    /// The time in which the queue has worked since the last measurement.
     worked: Duration,
     balance_s: f64,
 }
@@ -88,7 +88,8 @@ impl LagMeter {
         self.measure(now, total)
     }
 
-    /// The writers are not responsible for the lag that the first call finds.
+    /// Returns the lag of a queue whose oldest item has the age `total`. The writers are not responsible for the lag that the first call
+    /// finds.
     pub fn measure(&mut self, now: Duration, total: Duration) -> Lag {
         let worked_s = std::mem::take(&mut self.worked).as_secs_f64();
         let elapsed =

@@ -1,13 +1,13 @@
 //! Lets a node accept writes only as fast as it can finish what they cause (decision 0081).
 //!
 //! Each [`Queue`] has a [`Lag`]. The core measures those of backups, expiries and splits, and frontends report the others. While a queue
-//! of a range lags, this node delays each write that it receives for that range, from a client or from a peer. The leader of a root does
+//! of a range lags, this node delays each write that it receives for that range, from a client or from a peer. The leader of a sequencer does
 //! not receive the writes of data ranges, so it pauses between its rounds of decisions.
 //!
 //! So the queues of a leader slow all writers of their keyspace, and those of a follower only its own clients. Reads, keep-alives,
 //! revocations and compactions are never held.
 //!
-//! Checkpoints, garbage collection and merges serve all keyspaces, and slow writers through the size of the memtables (`disk`).
+//! Memtable flushes, garbage collection and LSM compactions serve all keyspaces, and slow writers through the size of the memtables (`disk`).
 
 mod delays;
 mod lag;
@@ -137,7 +137,7 @@ impl<E: Engine> Shard<E> {
         for (range, group) in self.groups.iter() {
             let Some(due) = group.machine.next_expiry().filter(|due| *due < now) else { continue };
             let (earlier, mut meter) = before.remove(&range).unwrap_or_default();
-            let has_worked = earlier < due && (are_nodes_well || !group.is_root());
+            let has_worked = earlier < due && (are_nodes_well || !group.is_sequencer());
             self.shared.delays.report(
                 now,
                 range,
@@ -156,8 +156,9 @@ impl<E: Engine> Shard<E> {
         let mut before = std::mem::take(&mut self.queues.splits);
         for (range, since) in outgrown {
             // Otherwise the split waits for something else, such as a move or a job.
-            let is_running =
-                self.placed(range)?.is_some_and(|placed| placed.keyspace.resizes.running.is_some());
+            let is_running = self
+                .placed(range)?
+                .is_some_and(|placed| placed.keyspace.splits_and_merges.running.is_some());
             let mut meter = before.remove(&range).unwrap_or_default();
             let lag = meter.sample(now, now.saturating_sub(since), is_running && are_nodes_well);
             self.shared.delays.report(now, range, Queue::Split, lag);

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use backup::store::Location;
-use backup::{ArchiveId, Author, BackupError, Indexer, Report, Roster, Round, Routine, Running};
+use backup::{ArchiveId, Author, BackupError, Coroutine, Indexer, Report, Roster, Round, Running};
 use mvcc::{AppliedMark, View};
 use prost::Message as _;
 
@@ -28,7 +28,7 @@ pub(super) struct Ended {
 #[derive(Default)]
 struct Slot {
     url: String,
-    /// A running round has the indexer.
+    /// `None` while a round is running, because the round owns the indexer.
     indexer: Option<Indexer>,
     running: Option<Running>,
     began: Duration,
@@ -78,7 +78,7 @@ impl Indexers {
         time_ms: u64,
         backups: &catalog::Backups,
         catalog: &View,
-    ) -> Vec<(Arc<Location>, Routine<Ended>)> {
+    ) -> Vec<(Arc<Location>, Coroutine<Ended>)> {
         if std::mem::replace(&mut self.roster_of, catalog.applied()) != catalog.applied() {
             self.roster = Arc::default();
         }
@@ -100,8 +100,8 @@ impl Indexers {
             let retention_ms = target.retention.as_secs() * 1000;
             let cache = Arc::clone(&self.roster);
             let catalog = catalog.clone();
-            // The next round repeats a failed request.
-            let routine = Routine::new(1, async move |io| {
+            // The next round retries a failed request.
+            let coroutine = Coroutine::new(1, async move |io| {
                 let result = match cache
                     .get_or_init(move || catalog::Backups::roster(&catalog).map(Arc::new))
                     .clone()
@@ -115,8 +115,8 @@ impl Indexers {
                 };
                 Ended { archive, indexer, result }
             });
-            slot.running = Some(routine.running());
-            rounds.push((Arc::new(target.location.clone()), routine));
+            slot.running = Some(coroutine.running());
+            rounds.push((Arc::new(target.location.clone()), coroutine));
         }
         rounds
     }

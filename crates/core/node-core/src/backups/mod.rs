@@ -4,12 +4,12 @@
 //! |---|---|
 //! | [`Streams`] | backs up the keyspaces that this shard leads |
 //! | `indexers` | on the leader of the catalog: keeps the index of each target |
-//! | `routines` | runs their routines, and those of restores |
+//! | `coroutines` | runs their coroutines, and those of restores |
 //! | `problems` | tells the operator of backups that fail or lag |
 
+mod coroutines;
 mod indexers;
 mod problems;
-mod routines;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use mvcc::View;
 use mvcc::engine::Engine;
 use prost::Message as _;
 
+use self::coroutines::Coroutines;
+pub use self::coroutines::StoreCall;
 use self::indexers::Indexers;
-use self::routines::Routines;
-pub use self::routines::StoreCall;
 use super::range::table::state_error;
 use super::shards::Notice;
 use super::task::Then;
 use super::{CoreConfig, Fatal, Lane, Shard, TaskKind};
 
-/// The number of streams that one turn assigns, and the number that it tends.
+/// The number of streams that one turn assigns, and the number that it reconciles.
 const STREAMS_AT_ONCE: usize = 64;
 
 /// The backups of one shard.
@@ -44,7 +44,7 @@ pub(super) struct Backups<E: Engine> {
     constrained: BTreeMap<RangeId, String>,
     pub(super) streams: Streams,
     indexers: Indexers,
-    routines: Routines<E>,
+    coroutines: Coroutines<E>,
 }
 
 impl<E: Engine> Backups<E> {
@@ -55,7 +55,7 @@ impl<E: Engine> Backups<E> {
             constrained: BTreeMap::new(),
             streams: Streams::new(config.machine.seed, config.settings.backup),
             indexers: Indexers::default(),
-            routines: Routines::default(),
+            coroutines: Coroutines::default(),
         }
     }
 
@@ -73,7 +73,7 @@ impl<E: Engine> Backups<E> {
     }
 
     /// Reads the targets if they may have changed.
-    pub(super) fn follow_catalog(
+    pub(super) fn handle_catalog(
         &mut self,
         catalog: &View,
         is_replaced: bool,
@@ -92,7 +92,7 @@ impl<E: Engine> Backups<E> {
         if !self.changed.is_empty() {
             return Some(Duration::ZERO);
         }
-        self.streams.next_deadline().into_iter().chain(self.routines.next_deadline()).min()
+        self.streams.next_deadline().into_iter().chain(self.coroutines.next_deadline()).min()
     }
 
     /// A shard or a peer has sent reports for the leader of the catalog.
@@ -104,7 +104,7 @@ impl<E: Engine> Backups<E> {
 }
 
 impl<E: Engine> Shard<E> {
-    /// Tends the streams that are due. The core calls this in each turn.
+    /// Reconciles the streams that are due. The core calls this in each turn.
     pub(super) fn run_backups(&mut self, now: Duration) -> Result<(), Fatal> {
         for _ in 0..STREAMS_AT_ONCE {
             let Some(range) = self.backups.changed.pop_first() else { break };
@@ -112,7 +112,7 @@ impl<E: Engine> Shard<E> {
         }
         for _ in 0..STREAMS_AT_ONCE {
             let Some(range) = self.backups.streams.take_due(now) else { break };
-            self.tend_stream(now, range)?;
+            self.reconcile_stream(now, range)?;
         }
         Ok(())
     }
@@ -120,7 +120,7 @@ impl<E: Engine> Shard<E> {
     fn assign_stream(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
         self.backups.constrained.remove(&range);
         let placed = if self.ranges.led.contains(&range) { self.placed(range)? } else { None };
-        let Some(placed) = placed.filter(|placed| placed.range.root().is_none()) else {
+        let Some(placed) = placed.filter(|placed| placed.range.sequencer().is_none()) else {
             self.backups.streams.remove(now, range);
             return Ok(());
         };
@@ -141,13 +141,14 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Whether no other node can have led a range by now. A node without store liveness has no leases, and must trust its role.
+    /// Whether it is certain that no other node has become the leader of a range by `now`. A node without store liveness has no range
+    /// leases, and must trust its role.
     fn certainly_leads(&mut self, now: Duration, range: RangeId) -> bool {
         !self.shared.config.replica.fortify || self.shared.store.lease(range, now).is_some()
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn tend_stream(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
+    fn reconcile_stream(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
         if !self.ranges.led.contains(&range) {
             self.backups.role_changed(now, range);
             return Ok(());
@@ -157,7 +158,7 @@ impl<E: Engine> Shard<E> {
         let group = self.groups.get(range);
         if time_ms == 0
             || self.backups.changed.contains(&range)
-            || group.is_some_and(|group| !group.serving || group.is_damaged)
+            || group.is_some_and(|group| !group.serving || group.is_corrupt)
         {
             return Ok(());
         }
@@ -173,12 +174,12 @@ impl<E: Engine> Shard<E> {
             is_quiet: is_certain && has_applied_all,
             state: group.map(|group| group.machine.state().reader()),
         };
-        for action in self.backups.streams.tend(now, range, &leader).map_err(state_error)? {
+        for action in self.backups.streams.reconcile(now, range, &leader).map_err(state_error)? {
             match action {
                 Action::Wake => self.wake(now, range)?,
                 Action::Propose(request) => self.ask(now, range, Request::Protect(request)),
-                Action::Run(purpose, target, routine) => {
-                    let routine = routine.map(move |finished| -> Then<E> {
+                Action::Run(purpose, target, coroutine) => {
+                    let coroutine = coroutine.map(move |finished| -> Then<E> {
                         Box::new(move |core, now| {
                             core.backups.streams.finish(now, range, finished);
                             Ok(())
@@ -189,7 +190,7 @@ impl<E: Engine> Shard<E> {
                         range,
                         purpose,
                         Arc::new(target.location.clone()),
-                        routine,
+                        coroutine,
                     );
                 }
                 Action::Leave(archive) => self.leave_archive(now, archive),
@@ -206,7 +207,7 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Reports the progress of the streams. The leader of the catalog also begins the rounds of its indexers.
-    pub(super) fn tend_indexes(&mut self, now: Duration) {
+    pub(super) fn reconcile_indexes(&mut self, now: Duration) {
         for report in self.backups.streams.take_reports() {
             self.notify(now, Notice::Backups(report));
         }
@@ -215,7 +216,7 @@ impl<E: Engine> Shard<E> {
             return;
         };
         let author = Author {
-            era: self.backups.catalog.settings.era,
+            recovery_epoch: self.backups.catalog.settings.recovery_epoch,
             term: catalog.term.0,
             process: self.shared.config.machine.seed,
         };
@@ -230,16 +231,16 @@ impl<E: Engine> Shard<E> {
         {
             return;
         }
-        for (location, routine) in
+        for (location, coroutine) in
             self.backups.indexers.begin_rounds(now, time_ms, &self.backups.catalog, &catalog)
         {
-            let routine = routine.map(|ended| -> Then<E> {
+            let coroutine = coroutine.map(|ended| -> Then<E> {
                 Box::new(move |core, now| {
                     core.round_ended(now, ended);
                     Ok(())
                 })
             });
-            self.start_routine(TaskKind::Urgent, location, routine);
+            self.start_coroutine(TaskKind::Urgent, location, coroutine);
         }
     }
 

@@ -12,7 +12,7 @@ use raft::{Body, LogIndex};
 #[derive(Default)]
 pub(crate) struct CatchUp {
     owed: BTreeMap<RangeId, LogIndex>,
-    /// Whether the leaders have had their time.
+    /// Whether the leaders have had enough time to contact this node.
     is_complete: bool,
 }
 
@@ -21,7 +21,7 @@ impl CatchUp {
         self.is_complete && self.owed.is_empty()
     }
 
-    /// Notes the commit index in a message. The range must have a replica here.
+    /// Records the commit index of a message. The range must have a replica here.
     pub(crate) fn observe(&mut self, envelope: &Envelope) {
         let commit = match envelope.message.body {
             _ if self.is_complete => return,
@@ -33,7 +33,7 @@ impl CatchUp {
         *owed = commit.max(*owed);
     }
 
-    /// `applied` returns the index of a replica, or `None` if it cannot catch up.
+    /// Forgets the replicas that have caught up. `applied` returns the applied index of a replica, or `None` if it cannot catch up.
     pub(crate) fn check(
         &mut self,
         have_leaders_called: bool,

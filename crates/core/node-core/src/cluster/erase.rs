@@ -47,8 +47,8 @@ impl Erasures {
         self.stages.insert(range, Stage::Retired(index));
     }
 
-    /// Moves the replicas to their next stages, and returns them with these. The catalog is `durable` up to an index.
-    /// `is_free` says whether nothing uses a range in a stage any more.
+    /// Advances the replicas to their next stages. Returns those that have advanced, each with its new stage. The catalog is `durable` up
+    /// to an index. `is_free` says whether a range in a given stage is no longer in use.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn advance(
         &mut self,

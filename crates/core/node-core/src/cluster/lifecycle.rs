@@ -1,7 +1,7 @@
 //! Creates and removes replicas, as the range descriptors in the catalog change.
 //!
-//! A member has a replica of each keyspace whose placement names it. The *founders* of a keyspace begin with the same log and
-//! elect a leader. Later replicas begin blank, until the leader adds them (`moves`) and sends a snapshot. `erase` describes
+//! A member has a replica of each keyspace whose placement names it. The *initial members* of a keyspace begin with the same log and
+//! elect a leader. Later replicas begin uninitialized, until the leader adds them (`moves`) and sends a snapshot. `erase` describes
 //! how replicas end when they move.
 //!
 //! After a restart, the system range replays its log, so this member may see the same creation or deletion again:
@@ -9,13 +9,13 @@
 //! | the log of the keyspace | when the list has the keyspace |
 //! |---|---|
 //! | does not exist | The member creates the replica. |
-//! | exists | The replica continues with this log. It does not run before, because its founders are unknown. |
+//! | exists | The replica continues with this log. It does not run before, because its initial members are unknown. |
 //! | is a *tombstone* | The member creates no replica, because it has applied the deletion before. |
 //!
 //! INVARIANT: A member forgets the log of a keyspace only when the deletion is in its state engine. Until then, a replay
 //! could create the replica again, without its votes and entries.
 //!
-//! INVARIANT: A member creates a blank replica only when its placement is in the state engine. Until then, a replay could
+//! INVARIANT: A member creates an uninitialized replica only when its placement is in the state engine. Until then, a replay could
 //! show an earlier replica of the same range as removed, and the member would erase the data of the new one.
 //!
 //! INVARIANT: The tombstone precedes all writes of later keyspaces in the shared log. So when a keyspace has a leader, a
@@ -36,7 +36,7 @@ use raft::{Body, LogPosition, Membership, Payload, ReplicaId, Restored};
 
 use crate::boot::{self, Recovered, partitions_of};
 use crate::cluster::erase::Stage;
-use crate::cluster::isolation::Verdict;
+use crate::cluster::quarantine::Verdict;
 use crate::problems::is_near_quota;
 use crate::range::Group;
 use crate::range::replicas;
@@ -49,8 +49,8 @@ use crate::{CoreConfig, Fatal, LogChange, Origin, Reads, Shard};
 const EARLY_RANGES_MAX: usize = 1024;
 const EARLY_MESSAGES_MAX: usize = 8;
 
-/// The minimum time between two checkpoints for which replicas wait.
-const CHECKPOINT_PAUSE: Duration = Duration::from_millis(100);
+/// The minimum time between two memtable flushes for which replicas wait.
+const MEMTABLE_FLUSH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The replicas that wait for their creation or their end.
 #[derive(Default)]
@@ -63,13 +63,13 @@ pub(crate) struct Lifecycle {
     early: BTreeMap<RangeId, Vec<(NodeId, Envelope)>>,
     /// Deleted keyspaces that still use disk space, each with an index of the system range that includes the deletion.
     deleted: BTreeMap<RangeId, u64>,
-    /// Blank replicas to create, each with an index of the system range that includes its placement.
-    blank: BTreeMap<RangeId, u64>,
+    /// Uninitialized replicas to create, each with an index of the system range that includes its placement.
+    uninitialized: BTreeMap<RangeId, u64>,
     /// Replicas wait until the state engine has the system range up to this index.
     pub(crate) needs_durable: u64,
-    /// The index that the last such checkpoint included, and when the next one may begin.
+    /// The index that the last such memtable flush included, and when the next one may begin.
     requested: (u64, Duration),
-    /// The only range or the root of `default`, if this node has had a replica of it.
+    /// The only range or the sequencer of `default`, if this node has had a replica of it.
     pub(crate) default_range: Option<RangeId>,
     /// Until this time, a keyspace whose deletion this node has applied may still have a range lease.
     old_leases_until: Duration,
@@ -94,23 +94,23 @@ impl Lifecycle {
         std::mem::take(&mut self.waiting_for_others)
     }
 
-    /// When to request the next checkpoint.
-    fn checkpoint_at(&self) -> Option<Duration> {
+    /// When to request the next memtable flush.
+    fn memtable_flush_at(&self) -> Option<Duration> {
         (self.needs_durable > self.requested.0).then_some(self.requested.1)
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         let postponed = (!self.postponed.is_empty()).then_some(self.old_leases_until);
-        self.checkpoint_at().into_iter().chain(postponed).min()
+        self.memtable_flush_at().into_iter().chain(postponed).min()
     }
 }
 
-/// The changes of the catalog that the core has not followed yet.
+/// The changes of the catalog that the core has not handled yet.
 #[derive(Default)]
 pub(crate) struct CatalogChanges {
     pub(crate) ranges: BTreeSet<RangeId>,
     pub(crate) keyspaces: BTreeSet<KeyspaceId>,
-    /// The roots of changed data ranges that are in a recovery, which pauses their backups.
+    /// The sequencers of changed data ranges that are in a recovery, which pauses their backups.
     pub(crate) recovering: BTreeSet<RangeId>,
     jobs: BTreeSet<u64>,
     pub(crate) nodes: bool,
@@ -143,7 +143,7 @@ impl CatalogChanges {
         (!self.is_replaced).then_some(&self.jobs)
     }
 
-    /// The part that every shard must follow.
+    /// The part of the changes that every shard must handle.
     pub(crate) fn without_ranges(&self) -> Self {
         Self {
             recovering: self.recovering.clone(),
@@ -179,7 +179,7 @@ impl CatalogChanges {
 
 impl<E: Engine> Group<E> {
     /// Takes over the settings in the catalog, which has this revision.
-    pub(crate) fn follow_records(
+    pub(crate) fn handle_records(
         &mut self,
         placed: &Placed,
         revision: mvcc::Revision,
@@ -188,8 +188,8 @@ impl<E: Engine> Group<E> {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
         self.machine.set_recoveries(placed.keyspace.recoveries_with(&placed.range));
-        self.planned_span = crate::split::resize::PlannedSpan::of(placed);
-        self.split_policy.follow(placed);
+        self.planned_span = crate::split::split_or_merge::PlannedSpan::of(placed);
+        self.split_policy.handle_records(placed);
         self.keyspace.clone_from(&placed.keyspace.name);
         self.keyspace_id = placed.keyspace.id();
         self.refusal = placed.range.refusal();
@@ -198,8 +198,8 @@ impl<E: Engine> Group<E> {
         self.rate_limit = placed.keyspace.settings.rate_limit();
         self.commit_wait = placed.commit_wait(revision);
         self.generation = placed.range.generation;
-        self.is_damaged |=
-            placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);
+        self.is_corrupt |=
+            placed.range.placement.on(config.node.0).is_some_and(|own| own.is_corrupt);
     }
 }
 
@@ -213,12 +213,12 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    /// Follows the changes of the catalog: above all, creates, changes and removes replicas.
-    pub(crate) fn follow_catalog(&mut self, now: Duration) -> Result<(), Fatal> {
-        if self.shared.catalog_changes.is_empty() { Ok(()) } else { self.follow_changes(now) }
+    /// Handles the changes of the catalog: above all, creates, changes and removes replicas.
+    pub(crate) fn handle_catalog(&mut self, now: Duration) -> Result<(), Fatal> {
+        if self.shared.catalog_changes.is_empty() { Ok(()) } else { self.handle_changes(now) }
     }
 
-    fn follow_changes(&mut self, now: Duration) -> Result<(), Fatal> {
+    fn handle_changes(&mut self, now: Duration) -> Result<(), Fatal> {
         let mut changes = std::mem::take(&mut self.shared.catalog_changes);
         let view = self.catalog();
         let counts = view.counts().map_err(state_error)?;
@@ -234,10 +234,10 @@ impl<E: Engine> Shard<E> {
         let mut ranges = std::mem::take(&mut changes.ranges);
         if changes.is_replaced {
             let known = self.ranges_here().into_iter().chain(self.ranges.on_disk());
-            let Lifecycle { recovered, blank, .. } = &self.lifecycle;
+            let Lifecycle { recovered, uninitialized, .. } = &self.lifecycle;
             ranges.extend(
                 known
-                    .chain(recovered.keys().chain(blank.keys()).copied())
+                    .chain(recovered.keys().chain(uninitialized.keys()).copied())
                     .chain(self.erasures.ranges()),
             );
             for placed in view.all_placed().map_err(state_error)? {
@@ -250,11 +250,11 @@ impl<E: Engine> Shard<E> {
         // N3: A copy must neither write nor expire the archives of its original.
         if !self.shared.config.relocation.is_of_original(&view).map_err(state_error)? {
             self.backups
-                .follow_catalog(&view, changes.is_replaced, &self.ranges.led)
+                .handle_catalog(&view, changes.is_replaced, &self.ranges.led)
                 .map_err(state_error)?;
         }
-        for &root in &changes.recovering {
-            self.backups.range_changed(root);
+        for &sequencer in &changes.recovering {
+            self.backups.range_changed(sequencer);
         }
         for range in ranges {
             self.backups.range_changed(range);
@@ -264,7 +264,7 @@ impl<E: Engine> Shard<E> {
                 None => {}
             }
         }
-        crate::jobs::follow_holds(&mut self.shared.holds, &view, changes.jobs())
+        crate::jobs::handle_holds(&mut self.shared.holds, &view, changes.jobs())
             .map_err(state_error)?;
         self.lifecycle.next = counts.last_range + 1;
         let later =
@@ -290,41 +290,41 @@ impl<E: Engine> Shard<E> {
         let serves = self.serves(placement);
         let revision = self.catalog().revision();
         if let Some(turn) = self.turn(range) {
-            turn.group.follow_records(placed, revision, &turn.shared.config);
-            if (!serves || turn.group.is_damaged) && std::mem::take(&mut turn.group.is_open) {
+            turn.group.handle_records(placed, revision, &turn.shared.config);
+            if (!serves || turn.group.is_corrupt) && std::mem::take(&mut turn.group.is_open) {
                 turn.shared.output.moved.push(range);
             }
         }
         let own = placement.on(self.shared.config.node.0);
         let Some(own) = own.filter(|own| own.state() != ReplicaState::Removed) else {
-            self.lifecycle.blank.remove(&range);
+            self.lifecycle.uninitialized.remove(&range);
             self.retire_replica(range, placement.generation, own.map(|own| own.id));
             return Ok(());
         };
-        self.moves.unsettled.extend(placed.range.recovery.is_some().then_some(range));
+        self.moves.unconverged.extend(placed.range.recovery.is_some().then_some(range));
         let has_none = placed.is_loading()
             || matches!(self.lifecycle.recovered.get(&range), Some(Recovered::Deleted))
             || self.erasures.is_running(range);
         if has_none || self.is_held_back(placed, own)? {
             return Ok(());
         }
-        self.follow_resizes(now, placed);
+        self.handle_splits_and_merges(now, placed);
         self.wake_for_new_limits(now, placed)?;
         self.erasures.forget(range);
         let id = ReplicaId::new(own.id).ok_or_else(|| state_error("a replica has the id 0"))?;
-        let is_founder = placement.founder_ids().contains(&own.id);
+        let is_initial_member = placement.initial_member_ids().contains(&own.id);
         if let Some(replica) = self.shared.store.replica(range) {
             assert_eq!(replica.raft().id(), id, "a node has one replica of a range");
-            self.moves.unsettled.extend(replica.raft().is_leader().then_some(range));
+            self.moves.unconverged.extend(replica.raft().is_leader().then_some(range));
             self.shared.store.set_nodes(range, replicas::nodes_of(placement, Some(replica)));
             self.shared.store.prefer_leader(range, NodeId(placement.leader));
         } else if self.supports_unknown_leader(range, placement) {
             tracing::debug!(range = range.0, "a replica waits until the catalog names its leader");
         } else if self.waits_for_other_shards(placed)? {
             self.lifecycle.waiting_for_others.insert(range);
-        } else if is_founder && self.waits_for_old_leases(now, placed)? {
+        } else if is_initial_member && self.waits_for_old_leases(now, placed)? {
             self.lifecycle.postponed.insert(range);
-        } else if is_founder || self.may_add_blank(range) {
+        } else if is_initial_member || self.may_add_uninitialized(range) {
             self.add_replica(now, placed, id)?;
             self.open_stored(now, range)?;
         }
@@ -334,7 +334,7 @@ impl<E: Engine> Shard<E> {
     /// Wakes a range that this node leads, if its size may mean something else under the limits in its records.
     fn wake_for_new_limits(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
         let range = placed.range.id();
-        let Some(bytes) = self.ranges.size_asleep(range) else { return Ok(()) };
+        let Some(bytes) = self.ranges.size_while_hibernating(range) else { return Ok(()) };
         let quota_bytes = placed.keyspace.effective_quota(&self.shared.config.machine.limits);
         let matters = bytes > placed.keyspace.effective_range_bytes()
             || is_near_quota(bytes, quota_bytes)
@@ -343,25 +343,28 @@ impl<E: Engine> Shard<E> {
         if matters && self.ranges.led.contains(&range) { self.wake(now, range) } else { Ok(()) }
     }
 
-    /// Whether a replica must not start now, because it or its root has crashed this node. Reports an isolated one to the catalog.
+    /// Whether a replica must not start now, because it or its sequencer has crashed this node. Reports a quarantined one to the catalog.
     fn is_held_back(&mut self, placed: &Placed, own: &placement::Replica) -> Result<bool, Fatal> {
         let range = placed.range.id();
         let mut causes = vec![(range, own.retries)];
-        if let Some(root) = placed.range.root().filter(|&root| self.isolation.has_crashed(root)) {
-            let of_root =
-                self.placed(root)?.and_then(|root| root.range.placement.on(own.node).copied());
-            causes.push((root, of_root.map_or(0, |own| own.retries)));
+        if let Some(sequencer) =
+            placed.range.sequencer().filter(|&sequencer| self.quarantine.has_crashed(sequencer))
+        {
+            let of_sequencer = self
+                .placed(sequencer)?
+                .and_then(|sequencer| sequencer.range.placement.on(own.node).copied());
+            causes.push((sequencer, of_sequencer.map_or(0, |own| own.retries)));
         }
-        let verdict = self.isolation.verdict(range, &causes);
-        if verdict == Verdict::Isolate && !own.is_isolated {
+        let verdict = self.quarantine.verdict(range, &causes);
+        if verdict == Verdict::Quarantine && !own.is_quarantined {
             let keyspace = &placed.keyspace.name;
             let generation = placed.range.placement.generation;
             tracing::error!(
                 keyspace,
                 range = range.0,
-                "a replica is isolated, because its keyspace has crashed this node twice"
+                "a replica is quarantined, because its keyspace has crashed this node twice"
             );
-            self.moves.report(range, generation, RangeStep::Isolated(own.id));
+            self.moves.report(range, generation, RangeStep::Quarantined(own.id));
         }
         Ok(verdict != Verdict::Start && self.shared.store.replica(range).is_none())
     }
@@ -399,39 +402,39 @@ impl<E: Engine> Shard<E> {
         placement.serving().any(|replica| replica.node == self.shared.config.node.0)
     }
 
-    /// Whether the placement that has added a replica is in the state engine. Otherwise requests a checkpoint.
+    /// Whether the placement that has added a replica is in the state engine. Otherwise requests a memtable flush.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn may_add_blank(&mut self, range: RangeId) -> bool {
+    fn may_add_uninitialized(&mut self, range: RangeId) -> bool {
         // broken AddsReplicaTooEarly: return true;
         let applied = self.catalog().applied().index;
         let durable = self.catalog_durable();
-        let at = *self.lifecycle.blank.entry(range).or_insert(applied);
+        let at = *self.lifecycle.uninitialized.entry(range).or_insert(applied);
         if at <= durable {
-            return self.lifecycle.blank.remove(&range).is_some();
+            return self.lifecycle.uninitialized.remove(&range).is_some();
         }
         self.lifecycle.needs_durable = self.lifecycle.needs_durable.max(at);
         false
     }
 
-    /// Continues what waits for a checkpoint of the system range. The core calls this in each turn.
-    pub(crate) fn follow_checkpoints(&mut self, now: Duration) {
+    /// Continues what waits for a memtable flush of the system range. The core calls this in each turn.
+    pub(crate) fn handle_memtable_flushes(&mut self, now: Duration) {
         if !self.lifecycle.deleted.is_empty() {
             self.free_deleted();
         }
         if self.erasures.ranges().next().is_some() {
             self.erase_replicas();
         }
-        for (&range, &at) in &self.lifecycle.blank {
+        for (&range, &at) in &self.lifecycle.uninitialized {
             if at <= self.catalog_durable() {
                 self.shared.catalog_changes.ranges.insert(range);
             }
         }
-        self.shared.catalog_changes.ranges.extend(self.isolation.take_released());
+        self.shared.catalog_changes.ranges.extend(self.quarantine.take_released());
         if self.lifecycle.old_leases_until <= now {
             self.shared.catalog_changes.ranges.append(&mut self.lifecycle.postponed);
         }
-        if self.lifecycle.checkpoint_at().is_some_and(|at| at <= now) {
-            self.lifecycle.requested = (self.lifecycle.needs_durable, now + CHECKPOINT_PAUSE);
+        if self.lifecycle.memtable_flush_at().is_some_and(|at| at <= now) {
+            self.lifecycle.requested = (self.lifecycle.needs_durable, now + MEMTABLE_FLUSH_PAUSE);
             // The other shards ask with their reports.
             if self.shared.node.is_first() {
                 self.write_soon(SYSTEM_RANGE);
@@ -445,29 +448,31 @@ impl<E: Engine> Shard<E> {
         let placement = &placed.range.placement;
         let priority = placed.priority();
         self.shared.store.set_priority(range, priority);
-        if placed.keyspace.id() == KeyspaceId::DEFAULT && placed.range.root().is_none() {
+        if placed.keyspace.id() == KeyspaceId::DEFAULT && placed.range.sequencer().is_none() {
             self.lifecycle.default_range = Some(range);
         }
         let nodes = replicas::nodes_of(placement, None);
-        let founders = replicas::founders(placement);
+        let initial_members = replicas::initial_members(placement);
         let recovered = self.lifecycle.recovered.remove(&range);
-        // broken FoundsReplicaAgain: let recovered = None;
-        let is_founded = recovered.is_none() && founders.contains(id);
+        // broken BootstrapsReplicaAgain: let recovered = None;
+        let is_bootstrapped = recovered.is_none() && initial_members.contains(id);
         // As in etcd, a member serves its old data without a quorum, because its replica ends only together with it.
-        let may_have_moved =
-            (!self.has_begun || recovered.is_some()) && !placed.keyspace.rules.follows_members;
+        let may_have_moved = (!self.has_begun || recovered.is_some())
+            && !placed.keyspace.rules.replicated_on_all_members;
         self.ranges.unconfirmed.extend(may_have_moved.then_some(range));
         let mut restored = match recovered {
-            Some(Recovered::Replica(restored)) => boot::with_founders(*restored, founders),
+            Some(Recovered::Replica(restored)) => {
+                boot::with_initial_members(*restored, initial_members)
+            }
             Some(Recovered::Deleted) => unreachable!("a deleted keyspace has no replica"),
-            None if is_founded => self.begin_founder(range, founders)?,
-            None => Restored::blank(),
+            None if is_bootstrapped => self.begin_initial_member(range, initial_members)?,
+            None => Restored::uninitialized(),
         };
         if restored.applied < restored.last_index {
-            self.isolation.replay_begins(range, restored.last_index);
+            self.quarantine.replay_begins(range, restored.last_index);
         }
-        if restored.applied.0 == 0 && placed.range.heir_ids().contains(&id.get()) {
-            self.shared.resizing.heirs.add(range);
+        if restored.applied.0 == 0 && placed.range.right_hand_replica_ids().contains(&id.get()) {
+            self.shared.split_merge.right_hand_ranges.add(range);
         }
         // A leader that the placement no longer lists was erased, so it has no lease.
         restored.hard_state.leader_support.take_if(|support| !nodes.contains_key(&support.leader));
@@ -492,15 +497,19 @@ impl<E: Engine> Shard<E> {
         self.shared.store.add(range, raft, nodes);
         self.ranges.addresses.insert(range, Address::of_descriptor(&placed.range));
         self.shared.store.prefer_leader(range, NodeId(placement.leader));
-        if is_founded && self.has_begun {
+        if is_bootstrapped && self.has_begun {
             self.shared.store.begin_range(now, range);
         }
         Ok(())
     }
 
-    /// Begins the log of a founder. The log of a copy begins after the data that this member has loaded.
-    fn begin_founder(&mut self, range: RangeId, founders: Membership) -> Result<Restored, Fatal> {
-        let mut position = Restored::FOUNDED_AT;
+    /// Begins the log of an initial member. The log of a copy begins after the data that this member has loaded.
+    fn begin_initial_member(
+        &mut self,
+        range: RangeId,
+        initial_members: Membership,
+    ) -> Result<Restored, Fatal> {
+        let mut position = Restored::BOOTSTRAPPED_AT;
         if self.ranges.partitions.contains(&partitions_of(range)[0]) {
             let limits = self.shared.limits(range).state;
             let loaded = boot::open_range(&self.engine, range, limits).map_err(state_error)?;
@@ -508,7 +517,7 @@ impl<E: Engine> Shard<E> {
             position = if loaded.index > position.index { loaded } else { position };
         }
         self.change_log(range, LogChange::Begin(position));
-        Ok(boot::beginning_at(position, founders))
+        Ok(boot::beginning_at(position, initial_members))
     }
 
     pub(crate) fn change_log(&mut self, range: RangeId, change: LogChange) {
@@ -528,17 +537,17 @@ impl<E: Engine> Shard<E> {
         self.shared.subscriptions.forget(range);
 
         self.ranges.forget(range);
-        if self.isolation.has_crashed(range) {
+        if self.quarantine.has_crashed(range) {
             for shard in
                 self.shared.config.settings.shards.all().filter(|&shard| shard != self.shared.shard)
             {
                 self.shared.writes.exchange.send(shard, SplitMessage::CrashesForgotten(range));
             }
         }
-        self.isolation.forget(range);
+        self.quarantine.forget(range);
         self.shared.checks.forget(range);
         self.shared.holds.forget(range);
-        self.shared.resizing.heirs.release(range);
+        self.shared.split_merge.right_hand_ranges.release(range);
         self.jobs.compactor.forget(range);
         self.lifecycle.recovered.remove(&range);
         self.shared.output.truncate.retain(|&(other, _)| other != range);
@@ -609,7 +618,7 @@ impl<E: Engine> Shard<E> {
 
     fn delete(&mut self, range: RangeId) {
         self.drop_replica(range, &Error::KeyspaceNotFound);
-        self.lifecycle.blank.remove(&range);
+        self.lifecycle.uninitialized.remove(&range);
         self.erasures.forget(range);
         self.moves.placement_changed(range);
         self.shared.output.deleted.push(range);
@@ -670,9 +679,11 @@ impl<E: Engine> Shard<E> {
         envelope: Envelope,
     ) -> Result<(), Fatal> {
         let is_splitting = self.is_inheriting(envelope.range);
-        let heirs = &mut self.shared.resizing.heirs;
+        let right_hand_ranges = &mut self.shared.split_merge.right_hand_ranges;
         let timeout = self.shared.config.replica.election_timeout;
-        let Some(envelope) = heirs.intercept(now, (from, envelope), is_splitting, timeout) else {
+        let Some(envelope) =
+            right_hand_ranges.intercept(now, (from, envelope), is_splitting, timeout)
+        else {
             return Ok(());
         };
         let range = envelope.range;

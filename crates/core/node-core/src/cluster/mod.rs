@@ -7,7 +7,7 @@
 //! | `stalls` | on the same leader: which moves make no progress |
 //! | `recovery` | what a replica does after the loss of its quorum |
 //! | `erase` | when a replica that has moved is erased |
-//! | `isolation` | which replicas do not start, because they have crashed this node |
+//! | `quarantine` | which replicas do not start, because they have crashed this node |
 //! | `lifecycle` | when replicas begin and end, as the catalog changes |
 //!
 //! All parts but the life cycle are closed types or functions, which take facts and return decisions. This module collects the
@@ -17,9 +17,9 @@ pub(super) mod catch_up;
 
 pub(super) mod erase;
 
-pub(super) mod isolation;
 pub(super) mod lifecycle;
 pub(super) mod moves;
+pub(super) mod quarantine;
 
 pub(super) mod recovery;
 mod stalls;
@@ -27,7 +27,9 @@ mod stalls;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{Catalog as _, Placed, RangeChange, RangeChanges, RangeStep, SYSTEM_RANGE, Settled};
+use catalog::{
+    Catalog as _, Converged, Placed, RangeChange, RangeChanges, RangeStep, SYSTEM_RANGE,
+};
 use control::Measured;
 use keyspace::Error;
 use keyspace::timelines::{Fork, Lineage};
@@ -35,12 +37,12 @@ use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
 use raft::{MembershipStep, PeerFlow, ReplicaId};
 
-use self::moves::Step;
+use self::moves::MoveStep;
 use self::recovery::{RecoveryStep, must_remove};
 use self::stalls::Progress;
 use crate::range::table::state_error;
 use crate::shards::Notice;
-use crate::split::resize::Examined;
+use crate::split::split_or_merge::Examined;
 use crate::{Fatal, Problem, ProblemKind, Shard, Token};
 
 impl<E: Engine> Shard<E> {
@@ -49,9 +51,9 @@ impl<E: Engine> Shard<E> {
         let elapsed = now.saturating_sub(self.ranges.measured_at).max(control::LOAD_INTERVAL);
         self.ranges.measured_at = now;
         self.split_hot_ranges(now)?;
-        let asleep =
+        let hibernating =
             |(range, bytes)| Measured { range, per_s: 0, bytes, is_data: false, span_version: 0 };
-        let mut measured: Vec<_> = self.ranges.led_asleep().map(asleep).collect();
+        let mut measured: Vec<_> = self.ranges.led_hibernating().map(hibernating).collect();
         for (range, group) in self.groups.iter_mut() {
             let per_s = std::mem::take(&mut group.requests) / elapsed.as_secs();
             let before = group.measured_as.take();
@@ -68,14 +70,14 @@ impl<E: Engine> Shard<E> {
             let bytes = group.size_bytes_near(control::is_large).map_err(state_error)?;
             measured.push(Measured { range, per_s, bytes, is_data, span_version });
         }
-        let loads = control::notable(measured, self.shared.resizing.saturation.is_saturated());
+        let loads = control::notable(measured, self.shared.split_merge.saturation.is_saturated());
         if !loads.is_empty() {
             self.notify(now, Notice::Loads(loads));
         }
         Ok(())
     }
 
-    /// Reports the moves that have made no progress for too long to the catalog. Notes those that are about to, as problems.
+    /// Reports the moves that have made no progress for too long to the catalog. Records those that are near this limit as problems.
     pub(super) fn cancel_stalled_moves(&mut self, now: Duration) {
         let catalog = self.catalog();
         let joining = |range, id: ReplicaId| {
@@ -125,7 +127,7 @@ impl<E: Engine> Shard<E> {
                 break;
             }
             if self.take_step(now, range)? {
-                self.moves.unsettled.remove(&range);
+                self.moves.unconverged.remove(&range);
             }
         }
         let reports = self.moves.due_reports(now, election_timeout);
@@ -144,7 +146,9 @@ impl<E: Engine> Shard<E> {
             self.wake(now, range)?;
         }
         let has_forked = self.fork_copy(now, &placed)?;
-        Ok(has_forked & self.take_resize_step(now, &placed)? & self.take_move_step(now, &placed)?)
+        Ok(has_forked
+            & self.take_split_merge_step(now, &placed)?
+            & self.take_move_step(now, &placed)?)
     }
 
     /// In a [copy of the cluster](catalog::Separation): the leader of a keyspace with one range begins a timeline, and reports that.
@@ -154,7 +158,7 @@ impl<E: Engine> Shard<E> {
         now: Duration,
         Placed { keyspace, range }: &Placed,
     ) -> Result<bool, Fatal> {
-        let is_only_range = !keyspace.is_split() && range.root().is_none();
+        let is_only_range = !keyspace.is_split() && range.sequencer().is_none();
         let range = range.id();
         let Some(nonce) = keyspace.copy_nonce else { return Ok(true) };
         if !is_only_range || !self.ranges.led.contains(&range) {
@@ -181,8 +185,8 @@ impl<E: Engine> Shard<E> {
         let replica = self.shared.store.replica(range).filter(|own| own.raft().is_leader());
         let Some(replica) = replica else { return Ok(true) };
         let placement = &placed.range.placement;
-        // As in etcd, a new member may take as long as it likes.
-        if !placed.keyspace.rules.follows_members {
+        // As in etcd, a new member has no time limit for catching up.
+        if !placed.keyspace.rules.replicated_on_all_members {
             let joining = placement
                 .wanted()
                 .filter(|one| one.is_joining())
@@ -191,24 +195,27 @@ impl<E: Engine> Shard<E> {
                 self.moves.stalls.joins(now, range, id);
             }
         }
-        let damaged = self.groups.get(range).map_or(&[][..], |group| &group.check.damaged);
-        let root = placed.range.root().map(|root| self.placed(root)).transpose()?.flatten();
-        let root = root.as_ref().map(|root| &root.range.placement);
-        match self.moves.next_step(replica, placed, root, damaged, &self.shared.node.nodes) {
-            Step::Rest => return Ok(true),
-            Step::Transfer(to) if self.moves.may_transfer(range) => {
+        let corrupt = self.groups.get(range).map_or(&[][..], |group| &group.check.corrupt);
+        let sequencer =
+            placed.range.sequencer().map(|sequencer| self.placed(sequencer)).transpose()?.flatten();
+        let sequencer = sequencer.as_ref().map(|sequencer| &sequencer.range.placement);
+        match self.moves.next_step(replica, placed, sequencer, corrupt, &self.shared.node.nodes) {
+            MoveStep::Rest => return Ok(true),
+            MoveStep::Transfer(to) if self.moves.may_transfer(range) => {
                 self.transfer(now, range, to)?
             }
-            Step::Wait | Step::Transfer(_) => self.touched.insert(range),
-            Step::Change(steps) => self.change_replicas(now, range, placement.generation, steps)?,
-            Step::Report(behind) => {
-                return self.report_settled(now, range, placement.generation, behind);
+            MoveStep::Wait | MoveStep::Transfer(_) => self.touched.insert(range),
+            MoveStep::Change(steps) => {
+                self.change_replicas(now, range, placement.generation, steps)?
+            }
+            MoveStep::Report(behind) => {
+                return self.report_converged(now, range, placement.generation, behind);
             }
         }
         Ok(false)
     }
 
-    fn report_settled(
+    fn report_converged(
         &mut self,
         now: Duration,
         range: RangeId,
@@ -225,7 +232,7 @@ impl<E: Engine> Shard<E> {
             }
             return Ok(false);
         }
-        self.moves.report(range, generation, RangeStep::Settled(Settled { behind }));
+        self.moves.report(range, generation, RangeStep::Converged(Converged { behind }));
         Ok(true)
     }
 
@@ -240,7 +247,7 @@ impl<E: Engine> Shard<E> {
         self.turn(range).map_or(Ok(()), |mut turn| turn.change_replicas(now, generation, steps))
     }
 
-    /// Begins a transfer. A sleeping range need not wake for it.
+    /// Begins a transfer. A hibernating range need not wake for it.
     fn transfer(&mut self, now: Duration, range: RangeId, to: ReplicaId) -> Result<(), Fatal> {
         self.touched.insert(range);
         match self.groups.get_mut(range) {
@@ -296,8 +303,10 @@ impl<E: Engine> Shard<E> {
     ) -> Result<bool, Fatal> {
         let range = &placed.range;
         let (id, Some(recovery)) = (range.id(), &range.recovery) else { return Ok(true) };
-        if range.heirs > 0 && self.replica_with_data(id).is_none() {
-            let Some(log) = self.blank_heir(placed, examined) else { return Ok(false) };
+        if range.right_hand_replicas > 0 && self.replica_with_data(id).is_none() {
+            let Some(log) = self.uninitialized_right_hand(placed, examined) else {
+                return Ok(false);
+            };
             if recovery.logs.get(&log.node) != Some(&log) {
                 self.moves.report(id, range.placement.generation, RangeStep::LogEnd(log));
             }
@@ -322,8 +331,8 @@ impl<E: Engine> Shard<E> {
                 self.moves.report(id, range.placement.generation, RangeStep::LogEnd(log))
             }
             RecoveryStep::RemoveByForce(mut lost) => {
-                if range.root().is_some() {
-                    // A data range continues with one replica, and the catalog has marked the others as damaged.
+                if range.sequencer().is_some() {
+                    // A data range continues with one replica, and the catalog has marked the others as corrupt.
                     let others = range
                         .placement
                         .replicas
@@ -351,9 +360,9 @@ impl<E: Engine> Shard<E> {
         lost: &[ReplicaId],
     ) -> Result<(), Fatal> {
         let placed = self.placed(range)?;
-        // Clients may have seen revisions that are lost now. The revisions of a data range are those of its root.
+        // Clients may have seen revisions that are lost now. The revisions of a data range are those of its sequencer.
         let mut write_batch = Bytes::new();
-        if let Some(first) = placed.as_ref().filter(|placed| placed.range.root().is_none()) {
+        if let Some(first) = placed.as_ref().filter(|placed| placed.range.sequencer().is_none()) {
             let time_ms = self.shared.node.unix_time_ms(now);
             let fork = first.keyspace.recovery_fork(time_ms, self.shared.config.machine.seed);
             self.wake(now, range)?;
@@ -366,7 +375,7 @@ impl<E: Engine> Shard<E> {
         }
         tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
         let is_split = placed.is_some_and(|placed| {
-            placed.keyspace.is_split() || placed.keyspace.resizes.running.is_some()
+            placed.keyspace.is_split() || placed.keyspace.splits_and_merges.running.is_some()
         });
         let raft = self.shared.store.raft_mut(range).expect("this node has a replica");
         if is_split {

@@ -32,7 +32,7 @@ pub(crate) fn must_remove(
 pub(crate) enum RecoveryStep {
     /// Nothing, until the descriptor changes.
     Rest,
-    /// Waits until its log stands still.
+    /// Waits until its log no longer changes.
     Wait,
     Report(LogEnd),
     RemoveByForce(Vec<ReplicaId>),

@@ -3,16 +3,16 @@
 //! All ranges share one engine. So one task combines the jobs of many ranges, and only one such task runs at a time.
 //! A split or a merge precedes them all, because its range waits. These are the jobs, the most urgent first:
 //!
-//! 1. Checkpoints. When they are due (see [`control`]), or a client waits for them, a *round*
+//! 1. Memtable flushes. When they are due (see [`control`]), or a client waits for them, a *round*
 //!    begins, in which every range with new data writes it.
 //! 2. Maintenance. *Moves* replace the span of a range by a received snapshot. *Garbage collection* removes what
-//!    compaction has made obsolete, and clears unfinished snapshots; the ranges take turns. It alternates with *merges*
+//!    compaction has made obsolete, and clears unfinished snapshots; the ranges take turns. It alternates with *LSM compactions*
 //!    of the engine's files. One task of maintenance may run between two rounds, so that a high load cannot starve it,
 //!    and after it the steps that the last round [owes](super::collection).
 //! 3. Reloads. After a write, the other ranges read from an old snapshot of the engine, which keeps the disk space of
 //!    everything that has changed since. The tasks of the first two kinds reload some ranges, too.
 //!
-//! If the disk is full, a checkpoint is repeated until there is free space. Meanwhile its data is still in the memtable,
+//! If the disk is full, a memtable flush is retried until there is free space. Meanwhile its data is still in the memtable,
 //! where readers find it, and in the log.
 //!
 //! Each shard has its own backlog. The driver runs the tasks of all shards on one thread, in the order of their arrival.
@@ -29,7 +29,7 @@ use std::time::Duration;
 use keyspace::Error;
 use multiraft::{RangeId, RangeSet};
 use mvcc::engine::partition::Partition;
-use mvcc::engine::{Engine, EngineError, Merging};
+use mvcc::engine::{Engine, EngineError, LsmCompactionMode};
 use mvcc::{Done, Job, Revision};
 use raft::LogIndex;
 
@@ -40,7 +40,7 @@ use crate::task::Then;
 use crate::{Fatal, Shard, Task, TaskKind, Token};
 use control::INTERVAL_IF_FULL;
 
-/// The maximum number of checkpoints in one task, and that of reloads.
+/// The maximum number of memtable flushes in one task, and that of reloads.
 pub(crate) const RANGES_AT_ONCE: usize = 4096;
 
 /// The maximum number of steps of garbage collection, and of partitions to clear in one task.
@@ -52,8 +52,8 @@ const RANGES_IN_MAINTENANCE: usize = 256;
 /// The minimum time between two moves, so that many small snapshots share one write.
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A task that has found the disk full may have read much data. So the pause before its repetition is this many times as
-/// long as the attempt, within these bounds.
+/// A task that has found the disk full may have read much data. So the pause before its retry is this many times as long as the attempt,
+/// within these bounds.
 const PAUSE_PER_ATTEMPT: u32 = 20;
 const FULL_PAUSE_MIN: Duration = Duration::from_millis(200);
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -74,13 +74,13 @@ struct Persist {
 /// What has to be written to the engine.
 #[derive(Default)]
 pub(crate) struct Backlog {
-    /// The approximate size of all memtables at the last flush.
+    /// The approximate size of all memtables at the end of the last turn.
     memtable_bytes: usize,
     /// Ranges that have applied entries which the engine does not contain.
     changed: RangeSet,
-    /// Ranges whose checkpoint of the current round has not begun.
+    /// Ranges whose memtable flush of the current round has not begun.
     round: RangeSet,
-    /// Whether some of them may have been there since the round began.
+    /// Whether some ranges in `round` may have been there since the round began.
     is_round_open: bool,
     /// Ranges with obsolete rows, and the last one that had its turn.
     garbage: RangeSet,
@@ -91,10 +91,10 @@ pub(crate) struct Backlog {
     /// Ranges whose state is in their staging partition.
     staged: RangeSet,
     moves_from: Duration,
-    merging: Merging,
-    needs_merge: bool,
-    /// Whether the last merge came after the last garbage collection.
-    merged_last: bool,
+    lsm_compaction_mode: LsmCompactionMode,
+    needs_lsm_compaction: bool,
+    /// Whether the last LSM compaction came after the last garbage collection.
+    was_lsm_compaction_last: bool,
     last_task: Option<TaskKind>,
     /// Maintenance has found the disk full, and waits until this time.
     maintains_from: Duration,
@@ -103,11 +103,11 @@ pub(crate) struct Backlog {
     reloaded_last: Option<RangeId>,
     /// The partitions that the current task uses. Empty if there is no task.
     busy: BTreeSet<u64>,
-    /// The blank heirs whose partitions a split may be writing, from any shard.
+    /// The uninitialized right-hand ranges whose partitions a split may be writing, from any shard.
     lent: BTreeSet<RangeId>,
     /// A token for each range of the current task. The task sees it vanish when its range is closed.
     open: BTreeMap<RangeId, Arc<()>>,
-    /// The last flush that found no task running. So the current one began then.
+    /// The end of the last turn that found no task running. So the current one began then.
     idle_at: Duration,
     persists: Vec<Persist>,
     /// The last of the [rounds of the node](control::Marks::rounds) that this shard has begun, and the last that it has completed.
@@ -115,7 +115,7 @@ pub(crate) struct Backlog {
     rounds_done: u64,
     /// Whether the current task changes the engine.
     is_writing: bool,
-    /// Whether it waits for space.
+    /// Whether the current task waits for free space.
     pub(crate) lacks_space: bool,
     tasks_done: u64,
     writes_done: u64,
@@ -143,7 +143,7 @@ impl Backlog {
         self.writes_done
     }
 
-    /// A range that inserts a large entry begins its checkpoint directly afterwards, so a round keeps the engine busy.
+    /// A range that inserts a large entry begins its memtable flush directly afterwards, so a round keeps the engine busy.
     fn is_free(&self) -> bool {
         self.busy.is_empty() && self.round.is_empty()
     }
@@ -176,18 +176,18 @@ impl Backlog {
             || self.is_lent(range)
     }
 
-    /// The same for one partition.
+    /// Whether a task uses this partition, or is about to.
     pub(crate) fn uses(&self, partition: u64) -> bool {
         self.busy.contains(&partition) || self.superseded.contains(&partition)
     }
 
-    pub(crate) fn is_lent(&self, heir: RangeId) -> bool {
-        self.lent.contains(&heir)
+    pub(crate) fn is_lent(&self, right_hand: RangeId) -> bool {
+        self.lent.contains(&right_hand)
     }
 
-    /// Leaves the partition of a blank heir to a split, until [`Shard::end_loan`].
-    pub(crate) fn lend(&mut self, heir: RangeId) {
-        let is_new = self.lent.insert(heir);
+    /// Leaves the partition of an uninitialized right-hand range to a split, until [`Shard::end_loan`].
+    pub(crate) fn lend(&mut self, right_hand: RangeId) {
+        let is_new = self.lent.insert(right_hand);
         assert!(is_new, "a partition has one loan at a time");
     }
 
@@ -200,7 +200,7 @@ impl Backlog {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn reserve(&mut self, partition: u64, may_begin: impl FnOnce() -> bool) -> bool {
         let is_lent = self.is_lent(range_of(partition));
-        // broken ImportsIntoLentHeir: let is_lent = false;
+        // broken ImportsIntoLentRightHand: let is_lent = false;
         let is_free = !self.busy.contains(&partition) && !is_lent && may_begin();
         if is_free {
             self.superseded.remove(&partition);
@@ -209,9 +209,9 @@ impl Backlog {
     }
 }
 
-/// Checkpoints that wait until this member's own log contains all their entries.
+/// Memtable flushes that wait until this member's own log contains all their entries.
 ///
-/// An entry is applied when a quorum has it on disk, which may be before this member does. If a checkpoint is
+/// An entry is applied when a quorum has it on disk, which may be before this member does. If a memtable flush is
 /// interrupted by a crash, the engine contains some of its rows. Usually the log contains the same entries and completes
 /// them. But with `--force-new-cluster` this member would continue alone. If its log ended earlier, it would write other
 /// changes with the same revisions, and readers would see both.
@@ -227,18 +227,18 @@ impl<E: Engine> Shard<E> {
         if self.backlog.busy.is_empty() || self.held.is_some() || self.refused.is_some() {
             self.backlog.idle_at = now;
         }
-        let repeated = self.refused.take_if(|(at, _)| *at <= now);
-        self.shared.output.tasks.extend(repeated.map(|(_, task)| task));
+        let retried = self.refused.take_if(|(at, _)| *at <= now);
+        self.shared.output.tasks.extend(retried.map(|(_, task)| task));
         if self.backlog.busy.is_empty() {
             // A split adds its range to the round. With one split after the other, `freeze` would never find the round complete.
-            if self.backlog.is_round_over() && self.has_resize_to_apply() {
+            if self.backlog.is_round_over() && self.has_split_or_merge_to_apply() {
                 self.next_round(now);
             }
-            self.schedule_resize();
+            self.schedule_split_or_merge();
         }
         let has_time =
-            self.memtable_bytes() < self.shared.config.checkpoints.memtable_bytes_max / 2;
-        if self.backlog.last_task == Some(TaskKind::Checkpoint) && has_time {
+            self.memtable_bytes() < self.shared.config.memtable_flushes.memtable_bytes_max / 2;
+        if self.backlog.last_task == Some(TaskKind::MemtableFlush) && has_time {
             self.maintain(now)?;
         }
         if self.backlog.is_free()
@@ -247,13 +247,13 @@ impl<E: Engine> Shard<E> {
             && !self.shared.throttle.is_full_for(now, Duration::ZERO)
             && self.backlog.debt.take_step(now)
         {
-            self.backlog.merged_last = false;
+            self.backlog.was_lsm_compaction_last = false;
             self.collect();
         }
         if self.backlog.busy.is_empty() {
             self.freeze(now);
         }
-        self.release_checkpoints();
+        self.release_memtable_flushes();
         self.maintain(now)?;
         if self.backlog.is_free() && self.backlog.stale > 0 {
             self.start(TaskKind::Reload, Vec::new(), Vec::new());
@@ -267,8 +267,8 @@ impl<E: Engine> Shard<E> {
         if !backlog.is_free() {
             return Ok(());
         }
-        // A task needs a partition. The first shard always has one, and merges instead.
-        backlog.needs_merge &= !self.groups.is_empty();
+        // A task needs a partition. The first shard always has one, and runs the LSM compactions instead.
+        backlog.needs_lsm_compaction &= !self.groups.is_empty();
         if !backlog.staged.is_empty() && now >= backlog.moves_from {
             backlog.moves_from = now + MOVE_INTERVAL;
             return self.move_snapshots();
@@ -277,12 +277,12 @@ impl<E: Engine> Shard<E> {
             return Ok(());
         }
         let has_garbage = !backlog.garbage.is_empty() || !backlog.superseded.is_empty();
-        if has_garbage && (backlog.merged_last || !backlog.needs_merge) {
-            backlog.merged_last = false;
+        if has_garbage && (backlog.was_lsm_compaction_last || !backlog.needs_lsm_compaction) {
+            backlog.was_lsm_compaction_last = false;
             self.collect();
-        } else if backlog.needs_merge {
-            backlog.merged_last = true;
-            self.start(TaskKind::Merge, Vec::new(), Vec::new());
+        } else if backlog.needs_lsm_compaction {
+            backlog.was_lsm_compaction_last = true;
+            self.start(TaskKind::LsmCompaction, Vec::new(), Vec::new());
         }
         Ok(())
     }
@@ -304,14 +304,15 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Asks the engine whether it needs a merge. Tasks change the answer, but also imports and reads.
+    /// Asks the engine whether it needs an LSM compaction. Tasks change the answer, but also imports and reads.
     pub(crate) fn observe_engine(&mut self) {
-        self.backlog.merging = self.shared.node.merging;
-        let short_room_bytes = self.shared.node.short_room_bytes();
-        self.engine.set_short_room(short_room_bytes);
-        self.backlog.needs_merge = self.engine.needs_merge(self.backlog.merging);
-        self.shared.reclaimable_bytes = match short_room_bytes {
-            Some(_) => self.engine.reclaimable_bytes(self.backlog.merging),
+        self.backlog.lsm_compaction_mode = self.shared.node.lsm_compaction_mode;
+        let low_free_space_bytes = self.shared.node.low_free_space_bytes();
+        self.engine.set_low_free_space(low_free_space_bytes);
+        self.backlog.needs_lsm_compaction =
+            self.engine.needs_lsm_compaction(self.backlog.lsm_compaction_mode);
+        self.shared.reclaimable_bytes = match low_free_space_bytes {
+            Some(_) => self.engine.reclaimable_bytes(self.backlog.lsm_compaction_mode),
             None => 0,
         };
     }
@@ -333,7 +334,7 @@ impl<E: Engine> Shard<E> {
 
     /// Freezes the next memtables of the round. Begins a round if one is due.
     fn freeze(&mut self, now: Duration) {
-        assert!(self.held.is_none(), "the partitions of waiting checkpoints are busy");
+        assert!(self.held.is_none(), "the partitions of waiting memtable flushes are busy");
         if self.backlog.is_round_over() {
             self.next_round(now);
         }
@@ -369,7 +370,7 @@ impl<E: Engine> Shard<E> {
             let config = &self.shared.config;
             backlog.debt.round_begins(
                 config.normal_priority.state.collect_changes,
-                now.saturating_add(config.checkpoints.interval),
+                now.saturating_add(config.memtable_flushes.interval),
             );
             if backlog.round.is_empty() {
                 backlog.rounds_done = backlog.rounds_begun;
@@ -377,18 +378,18 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    /// Starts the waiting checkpoints if the log is durable up to their last entries.
+    /// Starts the waiting memtable flushes if the log is durable up to their last entries.
     ///
-    /// If the log is full, they must not wait, because only a checkpoint allows the log to be truncated. Then each is one
+    /// If the log is full, they must not wait, because only a memtable flush allows the log to be truncated. Then each is one
     /// atomic write. So the engine contains only complete changes that a quorum has committed, wherever the log ends.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn release_checkpoints(&mut self) {
+    fn release_memtable_flushes(&mut self) {
         let Some(Held { mut jobs, durable }) = self.held.take() else { return };
         let in_log = jobs[durable..]
             .iter()
             .take_while(|(range, job)| job.applied().index <= self.raft_of(*range).durable().0);
         let durable = durable + in_log.count();
-        // broken WritesCheckpointBeforeLog: let durable = jobs.len();
+        // broken WritesMemtableFlushBeforeLog: let durable = jobs.len();
         if durable < jobs.len() && !self.shared.node.marks.log_refuses {
             self.held = Some(Held { jobs, durable });
             return;
@@ -396,19 +397,19 @@ impl<E: Engine> Shard<E> {
         let ahead_of_log = jobs.split_off(durable);
         jobs.extend(ahead_of_log.into_iter().map(|(range, job)| (range, job.in_one_write())));
         self.assert_in_log(&jobs);
-        self.start(TaskKind::Checkpoint, jobs, Vec::new());
+        self.start(TaskKind::MemtableFlush, jobs, Vec::new());
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn assert_in_log(&self, checkpoints: &Jobs<E>) {
-        // broken WritesCheckpointBeforeLog: return;
-        for (range, job) in checkpoints.iter().filter(|(_, job)| !job.is_one_write()) {
+    fn assert_in_log(&self, memtable_flushes: &Jobs<E>) {
+        // broken WritesMemtableFlushBeforeLog: return;
+        for (range, job) in memtable_flushes.iter().filter(|(_, job)| !job.is_one_write()) {
             let durable = self.raft_of(*range).durable().0;
-            assert!(job.applied().index <= durable, "a checkpoint in parts waits for the log");
+            assert!(job.applied().index <= durable, "a memtable flush in parts waits for the log");
         }
     }
 
-    /// Drops the waiting checkpoint of a range, because a snapshot is about to replace its state.
+    /// Drops the waiting memtable flush of a range, because a snapshot is about to replace its state.
     pub(crate) fn drop_held(&mut self, range: RangeId) {
         let Some(Held { mut jobs, .. }) = self.held.take() else { return };
         if let Some(at) = jobs.iter().position(|&(other, _)| other == range) {
@@ -458,7 +459,7 @@ impl<E: Engine> Shard<E> {
         self.backlog.reloaded_last = ranges.last().copied();
         for range in ranges {
             let is_lent = self.backlog.is_lent(range);
-            // broken ReloadsLentHeir: let is_lent = false;
+            // broken ReloadsLentRightHand: let is_lent = false;
             if !is_lent {
                 jobs.extend(self.job_of(range, State::reload));
             }
@@ -474,7 +475,7 @@ impl<E: Engine> Shard<E> {
         }
         self.add_reloads(
             &mut jobs,
-            if matches!(kind, TaskKind::Checkpoint | TaskKind::Reload) {
+            if matches!(kind, TaskKind::MemtableFlush | TaskKind::Reload) {
                 RANGES_AT_ONCE
             } else {
                 RANGES_IN_MAINTENANCE
@@ -496,9 +497,9 @@ impl<E: Engine> Shard<E> {
         let open = self.backlog.open.iter().map(|(&range, token)| (range, Arc::downgrade(token)));
         let open = open.collect();
         let engine = Arc::clone(&self.engine);
-        let merging = self.backlog.merging;
+        let lsm_compaction_mode = self.backlog.lsm_compaction_mode;
         let mut task = Task::new(kind, move || {
-            let result = run(kind, merging, &engine, &clears, &ranges, &mut jobs);
+            let result = run(kind, lsm_compaction_mode, &engine, &clears, &ranges, &mut jobs);
             result.inspect_err(|_| drop_closed(&open, &mut ranges, &mut jobs))
         });
         task.needs_in_log = needs_in_log;
@@ -543,7 +544,7 @@ impl<E: Engine> Shard<E> {
             drop(value);
             engine.free_unused();
             Box::new(|core, _| {
-                // Merges and deletions may have waited for these files.
+                // LSM compactions and deletions may have waited for these files.
                 if core.shared.reclaimable_bytes > 0 {
                     core.observe_engine();
                 }
@@ -570,12 +571,12 @@ impl<E: Engine> Shard<E> {
         self.backlog.superseded.extend(held);
     }
 
-    /// Writes a checkpoint of a range as soon as possible, if it has new entries.
+    /// Flushes the memtable of a range as soon as possible, if it has new entries.
     pub(crate) fn write_soon(&mut self, range: RangeId) {
         self.backlog.round.insert(range);
     }
 
-    /// Begins a checkpoint of one range, ahead of the round. The engine must be free.
+    /// Begins a memtable flush of one range, ahead of the round. The engine must be free.
     pub(crate) fn write_now(&mut self, range: RangeId) {
         self.held =
             self.job_of(range, State::freeze).map(|job| Held { jobs: vec![job], durable: 0 });
@@ -590,9 +591,9 @@ impl<E: Engine> Shard<E> {
         self.shared.output.tasks.push(task);
     }
 
-    /// A split has returned the partition of an heir, which has missed its reloads meanwhile.
-    pub(crate) fn end_loan(&mut self, heir: RangeId) {
-        let was_lent = self.backlog.lent.remove(&heir);
+    /// A split has returned the partition of a right-hand range, which has missed its reloads meanwhile.
+    pub(crate) fn end_loan(&mut self, right_hand: RangeId) {
+        let was_lent = self.backlog.lent.remove(&right_hand);
         assert!(was_lent, "a loan ends once");
         self.engine_changes();
     }
@@ -654,7 +655,7 @@ impl<E: Engine> Shard<E> {
         assert!(!self.backlog.busy.is_empty() && self.refused.is_none(), "one task was running");
         let attempt = now.saturating_sub(self.backlog.idle_at);
         let pause = (attempt * PAUSE_PER_ATTEMPT).clamp(FULL_PAUSE_MIN, FULL_PAUSE_MAX);
-        // broken NeverRepeatsCheckpoint: let pause = Duration::from_secs(1 << 20);
+        // broken NeverRetriesMemtableFlush: let pause = Duration::from_secs(1 << 20);
         self.refused = Some((now + pause, task));
         self.state_full(reason);
         self.state_refuses(now, true)
@@ -688,7 +689,7 @@ impl<E: Engine> Shard<E> {
     }
 }
 
-/// Removes the jobs of closed ranges from a task that will be repeated. So the deletion of a keyspace whose checkpoint never fits
+/// Removes the jobs of closed ranges from a task that will be retried. So the deletion of a keyspace whose memtable flush never fits
 /// lets the others continue.
 fn drop_closed<J>(
     open: &BTreeMap<RangeId, Weak<()>>,
@@ -702,10 +703,10 @@ fn drop_closed<J>(
     *jobs = kept_jobs;
 }
 
-/// The work of a task. If the disk is full, garbage collection and merges give up for now, so that checkpoints can run.
+/// The work of a task. If the disk is full, garbage collection and LSM compactions give up for now, so that memtable flushes can run.
 fn run<E: Engine>(
     kind: TaskKind,
-    merging: Merging,
+    lsm_compaction_mode: LsmCompactionMode,
     engine: &Arc<E>,
     clears: &[u64],
     ranges: &[RangeId],
@@ -719,8 +720,8 @@ fn run<E: Engine>(
             result => result.map(|()| cleared.push(number))?,
         }
     }
-    if kind == TaskKind::Merge {
-        match engine.merge(merging) {
+    if kind == TaskKind::LsmCompaction {
+        match engine.run_lsm_compaction(lsm_compaction_mode) {
             Err(error @ EngineError::Full { .. }) => full = Some(error),
             result => result?,
         }
@@ -756,7 +757,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lent_heir_stays_awake_and_imports_no_snapshot() {
+    fn a_lent_right_hand_stays_awake_and_imports_no_snapshot() {
         let mut backlog = Backlog::default();
         backlog.lend(RangeId(7));
         assert!(backlog.concerns(RangeId(7)));
@@ -767,8 +768,8 @@ mod tests {
     #[test]
     fn every_variant_is_caught() {
         let mut search = broken::Search::new("backlog");
-        search.variant("ImportsIntoLentHeir", None, [0], |_| {
-            a_lent_heir_stays_awake_and_imports_no_snapshot();
+        search.variant("ImportsIntoLentRightHand", None, [0], |_| {
+            a_lent_right_hand_stays_awake_and_imports_no_snapshot();
             Ok(())
         });
         search.end();

@@ -1,13 +1,13 @@
 //! Lets garbage collection keep pace with the writes that cause it.
 //!
-//! Each change makes one version obsolete. If checkpoints always went first, a lasting load would leave no time to remove these
-//! versions, and the disk would fill despite all compactions. So while there is garbage, each round of checkpoints *owes* the steps
+//! Each change makes one version obsolete. If memtable flushes always went first, a lasting load would leave no time to remove these
+//! versions, and the disk would fill despite all compactions. So while there is garbage, each round of flushes *owes* the steps
 //! for twice its changes, and the next round waits for them. If the engine cannot do both, the memtables grow, and
 //! [`throttle`](super::throttle) slows the writers. The debt lapses when the next round is due by its time, which limits the length of the log.
 
 use std::time::Duration;
 
-/// One large deletion must not hold up the checkpoints for minutes.
+/// One large deletion must not hold up the flushes for minutes.
 const STEPS_MAX: u64 = 64;
 
 /// See the [module](self).
@@ -24,7 +24,7 @@ impl CollectionDebt {
         self.changes += changes;
     }
 
-    /// A round of checkpoints begins. A step of collection examines `step_changes`.
+    /// A round of flushes begins. A step of collection examines `step_changes`.
     pub(super) fn round_begins(&mut self, step_changes: usize, lapses_at: Duration) {
         self.lapses_at = lapses_at;
         self.steps =

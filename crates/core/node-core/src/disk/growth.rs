@@ -1,10 +1,10 @@
 //! Decides which keyspaces a node refuses while its disk runs low, so that the others can keep writing.
 //!
-//! The *room* of a disk is what it can take before it is full. While the room is small, the node counts how much each
+//! The *free space* of a disk is what it can take before it is full. While the free space is low, the node counts how much each
 //! keyspace grows. A keyspace may take at most half of what it leaves to the others:
 //!
 //! ```text
-//!     room when the count begins    |------------------------------|
+//!     free space at the beginning   |------------------------------|
 //!     one keyspace floods           |==== refused ====|------------------|   two thirds remain
 //!     a second one follows                            |== refused ==|----|   and so on
 //! ```
@@ -21,8 +21,8 @@ use catalog::KeyspaceId;
 use control::REFUSED_KEYSPACES_MAX;
 use multiraft::RangeId;
 
-/// A keyspace is refused when the room is less than this many times its growth.
-const ROOM_PER_GROWTH: u64 = 2;
+/// A keyspace is refused when the free space is less than this many times its growth.
+const FREE_SPACE_PER_GROWTH: u64 = 2;
 
 /// The size of a replica at one moment.
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ pub(crate) struct ReplicaSize {
 #[derive(Default)]
 pub(crate) struct Growth {
     is_counting: bool,
-    room_bytes: u64,
+    free_space_bytes: u64,
     sizes: BTreeMap<RangeId, ReplicaSize>,
     grown_bytes: BTreeMap<KeyspaceId, u64>,
     /// The ids of the refused keyspaces, in order.
@@ -44,23 +44,23 @@ pub(crate) struct Growth {
 }
 
 impl Growth {
-    /// Takes the room of a disk with this size. Returns whether the caller must now [observe](Self::observe) all replicas that are
+    /// Takes the free space of a disk with this size. Returns whether the caller must now [observe](Self::observe) all replicas that are
     /// awake, and then [decide](Self::decide).
-    pub(crate) fn set_room(
+    pub(crate) fn set_free_space(
         &mut self,
-        room_bytes: u64,
+        free_space_bytes: u64,
         disk_bytes: u64,
         reserve_bytes: u64,
     ) -> bool {
         let begins_at = (disk_bytes / 10).max(2 * reserve_bytes).min(disk_bytes / 3);
-        // Each checkpoint returns some room, which must not end the count at once.
+        // Each memtable flush returns some free space, which must not end the count at once.
         let ends_at = begins_at + begins_at / 2;
-        if room_bytes >= if self.is_counting { ends_at } else { begins_at } {
+        if free_space_bytes >= if self.is_counting { ends_at } else { begins_at } {
             *self = Self::default();
             return false;
         }
         self.is_counting = true;
-        self.room_bytes = room_bytes;
+        self.free_space_bytes = free_space_bytes;
         true
     }
 
@@ -68,7 +68,8 @@ impl Growth {
     pub(crate) fn needs_exact_size(&self, range: RangeId, bytes: u64) -> bool {
         let Some(last) = self.sizes.get(&range) else { return false };
         let grown = self.grown_bytes.get(&last.keyspace).copied().unwrap_or(0);
-        grown + bytes.saturating_sub(last.bytes) > self.room_bytes / (8 * ROOM_PER_GROWTH)
+        grown + bytes.saturating_sub(last.bytes)
+            > self.free_space_bytes / (8 * FREE_SPACE_PER_GROWTH)
     }
 
     pub(crate) fn observe(&mut self, range: RangeId, size: ReplicaSize) {
@@ -95,9 +96,9 @@ impl Growth {
         self.grown_bytes.retain(|_, bytes| *bytes > 0);
         let mut refused = Vec::new();
         for (&KeyspaceId(id), &bytes) in &self.grown_bytes {
-            // A refused keyspace needs twice the room to continue. Otherwise it would do so after each checkpoint.
+            // A refused keyspace needs twice the free space to continue. Otherwise it would do so after each memtable flush.
             let factor = if self.refused.contains(&id) { 2 } else { 1 };
-            if bytes.saturating_mul(factor * ROOM_PER_GROWTH) > self.room_bytes {
+            if bytes.saturating_mul(factor * FREE_SPACE_PER_GROWTH) > self.free_space_bytes {
                 refused.push((Reverse(bytes), id));
             }
         }
@@ -118,7 +119,7 @@ mod tests {
 
     /// A disk of 10,000 bytes, on which each keyspace has one range with its own id.
     fn measure(growth: &mut Growth, sizes: [u64; 3]) -> Vec<u64> {
-        if growth.set_room(10_000 - sizes.iter().sum::<u64>(), 10_000, 0) {
+        if growth.set_free_space(10_000 - sizes.iter().sum::<u64>(), 10_000, 0) {
             for (id, bytes) in (1..).zip(sizes) {
                 let size = ReplicaSize { keyspace: KeyspaceId(id), span_version: 0, bytes };
                 growth.observe(RangeId(id), size);
@@ -135,7 +136,11 @@ mod tests {
         assert_eq!(measure(growth, [8_010, 1_300, 10]), []);
         assert_eq!(measure(growth, [8_020, 1_340, 10]), [2]);
         assert_eq!(measure(growth, [8_030, 1_340, 300]), [2, 3]);
-        assert_eq!(measure(growth, [8_030, 1_340, 290]), [2, 3], "a checkpoint changes nothing");
+        assert_eq!(
+            measure(growth, [8_030, 1_340, 290]),
+            [2, 3],
+            "a memtable flush changes nothing"
+        );
         assert_eq!(measure(growth, [8_030, 1_000, 290]), [3], "a compaction does");
         assert_eq!(measure(growth, [8_030, 1_000, 0]), [], "and so does a deletion");
     }
@@ -145,7 +150,7 @@ mod tests {
         let growth = &mut Growth::default();
         measure(growth, [8_000, 1_000, 10]);
         assert_eq!(measure(growth, [8_000, 1_900, 10]), [2]);
-        assert!(!growth.set_room(10_000, 20_000, 0));
+        assert!(!growth.set_free_space(10_000, 20_000, 0));
         assert_eq!(growth.refused(), []);
     }
 }

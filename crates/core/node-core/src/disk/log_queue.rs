@@ -27,7 +27,7 @@ use crate::{SHARDS_MAX, ShardId};
 /// The maximum number of ranges that one write to the log truncates.
 const TRUNCATIONS_AT_ONCE: usize = 1000;
 
-/// The pause before a write is repeated because the disk is full.
+/// The pause before a write is retried because the disk is full.
 const FULL_PAUSE: Duration = Duration::from_millis(200);
 
 /// A write that is not appended yet. `groups` is empty if it only delays frames until earlier writes are durable.

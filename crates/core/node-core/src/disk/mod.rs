@@ -4,11 +4,11 @@
 //! |---|---|
 //! | `log_queue` | what the log thread appends next |
 //! | `backlog` | what is written to the state engine next |
-//! | `collection` | how much garbage collection precedes the next checkpoint |
-//! | `throttle` | when writes wait for checkpoints |
+//! | `collection` | how much garbage collection precedes the next memtable flush |
+//! | `throttle` | when writes wait for memtable flushes |
 //! | `growth` | which keyspaces are refused before a disk is full |
 //!
-//! [`control`] decides for all shards whether a disk is full, and when a round of checkpoints begins.
+//! [`control`] decides for all shards whether a disk is full, and when a round of memtable flushes begins.
 //!
 //! All parts but the backlog are closed types, which take facts and return decisions. This module collects the facts, and applies
 //! the decisions to the ranges.
@@ -42,8 +42,8 @@ use crate::{Fatal, Shard};
 /// The maximum number of ranges that transfer their leadership at once when the disk is full.
 const HAND_OVERS_AT_ONCE: usize = 256;
 
-/// A deleted key needs up to four times its length during its checkpoint, and must leave half of the room to others.
-const ROOM_PER_DELETED_BYTE: u64 = 8;
+/// A deleted key needs up to four times its length during its memtable flush, and must leave half of the free space to others.
+const FREE_SPACE_PER_DELETED_BYTE: u64 = 8;
 
 impl<E: Engine> ShardState<E> {
     /// Whether the disk of this member is full.
@@ -58,7 +58,7 @@ impl<E: Engine> ShardState<E> {
         }
         self.throttle
             .is_full_for(now, self.config.settings.request_timeout)
-            .then_some("checkpoints do not keep up")
+            .then_some("memtable flushes do not keep up")
     }
 
     /// Whether this member would ignore the entries of a range if its memtable were large.
@@ -98,32 +98,34 @@ impl<E: Engine> Turn<'_, E> {
 
     /// The limit for the deleted keys that wait for a compaction.
     ///
-    /// It also holds on a full disk. That may last only for a moment, but a checkpoint that never fits would stop all keyspaces for good.
+    /// It also holds on a full disk. That may last only for a moment, but a memtable flush that never fits would stop all keyspaces for good.
     fn deleted_key_bytes_max(&self) -> Option<u64> {
         let shared = &*self.shared;
         if !shared.is_disk_shared || self.group.keyspace_id == KeyspaceId::SYSTEM {
             return None;
         }
-        // The room is only measured from time to time. Without this deduction, rounds of deletions and compactions could outrun the merges.
-        let room_bytes = shared.node.room_bytes;
-        let Some(mut room_bytes) = room_bytes.checked_sub(2 * shared.reclaimable_bytes) else {
+        // The free space is only measured from time to time. Without this deduction, rounds of deletions and compactions could outrun the
+        // LSM compactions.
+        let free_space_bytes = shared.node.free_space_bytes;
+        let Some(mut free_space_bytes) = free_space_bytes.checked_sub(2 * shared.reclaimable_bytes)
+        else {
             return Some(0);
         };
         // Of its followers, a leader knows only that they refuse the keyspace.
         if self.is_short_of_space() {
-            room_bytes = 0;
+            free_space_bytes = 0;
         }
-        if shared.node.short_room_bytes().is_some() {
-            room_bytes /= self.sibling_ranges();
+        if shared.node.low_free_space_bytes().is_some() {
+            free_space_bytes /= self.sibling_ranges();
         }
         // Once the space of its earlier deletions has returned, a client can delete any key. Otherwise it could never free its space.
         let longest_key = self.group.machine.config().limits.longest_deleted_key_bytes();
-        Some((room_bytes / ROOM_PER_DELETED_BYTE).max(longest_key))
+        Some((free_space_bytes / FREE_SPACE_PER_DELETED_BYTE).max(longest_key))
     }
 
     /// The number of ranges of this keyspace that may delete keys at the same time. At least one.
     fn sibling_ranges(&self) -> u64 {
-        let layout = self.shared.writes.root_layout(self.group.first_range());
+        let layout = self.shared.writes.sequencer_layout(self.group.first_range());
         layout.map_or(1, |layout| layout.ranges().len().max(1) as u64)
     }
 
@@ -147,14 +149,14 @@ impl<E: Engine> Shard<E> {
             first.control.set_usage(now, &total);
         }
         self.schedule_writes(now)?;
-        let bytes_max = self.shared.config.checkpoints.memtable_bytes_max;
+        let bytes_max = self.shared.config.memtable_flushes.memtable_bytes_max;
         self.shared.throttle.observe(now, total.changed_ranges, total.memtable_bytes, bytes_max);
         self.timers.observe_memtables(now, total.memtable_bytes);
         self.answer_persists();
         Ok(())
     }
 
-    /// Continues the waiting requests if the pause for checkpoints has ended.
+    /// Continues the waiting requests if the pause for memtable flushes has ended.
     pub(super) fn end_pause(&mut self, now: Duration) {
         while let Some(range) = self.shared.throttle.next_resumed(now) {
             if let Some(mut turn) = self.turn(range) {
@@ -163,9 +165,9 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    /// Whether this member ignores the entries that the leader of a range sends, until a checkpoint has ended.
+    /// Whether this member ignores the entries that the leader of a range sends, until a memtable flush has ended.
     pub(super) fn ignores_entries(&self, range: RangeId) -> bool {
-        // A sleeping range has no memtable.
+        // A hibernating range has no memtable.
         let own_bytes = || self.groups.get(range).map_or(0, |group| group.memtable_bytes);
         self.shared.ignores_some_entries(range)
             && self.shared.throttle.is_far_above_limit(own_bytes())
@@ -182,7 +184,7 @@ impl<E: Engine> Shard<E> {
         self.collect_refusals(now)
     }
 
-    /// Writes the compactions for which refused deletions wait. Garbage collection begins only after their checkpoint.
+    /// Writes the compactions for which refused deletions wait. Garbage collection begins only after their memtable flush.
     fn hasten_compactions(&mut self) {
         let mut waiting = Vec::new();
         for (range, group) in self.groups.iter() {
@@ -199,12 +201,12 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    /// Decides which keyspaces this node refuses. The only keyspace of a cluster has no others to leave room for.
+    /// Decides which keyspaces this node refuses. The only keyspace of a cluster has no others to leave free space for.
     fn count_growth(&mut self) -> Result<(), keyspace::Error> {
         self.shared.is_disk_shared = self.catalog().counts()?.keyspaces > 1;
         let view = &*self.shared.node;
-        if !self.growth.set_room(
-            view.room_bytes,
+        if !self.growth.set_free_space(
+            view.free_space_bytes,
             view.disk_bytes,
             self.shared.config.settings.control.disk_reserve_bytes,
         ) {
@@ -237,7 +239,7 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// The state engine has no space for its task, or has completed it. A checkpoint of a deletion copies the deleted
+    /// The state engine has no space for its task, or has completed it. A memtable flush of a deletion copies the deleted
     /// values, so it may need much more space than the size of its memtable suggests.
     pub(super) fn state_refuses(&mut self, now: Duration, refuses: bool) -> Result<(), Fatal> {
         self.backlog.lacks_space = refuses;

@@ -1,18 +1,18 @@
-//! Slows down writes when checkpoints cannot keep up, so that the memtables stay near their limit.
+//! Slows down writes when memtable flushes cannot keep up, so that the memtables stay near their limit.
 //!
 //! | size of the memtables | what this member does |
 //! |---|---|
 //! | above half of the limit | As leader, it pauses requests that add data: the less space is left, the longer. |
-//! | at the limit | These requests wait until a checkpoint has ended. If they time out, it transfers its leaderships. |
-//! | a quarter of the limit more | As leader, it pauses deletions and the expiry of leases, unless disks are full. As follower, it ignores new entries. The leader sends them again. `space` has an exception. |
+//! | at the limit | These requests wait until a flush has ended. If they time out, it transfers its leaderships. |
+//! | a quarter of the limit more | As leader, it pauses deletions and the expiry of leases, unless disks are full. As follower, it ignores new entries, unless full disks leave the range without a quorum. The leader sends them again. |
 //!
 //! Reads, keep-alives and compactions are never paused, and committed entries are always applied. So a follower with slow
-//! checkpoints is an ordinary slow follower: the others commit without it, and it cannot win an election while it lags.
+//! flushes is an ordinary slow follower: the others commit without it, and it cannot win an election while it lags.
 //!
 //! Below the limit, a range does not pause if its memtable has less than half of the average size. So a flood of writes
 //! to one keyspace does not slow down the others.
 //!
-//! One keyspace can reach the limit alone, and can make a checkpoint last for minutes with a large deletion. So *light* ranges,
+//! One keyspace can reach the limit alone, and can make a flush last for minutes with a large deletion. So *light* ranges,
 //! which have less than an eighth of the limit, continue with a reserve: their writes wait an eighth of the limit after the
 //! last step, and followers ignore their entries a quarter after it.
 //!

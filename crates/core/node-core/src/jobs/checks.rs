@@ -3,7 +3,7 @@
 //! The leader of a range that is awake begins a check when one is due. Every replica then hashes its state, and reports the
 //! hash until the range has counted it. A node hashes one state at a time.
 //!
-//! The state of a check keeps its memtables in memory, also after their checkpoint. One hash can take hours. So if the waiting states
+//! The state of a check keeps its memtables in memory, also after their flush. One hash can take hours. So if the waiting states
 //! pin too much, the node leaves those checks to the other replicas.
 
 use crate::ShardCount;
@@ -25,7 +25,7 @@ const CHECKS_AT_ONCE: usize = 8;
 /// After a hash, a node begins no check for this many times as long as the hash took.
 const PAUSE_FACTOR: u32 = 50;
 
-/// How often a replica sends its hash.
+/// The maximum number of times that a replica sends its hash.
 const REPORT_ATTEMPTS: u32 = 10;
 
 /// When the leader of a range begins a corruption check. Both times count from the last check, in whole seconds.
@@ -46,12 +46,12 @@ impl CheckSchedule {
     }
 }
 
-/// The hashes that this node owes.
+/// The hashes that this node has yet to compute or to report.
 #[derive(Default)]
 pub(crate) struct Checks {
     waiting: VecDeque<(RangeId, HashReport, View)>,
     hashing: Option<(RangeId, WeakView)>,
-    /// What all these states have pinned at the last look.
+    /// The memory that the states of all checks have pinned, as last measured.
     pinned_bytes: usize,
     /// When the last hash began.
     began_at: Duration,
@@ -87,7 +87,9 @@ impl Checks {
         let begins =
             check.number > 0 && check.hashes.is_empty() && self.waiting.len() < WAITING_MAX;
         // After a full disk, a later compaction may already be in effect: see `mvcc::Job::omit_compacted`.
-        if let Some(view) = state.filter(|view| begins && view.kept().0 <= check.kept) {
+        if let Some(view) =
+            state.filter(|view| begins && view.protected_from().0 <= check.protected_from)
+        {
             self.waiting.push_back((
                 range,
                 HashReport { check: check.number, replica, ..HashReport::default() },
@@ -161,7 +163,8 @@ impl Checks {
         Some(next)
     }
 
-    /// The pause grows with the number of shards, so that all together hash no more than one would.
+    /// Queues the report of a finished hash, and begins the pause. The pause grows with the number of shards, so that all shards together
+    /// hash no more than one would.
     pub(super) fn hashed(
         &mut self,
         now: Duration,
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_repeated_until_it_is_counted() {
+    fn a_report_is_resent_until_it_is_counted() {
         let (mut checks, range, second) = (Checks::default(), RangeId(7), Duration::from_secs(1));
         let mut check = Check { number: 3, ..Check::default() };
         let state =

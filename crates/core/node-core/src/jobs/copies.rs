@@ -46,8 +46,8 @@ impl<E: Engine> RangeCopy<E> {
             .map(|(span, needs)| Source { span, needs })
             .collect();
         match (&first, &loader.role) {
-            (Some(first), NewRange::Root(layout)) => {
-                builder.root::<LoadError>(first, layout)?;
+            (Some(first), NewRange::Sequencer(layout)) => {
+                builder.sequencer::<LoadError>(first, layout)?;
                 sources.clear();
             }
             (Some(first), _) => builder.copy_rows::<LoadError>(first)?,

@@ -1,7 +1,7 @@
 //! Writes the data of a new keyspace, on a thread of its own.
 //!
-//! Each import passes this gate, whether it comes from a file, a backup or a source. It applies the quota and the room of the disk, and checks
-//! the state.
+//! Each import uses this module, whether it comes from a file, a backup or a source. The loader enforces the quota, respects the free space
+//! of the disk, and checks the state.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl<E: Engine> Loader<E> {
         self.finish(state, Origin::Outside, &|| {})
     }
 
-    /// Adds to the progress of the job. Fails if the job has ended, or the quota or the disk has too little room.
+    /// Adds to the progress of the job. Fails if the job has ended, or the quota or the disk has too little free space.
     pub(super) fn count(&self, bytes: usize) -> Result<(), LoadError> {
         let progress = &self.permit.progress;
         let total_bytes = progress.bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
@@ -120,8 +120,8 @@ impl<E: Engine> Loader<E> {
                     Vec::new()
                 }
             }
-            NewRange::Root(layout) => {
-                let rows = history::root_rows(&view, layout)?;
+            NewRange::Sequencer(layout) => {
+                let rows = history::sequencer_rows(&view, layout)?;
                 self.permit
                     .progress
                     .state
@@ -161,7 +161,7 @@ impl<E: Engine> Loader<E> {
         let mut machine =
             Machine::open(state, keyspace::Config { member_id: 0, limits: self.limits, seed: 0 });
         // Other replicas must not take the state for that of an empty keyspace.
-        let index = applied.index.max(Restored::FOUNDED_AT.index.0) + 1;
+        let index = applied.index.max(Restored::BOOTSTRAPPED_AT.index.0) + 1;
         let term = applied.term + 1;
         let row =
             membership_row(&Membership::of_voters(ReplicaId::new(placement::FIRST_REPLICA_ID)));
@@ -188,7 +188,7 @@ impl<E: Engine> Loader<E> {
                 Error::PasswordCostTooHigh
             )));
         }
-        // The data ranges of a root follow its compaction by themselves.
+        // The data ranges of a sequencer follow its compaction by themselves.
         if has_users && let Some(fork) = &load.fork {
             begin_timeline(&mut machine, fork)?;
         }

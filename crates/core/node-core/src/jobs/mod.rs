@@ -6,7 +6,7 @@
 //! | `copies` | reads the data of a copy from the ranges of other nodes |
 //! | `checks` | begins corruption checks, and hashes states for them |
 //! | `compactor` | compacts the histories of keyspaces |
-//! | `protection` | limits what keyspaces keep for their backups |
+//! | `protected_revision` | limits what keyspaces keep for their backups |
 //!
 //! Each part is a closed type that takes facts and returns decisions. This module connects the parts with the ranges.
 
@@ -14,17 +14,17 @@ mod checks;
 mod compactor;
 mod copies;
 mod loader;
-mod protection;
+mod protected_revision;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use backup::{NewRange, Routine};
+use backup::{Coroutine, NewRange};
 use catalog::{
     AdministratorsChange, Catalog as _, CopiedAdministrators, JobState, KeyspaceId, LoadedState,
     SYSTEM_RANGE, Work,
 };
-use control::{LoadError, Permit, Upkeep};
+use control::{LoadError, Permit, Reconciliation};
 use keyspace::split::history::{Cut, Holds, Source};
 use keyspace::split::{Layout, Totals};
 use keyspace::{Administrators, Error, Origin, Request};
@@ -59,13 +59,13 @@ pub(super) struct Jobs {
     pub(super) compactor: Compactor,
     /// The ranges whose read index a copy waits for, by job.
     sources: std::collections::BTreeMap<u64, RangeId>,
-    administrators: Upkeep<CopiedAdministrators>,
+    administrators: Reconciliation<CopiedAdministrators>,
     /// The last range of the previous regular visit, if more follow.
     visited: Option<RangeId>,
 }
 
 /// Keeps the history that the `changed` jobs need, or all jobs.
-pub(super) fn follow_holds(
+pub(super) fn handle_holds(
     holds: &mut Holds,
     catalog: &View,
     changed: Option<&BTreeSet<u64>>,
@@ -213,31 +213,31 @@ impl<E: Engine> Shard<E> {
         let range = loader.range();
         let kind = loader.task_kind();
         let limits = self.shared.config.settings.backup;
-        let routine = Routine::new(RESTORE_ATTEMPTS, async move |io| {
+        let coroutine = Coroutine::new(RESTORE_ATTEMPTS, async move |io| {
             loader.restore(&io, &point, &limits).await
         });
-        let routine = routine.map(move |result| -> super::task::Then<E> {
+        let coroutine = coroutine.map(move |result| -> super::task::Then<E> {
             Box::new(move |core, _| {
                 core.load_ended(range, result);
                 Ok(())
             })
         });
-        self.start_routine(kind, location.into(), routine);
+        self.start_coroutine(kind, location.into(), coroutine);
     }
 
     fn role_and_quota(&self, permit: &Permit) -> Result<(NewRange, catalog::ImportQuota), Error> {
         let catalog = self.catalog();
         let catalog::Placed { keyspace, range } =
             catalog.placed(permit.range)?.ok_or(Error::JobCancelled)?;
-        let role = match range.root() {
+        let role = match range.sequencer() {
             Some(_) => NewRange::Data(range.span()),
-            None if keyspace.is_split() => NewRange::Root(catalog.layout(&keyspace)?),
+            None if keyspace.is_split() => NewRange::Sequencer(catalog.layout(&keyspace)?),
             None => NewRange::Whole,
         };
         Ok((role, permit.load.quota(&keyspace, &self.shared.config.machine.limits)))
     }
 
-    /// Ends the load instead if its range no longer exists.
+    /// Returns the loader for a permit. If its range no longer exists, ends the load and returns `None`.
     fn loader(&mut self, now: Duration, mut permit: Permit) -> Option<Loader<E>> {
         if let Some(fork) = &mut permit.load.fork {
             let seed = self.shared.config.machine.seed ^ permit.range.0;
@@ -247,7 +247,7 @@ impl<E: Engine> Shard<E> {
             .role_and_quota(&permit)
             .map_err(|error| self.load_ended(permit.range, Err(error.into())))
             .ok()?;
-        // The shard of the range founds the replica on this partition, or clears it.
+        // The shard of the range bootstraps the replica on this partition, or clears it.
         let [partition, _] = partitions_of(permit.range);
         match self.shared.config.settings.shards.of_range(&self.catalog(), permit.range) {
             ShardId::FIRST => self.ranges.partitions.insert(partition),
@@ -272,7 +272,7 @@ impl<E: Engine> Shard<E> {
         job: u64,
         token: Token,
     ) -> Result<(), Fatal> {
-        self.follow_catalog(now)?;
+        self.handle_catalog(now)?;
         let first = self.shared.node.first_mut().ok_or(Fatal::WrongShard)?;
         let loader = first.control.permit_restore(job).and_then(|permit| self.loader(now, permit));
         self.shared.output.loaders.push((token, loader));
@@ -289,7 +289,7 @@ impl<E: Engine> Shard<E> {
     /// If this node leads `default`, sends its administrators to the catalog, unless that has them.
     pub(super) fn copy_administrators(&mut self, now: Duration) -> Result<(), Fatal> {
         let group = self.lifecycle.default_range.and_then(|range| self.groups.get(range));
-        let Some(group) = group.filter(|group| group.serving && !group.is_damaged) else {
+        let Some(group) = group.filter(|group| group.serving && !group.is_corrupt) else {
             return Ok(());
         };
         let view = group.machine.view();
@@ -361,13 +361,13 @@ impl<E: Engine> Shard<E> {
         for &range in &visited {
             reports.extend(self.observe_refusal(now, range).map_err(state_error)?);
             self.free_compacted_space(range).map_err(state_error)?;
-            self.limit_protection(now, range).map_err(state_error)?;
+            self.limit_protected_history(now, range).map_err(state_error)?;
         }
         self.change_placements(now, reports);
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         let config = &self.shared.config;
         let pinned_bytes_max =
-            config.checkpoints.memtable_bytes_max / 4 / config.settings.shards.get();
+            config.memtable_flushes.memtable_bytes_max / 4 / config.settings.shards.get();
         let given_up = self.shared.checks.limit_pinned(pinned_bytes_max);
         if !given_up.is_empty() {
             tracing::info!(

@@ -1,4 +1,4 @@
-//! Which peers a shard can reach, and which process of each it has last heard.
+//! Which peers a shard can reach, and from which process of each peer it has last received a frame.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -76,7 +76,7 @@ impl Contacts {
         self.0.get(&peer)?.connected_since
     }
 
-    /// All peers that have such a time.
+    /// The connected peers, each with the time of its first frame since the last loss of the connection.
     pub(crate) fn connected(&self) -> impl Iterator<Item = (NodeId, Duration)> {
         self.0.iter().filter_map(|(&peer, contact)| Some((peer, contact.connected_since?)))
     }

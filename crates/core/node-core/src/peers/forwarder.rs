@@ -1,7 +1,7 @@
 //! Keeps every request that a shard has sent to another node, until it knows the outcome.
 //!
 //! A follower (`range/route`) and the router of split keyspaces only choose the node. The limits, the timeouts and the decision to
-//! repeat a request are here, so clients see the same failover before and after a split.
+//! retry a request are here, so clients see the same failover before and after a split.
 //!
 //! etcd's requests have no ids, so nothing could detect a second execution. A node therefore sends a write again only with a proof
 //! that the first attempt has failed:
@@ -53,8 +53,8 @@ const LATE_TIMEOUTS: u32 = 4;
 pub(crate) struct Destination {
     pub(crate) peer: NodeId,
     pub(crate) range: RangeId,
-    /// For a call of the router: the root of this data range.
-    pub(crate) root: Option<RangeId>,
+    /// For a call of the router: the sequencer of this data range.
+    pub(crate) sequencer: Option<RangeId>,
     pub(crate) address: Address,
     pub(crate) has_commit_wait: bool,
 }
@@ -80,7 +80,7 @@ pub(crate) enum Outcome {
     /// The answer of the peer, and the index that it had applied.
     Answered(Result<Response, Error>, LogIndex),
     /// The request has had no effect, or a second execution does no harm.
-    MayRepeat,
+    MayRetry,
     /// It may have an effect or not.
     Unknown(Error),
 }
@@ -99,7 +99,7 @@ struct Unanswered {
     all: usize,
     by_range: BTreeMap<RangeId, usize>,
     /// The calls of the router.
-    by_root: BTreeMap<RangeId, usize>,
+    by_sequencer: BTreeMap<RangeId, usize>,
 }
 
 /// See the [module](self).
@@ -129,14 +129,15 @@ impl Forwarder {
         self.pending.is_empty()
     }
 
-    /// Whether a request may be sent now. Otherwise its keyspace has others at this peer, whose end makes room.
+    /// Whether a request may be sent now. Otherwise it must wait until other requests of its keyspace at this peer have ended.
     pub(crate) fn has_room(&self, to: Destination, request: &Request) -> bool {
         let Some(sent) = self.unanswered.get(&to.peer) else { return true };
         let of_range = sent.by_range.get(&to.range).copied().unwrap_or(0);
-        let of_keyspace =
-            to.root.map_or(of_range, |root| sent.by_root.get(&root).copied().unwrap_or(0));
+        let of_keyspace = to
+            .sequencer
+            .map_or(of_range, |sequencer| sent.by_sequencer.get(&sequencer).copied().unwrap_or(0));
         // Each shard routes writes of a split keyspace, so each has an equal part of its limit. Only one has its coordinator.
-        let is_shared = to.root.is_some() && !matches!(request, Request::Subrequest(_));
+        let is_shared = to.sequencer.is_some() && !matches!(request, Request::Subrequest(_));
         let of_keyspace = if is_shared { of_keyspace * self.shards.get() } else { of_keyspace };
         if of_keyspace < FORWARDED_BYTES_MAX / SPARED_FRACTION {
             return true;
@@ -148,7 +149,7 @@ impl Forwarder {
         if of_range == 0 {
             return of_keyspace < 2 * limit && sent.all < PEER_FACTOR * limit;
         }
-        let range_limit = if to.root.is_some() { limit / 2 } else { limit };
+        let range_limit = if to.sequencer.is_some() { limit / 2 } else { limit };
         let shard_limit = (PEER_FACTOR * limit / self.shards.get()).max(limit);
         of_range < range_limit && of_keyspace < limit && sent.all < shard_limit
     }
@@ -188,8 +189,8 @@ impl Forwarder {
         let sent = self.unanswered.entry(to.peer).or_default();
         sent.all += bytes;
         *sent.by_range.entry(to.range).or_default() += bytes;
-        if let Some(root) = to.root {
-            *sent.by_root.entry(root).or_default() += bytes;
+        if let Some(sequencer) = to.sequencer {
+            *sent.by_sequencer.entry(sequencer).or_default() += bytes;
         }
         self.pending.insert(id, (forward, Charge { to, bytes, sent_at: now }));
     }
@@ -205,8 +206,8 @@ impl Forwarder {
         let sent = self.unanswered.get_mut(&to.peer).expect("the request was counted");
         sent.all -= bytes;
         subtract(&mut sent.by_range, to.range);
-        if let Some(root) = to.root {
-            subtract(&mut sent.by_root, root);
+        if let Some(sequencer) = to.sequencer {
+            subtract(&mut sent.by_sequencer, sequencer);
         }
     }
 
@@ -260,7 +261,7 @@ impl Forwarder {
 
     /// The frame with this request has never left this node.
     pub(super) fn undelivered(&mut self, peer: NodeId, id: u64) -> Option<(Forward, Outcome)> {
-        Some((self.take(peer, id)?, Outcome::MayRepeat))
+        Some((self.take(peer, id)?, Outcome::MayRetry))
     }
 
     /// Ends the requests that a shard of this process of the peer has not received.
@@ -286,7 +287,7 @@ impl Forwarder {
             let is_there =
                 forward.to.peer == peer && forward.process == Some(process) && has_keyspace;
             let is_missed = arrived < Some(id) && missed.up_to.is_none_or(|fence| id <= fence);
-            (is_there && is_missed).then_some(Outcome::MayRepeat)
+            (is_there && is_missed).then_some(Outcome::MayRetry)
         })
     }
 
@@ -302,14 +303,15 @@ impl Forwarder {
         }
         self.end_where(|_, forward, _| {
             (forward.to.range == range && overtakes(entry, forward.after?))
-                .then_some(Outcome::MayRepeat)
+                .then_some(Outcome::MayRetry)
         })
     }
 
     /// Ends the requests of a replica that ends. The calls of the router need no local replica.
     pub(crate) fn abandon(&mut self, range: RangeId) -> Vec<(Forward, Outcome)> {
         self.end_where(|_, Forward { to, .. }, _| {
-            (to.range == range && to.root.is_none()).then_some(Outcome::Unknown(Error::Timeout))
+            (to.range == range && to.sequencer.is_none())
+                .then_some(Outcome::Unknown(Error::Timeout))
         })
     }
 
@@ -320,13 +322,13 @@ impl Forwarder {
         peer: NodeId,
         lost_at: Duration,
     ) -> Vec<(Forward, Outcome)> {
-        let repeats_writes = false;
-        // broken ResendsForwardedRequest: let repeats_writes = true;
+        let retries_writes = false;
+        // broken ResendsForwardedRequest: let retries_writes = true;
         self.end_where(|_, forward, sent_at| {
             if forward.to.peer != peer {
                 None
-            } else if repeats_writes || forward.command.request.may_be_repeated() {
-                Some(Outcome::MayRepeat)
+            } else if retries_writes || forward.command.request.is_retryable() {
+                Some(Outcome::MayRetry)
             } else {
                 (sent_at <= lost_at).then_some(Outcome::Unknown(Error::TimeoutDueToConnectionLost))
             }
@@ -382,7 +384,7 @@ impl Forwarder {
 /// Whether a committed entry leaves no place in the log for a request with this [`Forward::after`].
 #[cfg_attr(feature = "broken", broken::variants)]
 fn overtakes(entry: LogPosition, after: LogPosition) -> bool {
-    // broken RepeatsInNextTerm: return after.term < entry.term;
+    // broken RetriesInNextTerm: return after.term < entry.term;
     after.term < entry.term && entry.index <= after.index.plus(1)
 }
 
@@ -397,11 +399,11 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(7);
 
     /// Sends puts with a quarter of the limit each, as long as there is room. Returns their number.
-    fn fill(forwarder: &mut Forwarder, root: Option<u64>, range: RangeId) -> usize {
+    fn fill(forwarder: &mut Forwarder, sequencer: Option<u64>, range: RangeId) -> usize {
         let to = Destination {
             peer: PEER,
             range,
-            root: root.map(RangeId),
+            sequencer: sequencer.map(RangeId),
             address: Address(5),
             has_commit_wait: false,
         };

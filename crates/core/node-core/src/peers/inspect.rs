@@ -21,7 +21,7 @@ pub struct FrameContents {
 }
 
 impl FrameContents {
-    /// Decodes a frame. A damaged frame contains nothing.
+    /// Decodes a frame. A corrupt frame contains nothing.
     #[must_use]
     pub fn of(frame: &Bytes) -> Self {
         let Ok(frame) = pb::Frame::decode(frame.clone()) else { return Self::default() };

@@ -80,12 +80,12 @@ impl<E: Engine> Shard<E> {
         decoded.ok()
     }
 
-    /// Sends a fence to each peer whose frames take a new way.
+    /// Sends a forwarding fence to each peer whose frames take a new route.
     ///
-    /// The two ends of a link notice its failure at different times. The faster one sends its fence and repeats its reads through a
-    /// relay, while the slower one still answers on the broken link. So the slower one repeats its answers to fences, and its own
-    /// fence makes the faster one repeat its reads once more.
-    pub(super) fn follow_relays(&mut self, now: Duration) {
+    /// The two ends of a link notice its failure at different times. The faster one sends its fence and retries its reads through a
+    /// relay, while the slower one still answers on the broken link. So the slower one resends its answers to fences, and its own
+    /// fence makes the faster one retry its reads once more.
+    pub(super) fn handle_relays(&mut self, now: Duration) {
         let relays = self.shared.node.links.relays().clone();
         for (&peer, relay) in &relays {
             if self.relays.get(&peer) != Some(relay) {
@@ -107,7 +107,7 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    /// The frames of a peer take a new way, so its earlier requests and responses may be lost.
+    /// The frames of a peer take a new route, so its earlier requests and responses may be lost.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn take_fence(&mut self, now: Duration, from: NodeId, process: u32, fence: u64) {
         let after = self.shared.received.entry(from).or_default().fence(process, fence);
@@ -116,7 +116,7 @@ impl<E: Engine> Shard<E> {
         self.requests_lost(now, from, Duration::ZERO);
     }
 
-    /// The node that relays the frames for a peer. Its snapshots must take the same way.
+    /// The node that relays the frames for a peer. Its snapshots must take the same route.
     #[must_use]
     pub fn relay_to(&self, peer: NodeId) -> Option<NodeId> {
         self.shared.node.links.relays().get(&peer).map(|relay| relay.node)
@@ -145,7 +145,7 @@ impl<E: Engine> Shard<E> {
         self.catch_up.check(!nodes.is_empty() && nodes.iter().all(has_called), applied);
     }
 
-    /// Processes a frame that has arrived on any way.
+    /// Processes a frame that has arrived directly or through a relay.
     fn take_frame(
         &mut self,
         now: Duration,
@@ -247,11 +247,11 @@ impl<E: Engine> Shard<E> {
         for forward in section.forwards {
             self.forwarded(now, (from, process), forward)?;
         }
-        for pb::WriteReport { root, report } in section.write_reports {
+        for pb::WriteReport { sequencer, report } in section.write_reports {
             self.shared
                 .writes
                 .exchange
-                .send(self.shared.shard, SplitMessage::Report(RangeId(root), from, report));
+                .send(self.shared.shard, SplitMessage::Report(RangeId(sequencer), from, report));
         }
         for reply in section.forward_replies {
             let range = RangeId(reply.range);
@@ -331,7 +331,7 @@ impl<E: Engine> Shard<E> {
         let origin = Origin::Peer(from, forward.id, raft::Term(forward.term));
         if ![0, self.shared.config.process].contains(&forward.process) {
             // INVARIANT: A process executes no request that was forwarded to an earlier one. The last message of the
-            // earlier process may have reported that it was not received, so the peer may have repeated it.
+            // earlier process may have reported that it was not received, so the peer may have retried it.
             self.shared.answer(range, 0, origin, Err(Error::NotLeader));
             return Ok(());
         }
@@ -431,7 +431,10 @@ impl<E: Engine> Shard<E> {
     pub fn has_proposals_in_flight(&self) -> bool {
         self.groups.values().any(|group| {
             group.routes.in_flight() > 0
-                || group.range_role.root().is_some_and(|root| root.coordinator.under_way() > 0)
+                || group
+                    .range_role
+                    .sequencer()
+                    .is_some_and(|sequencer| sequencer.coordinator.under_way() > 0)
         })
     }
 
@@ -555,7 +558,7 @@ impl<E: Engine> Shard<E> {
         if !self.awaits(out) {
             return None;
         }
-        let view = self.groups.get(out.range).filter(|group| !group.is_damaged)?.machine.view();
+        let view = self.groups.get(out.range).filter(|group| !group.is_corrupt)?.machine.view();
         if self.has_incomplete_split(out.range, &view) {
             return None;
         }

@@ -9,7 +9,7 @@
 //! | `Paced` | both, while [many](crate::CoreSettings::paced_from) others are under way | when the peer has confirmed earlier ones ([`Window`]), or after the delay |
 //! | `Soon` | instead of `Paced`, a forwarded write with commit-wait. Its answer is late even if the peer is idle | after a fortieth of the delay |
 //! | `Notice` | a new commit index | one delay after the last such notice. So it does not wait if writes are rare |
-//! | `Later` | new entries for a learner of a root | after five delays; usually its notice takes it along |
+//! | `Later` | new entries for a learner of a sequencer | after five delays; usually its notice takes it along |
 //!
 //! If a client, a read or a watch waits at the peer, the shard [hurries](Outbox::hurry) all messages for it (`subscriptions.rs`).
 //!
@@ -113,9 +113,9 @@ struct Peer {
     held: Held,
     /// The earliest time for the next frame that only a notice causes.
     next_notice: Duration,
-    /// By the first id in each frame.
+    /// The frames with forwarded requests, each identified by its first request id.
     requests: Window<u64>,
-    /// By a range in each frame, and its first entry there.
+    /// The frames with entries, each identified by one of its ranges and the first entry of that range in the frame.
     entries: Window<(RangeId, LogIndex)>,
 }
 
@@ -268,7 +268,7 @@ impl Outbox {
     }
 }
 
-/// Lets a held message also say what the next one of its range says. Returns the next one if that is not possible.
+/// Merges the next message of a range into its held message. Returns the next message if that is not possible.
 fn combine(held: &mut Message, mut next: Message) -> Option<Message> {
     if (held.from, held.to, held.term) != (next.from, next.to, next.term) {
         return Some(next);

@@ -12,9 +12,9 @@
 //! - the follower is removed, or becomes unreachable after it has received the whole snapshot;
 //! - leadership ends, because the next leader sends a snapshot of its own if it has to;
 //! - the pins of this member keep more than [`CoreSettings::snapshot_pinned_bytes_max`](crate::CoreSettings)
-//!   together (the largest pin ends first), or the log has taken half of the room on its disk. A follower that never catches up must not fill the
-//!   leader's disk. The pin of a move may keep as much more as the move may send in the time of its snapshot. So a move of
-//!   any size ends if clients write at less than half of that rate.
+//!   together (the largest pin ends first), or the log has taken half of the free space on its disk. A follower that never catches up
+//!   must not fill the leader's disk. The pin of a move may exceed the limit by the bytes that the move may send in the time of its
+//!   snapshot. So a move of any size ends if clients write at less than half of that rate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -162,7 +162,7 @@ impl Pins {
         self.0.len() < before
     }
 
-    /// Ends all pins, because the disk has too little room.
+    /// Ends all pins, because the disk has too little free space.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }

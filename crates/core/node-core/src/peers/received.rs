@@ -1,7 +1,7 @@
 //! Which forwarded requests of a peer have arrived.
 //!
-//! A peer must not repeat a write that may have been executed. So after a link has broken, it sends a *fence*: the highest id
-//! that it has used. This node then refuses all ids up to the fence, and reports those that it has not seen. The peer repeats them.
+//! A peer must not retry a write that may have been executed. So after a link has broken, it sends a *fence*: the highest id
+//! that it has used. This node then refuses all ids up to the fence, and reports those that it has not seen. The peer retries them.
 
 use std::collections::VecDeque;
 
@@ -39,7 +39,7 @@ impl Received {
         &mut self.0[at].streams[ShardId::of_request(id).0]
     }
 
-    /// Notes a request of this process of the peer. Returns whether it may be executed.
+    /// Records a request of this process of the peer. Returns whether it may be executed.
     pub(super) fn admits(&mut self, process: u32, id: u64) -> bool {
         let stream = self.stream(process, id);
         if id > stream.fence {

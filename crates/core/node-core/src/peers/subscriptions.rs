@@ -6,8 +6,8 @@
 //! |---|---|
 //! | the response to a forwarded write | the response takes it along |
 //! | a linearizable read | the leader hurries it when it answers with the read index |
-//! | the leader of a data range, for decisions | the root's leader hurries the node that has reported the writes |
-//! | any other replica of a data range | it needs no notice: the root decides only committed writes |
+//! | the leader of a data range, for decisions | the sequencer's leader hurries the node that has reported the writes |
+//! | any other replica of a data range | it needs no notice: the sequencer decides only committed writes |
 //! | a watch or a lock; a query; the response to a write in a split keyspace | the follower *subscribes* |
 //!
 //! A subscription has a budget of time, which only commits use up. So an idle watch causes no message, and a node that no longer
@@ -30,9 +30,9 @@ const PAUSES_PER_BUDGET: u32 = 4;
 /// What waits on a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Waiter {
-    /// It ends soon, and the node may have no further one.
+    /// A request. It ends soon, and the node may have no further one.
     Request,
-    /// It lasts, so its subscription is renewed less often.
+    /// A watch. It lasts, so its subscription is renewed less often.
     Watch,
 }
 

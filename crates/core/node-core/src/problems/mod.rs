@@ -17,12 +17,12 @@ use super::range::table::state_error;
 use super::shards::Notice;
 use super::{Fatal, Shard};
 
-/// For how long a refused deletion is a problem. A leader repeats a refused expiry more often.
+/// For how long a refused deletion is a problem. A leader retries a refused expiry more often.
 const REFUSED_DELETION_SHOWN: Duration = Duration::from_secs(30);
 
 impl<E: Engine> Shard<E> {
-    /// Checks the quota, the alarms and the clock of a keyspace, if this node leads `range`, and that is its first range. Returns a report for the
-    /// catalog if that has another [`Refusal`]. As in etcd, the alarm `NOSPACE` remains after a compaction. A larger quota ends it.
+    /// Checks the quota, the alarms and the clock of a keyspace, if `range` is its first range and this node leads it. Returns a report if
+    /// the catalog has a different [`Refusal`]. As in etcd, the alarm `NOSPACE` remains after a compaction. A larger quota ends it.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn observe_refusal(
         &mut self,
@@ -37,7 +37,9 @@ impl<E: Engine> Shard<E> {
         let quota_bytes = group.machine.config().limits.quota_bytes.unwrap_or(0);
         let bytes = match quota_bytes {
             0 => 0,
-            _ if group.is_root() => keyspace::split::Totals::of(&group.machine.view())?.size_bytes,
+            _ if group.is_sequencer() => {
+                keyspace::split::Totals::of(&group.machine.view())?.size_bytes
+            }
             _ => group.size_bytes_near(|bytes| is_near_quota(bytes, quota_bytes))?,
         };
         self.sizes.observe_keyspace(range, bytes, quota_bytes);
@@ -85,7 +87,7 @@ impl<E: Engine> Shard<E> {
         }
         let problem = |name: &String| {
             let text = format!(
-                "the disks have no room for a large deletion in keyspace {name}. If a lease causes it, that lease expires late"
+                "the disks have no free space for a large deletion in keyspace {name}. If a lease causes it, that lease expires late"
             );
             let remedy = "compact the keyspace, and delete its keys in parts; or enlarge the disks. See \"The disk is full\" in docs/guides/runbooks.md";
             Problem::new(ProblemKind::RefusedDeletion, name, text, remedy).of([name])
@@ -105,7 +107,7 @@ impl<E: Engine> Shard<E> {
         found.extend(self.backpressure_problem());
         found.extend(self.stalled_ranges(now)?);
         found.extend(self.moves.stalled.iter().cloned());
-        found.extend(self.stuck_resizes(now)?);
+        found.extend(self.stuck_splits_and_merges(now)?);
         found.extend(self.backup_problems(now));
 
         // The descriptors show this for all other ranges.

@@ -1,6 +1,6 @@
 //! The problems that follow from the sizes of the ranges that this node leads: quotas, and ranges that cannot split.
 //!
-//! A sleeping range keeps its size, so these problems outlast its state in memory. But an operator may have changed its limits.
+//! A hibernating range keeps its size, so these problems outlast its state in memory. But an operator may have changed its limits.
 
 use std::collections::BTreeMap;
 
@@ -33,13 +33,13 @@ pub(crate) struct Sizes {
     large: BTreeMap<RangeId, LargeRange>,
 }
 
-/// A quota of 0 is none.
+/// Whether a keyspace of this size is near its quota. A quota of 0 means no limit.
 pub(crate) fn is_near_quota(bytes: u64, quota_bytes: u64) -> bool {
     quota_bytes > 0 && bytes >= quota_bytes / 100 * QUOTA_PERCENT
 }
 
 impl Sizes {
-    /// Notes the size of the keyspace with this first range.
+    /// Records the size of the keyspace with this first range.
     pub(crate) fn observe_keyspace(&mut self, range: RangeId, bytes: u64, quota_bytes: u64) {
         if is_near_quota(bytes, quota_bytes) {
             self.near_quota.insert(range, bytes);
@@ -48,7 +48,7 @@ impl Sizes {
         }
     }
 
-    /// Notes the size of a range that should split at `bytes_max`.
+    /// Records the size of a range that should split at `bytes_max`.
     pub(crate) fn observe_range(
         &mut self,
         range: RangeId,

@@ -143,11 +143,11 @@ impl<E: Engine> Turn<'_, E> {
         self.postpone_long();
         if std::mem::take(&mut self.group.serving) {
             self.group.machine.follow();
-            if let Some(root) = self.group.range_role.root_mut() {
-                root.follow();
+            if let Some(sequencer) = self.group.range_role.sequencer_mut() {
+                sequencer.follow();
             }
             self.scans_wait();
-            self.void_speculative();
+            self.abort_speculative();
         }
     }
 
@@ -216,9 +216,11 @@ impl<E: Engine> Turn<'_, E> {
             let machine = &mut self.group.machine;
             self.shared.holds.offer(self.group.range, || machine.view());
             let id = WriteId { term: term.0, index: index.0 };
-            if let Some(resize) = machine.resize_in(id, &write_batch).map_err(state_error)? {
-                self.group.applying.resize = Some((position, resize));
-                self.shared.resizing.applying.insert(self.group.range);
+            if let Some(split_or_merge) =
+                machine.split_or_merge_in(id, &write_batch).map_err(state_error)?
+            {
+                self.group.applying.split_or_merge = Some((position, split_or_merge));
+                self.shared.split_merge.applying.insert(self.group.range);
                 break;
             }
             if machine.is_long(&write_batch) {
@@ -235,13 +237,13 @@ impl<E: Engine> Turn<'_, E> {
             last = Some(index);
         }
         last.map_or(Ok(()), |last| self.applied_up_to(now, last))?;
-        self.look_for_note();
+        self.look_for_resolution();
         Ok(())
     }
 
-    /// If the next write has no decision, asks for the committed entries beyond the usual limit. One may have its note (W7).
+    /// If the next write has no decision, asks for the committed entries beyond the usual limit. One may have its resolution record (W7).
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn look_for_note(&mut self) {
+    fn look_for_resolution(&mut self) {
         // broken NeverReadsAhead: return;
         if self.group.applying.lacks_decision()
             && self.group.applying.last() < Some(self.raft().committed())
@@ -262,9 +264,9 @@ impl<E: Engine> Turn<'_, E> {
         if self.group.serving {
             self.hurry_notices(&applied);
         }
-        if let Some(root) = self.group.range_role.root_mut() {
-            root.is_unsettled |= applied.compacted.is_some();
-            self.shared.writes.audiences.root_applied(range, &applied);
+        if let Some(sequencer) = self.group.range_role.sequencer_mut() {
+            sequencer.is_unsettled |= applied.compacted.is_some();
+            self.shared.writes.audiences.sequencer_applied(range, &applied);
         }
         if let Some(commit) = applied.commit {
             if range == catalog::SYSTEM_RANGE {
@@ -281,23 +283,23 @@ impl<E: Engine> Turn<'_, E> {
             self.read_check(true)?;
         }
         self.proposal_applied(position.index, position.term, applied.decision);
-        self.repeat_overtaken(now, position);
+        self.retry_overtaken(now, position);
         Ok(())
     }
 
-    /// The leader has applied an entry. Tells the nodes at once that need it without having subscribed.
+    /// The leader has applied an entry. Sends commit notices at once to the nodes that need the entry but have no subscription.
     fn hurry_notices(&mut self, applied: &keyspace::Applied) {
         let ShardState { store, outbox, config, .. } = &mut *self.shared;
-        let root = self.group.range_role.root();
-        // Each node checks users. In a split keyspace, a write becomes void if its leader has missed a lease or an alarm (W3).
+        let sequencer = self.group.range_role.sequencer();
+        // Each node checks users. In a split keyspace, a write is aborted if its leader has missed a lease or an alarm (W3).
         let is_only_decisions = !applied.ranges.is_empty() && !applied.ends_epochs;
-        if applied.changes_users || (root.is_some() && !is_only_decisions) {
+        if applied.changes_users || (sequencer.is_some() && !is_only_decisions) {
             let replica = store.replica(self.group.range).expect("a group has its replica");
             for (_, node) in replica.nodes().filter(|&(_, node)| node != config.node) {
                 outbox.hurry(node);
             }
-        } else if let Some(root) = root {
-            for node in applied.ranges.iter().filter_map(|range| root.reporters.get(range)) {
+        } else if let Some(sequencer) = sequencer {
+            for node in applied.ranges.iter().filter_map(|range| sequencer.reporters.get(range)) {
                 outbox.hurry(*node);
             }
         }
@@ -321,8 +323,8 @@ impl<E: Engine> Turn<'_, E> {
                 .collect::<Vec<_>>()
                 .join(", ")
         };
-        let is_new = |id: &&u64| may_begin && !before.damaged.contains(id);
-        for id in check.damaged.iter().filter(is_new).filter_map(|&id| raft::ReplicaId::new(id)) {
+        let is_new = |id: &&u64| may_begin && !before.corrupt.contains(id);
+        for id in check.corrupt.iter().filter(is_new).filter_map(|&id| raft::ReplicaId::new(id)) {
             let node = self.node_of(id);
             let name = self.shared.node.nodes.get(node).map_or("", |node| &node.name);
             tracing::error!(
@@ -330,7 +332,7 @@ impl<E: Engine> Turn<'_, E> {
                 range = range.0,
                 node = format_args!("{:x} ({name})", node.0),
                 hashes = shown(),
-                "found data inconsistency: the replica on the named node is damaged. See docs/guides/runbooks.md"
+                "found data inconsistency: the replica on the named node is corrupt. See docs/guides/runbooks.md"
             );
         }
         if check.is_unclear && !before.is_unclear {
@@ -342,13 +344,13 @@ impl<E: Engine> Turn<'_, E> {
                  docs/guides/runbooks.md"
             );
         }
-        if check.damaged.iter().any(|&id| self.has_replica(id)) {
+        if check.corrupt.iter().any(|&id| self.has_replica(id)) {
             self.shared.catalog_changes.ranges.insert(range);
         }
-        self.group.is_damaged |= check.damaged.contains(&own);
+        self.group.is_corrupt |= check.corrupt.contains(&own);
         self.group.check = check;
-        if self.group.is_damaged && range == catalog::SYSTEM_RANGE {
-            Err(Fatal::Damaged)
+        if self.group.is_corrupt && range == catalog::SYSTEM_RANGE {
+            Err(Fatal::Corrupt)
         } else {
             Ok(())
         }
@@ -383,13 +385,13 @@ impl<E: Engine> Turn<'_, E> {
                 .group
                 .range_role
                 .data()
-                .is_none_or(|data| data.voiding.is_none_or(|entry| entry <= applied))
+                .is_none_or(|data| data.aborting.is_none_or(|entry| entry <= applied))
         {
             let lead = self.group.machine.lead(now, self.group.term.0);
             lead.map_err(|error| Fatal::State(error.to_string()))?;
             self.group.serving = true;
             self.take_over_leases();
-            self.lead_root();
+            self.lead_sequencer();
             // With a full disk, the requests that waited for a leader wait until the end of the transfer.
             if !self.hand_over_if_full(now)? {
                 self.route_waiting(now);

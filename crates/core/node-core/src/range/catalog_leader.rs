@@ -74,7 +74,7 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// `None` unless this is the first shard, which alone has a replica of the catalog.
+    /// The facts that the evaluation of a change needs. `None` unless this is the first shard, which alone has a replica of the catalog.
     fn facts(&mut self, now: Duration) -> Option<Facts> {
         // Requests that have waited for this leader are evaluated before the end of the turn.
         let leadership = control::Leadership {

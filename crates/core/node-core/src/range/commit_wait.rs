@@ -85,15 +85,15 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Refuses a write to a split keyspace if its root will find no time for it. A data range would commit the write, and the client
+    /// Refuses a write to a split keyspace if its sequencer will find no time for it. A data range would commit the write, and the client
     /// would get only a timeout.
-    pub(crate) fn check_clock_of_root(
+    pub(crate) fn check_clock_of_sequencer(
         &self,
         now: Duration,
         request: &Request,
     ) -> Result<(), Error> {
         let is_concerned = self.group.commit_wait.is_on
-            && self.group.is_root()
+            && self.group.is_sequencer()
             && request.concerns_keys()
             && request.route() == Route::Leader;
         if !is_concerned {
@@ -110,17 +110,17 @@ impl<E: Engine> Turn<'_, E> {
     }
 }
 
-/// Why the leader of a root with commit-wait will find no time for a write, as far as this node can tell.
+/// Why the leader of a sequencer with commit-wait will find no time for a write, as far as this node can tell.
 pub(crate) fn expected_refusal(
     now: Duration,
     node: &NodeView,
     leader: Option<NodeId>,
-    root: &View,
+    sequencer: &View,
 ) -> Result<Option<Error>, Error> {
     if leader.is_some_and(|leader| !node.nodes.has_clock(leader)) {
         return Ok(Some(Error::ClockUnbounded));
     }
-    let latest = Duration::from_millis(times::latest(root)?);
+    let latest = Duration::from_millis(times::latest(sequencer)?);
     let is_ahead =
         node.clock.interval(now).is_some_and(|own| latest > own.latest + times::WAIT_MAX);
     Ok(is_ahead.then_some(Error::CommitTimeAhead))
@@ -130,7 +130,7 @@ impl<E: Engine> Shard<E> {
     /// Why commit-wait makes this shard refuse the writes of a range that it leads.
     pub(crate) fn clock_refusal(&mut self, now: Duration, range: RangeId) -> Option<Refusal> {
         self.groups.get(range).filter(|group| group.commit_wait.is_on && group.serving)?;
-        // A turn gives the range the current bound. It also lets a root continue when its clock has returned.
+        // A turn gives the range the current bound. It also lets a sequencer continue when its clock has returned.
         match self.turn(range)?.group.machine.clock_refusal(now)? {
             Error::CommitTimeAhead => Some(Refusal::CommitTimeAhead),
             _ => Some(Refusal::ClockUnbounded),

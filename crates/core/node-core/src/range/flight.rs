@@ -1,6 +1,6 @@
 //! Limits the memory of the requests that were evaluated and not answered yet, for each keyspace and for the node.
 //!
-//! A request of a few bytes can cause megabytes: an entry with kept values, a response, or the pieces of a transaction over many
+//! A request of a few bytes can cause megabytes: an entry with kept values, a response, or the sub-transactions of a transaction over many
 //! ranges. Each range limits its own, but a keyspace can have a thousand ranges. So all this memory is *in flight* until the request is
 //! answered, and counts here:
 //!
@@ -9,8 +9,8 @@
 //! | the limit, in one keyspace; if it is split, each shard has an equal part | in this keyspace |
 //! | [`NODE_FACTOR`] times the limit, in all keyspaces; each shard has an equal part | in each keyspace with more than a [small part](SPARED_FRACTION) of the limit |
 //!
-//! The part of a transaction stays in flight until its other parts are committed. So the subrequests of transactions have room for one
-//! largest transaction in addition. Otherwise its first parts could hold back the others for ever.
+//! An intent of a transaction stays in flight until its other intents are committed. So the subrequests of transactions have room for one
+//! largest transaction in addition. Otherwise its first intents could hold back the others for ever.
 
 use crate::ShardCount;
 
@@ -86,7 +86,7 @@ pub(crate) struct Flight {
 impl Flight {
     /// `bytes_max` is the limit for a keyspace.
     pub(crate) fn new(bytes_max: usize, limits: &keyspace::Limits, shards: ShardCount) -> Self {
-        // The response, the entries, and the pieces in the coordinator.
+        // The response, the entries, and the sub-transactions in the coordinator.
         let transaction_bytes_max = limits
             .response_bytes_max
             .saturating_add(limits.write_batch_bytes_max.saturating_mul(4));

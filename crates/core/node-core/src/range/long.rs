@@ -68,7 +68,7 @@ pub(crate) struct Applying {
     /// it changes the membership.
     out: Option<(u64, LogPosition, bool)>,
     /// The entry that waits for the engine, because it changes the span.
-    pub(crate) resize: Option<(LogPosition, Box<keyspace::split::Resize>)>,
+    pub(crate) split_or_merge: Option<(LogPosition, Box<keyspace::split::SplitOrMerge>)>,
     /// In a data range: the first write that waits for its decision.
     pub(crate) undecided: Option<raft::LogIndex>,
     pub(crate) held: HeldEntries,
@@ -121,13 +121,13 @@ impl Applying {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.out.is_none() && self.resize.is_none() && self.queue.is_empty()
+        self.out.is_none() && self.split_or_merge.is_none() && self.queue.is_empty()
     }
 
     /// Whether there is an entry that may be applied now.
     pub(crate) fn can_continue(&self) -> bool {
         self.out.is_none()
-            && self.resize.is_none()
+            && self.split_or_merge.is_none()
             && !self.queue.is_empty()
             && !self.lacks_decision()
             && !self.waits_for_time()
@@ -306,7 +306,7 @@ impl<E: Engine> Turn<'_, E> {
         let lost = || Fatal::State(format!("the insertion of entry {} was lost", position.index));
         self.entry_applied(now, position, members, applied.ok_or_else(lost)?)?;
         // Apply the next entry in the next turn, even if consensus commits it in this one. The core can only begin a
-        // checkpoint between two insertions.
+        // memtable flush between two insertions.
         self.group.applying.rest(self.shared.turn);
         self.applied_up_to(now, position.index)
     }

@@ -49,7 +49,7 @@ use crate::peers::pins::Pins;
 use crate::peers::subscriptions::{Subscribed, Subscriptions};
 use crate::shards::role::ShardRole;
 use crate::split::RangeRole;
-use crate::split::resize::{PlannedSpan, Resizing, SplitPolicy, WritesAhead};
+use crate::split::split_or_merge::{PlannedSpan, SplitMergeState, SplitPolicy, WritesAhead};
 use crate::split::write::Writes;
 use crate::{Address, SHARDS_MAX, ShardId};
 use crate::{CoreConfig, Frames, Origin, Output, RangeLimits, RangeStatus};
@@ -88,7 +88,7 @@ pub(super) struct Group<E: Engine> {
     /// The name of the keyspace, for the log.
     pub(super) keyspace: String,
     pub(super) keyspace_id: KeyspaceId,
-    /// What the descriptor says. The leader corrects it.
+    /// Why the range refuses writes, according to its descriptor. The leader reports it if that is out of date.
     pub(super) refusal: Refusal,
     /// See [`catalog::RangeDescriptor::ends_space_alarm`].
     pub(super) ends_space_alarm: bool,
@@ -104,10 +104,10 @@ pub(super) struct Group<E: Engine> {
     /// The latest corruption check, without its hashes.
     pub(super) check: keyspace::Check,
     /// Whether a check has found wrong data in this replica. It then evaluates no request, and sends no snapshot.
-    pub(super) is_damaged: bool,
+    pub(super) is_corrupt: bool,
     /// See [`catalog::KeyspaceSettings`]. The frontends apply it, because they serve the reads.
     pub(super) rate_limit: u32,
-    /// What the catalog says. It is never on in a data range.
+    /// The setting in the catalog. Commit-wait is never on in a data range.
     pub(super) commit_wait: CommitWaitSetting,
     /// Whether frontends read the state, so that the range must stay awake.
     pub(super) is_open: bool,
@@ -165,7 +165,7 @@ impl<E: Engine> Group<E> {
             writes_ahead: WritesAhead::default(),
             measured_as: None,
             check: keyspace::Check::default(),
-            is_damaged: false,
+            is_corrupt: false,
             rate_limit: 0,
             commit_wait: CommitWaitSetting::default(),
             is_open: false,
@@ -197,7 +197,7 @@ impl<E: Engine> Group<E> {
         RangeStatus { term: term.0, leader, committed, applied, rate_limit, generation, timeline }
     }
 
-    /// What holds after each turn, when the group has processed all output of its replica.
+    /// Asserts what must hold after each turn, when the group has processed all output of its replica.
     pub(super) fn assert_invariants(&self, replica: &multiraft::Replica) {
         let raft = replica.raft();
         let state = self.machine.state();
@@ -206,7 +206,7 @@ impl<E: Engine> Group<E> {
         assert_eq!(self.leader, leader, "the group knows its leader");
         assert_eq!(state.applied().index, raft.applied().0, "consensus knows the applied index");
         assert!(state.is_published(), "a client that receives a response can read its write");
-        let restored = state.durable().index.max(Restored::FOUNDED_AT.index.0);
+        let restored = state.durable().index.max(Restored::BOOTSTRAPPED_AT.index.0);
         assert!(
             raft.truncated().index.0 <= restored,
             "engine and log together contain every entry"
@@ -235,7 +235,8 @@ impl<E: Engine> Group<E> {
 
     /// The number of pending requests and reads.
     pub(super) fn under_way(&self) -> usize {
-        let transactions = self.range_role.root().map_or(0, |root| root.coordinator.under_way());
+        let transactions =
+            self.range_role.sequencer().map_or(0, |sequencer| sequencer.coordinator.under_way());
         transactions
             + usize::from(self.busy.is_some())
             + self.routes.under_way()
@@ -251,7 +252,10 @@ impl<E: Engine> Group<E> {
     /// Whether the leader may revoke expired leases now.
     pub(super) fn may_expire(&self) -> bool {
         self.may_propose()
-            && self.range_role.root().is_none_or(|root| root.coordinator.takes_expiries())
+            && self
+                .range_role
+                .sequencer()
+                .is_none_or(|sequencer| sequencer.coordinator.takes_expiries())
     }
 
     /// The next time at which the group must act without an input. Consensus has its own deadlines.
@@ -264,7 +268,8 @@ impl<E: Engine> Group<E> {
         }
         let expires = self.may_expire() && !self.routes.expiry_waits;
         let report = self.range_role.data().and_then(|data| data.report_at);
-        let coordinator = self.range_role.root().and_then(|root| root.next_deadline());
+        let coordinator =
+            self.range_role.sequencer().and_then(|sequencer| sequencer.next_deadline());
         let busy = self.busy.as_ref().and_then(long::Busy::deadline);
         let machine = if expires { self.machine.next_deadline() } else { None };
         [
@@ -300,7 +305,7 @@ pub(super) struct ShardState<E: Engine> {
     pub(super) throttle: Throttle,
     /// Whether the cluster had several keyspaces at the last measurement of the disk.
     pub(super) is_disk_shared: bool,
-    /// While room is short: the disk space that the engine [will free](Engine::reclaimable_bytes).
+    /// While free space is low: the disk space that the engine [will free](Engine::reclaimable_bytes).
     pub(super) reclaimable_bytes: u64,
     pub(super) delays: Delays<Delayed>,
     pub(super) contacts: Contacts,
@@ -317,7 +322,7 @@ pub(super) struct ShardState<E: Engine> {
     pub(super) outbox: Outbox,
     pub(super) subscriptions: Subscriptions,
     pub(super) output: Output<E>,
-    /// The number of keyspaces whose deletion this shard has followed.
+    /// The number of keyspaces whose deletion this shard has handled.
     pub(super) deleted_keyspaces: u64,
     pub(super) catalog_changes: CatalogChanges,
     pub(super) checks: Checks,
@@ -329,7 +334,7 @@ pub(super) struct ShardState<E: Engine> {
     /// The number of ranges that were awake at the end of the last turn.
     pub(super) ranges_awake: usize,
     pub(super) writes: Writes,
-    pub(super) resizing: Resizing,
+    pub(super) split_merge: SplitMergeState,
 
     /// See [`MemberStatus`](crate::MemberStatus).
     pub(super) proposals_failed: u64,
@@ -447,7 +452,7 @@ impl<E: Engine> Turn<'_, E> {
         self.fail_reads(error);
     }
 
-    /// The range has removed this replica. Returns all requests that had no effect, so that other nodes can serve them.
+    /// The range has removed this replica. Refuses all requests that had no effect, so that other nodes can serve them.
     pub(super) fn hand_back_clients(&mut self) {
         self.group.is_removed = true;
         self.answer_without_applying();

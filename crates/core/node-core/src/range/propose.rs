@@ -20,7 +20,7 @@ pub(crate) struct InFlight {
     pub(super) deadline: Duration,
     /// `None` if no client waits, or after the request has timed out.
     pub(crate) waiting: Option<(Origin, Held)>,
-    /// In a data range: the deadline and the request, for the case that the write is void.
+    /// In a data range: the deadline and the request, for the case that the write is aborted.
     again: Option<Box<(Duration, Command)>>,
 }
 
@@ -227,14 +227,14 @@ impl<E: Engine> Turn<'_, E> {
                     (_, Some((Decision::After(base), writes))) => {
                         outcome.release().and_then(|response| writes.resolve(response, base))
                     }
-                    (Some(again), Some((Decision::Void, _))) => {
+                    (Some(again), Some((Decision::Aborted, _))) => {
                         self.request_waits(origin, again.1, again.0);
                         if let Some(data) = self.group.range_role.data_mut() {
                             data.has_waiting = true;
                         }
                         continue;
                     }
-                    // A snapshot does not say whether the write was void.
+                    // A snapshot does not say whether the write was aborted.
                     (Some(_), None) => Err(Error::Timeout),
                 }
             } else if proposal.index == index {

@@ -24,7 +24,7 @@ enum Read {
     /// The client may read the state.
     Point {
         origin: Origin,
-        /// Stays the same when the request for a read index is repeated.
+        /// Stays the same when the request for a read index is resent.
         deadline: Duration,
     },
     /// A read-only request that may take long. A worker thread evaluates it against the state.
@@ -152,7 +152,7 @@ impl<E: Engine> Turn<'_, E> {
         self.read_index_until(origin, now + self.shared.config.settings.request_timeout);
     }
 
-    /// Reports when a frontend may read the state. A blank replica would look like an empty keyspace, and one that is not
+    /// Reports when a frontend may read the state. An uninitialized replica would look like an empty keyspace, and one that is not
     /// confirmed may have been replaced long ago.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn open(&mut self, now: Duration, token: Token, is_confirmed: bool) {
@@ -207,7 +207,7 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         assert!(self.group.serving, "only a leader that serves has evaluated requests");
         if let Ok(Response::Subrequest(_)) = answer {
-            // A verdict needs no confirmation, because the part checks it again.
+            // A prepare result needs no confirmation, because the intent checks it again.
             return self.answer(origin, answer);
         }
         let index = self.raft().last().index;
@@ -221,12 +221,13 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Fails all responses that depend on proposals in flight, because leadership was lost.
-    pub(crate) fn void_speculative(&mut self) {
+    pub(crate) fn abort_speculative(&mut self) {
         let is_answer = |read: &mut Read| matches!(read, Read::Answer { .. });
-        let mut void: Vec<_> = self.group.reads.gathered.extract_if(.., is_answer).collect();
-        let is_void = |c: &Confirmed| matches!(c.read, Read::Answer { speculative: Some(_), .. });
-        void.extend(self.group.reads.extract(is_void));
-        for read in void {
+        let mut aborted: Vec<_> = self.group.reads.gathered.extract_if(.., is_answer).collect();
+        let is_aborted =
+            |c: &Confirmed| matches!(c.read, Read::Answer { speculative: Some(_), .. });
+        aborted.extend(self.group.reads.extract(is_aborted));
+        for read in aborted {
             self.fail_read(read, &Error::LeaderChanged);
         }
     }
@@ -453,7 +454,7 @@ impl<E: Engine> Turn<'_, E> {
     fn check_membership(&self, origin: Origin) -> Result<(), Error> {
         let is_member = || self.raft().membership().contains(self.raft().id());
         match origin {
-            Origin::Local(_) | Origin::Router(_) if self.group.is_damaged || !is_member() => {
+            Origin::Local(_) | Origin::Router(_) if self.group.is_corrupt || !is_member() => {
                 Err(Error::NoReplica)
             }
             _ => Ok(()),

@@ -29,8 +29,8 @@ pub(crate) fn of_members(membership: &Membership) -> BTreeMap<ReplicaId, NodeId>
 }
 
 /// The membership with which the range of a keyspace has begun.
-pub fn founders(placement: &Placement) -> Membership {
-    Membership::of_voters(placement.founder_ids().filter_map(ReplicaId::new))
+pub fn initial_members(placement: &Placement) -> Membership {
+    Membership::of_voters(placement.initial_member_ids().filter_map(ReplicaId::new))
 }
 
 /// The nodes of the replicas in a placement. `own` adds those that the placement lacks, but that this replica still or

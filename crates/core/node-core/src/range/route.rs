@@ -42,7 +42,7 @@ pub(crate) struct Routes {
     early: Waiting<(Origin, Command)>,
     /// When to continue the changes of the catalog that wait in `unrouted` although this node leads.
     pub(crate) change_at: Option<Duration>,
-    /// Whether expired leases wait for a checkpoint (`throttle`).
+    /// Whether expired leases wait for a memtable flush (`throttle`).
     pub(crate) expiry_waits: bool,
 }
 
@@ -156,17 +156,17 @@ impl<E: Engine> Turn<'_, E> {
         deadline: Duration,
     ) {
         if matches!(origin, Origin::Peer(.., term) if term < self.group.term) {
-            // INVARIANT: The peer may repeat a request that was not committed in its term.
+            // INVARIANT: The peer may retry a request that was not committed in its term.
             return self.answer(origin, Err(Error::NotLeader));
         }
         let is_ready = self.group.serving
-            && !self.group.is_damaged
+            && !self.group.is_corrupt
             && self.group.transfers.is_empty()
             && self.has_time_for(&command.request);
         if is_ready
             && !self.is_paused(now, &command.request)
             && !self.waits_for_memory(&command.request)
-            && !self.waits_for_root(now, &command.request)
+            && !self.waits_for_sequencer(now, &command.request)
         {
             if !self.may_evaluate() {
                 return wait_in(&mut self.group.routes.queued, deadline, (origin, command));
@@ -215,7 +215,7 @@ impl<E: Engine> Turn<'_, E> {
         self.group.busy.is_none() || self.is_scan(request)
     }
 
-    /// In a split keyspace, no single state can answer a read.
+    /// Whether a worker thread may evaluate this read against the state. In a split keyspace, no single state can answer a read.
     pub(super) fn is_scan(&self, request: &Request) -> bool {
         is_scan(request) && !self.group.is_split()
     }
@@ -231,7 +231,7 @@ impl<E: Engine> Turn<'_, E> {
                 || self.holds_back_write(now))
     }
 
-    /// Whether deletions must wait for a checkpoint. With full disks they do not, because it may depend on them.
+    /// Whether deletions must wait for a memtable flush. With full disks they do not, because the flush may depend on them.
     pub(super) fn holds_back_deletions(&mut self) -> bool {
         self.shared.throttle.is_far_above_limit(self.group.memtable_bytes)
             && !self.is_short_of_space()
@@ -262,7 +262,7 @@ impl<E: Engine> Turn<'_, E> {
         Destination {
             peer,
             range: self.group.range,
-            root: None,
+            sequencer: None,
             address: self.group.address(),
             has_commit_wait: self.group.commit_wait.is_on,
         }
@@ -311,18 +311,22 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Repeats the forwarded requests that an earlier leader cannot have committed, as this applied entry proves.
-    pub(crate) fn repeat_overtaken(&mut self, now: Duration, applied: LogPosition) {
+    /// Retries the forwarded requests that an earlier leader cannot have committed, as this applied entry proves.
+    pub(crate) fn retry_overtaken(&mut self, now: Duration, applied: LogPosition) {
         // A later entry of the same term proves nothing more.
         if std::mem::replace(&mut self.group.routes.applied_term, applied.term) == applied.term {
             return;
         }
         self.shared.writes.router.term_begins(self.group.range);
-        // The coordinator uses the router in the shard of the root, which may not see this replica.
+        // The coordinator uses the router in the shard of the sequencer, which may not see this replica.
         if let Some((data, leader)) = self.group.range_role.data().zip(self.group.leader) {
-            self.shared.writes.tell_root(
-                data.root,
-                SplitMessage::Leader { root: data.root, range: self.group.range, node: leader },
+            self.shared.writes.tell_sequencer(
+                data.sequencer,
+                SplitMessage::Leader {
+                    sequencer: data.sequencer,
+                    range: self.group.range,
+                    node: leader,
+                },
             );
         }
         for (forward, outcome) in self.shared.forwarder.overtaken(self.group.range, applied) {
@@ -340,13 +344,13 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.answer(range, applied, origin, answer);
     }
 
-    /// Answers or repeats a request that this replica has forwarded.
+    /// Answers or retries a request that this replica has forwarded.
     pub(crate) fn forward_ended(&mut self, now: Duration, forward: Forward, outcome: Outcome) {
         let Forward { origin, command, to, route_by, .. } = forward;
         self.group.routes.forwarded -= 1;
         let is_replaced = self.group.leader.is_some_and(|leader| leader != to.peer);
         match outcome {
-            Outcome::MayRepeat => self.request_until(now, origin, command, route_by),
+            Outcome::MayRetry => self.request_until(now, origin, command, route_by),
             Outcome::Answered(Err(Error::NotLeader), _) => {
                 self.request_waits(origin, command, route_by);
                 // If there is a new leader or a new process of the leader already, no further event reports it.

@@ -36,7 +36,8 @@ const ACTIVE_FOR: Duration = Duration::from_secs(1);
 /// A write counts as one more request for each of these numbers of bytes.
 const BYTES_PER_REQUEST: u64 = 4 << 10;
 
-/// The memory of the responses that a range holds. Shorter responses than the second size do not count, because the number of requests is limited.
+/// The limit for the responses that a range holds. Responses below `HELD_BYTES_MIN` do not count, because the number of requests is
+/// limited.
 const HELD_BYTES_MAX: usize = 16 << 20;
 const HELD_BYTES_MIN: usize = 1 << 10;
 
@@ -55,7 +56,7 @@ impl Contention {
         self.active_until.checked_sub(ACTIVE_FOR)
     }
 
-    /// All shards share the log and the connections.
+    /// Records a request in another shard. It counts here, because all shards share the log and the connections.
     pub(crate) fn other_shard_had_request(&mut self, at: Duration) {
         self.other_shards_until = at + ACTIVE_FOR;
     }
@@ -201,7 +202,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// For a data range: the requests and the work of all data ranges of its keyspace in this turn.
     fn share_of_keyspace(&mut self) -> Option<&mut TurnUsage> {
-        Some(self.shared.writes.shares.entry(self.group.range_role.data()?.root).or_default())
+        Some(self.shared.writes.shares.entry(self.group.range_role.data()?.sequencer).or_default())
     }
 
     fn has_share(&mut self, now: Duration) -> bool {

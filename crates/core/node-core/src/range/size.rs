@@ -1,10 +1,10 @@
 //! The size of a range, which counts for the quota of its keyspace.
 //!
 //! To measure the rows of a range, the core reads the index of every file that contains some. That is too slow after each
-//! checkpoint of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
+//! memtable flush of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
 //! when an operator asks.
 //!
-//! No size here includes what the range [keeps](mvcc::kept) for a backup. That has its own limit.
+//! No size here includes what the range [keeps](mvcc::protected) for a backup. That has its own limit.
 
 use keyspace::split::Totals;
 use keyspace::{Error, Request, Response};
@@ -26,11 +26,11 @@ pub(crate) enum RowBytes {
 }
 
 impl RowBytes {
-    /// The range reads from a new snapshot of the engine, to which it has written the frozen memtable of `state`.
+    /// Updates the size after the range has written the frozen memtable of `state`, and reads from a new snapshot of the engine.
     pub(crate) fn add<E: Engine>(&mut self, state: &State<E>) {
         *self = match *self {
             Self::AtMost(bytes) | Self::Exactly(bytes)
-                if !state.is_writing_span_deletions() && !state.has_kept_versions() =>
+                if !state.is_writing_span_deletions() && !state.has_protected_versions() =>
             {
                 Self::AtMost(bytes + ENGINE_BYTES_A_BYTE * state.frozen_bytes() as u64)
             }
@@ -48,7 +48,7 @@ impl<E: Engine> Group<E> {
     /// The part of the size that is in the memtables.
     pub(crate) fn memtable_bytes(&self) -> u64 {
         let state = self.machine.state();
-        state.memtable_bytes().saturating_sub(state.kept_memtable_bytes()) as u64
+        state.memtable_bytes().saturating_sub(state.protected_memtable_bytes()) as u64
     }
 
     /// The size of the rows and the memtables, in bytes.
@@ -58,8 +58,8 @@ impl<E: Engine> Group<E> {
             RowBytes::Exactly(bytes) => bytes,
             _ => {
                 let all = state.row_bytes().map_err(ReadError::from)?;
-                let kept = state.kept_row_bytes().map_err(ReadError::from)?;
-                all.saturating_sub(kept + keyspace::times::compacted_bytes(&state.view())?)
+                let protected = state.protected_row_bytes().map_err(ReadError::from)?;
+                all.saturating_sub(protected + keyspace::times::compacted_bytes(&state.view())?)
             }
         };
         self.row_bytes = RowBytes::Exactly(rows);
@@ -90,7 +90,7 @@ impl<E: Engine> Group<E> {
         Ok(())
     }
 
-    /// Whether an alarm is active. A split keyspace keeps its alarms in the root.
+    /// Whether an alarm is active. A split keyspace keeps its alarms in the sequencer.
     pub(crate) fn has_alarm(&self, alarm: AlarmType) -> Result<bool, Error> {
         Ok(!self.alarms(alarm)?.is_empty())
     }
@@ -108,15 +108,15 @@ impl<E: Engine> Group<E> {
         }
     }
 
-    /// The part of the size that does not count for the quota. The memtable of a root consists mostly of decisions that it has
+    /// The part of the size that does not count for the quota. The memtable of a sequencer consists mostly of decisions that it has
     /// forgotten again.
     pub(crate) fn uncounted_bytes(&self) -> u64 {
-        self.range_role.root().map_or(0, |_| self.memtable_bytes())
+        self.range_role.sequencer().map_or(0, |_| self.memtable_bytes())
     }
 }
 
 impl<E: Engine> Shard<E> {
-    /// A compaction frees space only after the next checkpoint. Begins one now if the keyspace uses half of its quota or has the
+    /// A compaction frees space only after the next memtable flush. Begins one now if the keyspace uses half of its quota or has the
     /// alarm `NOSPACE`, because its clients may be waiting for that space. The size alone is not enough: it falls as soon as the
     /// first data ranges have freed their part. The core calls this regularly for each awake range.
     pub(crate) fn free_compacted_space(&mut self, range: RangeId) -> Result<(), Error> {

@@ -65,7 +65,7 @@ impl<E: Engine> Turn<'_, E> {
     /// The index up to which the log may be truncated, without regard to pins. Entries for slow followers are kept.
     pub(crate) fn truncation_limit(&self) -> LogIndex {
         let durable = self.group.machine.state().durable().index;
-        // Without room, slow followers receive a snapshot instead.
+        // Without free space, slow followers receive a snapshot instead.
         let kept = match self.shared.is_disk_full() || self.shared.node.marks.is_log_too_long {
             true => 0,
             false => self.shared.limits(self.group.range).catchup_entries,
@@ -81,7 +81,7 @@ impl<E: Engine> Turn<'_, E> {
                 .filter(|peer| peer.flow == raft::PeerFlow::Replicate && peer.matched > truncated);
             limit = limit.max(fed.map(|peer| peer.matched.0).fold(durable, u64::min));
         }
-        // An entry that a quorum has on disk may be applied, and written by a checkpoint, before it is durable in this
+        // An entry that a quorum has on disk may be applied, and written by a memtable flush, before it is durable in this
         // member's own log. The log is never truncated beyond what is durable in it.
         LogIndex(limit).min(self.raft().durable())
     }
@@ -122,7 +122,7 @@ impl<E: Engine> Turn<'_, E> {
         state: Box<mvcc::State<Partition<E>>>,
     ) -> bool {
         let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else { return false };
-        self.shared.resizing.heirs.release(self.group.range);
+        self.shared.split_merge.right_hand_ranges.release(self.group.range);
         self.stage_at(snapshot.position, state);
         true
     }

@@ -1,15 +1,15 @@
 //! The ranges of a member. There may be thousands, most of them inactive.
 //!
-//! A keyspace has one range, or a root and data ranges (`writes`). A request names its range, and takes the
+//! A keyspace has one range, or a sequencer and data ranges (`writes`). A request names its range, and takes the
 //! same path in each: the leader of the range evaluates and proposes it, and all members write it to their shared log and
 //! apply it. Ranges differ only in their priority, which selects their [`RangeLimits`] and the order of their elections
 //! and snapshots. The *system range* contains the catalog. It and the first range of `default` have a high priority, and never
-//! sleep.
+//! hibernate.
 //!
-//! An idle range *sleeps*: it has a replica in the store, but no [`Group`]. The empty entries that new leaders append are
+//! An idle range *hibernates*: it has a replica in the store, but no [`Group`]. The empty entries that new leaders append are
 //! applied without opening its state. The range *wakes* when it receives a request, another entry or a snapshot.
 //!
-//! INVARIANT: The engine contains all data of a sleeping range, and the range has no leases, which could expire.
+//! INVARIANT: The engine contains all data of a hibernating range, and the range has no leases, which could expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,14 +27,14 @@ use raft::{Entry, Event, Payload, Restored, RoleKind};
 use crate::boot::{open_range, partitions_held, partitions_of, range_of};
 use crate::disk::backlog::RANGES_AT_ONCE;
 use crate::range::Group;
-use crate::range::replicas::{founders, node_of};
+use crate::range::replicas::{initial_members, node_of};
 use crate::{Address, SHARDS_MAX};
 use crate::{Blame, Fatal, RangeReport, RangeStatus, Shard, membership_row};
 
 /// The limits of one range.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeLimits {
-    /// The number of entries that remain in the log after a checkpoint, for slow followers.
+    /// The number of entries that remain in the log after a memtable flush, for slow followers.
     pub catchup_entries: u64,
     /// The maximum number of pending requests. Further ones fail with "too many requests", so that a blocked range does
     /// not use the whole capacity of the member. With `None`, it may.
@@ -57,7 +57,7 @@ pub(crate) struct Ranges {
     /// The replicas from an earlier process that no frontend has used yet. Their ranges may have removed them meanwhile, so
     /// they ask the leader before they serve anything.
     pub(crate) unconfirmed: BTreeSet<RangeId>,
-    /// The contents of the sleeping ranges that were awake before.
+    /// The contents of the hibernating ranges that were awake before.
     contents: BTreeMap<RangeId, Contents>,
     /// Where the messages of each replica go on the other nodes.
     pub(crate) addresses: RangeMap<Address>,
@@ -81,7 +81,8 @@ impl Contents {
     fn of<E: Engine>(group: &mut Group<E>) -> Result<Self, Error> {
         let own_bytes = group.size_bytes()?;
         let state = group.machine.state();
-        let totals = group.range_role.root().map(|_| keyspace::split::Totals::of(&state.view()));
+        let totals =
+            group.range_role.sequencer().map(|_| keyspace::split::Totals::of(&state.view()));
         let totals = totals.transpose()?.unwrap_or_default();
         Ok(Self {
             size_bytes: (own_bytes - group.uncounted_bytes()).saturating_add(totals.size_bytes),
@@ -107,14 +108,14 @@ impl Ranges {
         is_elected
     }
 
-    /// The sizes of the sleeping ranges that this member leads.
-    pub(crate) fn led_asleep(&self) -> impl Iterator<Item = (RangeId, u64)> {
+    /// The sizes of the hibernating ranges that this member leads.
+    pub(crate) fn led_hibernating(&self) -> impl Iterator<Item = (RangeId, u64)> {
         let sizes = self.contents.iter().map(|(&range, contents)| (range, contents.size_bytes));
         sizes.filter(|(range, _)| self.led.contains(range))
     }
 
-    /// The size of a range that sleeps, and was awake before.
-    pub(crate) fn size_asleep(&self, range: RangeId) -> Option<u64> {
+    /// The size of a range that hibernates, and was awake before.
+    pub(crate) fn size_while_hibernating(&self, range: RangeId) -> Option<u64> {
         self.contents.get(&range).map(|contents| contents.size_bytes)
     }
 
@@ -140,7 +141,7 @@ impl<E: Engine> Shard<E> {
         self.ranges.partitions = partitions_held(self.engine()).map_err(state_error)?;
         self.open_stored(now, system)?;
         self.keep_open(system, true);
-        self.follow_catalog(now)
+        self.handle_catalog(now)
     }
 
     /// Wakes a range if it has data, because it may have leases or garbage. Finds a snapshot that was not moved or
@@ -161,7 +162,7 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Keeps a range awake while frontends read its state, or allows it to sleep again. Returns its status if it is awake,
+    /// Keeps a range awake while frontends read its state, or allows it to hibernate again. Returns its status if it is awake,
     /// and if clients should use this replica. The output contains all later changes of both.
     pub fn keep_open(&mut self, range: RangeId, is_open: bool) -> Option<RangeStatus> {
         if is_open {
@@ -170,7 +171,7 @@ impl<E: Engine> Shard<E> {
             descriptor.is_none_or(|own| self.serves(&own.placement)).then_some(())?;
             self.ranges.unconfirmed.remove(&range);
         }
-        let group = self.groups.get_mut(range).filter(|group| !(is_open && group.is_damaged))?;
+        let group = self.groups.get_mut(range).filter(|group| !(is_open && group.is_corrupt))?;
         group.is_open = is_open;
         group.is_watched &= is_open;
         Some(group.status(self.shared.replica(range)))
@@ -218,7 +219,7 @@ impl<E: Engine> Shard<E> {
 
     /// Checks some of the awake ranges. The next call continues with others.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(crate) fn put_idle_ranges_to_sleep(&mut self, now: Duration) -> Result<(), Fatal> {
+    pub(crate) fn hibernate_idle_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
         let next: Vec<_> =
             self.groups.iter_after(self.ranges.checked_at).take(RANGES_AT_ONCE).collect();
         self.ranges.checked_at = next.get(RANGES_AT_ONCE - 1).map(|&(range, _)| range);
@@ -227,7 +228,7 @@ impl<E: Engine> Shard<E> {
             let group = self.groups.get_mut(range).expect("the range is awake");
             group.used_at = now;
             let has_expiries = group.machine.has_expiries().map_err(state_error)?;
-            // broken SleepsWithLeases: let has_expiries = false;
+            // broken HibernatesWithLeases: let has_expiries = false;
             if !has_expiries {
                 self.ranges.contents.insert(range, Contents::of(group).map_err(state_error)?);
                 self.drop_group(range);
@@ -243,10 +244,10 @@ impl<E: Engine> Shard<E> {
     fn is_idle(&self, now: Duration, group: &Group<E>) -> bool {
         let range = group.range;
         let state = group.machine.state();
-        let is_unused =
-            !group.is_open && now >= group.used_at + self.shared.config.settings.range_sleep_after;
+        let is_unused = !group.is_open
+            && now >= group.used_at + self.shared.config.settings.range_hibernate_after;
         let is_uploaded = self.backups.streams.is_settled(range, state.applied().index);
-        // broken SleepsBeforeUpload: let is_uploaded = true;
+        // broken HibernatesBeforeUpload: let is_uploaded = true;
         is_unused
             && self.shared.store.priority(range) == multiraft::RangePriority::Normal
             && !self.shared.checks.concerns(range)
@@ -294,7 +295,7 @@ impl<E: Engine> Shard<E> {
 
     /// Applies the committed entries of a range that is not awake, if all of them are empty. Otherwise wakes the range.
     /// Returns whether the entries have been applied.
-    pub(crate) fn apply_while_asleep(
+    pub(crate) fn apply_while_hibernating(
         &mut self,
         now: Duration,
         range: RangeId,
@@ -337,7 +338,8 @@ impl<E: Engine> Shard<E> {
         }
         // This is right for the system range, which has no record.
         config.limits.quota_bytes = None;
-        let founded_with = placed.as_ref().map(|placed| founders(&placed.range.placement));
+        let bootstrapped_with =
+            placed.as_ref().map(|placed| initial_members(&placed.range.placement));
         config.limits.users_count_as_data =
             self.shared.store.priority(range) == multiraft::RangePriority::Normal;
         let state = open_range(self.engine(), range, self.shared.limits(range).state)
@@ -345,13 +347,13 @@ impl<E: Engine> Shard<E> {
         let mut machine = Machine::open(state, config);
         let replica = self.shared.replica(range);
         let raft = replica.raft();
-        let founded = Restored::FOUNDED_AT;
+        let bootstrapped = Restored::BOOTSTRAPPED_AT;
         // A replica that was added later has applied nothing, and receives its state as a snapshot.
-        if machine.applied().index == 0 && raft.applied() >= founded.index {
-            let index = founded.index.0;
-            let term = founded.term.0;
-            let row = founded_with.as_ref().map(membership_row);
-            let role = placed.as_ref().map(|placed| self.catalog().founding_row(placed));
+        if machine.applied().index == 0 && raft.applied() >= bootstrapped.index {
+            let index = bootstrapped.index.0;
+            let term = bootstrapped.term.0;
+            let row = bootstrapped_with.as_ref().map(membership_row);
+            let role = placed.as_ref().map(|placed| self.catalog().bootstrap_row(placed));
             let role = role
                 .transpose()
                 .map_err(state_error)?
@@ -363,20 +365,20 @@ impl<E: Engine> Shard<E> {
         let applied = raft.applied();
         if machine.applied().index < applied.0 {
             // Skip the empty entries that were applied before the range was awake.
-            let term = raft.term_at(applied).unwrap_or(founded.term);
+            let term = raft.term_at(applied).unwrap_or(bootstrapped.term);
             machine.skip(applied.0, term.0);
         }
         assert_eq!(machine.applied().index, applied.0, "consensus continues after the state");
         let mut group = Group::new(now, range, machine, replica);
-        let root = placed.as_ref().and_then(|placed| placed.range.root());
+        let sequencer = placed.as_ref().and_then(|placed| placed.range.sequencer());
         if let Some(placed) = &placed {
-            group.follow_records(placed, self.catalog().revision(), &self.shared.config);
+            group.handle_records(placed, self.catalog().revision(), &self.shared.config);
         }
         self.ranges.partitions.insert(partitions_of(range)[0]);
         self.ranges.contents.remove(&range);
         self.backlog.range_wakes();
         self.groups.insert(range, group);
-        self.connect_range(now, range, root)?;
+        self.connect_range(now, range, sequencer)?;
         self.turn(range).map_or(Ok(()), |mut turn| {
             turn.read_check(false).and_then(|()| turn.serve_if_ready(now))
         })

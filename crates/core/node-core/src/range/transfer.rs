@@ -71,7 +71,7 @@ impl<E: Engine> Turn<'_, E> {
         Ok(())
     }
 
-    /// Tells the target of a transfer how long the leases have left. This leader renews none any more.
+    /// Tells the target of a transfer how long the leases have left. This leader no longer renews them.
     pub(crate) fn hand_over_leases(&mut self, now: Duration) {
         let Some(&(_, to)) = self.group.transfers.last() else { return };
         let deadlines = self.group.machine.lease_deadlines().take(HANDED_LEASES_MAX);
@@ -148,7 +148,8 @@ impl<E: Engine> Turn<'_, E> {
         let recently = self.group.handed_over.is_some_and(|before| now < before.at + before.kept);
         let leads = self.group.serving && self.group.transfers.is_empty();
         let Some(reason) = self.shared.cannot_write(now) else {
-            // A leader that can write has not been elected for lack of others. If its disk fills again, it must yield at once.
+            // This leader can write, so it does not lead merely because no other voter could. If its disk fills again, it must yield at
+            // once.
             if leads {
                 self.group.handed_over = None;
             }
@@ -182,7 +183,7 @@ impl<E: Engine> Turn<'_, E> {
             |id: ReplicaId| self.shared.contacts.connected_since(self.node_of(id)).is_some();
         let peers = raft.peers().filter(|peer| voters.contains(&peer.id) && heard(peer.id));
         let stays = |id: ReplicaId| self.shared.node.nodes.is_serving(self.node_of(id));
-        let is_trusted = |id: ReplicaId| !self.shared.node.nodes.is_doubted(self.node_of(id));
+        let is_trusted = |id: ReplicaId| !self.shared.node.nodes.is_suspect(self.node_of(id));
         peers
             .max_by_key(|peer| {
                 (stays(peer.id), self.has_space(peer.id), is_trusted(peer.id), peer.matched)

@@ -75,7 +75,7 @@ impl ShardCount {
         if cores < 4 { Self::ONE } else { Self((cores / 4).clamp(2, 8)) }
     }
 
-    /// The number.
+    /// The number of shards.
     #[must_use]
     pub fn get(self) -> usize {
         self.0
@@ -86,7 +86,7 @@ impl ShardCount {
         (0..self.0).map(ShardId)
     }
 
-    /// The shard with the only range or the root of a keyspace.
+    /// The shard with the only range or the sequencer of a keyspace.
     #[must_use]
     pub fn of(self, keyspace: KeyspaceId) -> ShardId {
         self.at(Address::of(keyspace))

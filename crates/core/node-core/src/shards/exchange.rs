@@ -2,9 +2,9 @@
 //!
 //! The messages of one turn for one shard travel together, and keep their order. Those for the sender itself arrive in the same turn.
 //!
-//! A shard regularly *probes* those to which it has sent anything. One that leaves a probe unanswered for an election timeout is
-//! *silent*. The sender then omits all that it can send later, which bounds the queue of a stuck shard. Bulletins cannot replace the
-//! probes, because the first shard may be the stuck one. The sender counts its own beats instead of the time, so a pause of the whole
+//! A shard regularly *probes* those to which it has sent anything. One that leaves a probe unanswered for an election timeout is *silent*.
+//! The sender then omits all that it can send later, which bounds the queue of a stalled shard. Node state updates cannot replace the
+//! probes, because the first shard may be the stalled one. The sender counts its own beats instead of the time, so a pause of the whole
 //! process makes no shard silent.
 
 use std::collections::VecDeque;
@@ -88,7 +88,7 @@ impl<M> Exchange<M> {
         self.links[shard.0].missed_beats >= Some(BEATS)
     }
 
-    /// Returns whether this ends a silence of the sender.
+    /// Takes a parcel. Returns whether its sender was silent, and has now answered the probe.
     pub(crate) fn receive(&mut self, from: ShardId, parcel: Parcel<M>) -> bool {
         let was_silent = self.is_silent(from);
         let link = &mut self.links[from.0];
@@ -114,7 +114,7 @@ impl<M> Exchange<M> {
         self.beat_at
     }
 
-    /// Ends a turn.
+    /// Ends a turn, and returns the parcels for the other shards.
     pub(crate) fn take_parcels(
         &mut self,
         now: Duration,
@@ -145,8 +145,8 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn a_stuck_shard_gets_a_bounded_number_of_offers_and_its_return_is_noticed() {
-        let [mut sender, mut stuck] = [ShardId::FIRST, SECOND]
+    fn a_stalled_shard_gets_a_bounded_number_of_offers_and_its_return_is_noticed() {
+        let [mut sender, mut stalled] = [ShardId::FIRST, SECOND]
             .map(|own| Exchange::new(own, ShardCount::new(2).unwrap(), Duration::from_secs(1)));
         let mut queue = Vec::new();
         // Each long pause counts as one beat.
@@ -157,12 +157,12 @@ mod tests {
         sender.send(SECOND, 99);
         queue.extend(sender.take_parcels(20 * HOUR));
         for (_, parcel) in queue {
-            assert!(!stuck.receive(ShardId::FIRST, parcel));
+            assert!(!stalled.receive(ShardId::FIRST, parcel));
         }
-        assert_eq!(stuck.arrived, [0, 1, 2, 3, 4, 5, 99]);
+        assert_eq!(stalled.arrived, [0, 1, 2, 3, 4, 5, 99]);
 
-        let (_, answer) = stuck.take_parcels(20 * HOUR).next().unwrap();
+        let (_, answer) = stalled.take_parcels(20 * HOUR).next().unwrap();
         assert!(sender.receive(SECOND, answer) && !sender.is_silent(SECOND));
-        assert_eq!(stuck.next_deadline(), None, "an answer causes no probe");
+        assert_eq!(stalled.next_deadline(), None, "an answer causes no probe");
     }
 }

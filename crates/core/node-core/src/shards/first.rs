@@ -12,7 +12,7 @@ use mvcc::View;
 use mvcc::engine::Engine;
 
 use super::siblings::Versions;
-use super::{Body, Bulletin, CatalogCopy, Common, Notice, Report};
+use super::{Body, CatalogCopy, Common, NodeStateUpdate, Notice, Report};
 use crate::boot::partitions_of;
 use crate::cluster::lifecycle::CatalogChanges;
 use crate::peers::frames;
@@ -60,7 +60,7 @@ impl<E: Engine> Shard<E> {
                 self.answer_without_applying();
             }
         }
-        self.follow_view(now)
+        self.handle_view(now)
     }
 
     /// Control, with the current leadership of the catalog.
@@ -68,12 +68,12 @@ impl<E: Engine> Shard<E> {
         Some(self.shared.node.first_mut()?.informed_control(now, &self.groups))
     }
 
-    /// See [`Timer::TendJobs`](crate::timers::Timer::TendJobs).
-    pub(crate) fn tend_jobs(&mut self, now: Duration) -> Result<(), Fatal> {
+    /// See [`Timer::ReconcileJobs`](crate::timers::Timer::ReconcileJobs).
+    pub(crate) fn reconcile_jobs(&mut self, now: Duration) -> Result<(), Fatal> {
         let Some(first) = self.shared.node.first_mut() else { return Ok(()) };
         let control = first.informed_control(now, &self.groups);
-        control.tend_jobs(now).map_err(state_error)?;
-        control.tend_relocation(&self.shared.config.relocation).map_err(state_error)?;
+        control.reconcile_jobs(now).map_err(state_error)?;
+        control.reconcile_relocation(&self.shared.config.relocation).map_err(state_error)?;
         self.copy_administrators(now)
     }
 
@@ -121,7 +121,7 @@ impl<E: Engine> Shard<E> {
                 }
             }
         }
-        self.follow_view(now)
+        self.handle_view(now)
     }
 
     /// Adds what concerns the whole node to the output.
@@ -138,7 +138,7 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Reads the records of the nodes, and reports them to the driver and the store.
-    pub(crate) fn follow_nodes(&mut self, now: Duration) -> Result<(), Fatal> {
+    pub(crate) fn handle_nodes(&mut self, now: Duration) -> Result<(), Fatal> {
         let Some(first) = self.shared.node.first_mut() else { return Ok(()) };
         let catalog = self.groups[SYSTEM_RANGE].machine.view();
         let peers = addresses(&catalog).map_err(state_error)?;
@@ -179,7 +179,7 @@ impl<E: Engine> Shard<E> {
             keyspaces.extend(&progress.refused_keyspaces);
         }
         first.control.set_refusals(state_refuses, keyspaces);
-        self.follow_view(now)
+        self.handle_view(now)
     }
 }
 
@@ -195,12 +195,12 @@ impl<E: Engine> Shard<E> {
         let Some(first) = self.shared.node.first_mut() else { return Ok(()) };
         let reader = self.groups[SYSTEM_RANGE].machine.state().reader();
         let control = &mut first.control;
-        control.follow_catalog(now, reader, changes.jobs()).map_err(state_error)?;
+        control.handle_catalog(now, reader, changes.jobs()).map_err(state_error)?;
         if changes.events {
             control.log_events(now).map_err(state_error)?;
         }
         if (changes.nodes || changes.is_replaced) && self.has_begun {
-            self.follow_nodes(now)?;
+            self.handle_nodes(now)?;
         }
         if changes.nodes && !changes.is_replaced {
             // The log stores a commit index only with later entries, and the catalog has few. After a restart without a
@@ -209,7 +209,9 @@ impl<E: Engine> Shard<E> {
         }
         for &id in &changes.keyspaces {
             if let Some(keyspace) = catalog.keyspace(id).map_err(state_error)? {
-                changes.ranges.extend(keyspace.ranges().chain(keyspace.resizes.reserved()));
+                changes
+                    .ranges
+                    .extend(keyspace.ranges().chain(keyspace.splits_and_merges.reserved()));
                 // DNS also answers after such a restart, so the node must still know whether the keyspace is published.
                 if keyspace.settings.publish_dns.is_some() && !changes.is_replaced {
                     self.write_soon(SYSTEM_RANGE);
@@ -220,7 +222,7 @@ impl<E: Engine> Shard<E> {
             if let Some(found) = catalog.descriptor(range).map_err(state_error)?
                 && found.recovery.is_some()
             {
-                changes.recovering.extend(found.root());
+                changes.recovering.extend(found.sequencer());
             }
         }
         self.hand_over(catalog, changes)
@@ -263,29 +265,32 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Lets all shards get a bulletin, and gives up the leaderships of the node while one of them is stuck.
+    /// Lets all shards get a node state update, and gives up the leaderships of the node while one of them is stalled.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn watch_shards(&mut self, now: Duration) -> Result<(), Fatal> {
         let Some(first) = self.shared.node.first_mut() else { return Ok(()) };
         let raft::Config { heartbeat_interval, election_timeout, .. } = self.shared.config.replica;
         let beats = election_timeout.as_nanos() / heartbeat_interval.as_nanos();
-        let stuck = first.siblings.beat(now, u32::try_from(beats).unwrap_or(u32::MAX));
-        let are_all_working = stuck.is_empty();
-        // broken StuckShardKeepsLeaders: let are_all_working = true;
+        let stalled = first.siblings.beat(now, u32::try_from(beats).unwrap_or(u32::MAX));
+        let are_all_working = stalled.is_empty();
+        // broken StalledShardKeepsLeaders: let are_all_working = true;
         self.shared.store.set_asks_for_support(are_all_working);
         let grants: Vec<_> =
-            stuck.keys().flat_map(|&shard| first.arbiter.revoke(ShardId(shard))).collect();
-        first.control.set_stuck_shards(stuck);
+            stalled.keys().flat_map(|&shard| first.arbiter.revoke(ShardId(shard))).collect();
+        first.control.set_stalled_shards(stalled);
         for (to, slot) in grants {
             self.tell(now, to, Body::Granted(slot))?;
         }
-        self.follow_siblings();
+        self.handle_siblings();
         Ok(())
     }
 
-    /// The bulletins to send now. `own` is the report of this shard.
+    /// The node state updates to send now. `own` is the report of this shard.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(crate) fn due_bulletins(&mut self, own: &Report) -> Vec<(ShardId, Bulletin)> {
+    pub(crate) fn due_node_state_updates(
+        &mut self,
+        own: &Report,
+    ) -> Vec<(ShardId, NodeStateUpdate)> {
         let Some(first) = self.shared.node.first_mut() else { return Vec::new() };
         let catalog = &self.groups[SYSTEM_RANGE].machine;
         let versions = Versions {
@@ -299,7 +304,7 @@ impl<E: Engine> Shard<E> {
             return Vec::new();
         }
         let durable = versions.catalog_durable;
-        // broken ShardActsBeforeCheckpoint: let durable = versions.catalog_applied;
+        // broken ShardActsBeforeMemtableFlush: let durable = versions.catalog_applied;
         let common = Common {
             node: Arc::new(first.control.view().clone()),
             catalog: CatalogCopy {
@@ -311,29 +316,31 @@ impl<E: Engine> Shard<E> {
             support: self.shared.store.support_view(),
             heard: self.shared.contacts.last_heard().collect(),
         };
-        due.into_iter().map(|to| (to, first.siblings.bulletin(to, own, common.clone()))).collect()
+        due.into_iter()
+            .map(|to| (to, first.siblings.node_state_update(to, own, common.clone())))
+            .collect()
     }
 
-    pub(crate) fn follow_report(
+    pub(crate) fn handle_report(
         &mut self,
         now: Duration,
         from: ShardId,
         report: Report,
-        bulletins: usize,
+        updates: usize,
     ) -> Result<(), Fatal> {
         let first = self.shared.node.first_mut().ok_or(Fatal::WrongShard)?;
         self.lifecycle.needs_durable =
             self.lifecycle.needs_durable.max(report.progress.needs_durable);
-        first.siblings.reported(from, report, bulletins);
-        self.follow_siblings();
+        first.siblings.reported(from, report, updates);
+        self.handle_siblings();
         self.collect_refusals(now)
     }
 
-    fn follow_siblings(&mut self) {
+    fn handle_siblings(&mut self) {
         let Some(first) = self.shared.node.first() else { return };
         let deleted = first.siblings.deleted_without(ShardId::FIRST, self.shared.deleted_keyspaces);
         let others = first.siblings.usage_without(ShardId::FIRST);
-        self.follow_others(others, deleted);
+        self.handle_others(others, deleted);
     }
 
     pub(super) fn receive_notice(&mut self, now: Duration, from: ShardId, notice: Notice) {

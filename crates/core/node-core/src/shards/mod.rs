@@ -1,12 +1,12 @@
 //! How the shards of a node work together. They share no mutable state, and exchange only [`ShardMessage`]s.
 //!
 //! ```text
-//!     first shard                                          each other shard
-//!     catalog, default, control,   ---- Bulletin ---->     its ranges
-//!     store liveness               <---- Report ------
+//!     first shard                                                 each other shard
+//!     catalog, default, control,   ---- NodeStateUpdate ---->     its ranges
+//!     store liveness               <------- Report ----------
 //! ```
 //!
-//! A *bulletin* has a view of the catalog, the [view of the node](control::NodeView), the support of the peers, and what the other
+//! A *node state update* has a view of the catalog, the [view of the node](control::NodeView), the support of the peers, and what the other
 //! shards use. A *report* answers it with what this shard uses. Both describe a state, so a later one replaces all earlier ones.
 //! They are sent in each heartbeat interval, and at once if the receiver must react. No request of a client waits for either.
 //!
@@ -14,8 +14,8 @@
 //! |---|---|
 //! | `address` | which shard has a range, and which gets a reply |
 //! | `role` | the state that only the first shard has, and the state that only the others have |
-//! | `siblings` | in the first shard: what each other shard knows, and whether it is stuck |
-//! | `uplink` | in each other shard: the last bulletin, and when to report |
+//! | `siblings` | in the first shard: what each other shard knows, and whether it is stalled |
+//! | `uplink` | in each other shard: the last node state update, and when to report |
 //! | `exchange` | carries the messages between the ranges of a split keyspace |
 //! | `slots` | lets the shards take turns where a node does one thing at a time |
 //! | `first` | connects the first shard with control |
@@ -61,7 +61,7 @@ pub struct ShardMessage(Body);
 impl fmt::Debug for ShardMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.0 {
-            Body::Bulletin(_) => "Bulletin",
+            Body::NodeStateUpdate(_) => "NodeStateUpdate",
             Body::Report { .. } => "Report",
             _ => "ShardMessage",
         })
@@ -69,11 +69,11 @@ impl fmt::Debug for ShardMessage {
 }
 
 pub(super) enum Body {
-    Bulletin(Box<Bulletin>),
-    /// It answers this number of bulletins.
+    NodeStateUpdate(Box<NodeStateUpdate>),
+    /// It answers this number of node state updates.
     Report {
         report: Box<Report>,
-        bulletins: usize,
+        updates: usize,
     },
     Notice(Notice),
     Slot(SlotRequest),
@@ -92,7 +92,7 @@ pub(super) enum Body {
     Parcel(exchange::Parcel<super::split::SplitMessage>),
 }
 
-/// What a shard tells the first one again and again, so that it may be dropped.
+/// A message that a shard sends to the first one regularly, so a single one may be dropped.
 pub(super) enum Notice {
     /// A request for the catalog.
     Ask(Box<Request>),
@@ -104,16 +104,16 @@ pub(super) enum Notice {
 }
 
 /// What the first shard tells another one.
-pub(super) struct Bulletin {
+pub(super) struct NodeStateUpdate {
     pub(super) common: Common,
     handover: Handover,
     /// The sum of all shards but the receiver.
     others: Usage,
-    /// The number of deletions of keyspaces that all of them have followed.
+    /// The number of deletions of keyspaces that all shards but the receiver have handled.
     deleted_by_others: u64,
 }
 
-/// The part of a bulletin that is the same for all receivers.
+/// The part of a node state update that is the same for all receivers.
 #[derive(Clone)]
 pub(super) struct Common {
     pub(super) node: Arc<NodeView>,
@@ -134,7 +134,7 @@ pub(super) struct CatalogCopy {
     loading: BTreeSet<RangeId>,
 }
 
-/// What has happened to the ranges of one shard since its last bulletin.
+/// What has happened to the ranges of one shard since its last node state update.
 #[derive(Default)]
 pub(super) struct Handover {
     changes: CatalogChanges,
@@ -172,7 +172,7 @@ pub struct Counts {
     /// How many of them this node leads.
     pub ranges_led: usize,
     /// How many of those it has yet to adapt to their placements.
-    pub ranges_unsettled: usize,
+    pub ranges_unconverged: usize,
     /// The number of ranges that refuse writes, because their replicas differ and no majority has the same data.
     pub ranges_unclear: usize,
     /// The number of corruption checks for which this process has computed a hash.
@@ -182,7 +182,7 @@ pub struct Counts {
     /// The number of local clients' requests that were not committed in time, or whose leader was lost.
     pub proposals_failed: u64,
     /// The number of splits and merges that this process has applied.
-    pub resizes: u64,
+    pub splits_and_merges: u64,
     /// The number of consensus messages for other nodes.
     pub raft_messages: u64,
     /// How often a range lease confirmed leadership for reads.
@@ -202,13 +202,13 @@ impl Counts {
         self.queues.add(&other.queues);
         self.ranges += other.ranges;
         self.ranges_led += other.ranges_led;
-        self.ranges_unsettled += other.ranges_unsettled;
+        self.ranges_unconverged += other.ranges_unconverged;
         self.ranges_unclear += other.ranges_unclear;
         self.hashes_computed += other.hashes_computed;
         self.checks_pinned_bytes += other.checks_pinned_bytes;
         self.proposals_failed += other.proposals_failed;
         self.raft_messages += other.raft_messages;
-        self.resizes += other.resizes;
+        self.splits_and_merges += other.splits_and_merges;
         self.confirmed_by_lease += other.confirmed_by_lease;
         self.confirmed_by_quorum += other.confirmed_by_quorum;
         self.commit_waits += other.commit_waits;
@@ -250,13 +250,13 @@ impl<E: Engine> Shard<E> {
             ranges_awake: self.groups.len(),
             pinned_bytes: self.shared.pins.excess_bytes(now, &self.shared.config),
             engine_writes: self.backlog.writes_done(),
-            requests: self.shared.resizing.requests,
+            requests: self.shared.split_merge.requests,
             request_at: self.shared.contention.request_at(),
             applied_at: self.applied_at,
-            is_resizing: !self.shared.resizing.applying.is_empty(),
+            is_splitting_or_merging: !self.shared.split_merge.applying.is_empty(),
             is_behind: !self.ranges.behind.is_empty(),
             is_catching_up: !self.catch_up.is_over(),
-            replay: self.isolation.replay(),
+            replay: self.quarantine.replay(),
         }
     }
 
@@ -273,13 +273,13 @@ impl<E: Engine> Shard<E> {
         Counts {
             ranges: self.shared.store.replica_count(),
             ranges_led: self.ranges.led.len(),
-            ranges_unsettled: self.moves.unsettled.len(),
+            ranges_unconverged: self.moves.unconverged.len(),
             ranges_unclear: self.shared.checks.unclear().len(),
             hashes_computed: self.shared.checks.hashes_computed(),
             checks_pinned_bytes: self.shared.checks.pinned_bytes(),
             proposals_failed: self.shared.proposals_failed,
             raft_messages: self.shared.raft_messages + self.shared.outbox.messages_sent,
-            resizes: self.shared.resizing.applied,
+            splits_and_merges: self.shared.split_merge.applied,
             confirmed_by_lease: self.shared.confirmed_by_lease,
             queues: self.queues.counts,
             commit_waits: self.shared.commit_waits,
@@ -330,10 +330,8 @@ impl<E: Engine> Shard<E> {
         message: ShardMessage,
     ) -> Result<(), Fatal> {
         match message.0 {
-            Body::Bulletin(bulletin) => self.follow_bulletin(now, *bulletin)?,
-            Body::Report { report, bulletins } => {
-                self.follow_report(now, from, *report, bulletins)?
-            }
+            Body::NodeStateUpdate(update) => self.handle_node_state_update(now, *update)?,
+            Body::Report { report, updates } => self.handle_report(now, from, *report, updates)?,
             Body::Notice(notice) => self.receive_notice(now, from, notice),
             Body::Slot(request) => {
                 let first = self.shared.node.first_mut().ok_or(Fatal::WrongShard)?;
@@ -355,12 +353,12 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    pub(super) fn follow_bulletin(
+    pub(super) fn handle_node_state_update(
         &mut self,
         now: Duration,
-        bulletin: Bulletin,
+        update: NodeStateUpdate,
     ) -> Result<(), Fatal> {
-        let Bulletin { common, mut handover, others, deleted_by_others } = bulletin;
+        let NodeStateUpdate { common, mut handover, others, deleted_by_others } = update;
 
         // 1. The catalog. The old view may be the last user of some files of the engine.
         let snapshot = common.catalog.snapshot;
@@ -368,7 +366,7 @@ impl<E: Engine> Shard<E> {
             return Err(Fatal::WrongShard);
         };
         *view = common.node;
-        let old = uplink.follow(now, common.catalog);
+        let old = uplink.handle_catalog(now, common.catalog);
         if old.snapshot != snapshot {
             self.free_with_files(old);
         }
@@ -378,16 +376,16 @@ impl<E: Engine> Shard<E> {
 
         // 2. The support, before new replicas ask for it.
         if let Some(support) = common.support {
-            self.shared.store.follow_support(now, support);
+            self.shared.store.handle_support(now, support);
         }
-        self.follow_others(others, deleted_by_others);
-        self.follow_catalog(now)?;
+        self.handle_others(others, deleted_by_others);
+        self.handle_catalog(now)?;
 
         // 3. A shard with idle ranges receives no frames, so it would never notice that a peer has returned.
         for heard in common.heard {
             self.heard(now, heard);
         }
-        self.follow_view(now)?;
+        self.handle_view(now)?;
 
         // 4. Inputs that have waited for this catalog.
         for (index, input) in std::mem::take(&mut self.postponed) {
@@ -396,7 +394,7 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    fn follow_others(&mut self, others: Usage, deleted_keyspaces: u64) {
+    fn handle_others(&mut self, others: Usage, deleted_keyspaces: u64) {
         if others.engine_writes != self.shared.others.engine_writes {
             self.engine_changes();
         }
@@ -409,17 +407,17 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Lets the ranges react to the changes in the view of the node.
-    pub(super) fn follow_view(&mut self, now: Duration) -> Result<(), Fatal> {
+    pub(super) fn handle_view(&mut self, now: Duration) -> Result<(), Fatal> {
         let new = self.shared.node.marks;
         let old = std::mem::replace(&mut self.marks, new);
         if new == old {
             return Ok(());
         }
         if new.nodes != old.nodes {
-            self.moves.unsettled.extend(&self.ranges.led);
+            self.moves.unconverged.extend(&self.ranges.led);
         }
         if new.relays != old.relays {
-            self.follow_relays(now);
+            self.handle_relays(now);
         }
         // In both cases, this node will not apply the entries for which responses wait.
         if (new.log_refuses && !old.log_refuses) || (new.is_removed && !old.is_removed) {
@@ -447,8 +445,8 @@ impl<E: Engine> Shard<E> {
         match &mut self.shared.node {
             ShardRole::First(_) => {
                 // The other messages of this turn may depend on the catalog.
-                for (to, bulletin) in self.due_bulletins(&report) {
-                    let message = ShardMessage(Body::Bulletin(bulletin.into()));
+                for (to, update) in self.due_node_state_updates(&report) {
+                    let message = ShardMessage(Body::NodeStateUpdate(update.into()));
                     self.shared.output.messages.insert(0, (to, message));
                 }
             }

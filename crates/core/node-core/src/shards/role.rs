@@ -23,7 +23,7 @@ const REMOVED_WAIT: Duration = Duration::from_secs(1);
 pub(crate) enum ShardRole {
     First(Box<First>),
     Other {
-        /// The view of the node in the last bulletin.
+        /// The view of the node in the last node state update.
         view: Arc<NodeView>,
         uplink: Box<Uplink>,
     },
@@ -60,7 +60,7 @@ impl ShardRole {
         }))
     }
 
-    /// The role of a shard whose first bulletin has this part.
+    /// The role of a shard whose first node state update has this part.
     pub(crate) fn new_other(config: &CoreConfig, common: &Common) -> Self {
         Self::Other {
             view: Arc::clone(&common.node),

@@ -1,8 +1,8 @@
-//! What the first shard knows about the others: their last reports, what they have yet to learn, and whether they are stuck.
+//! What the first shard knows about the others: their last reports, what they have yet to learn, and whether they are stalled.
 //!
-//! Followers on other nodes rely on the heartbeats of the first shard. If another shard hung, they would support its leaders for
-//! ever. So a shard that answers no bulletin for an election timeout is *stuck*, and the node stops asking for support. The first
-//! shard counts its own heartbeats instead of the time, so a pause of the whole process makes no shard stuck.
+//! Followers on other nodes rely on the heartbeats of the first shard. If another shard hung, they would support its leaders for ever. So a
+//! shard that answers no node state update for an election timeout is *stalled*, and the node stops asking for support. The first shard
+//! counts its own heartbeats instead of the time, so a pause of the whole process does not make a shard count as stalled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use std::time::Duration;
 use control::{Marks, Usage};
 use multiraft::RangeId;
 
-use super::{Bulletin, Common, Counts, Handover, Progress, Report};
+use super::{Common, Counts, Handover, NodeStateUpdate, Progress, Report};
 use crate::{ShardCount, ShardId};
 
-/// The maximum number of bulletins in the queue of a shard. Later changes share the next one.
+/// The maximum number of node state updates in the queue of a shard. Later changes share the next one.
 const UNANSWERED_MAX: usize = 64;
 
-/// If one of these changes, all shards get a bulletin at once.
+/// If one of these changes, all shards get a node state update at once.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Versions {
     pub(super) marks: Marks,
@@ -29,14 +29,14 @@ pub(super) struct Versions {
 struct Sibling {
     report: Report,
     handover: Handover,
-    /// What its last bulletin has said about the other shards.
+    /// What its last node state update has said about the other shards.
     told_usage: Usage,
     told_deleted: u64,
     is_due: bool,
     unanswered: usize,
     /// The heartbeats since its last answer.
     missed_beats: u32,
-    stuck_since: Option<Duration>,
+    stalled_since: Option<Duration>,
 }
 
 /// See the [module](self).
@@ -58,7 +58,7 @@ impl Siblings {
         self.all.is_empty()
     }
 
-    /// Gives a range to another shard. Returns what this shard will learn with its next bulletin.
+    /// Gives a range to another shard. Returns what this shard will learn with its next node state update.
     pub(crate) fn assign(&mut self, range: RangeId, owner: ShardId) -> &mut Handover {
         let before = self.owners.insert(range, owner);
         assert!(before.is_none_or(|before| before == owner), "a range never changes its shard");
@@ -83,29 +83,29 @@ impl Siblings {
         self.all.values_mut().map(|sibling| &mut sibling.handover)
     }
 
-    /// Takes a report that answers this number of bulletins.
-    pub(super) fn reported(&mut self, from: ShardId, report: Report, bulletins: usize) {
+    /// Takes a report that answers this number of node state updates.
+    pub(super) fn reported(&mut self, from: ShardId, report: Report, updates: usize) {
         let sibling = self.all.get_mut(&from).expect("the shard exists");
         sibling.report = report;
-        sibling.unanswered -= bulletins;
-        if bulletins > 0 {
+        sibling.unanswered -= updates;
+        if updates > 0 {
             sibling.missed_beats = 0;
-            sibling.stuck_since = None;
+            sibling.stalled_since = None;
         }
     }
 
-    /// A heartbeat interval has passed. Returns the shards that have missed `beats_max` of them, and since when they are stuck.
+    /// A heartbeat interval has passed. Returns the shards that have missed `beats_max` of them, and since when they are stalled.
     pub(super) fn beat(&mut self, now: Duration, beats_max: u32) -> BTreeMap<usize, Duration> {
-        let mut stuck = BTreeMap::new();
+        let mut stalled = BTreeMap::new();
         for (id, sibling) in &mut self.all {
             sibling.is_due = true;
             sibling.missed_beats =
                 sibling.missed_beats.saturating_add((sibling.unanswered > 0).into());
             if sibling.missed_beats >= beats_max {
-                stuck.insert(id.0, *sibling.stuck_since.get_or_insert(now));
+                stalled.insert(id.0, *sibling.stalled_since.get_or_insert(now));
             }
         }
-        stuck
+        stalled
     }
 
     fn reports_without(&self, shard: ShardId) -> impl Iterator<Item = &Report> {
@@ -117,8 +117,8 @@ impl Siblings {
         let mut sum = Usage::default();
         for (_, sibling) in self.all.iter().filter(|&(&id, _)| id != shard) {
             let mut usage = sibling.report.usage;
-            // No checkpoint can free the memtables of a stuck shard. They would pause all writes, and make each round due at once.
-            if sibling.stuck_since.is_some() {
+            // No flush can free the memtables of a stalled shard. They would pause all writes, and make each round due at once.
+            if sibling.stalled_since.is_some() {
                 usage.memtable_bytes = 0;
                 usage.changed_ranges = 0;
             }
@@ -127,7 +127,7 @@ impl Siblings {
         sum
     }
 
-    /// The number of deletions of keyspaces that all siblings other than `shard` have followed. The first shard has followed `own`.
+    /// The number of deletions of keyspaces that all siblings other than `shard` have handled. The first shard has handled `own`.
     pub(super) fn deleted_without(&self, shard: ShardId, own: u64) -> u64 {
         self.reports_without(shard)
             .map(|report| report.progress.deleted_keyspaces)
@@ -145,14 +145,14 @@ impl Siblings {
         self.all.values().map(|sibling| &sibling.report.progress)
     }
 
-    /// Whether all have completed this round of checkpoints. A stuck shard must not stop the checkpoints of the others.
+    /// Whether all have completed this round of memtable flushes. A stalled shard must not stop those of the others.
     pub(crate) fn have_written(&self, round: u64) -> bool {
         self.all
             .values()
-            .all(|one| one.report.progress.rounds_done >= round || one.stuck_since.is_some())
+            .all(|one| one.report.progress.rounds_done >= round || one.stalled_since.is_some())
     }
 
-    /// The shards that should get a bulletin now. `first` is the report of the first shard.
+    /// The shards that should get a node state update now. `first` is the report of the first shard.
     pub(super) fn due(
         &mut self,
         versions: Versions,
@@ -167,9 +167,9 @@ impl Siblings {
         let mut due = Vec::new();
         for (&id, sibling) in &self.all {
             let (usage, deleted) = self.others_of(id, first);
-            let has_news = usage.is_news(&sibling.told_usage, tolerance_bytes)
+            let needs_update = usage.needs_update(&sibling.told_usage, tolerance_bytes)
                 || deleted != sibling.told_deleted;
-            if (sibling.is_due || has_news) && sibling.unanswered < UNANSWERED_MAX {
+            if (sibling.is_due || needs_update) && sibling.unanswered < UNANSWERED_MAX {
                 due.push(id);
             }
         }
@@ -183,9 +183,14 @@ impl Siblings {
         (usage, self.deleted_without(shard, first.progress.deleted_keyspaces))
     }
 
-    pub(super) fn bulletin(&mut self, to: ShardId, first: &Report, common: Common) -> Bulletin {
+    pub(super) fn node_state_update(
+        &mut self,
+        to: ShardId,
+        first: &Report,
+        common: Common,
+    ) -> NodeStateUpdate {
         let (others, deleted_by_others) = self.others_of(to, first);
-        Bulletin {
+        NodeStateUpdate {
             common,
             handover: self.sent(to, others, deleted_by_others),
             others,
@@ -209,14 +214,14 @@ mod tests {
 
     const SECOND: ShardId = ShardId(1);
 
-    /// Returns the ranges in the bulletin of the second shard, if it gets one.
+    /// Returns the ranges in the node state update of the second shard, if it gets one.
     fn send(siblings: &mut Siblings) -> Option<usize> {
         let to = siblings.due(Versions::default(), &Report::default(), 0).pop()?;
         Some(siblings.sent(to, Usage::default(), 0).changes.ranges.len())
     }
 
     #[test]
-    fn a_silent_shard_is_stuck_and_misses_nothing_although_its_queue_is_bounded() {
+    fn a_silent_shard_is_stalled_and_misses_nothing_although_its_queue_is_bounded() {
         let mut siblings = Siblings::new(ShardCount::new(2).unwrap());
         let usage = Usage { memtable_bytes: 7, ..Usage::default() };
         siblings.reported(SECOND, Report { usage, ..Report::default() }, 0);

@@ -98,18 +98,18 @@ impl Slots {
 pub(crate) struct Arbiter {
     /// The shards that want each slot, in the order of their requests. The first one has it.
     queues: BTreeMap<Slot, VecDeque<ShardId>>,
-    /// The slots that were taken from stuck shards, which have yet to release them.
+    /// The slots that were taken from stalled shards, which have yet to release them.
     revoked: BTreeSet<(ShardId, Slot)>,
 }
 
 impl Arbiter {
-    /// Takes its slots from a stuck shard, and returns the shards that get them. A slot only limits load, so two users do no harm.
-    pub(super) fn revoke(&mut self, stuck: ShardId) -> Vec<(ShardId, Slot)> {
+    /// Takes its slots from a stalled shard, and returns the shards that get them. A slot only limits load, so two users do no harm.
+    pub(super) fn revoke(&mut self, stalled: ShardId) -> Vec<(ShardId, Slot)> {
         let mut granted = Vec::new();
         for (&slot, queue) in &mut self.queues {
-            if queue.len() > 1 && queue[0] == stuck {
+            if queue.len() > 1 && queue[0] == stalled {
                 queue.pop_front();
-                self.revoked.insert((stuck, slot));
+                self.revoked.insert((stalled, slot));
                 granted.push((queue[0], slot));
             }
         }
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stuck_shard_loses_its_slot_and_may_release_it_later() {
+    fn a_stalled_shard_loses_its_slot_and_may_release_it_later() {
         let mut arbiter = Arbiter::default();
         for shard in [1, 2, 0] {
             arbiter.handle(ShardId(shard), SlotRequest::Acquire(Slot::Hash));

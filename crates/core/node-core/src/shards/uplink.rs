@@ -9,10 +9,11 @@ use crate::CoreConfig;
 pub(crate) struct Uplink {
     catalog: CatalogCopy,
     tolerance_bytes: usize,
-    /// After this time without a bulletin, the shard sends nothing that it can send later. That bounds the queue of a stuck first shard.
+    /// After this time without a node state update, the shard sends nothing that it can send later. That bounds the queue of a stalled
+    /// first shard.
     patience: Duration,
     heard_at: Duration,
-    /// The number of bulletins since the last report.
+    /// The number of node state updates since the last report.
     unanswered: usize,
     last: Report,
 }
@@ -33,11 +34,11 @@ impl Uplink {
         &self.catalog
     }
 
-    /// A bulletin has arrived. Returns the previous catalog.
-    pub(super) fn follow(&mut self, now: Duration, catalog: CatalogCopy) -> CatalogCopy {
+    /// A node state update has arrived. Returns the previous catalog.
+    pub(super) fn handle_catalog(&mut self, now: Duration, catalog: CatalogCopy) -> CatalogCopy {
         assert!(
             catalog.view.applied() >= self.catalog.view.applied(),
-            "bulletins keep their order"
+            "node state updates keep their order"
         );
         self.heard_at = now;
         self.unanswered += 1;
@@ -51,17 +52,14 @@ impl Uplink {
     /// The message with the current report, if the first shard needs it now.
     pub(super) fn report(&mut self, now: Duration, report: Report) -> Option<Body> {
         let last = &self.last;
-        let is_news = report.usage.is_news(&last.usage, self.tolerance_bytes)
+        let needs_update = report.usage.needs_update(&last.usage, self.tolerance_bytes)
             || report.progress != last.progress
             || report.counts.ranges != last.counts.ranges
             || report.counts.ranges_led != last.counts.ranges_led;
-        if self.unanswered == 0 && !(is_news && self.is_alive(now)) {
+        if self.unanswered == 0 && !(needs_update && self.is_alive(now)) {
             return None;
         }
         self.last = report.clone();
-        Some(Body::Report {
-            report: report.into(),
-            bulletins: std::mem::take(&mut self.unanswered),
-        })
+        Some(Body::Report { report: report.into(), updates: std::mem::take(&mut self.unanswered) })
     }
 }

@@ -8,8 +8,8 @@ use keyspace::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 
-use super::resize::HeirMessage;
-use super::write::{CallId, RootNews};
+use super::split_or_merge::RightHandMessage;
+use super::write::{CallId, SequencerUpdate};
 use crate::{Fatal, Origin, Shard, ShardId};
 
 /// See the [module](self).
@@ -18,26 +18,26 @@ pub(crate) enum SplitMessage {
     Call(CallId, RangeId, Command),
     /// Its answer.
     Answer(CallId, Result<Response, Error>),
-    /// To the leader of this root, from the node that leads a data range.
+    /// To the leader of this sequencer, from the node that leads a data range.
     Report(RangeId, NodeId, Report),
-    /// To the router beside the root: a data range has begun a term with this leader.
-    Leader { root: RangeId, range: RangeId, node: NodeId },
-    /// To a root: this shard needs its news from now on.
+    /// To the router beside the sequencer: a data range has begun a term with this leader.
+    Leader { sequencer: RangeId, range: RangeId, node: NodeId },
+    /// To a sequencer: this shard needs its updates from now on.
     Follow(RangeId, ShardId),
-    /// To a root: this shard no longer does.
+    /// To a sequencer: this shard no longer does.
     Unfollow(RangeId, ShardId),
-    /// To a root: something waits for its next commits.
+    /// To a sequencer: something waits for its next commits.
     Awaited(RangeId),
-    /// To a root: it should write a checkpoint soon.
-    Checkpoint(RangeId),
-    /// From a root to a shard that follows it.
-    News(RangeId, RootNews),
-    /// To a data range: it has not followed the compaction of its root.
+    /// To a sequencer: it should flush its memtable soon.
+    MemtableFlush(RangeId),
+    /// From a sequencer to a shard that follows it.
+    SequencerUpdate(RangeId, SequencerUpdate),
+    /// To a data range: it has not applied the compaction of its sequencer yet.
     Uncompacted(RangeId),
-    /// To all shards: a replica that has crashed this node has ended, so it isolates no data range any more.
+    /// To all shards: a replica that has crashed this node has ended, so it quarantines no data range any more.
     CrashesForgotten(RangeId),
-    /// Between this heir and the range that has its keys.
-    Heir(RangeId, HeirMessage),
+    /// Between this right-hand range and the range that has its keys.
+    RightHand(RangeId, RightHandMessage),
 }
 
 impl<E: Engine> Shard<E> {
@@ -50,29 +50,35 @@ impl<E: Engine> Shard<E> {
                     self.request(now, RangeRef::current(range), Origin::Router(call), command)?
                 }
                 SplitMessage::Answer(call, answer) => writes.router.answered(now, call, answer),
-                SplitMessage::Report(root, from, report) => {
-                    self.receive_report(now, root, from, report)?
+                SplitMessage::Report(sequencer, from, report) => {
+                    self.receive_report(now, sequencer, from, report)?
                 }
-                SplitMessage::Leader { root, range, node } => {
-                    writes.suggest_leader(root, range, node)
+                SplitMessage::Leader { sequencer, range, node } => {
+                    writes.suggest_leader(sequencer, range, node)
                 }
-                SplitMessage::Follow(root, shard) => {
-                    writes.audiences.add(root, shard);
-                    self.wake(now, root)?;
-                    self.announce_root(root);
+                SplitMessage::Follow(sequencer, shard) => {
+                    writes.audiences.add(sequencer, shard);
+                    self.wake(now, sequencer)?;
+                    self.announce_sequencer(sequencer);
                 }
-                SplitMessage::Unfollow(root, shard) => writes.audiences.remove(root, shard),
-                SplitMessage::Awaited(root) => self.subscribe(now, root),
-                SplitMessage::Checkpoint(root) if self.groups.contains(root) => {
-                    self.write_soon(root)
+                SplitMessage::Unfollow(sequencer, shard) => {
+                    writes.audiences.remove(sequencer, shard)
                 }
-                SplitMessage::News(root, news) => self.follow_news(now, root, news)?,
+                SplitMessage::Awaited(sequencer) => self.subscribe(now, sequencer),
+                SplitMessage::MemtableFlush(sequencer) if self.groups.contains(sequencer) => {
+                    self.write_soon(sequencer)
+                }
+                SplitMessage::SequencerUpdate(sequencer, update) => {
+                    self.handle_sequencer_update(now, sequencer, update)?
+                }
                 SplitMessage::Uncompacted(range) if self.ranges.led.contains(&range) => {
                     self.wake(now, range)?
                 }
-                SplitMessage::Checkpoint(_) | SplitMessage::Uncompacted(_) => {}
-                SplitMessage::CrashesForgotten(root) => self.isolation.forget_copy(root),
-                SplitMessage::Heir(heir, message) => self.receive_for_heir(now, heir, message)?,
+                SplitMessage::MemtableFlush(_) | SplitMessage::Uncompacted(_) => {}
+                SplitMessage::CrashesForgotten(sequencer) => self.quarantine.forget_copy(sequencer),
+                SplitMessage::RightHand(right_hand, message) => {
+                    self.receive_for_right_hand(now, right_hand, message)?
+                }
             }
         }
         Ok(())

@@ -129,7 +129,7 @@ fn requests_that_were_not_sent_are_sent_again() {
 
 /// A keep-alive may be executed twice, so it survives the failure of the leader.
 #[test]
-fn a_lost_keep_alive_is_repeated() {
+fn a_lost_keep_alive_is_retried() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     let keep_alive = Request::LeaseKeepAlive(ep::LeaseKeepAliveRequest { id: 7 });
@@ -165,7 +165,7 @@ fn a_planned_stop_fails_no_request() {
 }
 
 /// A process of the leader has received a request, and may have executed it. Another process of the same member stops.
-/// Its last message must not cause the request to be repeated.
+/// Its last message must not cause the request to be retried.
 #[test]
 fn a_stopped_process_answers_only_for_itself() {
     let mut cluster = Cluster::new();
@@ -183,7 +183,7 @@ fn a_stopped_process_answers_only_for_itself() {
 }
 
 /// A request for an earlier process of the leader arrives at its successor. The earlier process may have reported that
-/// it was not received, and it may have been repeated already.
+/// it was not received, and it may have been retried already.
 #[test]
 fn a_process_refuses_requests_for_its_predecessor() {
     let mut cluster = Cluster::new();

@@ -142,7 +142,7 @@ fn a_disk_stays_full_until_there_is_clearly_more_space() {
 }
 
 #[test]
-fn a_disk_is_full_while_a_checkpoint_does_not_fit() {
+fn a_disk_is_full_while_a_memtable_flush_does_not_fit() {
     let mut cluster = Cluster::with_full_disks(&[]);
     cluster.handle(3, Input::Persist(Token(900)));
     cluster.refuse_job(3);
@@ -154,7 +154,7 @@ fn a_disk_is_full_while_a_checkpoint_does_not_fit() {
     assert_eq!(cluster.full_disk(3), None);
 }
 
-/// The checkpoints of these nodes do not fit, and deletions have made their memtables far too large.
+/// The flushes of these nodes do not fit, and deletions have made their memtables far too large.
 fn with_full_memtables(nodes: &[u64]) -> Cluster {
     let mut cluster = Cluster::with_full_disks(&[]);
     for token in 0..40 {
@@ -167,7 +167,7 @@ fn with_full_memtables(nodes: &[u64]) -> Cluster {
     for &node in nodes {
         cluster.refuse_job(node);
         let core = cluster.cores.get_mut(&node).unwrap();
-        let limits = &mut core.shared.config.checkpoints;
+        let limits = &mut core.shared.config.memtable_flushes;
         (limits.bytes_max, limits.memtable_bytes_max) = (1, 4);
     }
     cluster.measure(1, u64::MAX);
@@ -183,7 +183,7 @@ fn with_full_memtables(nodes: &[u64]) -> Cluster {
 }
 
 #[test]
-fn a_compaction_reaches_members_whose_checkpoints_wait_for_it() {
+fn a_compaction_reaches_members_whose_memtable_flushes_wait_for_it() {
     let cluster = with_full_memtables(&NODES);
     for core in cluster.cores.values() {
         assert_eq!(core.data().state().compacted().0, 42);
@@ -192,7 +192,7 @@ fn a_compaction_reaches_members_whose_checkpoints_wait_for_it() {
 }
 
 #[test]
-fn a_single_member_whose_checkpoint_does_not_fit_falls_behind_and_turns_clients_away() {
+fn a_single_member_whose_memtable_flush_does_not_fit_falls_behind_and_turns_clients_away() {
     let cluster = with_full_memtables(&[3]);
     let compacted = NODES.map(|node| cluster.cores[&node].data().state().compacted().0);
     assert_eq!(compacted, [42, 42, 0]);

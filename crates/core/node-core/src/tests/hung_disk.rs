@@ -250,10 +250,10 @@ fn its_idle_ranges_become_idle_on_other_members() {
     assert_eq!(cluster.messages_of_a_second(&mut None), 0, "idle ranges send messages");
 }
 
-/// An entry can be applied before it is durable in the member's own log. A checkpoint waits for the log, unless the log is
-/// full: only a checkpoint allows it to be truncated.
+/// An entry can be applied before it is durable in the member's own log. A memtable flush waits for the log, unless the log is
+/// full: only a memtable flush allows it to be truncated.
 #[test]
-fn a_checkpoint_waits_for_the_log() {
+fn a_memtable_flush_waits_for_the_log() {
     for is_full in [false, true] {
         let mut cluster = Cluster::new();
         cluster.elect(1, &NODES);
@@ -275,6 +275,6 @@ fn a_checkpoint_waits_for_the_log() {
         } else {
             cluster.recover(hung.unwrap());
         }
-        assert_eq!(cluster.jobs[&1].kind, TaskKind::Checkpoint);
+        assert_eq!(cluster.jobs[&1].kind, TaskKind::MemtableFlush);
     }
 }

@@ -186,7 +186,7 @@ fn payloads_that_exceed_the_limit_of_the_log_are_not_proposed() {
     cluster.deliver_all(&NODES);
     assert!(is_put(cluster.replies.get(&0)) && is_put(cluster.replies.get(&2)));
     assert_eq!(cluster.replies.get(&1), Some(&Err(Error::RequestTooLarge)));
-    // The revocation of a lease with too many keys fails, and is repeated after a pause. The member continues.
+    // The revocation of a lease with too many keys fails, and is retried after a pause. The member continues.
     for token in 3..30 {
         cluster.handle(
             1,

@@ -346,10 +346,10 @@ fn many_entries_are_applied_in_several_turns() {
     assert!((8..=10).contains(&turns), "each entry counts as itself and one change: {turns}");
 }
 
-/// A member that catches up with many long entries must be able to begin a checkpoint between two of them. Otherwise
+/// A member that catches up with many long entries must be able to begin a memtable flush between two of them. Otherwise
 /// its memtable would grow with everything that it has missed.
 #[test]
-fn a_checkpoint_can_begin_between_long_entries() {
+fn a_memtable_flush_can_begin_between_long_entries() {
     use ep::request_op::Request as Op;
     let mut cluster = Cluster::with_rows_at_once(ROWS);
     let limits = cluster.cores[&3].data().config().limits.clone();
@@ -378,7 +378,7 @@ fn a_checkpoint_can_begin_between_long_entries() {
     cluster.deliver_all(&NODES);
     let (mut worked, mut moments) = (0, 0);
     loop {
-        // The driver steps and flushes the core, and then checks whether a checkpoint may begin.
+        // The driver steps and flushes the core, and then checks whether a memtable flush may begin.
         let did = cluster.run_work(3);
         worked += u64::from(did);
         moments += u64::from(did && !cluster.cores[&3].data().state().is_inserting());

@@ -83,7 +83,7 @@ fn a_refused_removal_of_the_leader_does_not_move_the_leadership() {
 
 /// No later entry may follow, with which the log would store that the change is committed.
 #[test]
-fn a_change_of_a_member_causes_a_checkpoint() {
+fn a_change_of_a_member_causes_a_memtable_flush() {
     let (mut cluster, leader) = cluster();
     for node in NODES {
         cluster.persist(node);
@@ -93,7 +93,7 @@ fn a_change_of_a_member_causes_a_checkpoint() {
         .step(leader, Input::Client(SYSTEM_RANGE.into(), Token(1), Request::from(publish).into()));
     run(&mut cluster, &NODES, 1);
     for node in NODES {
-        assert_eq!(cluster.run_jobs(node), [TaskKind::Checkpoint]);
+        assert_eq!(cluster.run_jobs(node), [TaskKind::MemtableFlush]);
         let state = cluster.cores[&node].as_first().unwrap().machine().state();
         assert_eq!(state.durable(), state.applied());
     }

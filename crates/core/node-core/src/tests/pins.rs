@@ -33,17 +33,17 @@ impl Behind {
         self.cluster.put_in_range(1, self.range.0, self.token);
     }
 
-    /// Writes more entries than are kept, and a checkpoint. Node 2 does not receive them.
+    /// Writes more entries than are kept, and flushes the memtable. Node 2 does not receive them.
     fn writes(&mut self) {
         let kept = if self.range == DEFAULT { CATCHUP } else { RANGE_CATCHUP };
         for _ in 0..kept + MANY {
             self.put();
             self.deliver_without_node_2();
         }
-        self.checkpoint();
+        self.flush_memtable();
     }
 
-    fn checkpoint(&mut self) {
+    fn flush_memtable(&mut self) {
         self.cluster.persist(1);
         self.deliver_without_node_2();
     }

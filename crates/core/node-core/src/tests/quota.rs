@@ -1,12 +1,12 @@
 //! How soon a compaction frees the quota.
 
-use keyspace::protection::{ProtectRequest, Protection};
+use keyspace::protected_revision::{ProtectRequest, ProtectedRevision};
 
 use super::*;
 
 /// Uses a tenth of the quota, tries a put of `next_bytes`, then deletes and compacts. Returns the nodes that begin a
-/// checkpoint long before the regular one.
-fn early_checkpoints(next_bytes: usize) -> Vec<u64> {
+/// memtable flush long before the regular one.
+fn early_memtable_flushes(next_bytes: usize) -> Vec<u64> {
     let limits = keyspace::Limits { quota_bytes: Some(100_000), ..keyspace::Limits::default() };
     let mut cluster = Cluster::with_limits(&limits, 1 << 20);
     cluster.elect(1, &NODES);
@@ -33,23 +33,23 @@ fn early_checkpoints(next_bytes: usize) -> Vec<u64> {
         }
         cluster.deliver_all(&NODES);
     }
-    let writes = |&node: &u64| cluster.run_jobs(node).contains(&TaskKind::Checkpoint);
+    let writes = |&node: &u64| cluster.run_jobs(node).contains(&TaskKind::MemtableFlush);
     NODES.into_iter().filter(writes).collect()
 }
 
 #[test]
-fn a_keyspace_with_enough_room_waits_for_the_regular_checkpoint() {
-    assert_eq!(early_checkpoints(0), [0; 0]);
+fn a_keyspace_with_enough_room_waits_for_the_regular_memtable_flush() {
+    assert_eq!(early_memtable_flushes(0), [0; 0]);
 }
 
 #[test]
 fn a_keyspace_that_uses_half_of_its_quota_frees_space_early() {
-    assert_eq!(early_checkpoints(50_000), NODES);
+    assert_eq!(early_memtable_flushes(50_000), NODES);
 }
 
 #[test]
 fn a_keyspace_with_an_alarm_frees_space_early_however_small_it_is() {
-    assert_eq!(early_checkpoints(95_000), NODES);
+    assert_eq!(early_memtable_flushes(95_000), NODES);
 }
 
 /// A keyspace with a quota of 100 kB, whose backup reads nothing.
@@ -60,8 +60,10 @@ impl Protected {
         let limits = keyspace::Limits { quota_bytes: Some(100_000), ..keyspace::Limits::default() };
         let mut new = Self(Cluster::with_limits(&limits, 1 << 20));
         new.0.elect(1, &NODES);
-        let protection = Some(Protection { wait_bytes_max, ..Protection::default() });
-        new.request(Request::Protect(ProtectRequest { expected_version: 0, protection })).unwrap();
+        let protected_revision =
+            Some(ProtectedRevision { wait_bytes_max, ..ProtectedRevision::default() });
+        new.request(Request::Protect(ProtectRequest { expected_version: 0, protected_revision }))
+            .unwrap();
         new
     }
 
@@ -77,7 +79,7 @@ impl Protected {
     }
 
     fn has_gap(&self) -> bool {
-        Protection::of(&self.view()).unwrap().unwrap().has_gap
+        ProtectedRevision::of(&self.view()).unwrap().unwrap().has_gap
     }
 
     fn wait(&mut self, free_bytes: u64) {
@@ -108,12 +110,12 @@ impl Protected {
 }
 
 #[test]
-fn kept_history_does_not_count_for_the_quota_but_has_its_own_limit() {
+fn protected_history_does_not_count_for_the_quota_but_has_its_own_limit() {
     let mut keyspace = Protected::new(200_000);
     for (puts, has_gap) in [(6, false), (5, false), (5, true), (5, true)] {
         assert_eq!(keyspace.fill_and_compact(), puts);
         assert_eq!(keyspace.has_gap(), has_gap);
-        assert_eq!(keyspace.view().kept().0 > 1, has_gap);
+        assert_eq!(keyspace.view().protected_from().0 > 1, has_gap);
     }
 }
 

@@ -62,7 +62,7 @@ impl Cluster {
     }
 }
 
-/// A member receives two snapshots while a checkpoint is running. The first one moves after the checkpoint, and
+/// A member receives two snapshots while a memtable flush is running. The first one moves after the memtable flush, and
 /// the second one waits for that.
 #[test]
 fn a_snapshot_is_not_received_into_a_partition_in_use() {
@@ -77,7 +77,7 @@ fn a_snapshot_is_not_received_into_a_partition_in_use() {
     cluster.receive(range, target);
     cluster.leave_behind(range, 15..20);
     assert!(cluster.offer(2, RangeId(range)).is_none(), "the first one is still in staging");
-    assert_eq!(cluster.run_jobs(2), [TaskKind::Checkpoint, TaskKind::Move]);
+    assert_eq!(cluster.run_jobs(2), [TaskKind::MemtableFlush, TaskKind::Move]);
     cluster.now += std::time::Duration::from_millis(250);
     let target = cluster.imports.remove(&2).flatten().expect("the snapshot has waited");
     cluster.receive(range, target);

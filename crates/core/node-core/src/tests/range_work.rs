@@ -120,7 +120,7 @@ fn a_forwarded_write_fails_with_its_connection() {
 /// A task contains a limited number of ranges. Those of earlier tasks replace their snapshots after the last one.
 #[test]
 fn many_ranges_are_written_in_several_tasks() {
-    use TaskKind::{Checkpoint, Reload};
+    use TaskKind::{MemtableFlush, Reload};
     let ranges = crate::disk::backlog::RANGES_AT_ONCE as u64 + 10;
     let raft = raft::Config::new(replica(1), 1);
     let mut core = new_core(config(1, keyspace::Limits::default()), &raft, ranges);
@@ -131,7 +131,7 @@ fn many_ranges_are_written_in_several_tasks() {
     cluster.flush(1);
     assert_eq!(
         cluster.run_jobs(1),
-        [Checkpoint, Checkpoint, Reload],
+        [MemtableFlush, MemtableFlush, Reload],
         "the memtables share one limit"
     );
     assert_eq!(cluster.cores[&1].memtable_bytes(), 0);
@@ -155,7 +155,7 @@ fn compacted_versions_of_a_range_are_collected() {
         let state = cluster.cores[&1].machine_of(RANGE).unwrap().state();
         (state.collected(), state.durable() == state.applied())
     };
-    assert_eq!(cluster.persist(1), [TaskKind::Checkpoint, TaskKind::Collect]);
+    assert_eq!(cluster.persist(1), [TaskKind::MemtableFlush, TaskKind::Collect]);
     assert_eq!(state(&cluster), (mvcc::Revision(15), true));
     assert_eq!(cluster.persist(1), []);
     let raft = cluster.cores[&1].store().replica(RANGE).unwrap().raft();

@@ -1,14 +1,14 @@
-//! A split keyspace on three nodes with three shards each, with stuck shards and broken links.
+//! A split keyspace on three nodes with three shards each, with stalled shards and broken links.
 
 use std::collections::VecDeque;
 
 use super::*;
 use crate::{ShardCount, ShardId};
 
-/// The root and the first data range are in shard 1. The second data range is in shard 2.
+/// The sequencer and the first data range are in shard 1. The second data range is in shard 2.
 const KEYSPACE: catalog::KeyspaceId = catalog::KeyspaceId(2);
-const ROOT: RangeId = RangeId(3);
-const HEIR: RangeId = RangeId(5);
+const SEQUENCER: RangeId = RangeId(3);
+const RIGHT_HAND: RangeId = RangeId(5);
 
 /// A node, and one of its shards.
 type Place = (u64, usize);
@@ -18,10 +18,10 @@ struct Site {
     now: Duration,
     shards: BTreeMap<Place, Shard<MemEngine>>,
     inputs: VecDeque<(Place, Input<MemEngine>)>,
-    stuck: Option<Place>,
+    stalled: Option<Place>,
     /// The frames from the first node of a pair to the second are lost.
     cuts: Vec<(u64, u64)>,
-    /// The inputs of the stuck shard.
+    /// The inputs of the stalled shard.
     held: VecDeque<(Place, Input<MemEngine>)>,
     replies: Vec<Result<Response, Error>>,
 }
@@ -37,8 +37,8 @@ impl Site {
         for node in NODES {
             let mut config = config(node, keyspace::Limits::default());
             config.settings.shards = three();
-            config.settings.range_sleep_after = Duration::from_secs(10);
-            config.checkpoints.interval = Duration::from_secs(1);
+            config.settings.range_hibernate_after = Duration::from_secs(10);
+            config.memtable_flushes.interval = Duration::from_secs(1);
             config.replica.fortify = has_heartbeats;
             let raft = config.replica.clone();
             let store = if has_heartbeats {
@@ -59,8 +59,11 @@ impl Site {
     fn splitting() -> Self {
         let mut site = Self::start(false);
 
-        let split =
-            catalog::ResizeRequest { keyspace: KEYSPACE.0, key: "m".into(), ..Default::default() };
+        let split = catalog::SplitMergeRequest {
+            keyspace: KEYSPACE.0,
+            key: "m".into(),
+            ..Default::default()
+        };
         site.ask((1, 0), Input::Client(SYSTEM_RANGE.into(), Token(0), Request::from(split).into()));
         site
     }
@@ -72,9 +75,9 @@ impl Site {
         site
     }
 
-    /// The node that leads the heir.
+    /// The node that leads the right-hand range.
     fn leader(&self) -> Option<u64> {
-        NODES.into_iter().find(|&node| self.shards[&(node, 2)].ranges_led().contains(&HEIR))
+        NODES.into_iter().find(|&node| self.shards[&(node, 2)].ranges_led().contains(&RIGHT_HAND))
     }
 
     fn ask(&mut self, place: Place, input: Input<MemEngine>) {
@@ -85,7 +88,7 @@ impl Site {
 
     fn put(&mut self, node: u64) {
         let put = Request::Put(ep::PutRequest { key: "z".into(), ..Default::default() });
-        self.ask((node, 2), Input::Write(KEYSPACE, ROOT.into(), Token(0), put.into()));
+        self.ask((node, 2), Input::Write(KEYSPACE, SEQUENCER.into(), Token(0), put.into()));
     }
 
     fn run_for(&mut self, seconds: u64) {
@@ -99,7 +102,7 @@ impl Site {
         while !is_done(self) {
             assert!(self.now < deadline, "the condition never holds");
             match self.inputs.pop_front() {
-                Some((place, input)) if Some(place) == self.stuck => {
+                Some((place, input)) if Some(place) == self.stalled => {
                     self.held.push_back((place, input))
                 }
                 Some((place, input)) => self.turn(place, input),
@@ -139,95 +142,96 @@ impl Site {
         if output.measure {
             self.inputs.push_back((place, disk_with(1 << 40)));
         }
-        assert!(output.redirects.is_empty(), "no put passes the shard of its root");
+        assert!(output.redirects.is_empty(), "no put passes the shard of its sequencer");
     }
 }
 
 #[test]
-fn a_root_sleeps_only_after_its_data_ranges_in_other_shards() {
+fn a_sequencer_hibernates_only_after_its_data_ranges_in_other_shards() {
     let mut site = Site::split();
-    let is_asleep = |site: &Site, node| site.shards[&(node, 1)].machine_of(ROOT).is_none();
-    site.shards.get_mut(&(1, 2)).unwrap().keep_open(HEIR, true).unwrap();
-    site.run_until(|site| is_asleep(site, 2));
+    let is_hibernating =
+        |site: &Site, node| site.shards[&(node, 1)].machine_of(SEQUENCER).is_none();
+    site.shards.get_mut(&(1, 2)).unwrap().keep_open(RIGHT_HAND, true).unwrap();
+    site.run_until(|site| is_hibernating(site, 2));
     site.run_for(2);
-    assert!(!is_asleep(&site, 1));
+    assert!(!is_hibernating(&site, 1));
     site.put(2);
 }
 
 #[test]
-fn a_shard_whose_data_ranges_sleep_pins_no_view_of_their_root() {
+fn a_shard_whose_data_ranges_hibernate_pins_no_view_of_their_sequencer() {
     let mut site = Site::split();
     site.run_until(|site| !site.shards[&(1, 2)].shared.writes.has_views());
 }
 
 #[test]
-fn a_shard_that_was_silent_gets_the_latest_state_of_its_root() {
+fn a_shard_that_was_silent_gets_the_latest_state_of_its_sequencer() {
     let mut site = Site::split();
     let leader = site.leader().unwrap();
     let follower = leader % 3 + 1;
     let is_silent =
         |site: &Site| site.shards[&(follower, 1)].shared.writes.exchange.is_silent(ShardId(2));
-    site.stuck = Some((follower, 2));
+    site.stalled = Some((follower, 2));
     site.put(leader);
     site.run_until(is_silent);
     site.put(leader);
     site.run_for(4);
-    site.stuck = None;
+    site.stalled = None;
     site.inputs.append(&mut site.held);
     site.run_until(|site| !is_silent(site));
-    // No further turn of the root follows, because a reload would also cause news.
-    let is_for_heir = |(place, _): &(Place, _)| *place == (follower, 2);
-    for (place, input) in std::mem::take(&mut site.inputs).into_iter().filter(is_for_heir) {
+    // No further turn of the sequencer follows, because a reload would also cause a sequencer update.
+    let is_for_right_hand = |(place, _): &(Place, _)| *place == (follower, 2);
+    for (place, input) in std::mem::take(&mut site.inputs).into_iter().filter(is_for_right_hand) {
         site.turn(place, input);
     }
-    let known = site.shards[&(follower, 2)].shared.writes.root_view(ROOT).unwrap();
+    let known = site.shards[&(follower, 2)].shared.writes.sequencer_view(SEQUENCER).unwrap();
     assert_eq!(known.revision().0, 3);
 }
 
 #[test]
-fn a_leader_leaves_a_node_whose_root_is_stuck() {
+fn a_leader_leaves_a_node_whose_sequencer_is_stalled() {
     let mut site = Site::split();
     let first = site.leader().unwrap();
-    site.stuck = Some((first, 1));
+    site.stalled = Some((first, 1));
     site.run_until(|site| site.leader().is_some_and(|leader| leader != first));
     site.put(site.leader().unwrap());
 }
 
 #[test]
-fn a_router_notices_an_election_in_a_sleeping_range() {
+fn a_router_notices_an_election_in_a_hibernating_range() {
     let (mut site, range) = (Site::split(), RangeId(4));
     let leads = |site: &Site, node| site.shards[&(node, 1)].ranges_led().contains(&range);
     let old = NODES.into_iter().find(|&node| leads(&site, node)).unwrap();
     let (new, router) = (old % 3 + 1, ((old + 1) % 3 + 1, 1));
     let put = || {
         let put = Request::Put(ep::PutRequest { key: "a".into(), ..Default::default() });
-        Input::Client(ROOT.into(), Token(0), put.into())
+        Input::Client(SEQUENCER.into(), Token(0), put.into())
     };
-    site.shards.get_mut(&router).unwrap().keep_open(ROOT, true).unwrap();
+    site.shards.get_mut(&router).unwrap().keep_open(SEQUENCER, true).unwrap();
     site.ask(router, put());
     site.run_until(|site| site.shards[&router].machine_of(range).is_none());
     site.ask((old, 1), Input::MoveLeader(range, Token(0), NodeId(new)));
     site.run_until(|site| leads(site, new));
     site.run_until(|site| site.inputs.is_empty());
     assert!(site.shards[&router].machine_of(range).is_none());
-    site.stuck = Some((old, 1));
+    site.stalled = Some((old, 1));
     site.ask(router, put());
 }
 
 #[test]
-fn a_split_waits_while_its_heir_imports_a_snapshot() {
+fn a_split_waits_while_its_right_hand_imports_a_snapshot() {
     let mut site = Site::splitting();
-    site.run_until(|site| site.shards[&(1, 2)].store().replica(HEIR).is_some());
+    site.run_until(|site| site.shards[&(1, 2)].store().replica(RIGHT_HAND).is_some());
     let late =
         NODES.into_iter().find(|&node| !site.shards[&(node, 1)].ranges_led().contains(&RangeId(4)));
     let place = (late.unwrap(), 2);
-    site.run_until(|site| site.shards[&place].store().replica(HEIR).is_some());
-    site.turn(place, Input::SnapshotOffered(HEIR, Token(0)));
+    site.run_until(|site| site.shards[&place].store().replica(RIGHT_HAND).is_some());
+    site.turn(place, Input::SnapshotOffered(RIGHT_HAND, Token(0)));
     site.run_until(|site| site.leader().is_some());
     site.run_for(1);
-    let has_keys = |site: &Site| site.shards[&place].sound_view(HEIR).is_some();
+    let has_keys = |site: &Site| site.shards[&place].sound_view(RIGHT_HAND).is_some();
     assert!(!has_keys(&site));
-    site.turn(place, Input::ImportFailed(HEIR));
+    site.turn(place, Input::ImportFailed(RIGHT_HAND));
     site.run_until(has_keys);
 }
 
@@ -238,14 +242,14 @@ fn requests_survive_a_broken_link_that_their_leader_notices_last() {
     for request in [read, write] {
         let mut site = Site::start(true);
         site.run_for(3);
-        let leads = |node: &u64| site.shards[&(*node, 1)].ranges_led().contains(&ROOT);
+        let leads = |node: &u64| site.shards[&(*node, 1)].ranges_led().contains(&SEQUENCER);
         let leader = NODES.into_iter().find(leads).unwrap();
         let follower = leader % 3 + 1;
         site.cuts.push((leader, follower));
         let later = site.now + Duration::from_millis(200);
         site.run_until(|site| site.now >= later);
         site.cuts.push((follower, leader));
-        site.ask((follower, 1), Input::Client(ROOT.into(), Token(0), request.into()));
+        site.ask((follower, 1), Input::Client(SEQUENCER.into(), Token(0), request.into()));
         assert_eq!(
             site.shards[&(leader, 1)].relay_to(NodeId(follower)),
             Some(NodeId(follower % 3 + 1))
@@ -269,12 +273,18 @@ fn a_shard_takes_no_range_for_lost_before_its_first_turn() {
 fn every_variant_is_caught() {
     let mut search = broken::Search::new("spread");
     for (name, test) in [
-        ("FollowedRootSleeps", a_root_sleeps_only_after_its_data_ranges_in_other_shards as fn()),
-        ("KeepsViewOfIdleRoot", a_shard_whose_data_ranges_sleep_pins_no_view_of_their_root),
-        ("LeavesSilentShardBehind", a_shard_that_was_silent_gets_the_latest_state_of_its_root),
-        ("LeadsBesideStuckRoot", a_leader_leaves_a_node_whose_root_is_stuck),
-        ("RouterSleepsThroughElection", a_router_notices_an_election_in_a_sleeping_range),
-        ("LendsPartitionInUse", a_split_waits_while_its_heir_imports_a_snapshot),
+        (
+            "FollowedSequencerHibernates",
+            a_sequencer_hibernates_only_after_its_data_ranges_in_other_shards as fn(),
+        ),
+        (
+            "KeepsViewOfIdleSequencer",
+            a_shard_whose_data_ranges_hibernate_pins_no_view_of_their_sequencer,
+        ),
+        ("LeavesSilentShardBehind", a_shard_that_was_silent_gets_the_latest_state_of_its_sequencer),
+        ("LeadsBesideStalledSequencer", a_leader_leaves_a_node_whose_sequencer_is_stalled),
+        ("RouterHibernatesThroughElection", a_router_notices_an_election_in_a_hibernating_range),
+        ("LendsPartitionInUse", a_split_waits_while_its_right_hand_imports_a_snapshot),
         ("StartsWithoutNodes", a_shard_takes_no_range_for_lost_before_its_first_turn),
         ("AnswersFenceOnce", requests_survive_a_broken_link_that_their_leader_notices_last),
         (

@@ -1,4 +1,4 @@
-//! The memtables of a member whose checkpoints do not keep up.
+//! The memtables of a member whose flushes do not keep up.
 
 use super::*;
 use crate::{Lag, Queue};
@@ -6,12 +6,12 @@ use crate::{Lag, Queue};
 const BYTES_MAX: usize = 100_000;
 const PUTS: u64 = 200;
 
-/// Node 1 leads, and clients write to two ranges for 6 s. No checkpoint of the node `slow` ends. Also returns how many
+/// Node 1 leads, and clients write to two ranges for 6 s. No memtable flush of the node `slow` ends. Also returns how many
 /// puts did not have to wait.
 fn overloaded(slow: u64) -> (Cluster, u64) {
     let mut cluster = Cluster::with_ranges();
     let config = &mut cluster.cores.get_mut(&slow).unwrap().shared.config;
-    (config.checkpoints.bytes_max, config.checkpoints.memtable_bytes_max) =
+    (config.memtable_flushes.bytes_max, config.memtable_flushes.memtable_bytes_max) =
         (BYTES_MAX / 4, BYTES_MAX);
     config.normal_priority.requests_max = None;
     let mut cluster = cluster.and_ranges();
@@ -48,7 +48,7 @@ fn wait(cluster: &mut Cluster, millis: u64) {
 }
 
 #[test]
-fn writes_slow_down_and_then_wait_for_a_checkpoint() {
+fn writes_slow_down_and_then_wait_for_a_memtable_flush() {
     let (mut cluster, immediate) = overloaded(1);
     let (core, answered) = (&cluster.cores[&1], cluster.replies.len() as u64);
     assert!(
@@ -76,7 +76,7 @@ fn one_range_that_fills_the_memtables_does_not_stop_a_light_one() {
     let mut cluster = Cluster::with_ranges();
     for (node, bytes_max) in [(1, BYTES_MAX), (2, BYTES_MAX / 2)] {
         let config = &mut cluster.cores.get_mut(&node).unwrap().shared.config;
-        (config.checkpoints.bytes_max, config.checkpoints.memtable_bytes_max) =
+        (config.memtable_flushes.bytes_max, config.memtable_flushes.memtable_bytes_max) =
             (bytes_max / 4, bytes_max);
     }
     let mut cluster = cluster.and_ranges();
@@ -119,8 +119,8 @@ fn deletions_wait_far_above_the_limit() {
     }
     let core = cluster.cores.get_mut(&1).unwrap();
     let bytes_max = core.memtable_bytes();
-    core.shared.config.checkpoints.memtable_bytes_max = bytes_max;
-    core.shared.config.checkpoints.bytes_max = bytes_max / 4;
+    core.shared.config.memtable_flushes.memtable_bytes_max = bytes_max;
+    core.shared.config.memtable_flushes.bytes_max = bytes_max / 4;
     cluster.replies.clear();
     for token in 0..PUTS {
         let delete = ep::DeleteRangeRequest { key: key(token), ..Default::default() };
@@ -176,7 +176,7 @@ fn a_range_limits_its_work_in_a_turn_and_its_waiting_responses() {
 }
 
 #[test]
-fn a_leader_whose_checkpoint_hangs_transfers_its_leadership() {
+fn a_leader_whose_memtable_flush_hangs_transfers_its_leadership() {
     let (mut cluster, _) = overloaded(1);
     assert!(cluster.cores[&1].status().serving);
     wait(&mut cluster, 7_000);
@@ -186,7 +186,7 @@ fn a_leader_whose_checkpoint_hangs_transfers_its_leadership() {
 }
 
 #[test]
-fn a_follower_whose_checkpoint_hangs_falls_behind_and_catches_up() {
+fn a_follower_whose_memtable_flush_hangs_falls_behind_and_catches_up() {
     let (mut cluster, immediate) = overloaded(2);
     assert_eq!(immediate, PUTS, "the other members are a quorum");
     assert!(cluster.cores[&2].memtable_bytes() < BYTES_MAX * 13 / 10);

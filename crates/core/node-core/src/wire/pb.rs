@@ -89,11 +89,11 @@ pub(crate) struct Relayed {
     pub(crate) frame: Bytes,
 }
 
-/// From the leader of a data range to the leader of its root.
+/// From the leader of a data range to the leader of its sequencer.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct WriteReport {
     #[prost(uint64, tag = "1")]
-    pub(crate) root: u64,
+    pub(crate) sequencer: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) report: keyspace::split::Report,
 }
@@ -107,7 +107,7 @@ pub(crate) struct LeaseTimes {
     pub(crate) term: u64,
     #[prost(sfixed64, repeated, tag = "3")]
     pub(crate) ids: Vec<i64>,
-    /// For each id, rounded up.
+    /// The remaining time of each lease, in the order of the ids, rounded up.
     #[prost(uint64, repeated, tag = "4")]
     pub(crate) left_ms: Vec<u64>,
 }
@@ -152,7 +152,7 @@ pub(crate) struct Asked {
     /// The time of the request on the clock of its sender.
     #[prost(uint64, tag = "2")]
     pub(crate) stamp_ns: u64,
-    /// In a heartbeat, the duration of the support. In its answer, for how long that has waited.
+    /// In a heartbeat, the duration of the support. In its answer, for how long the answer has waited.
     #[prost(uint64, tag = "3")]
     pub(crate) duration_ns: u64,
     /// Only in a heartbeat.

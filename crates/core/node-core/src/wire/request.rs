@@ -254,7 +254,7 @@ mod tests {
             // Some texts stand for two errors. Clients cannot distinguish them either.
             assert_eq!(same.to_string(), error.to_string());
         }
-        let engine = Error::Storage("a page is damaged".to_owned());
+        let engine = Error::Storage("a page is corrupt".to_owned());
         assert_eq!(decode_error(encode_error(&engine)), engine);
         let unknown =
             pb::RemoteError { code: 13, message: "etcdserver: no such thing yet".to_owned() };

@@ -1,4 +1,4 @@
-//! Encoding and decoding. The fuzz targets of the crate `fuzz` try damaged and extreme messages.
+//! Encoding and decoding. The fuzz targets of the crate `fuzz` try corrupt and extreme messages.
 
 use prost::Message as _;
 

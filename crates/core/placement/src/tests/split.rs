@@ -1,23 +1,23 @@
-//! Split keyspaces, and moves by an operator. The first range of each model is the root.
+//! Split keyspaces, and moves by an operator. The first range of each model is the sequencer.
 
 use super::*;
 use crate::fit::mixed;
 
-fn founded(nodes: Vec<Node>, data_ranges: u64) -> Model {
+fn bootstrapped(nodes: Vec<Node>, data_ranges: u64) -> Model {
     let placement = first_placement(0, &Rules::default(), &nodes).unwrap();
-    let role = |id| if id == 0 { Role::Root } else { Role::Data { root: 0 } };
+    let role = |id| if id == 0 { Role::Sequencer } else { Role::Data { sequencer: 0 } };
     let range = |id| Range { id, role: role(id), placement: placement.clone(), ..Range::default() };
     Model { nodes, ranges: (0..=data_ranges).map(range).collect() }
 }
 
 fn rested(nodes: u64, data_ranges: u64) -> Model {
-    let mut model = founded((1..=nodes).map(|id| node(id, "")).collect(), data_ranges);
+    let mut model = bootstrapped((1..=nodes).map(|id| node(id, "")).collect(), data_ranges);
     model.rest();
     model
 }
 
 impl Model {
-    fn root(&self) -> &Placement {
+    fn sequencer(&self) -> &Placement {
         &self.ranges[0].placement
     }
 
@@ -25,15 +25,15 @@ impl Model {
         self.ranges[0].placement.saturated_at_per_s = Some(1);
     }
 
-    fn assert_root_follows(&self) {
+    fn assert_sequencer_follows(&self) {
         for node in &self.nodes {
             let has_data = self.ranges[1..].iter().any(|one| one.placement.on(node.id).is_some());
-            match self.root().wanted().find(|one| one.node == node.id) {
+            match self.sequencer().wanted().find(|one| one.node == node.id) {
                 Some(own) => assert!(has_data || !own.is_learner, "{:?}", self.ranges),
                 None => assert!(!has_data, "{:?}", self.ranges),
             }
         }
-        assert_eq!(self.root().voting().wanted().count(), 3);
+        assert_eq!(self.sequencer().voting().wanted().count(), 3);
     }
 
     fn move_manually(&mut self, at: usize, from: u64, to: u64) -> Result<(), String> {
@@ -45,14 +45,14 @@ impl Model {
 }
 
 #[test]
-fn the_root_has_a_learner_from_the_first_step_of_a_move_until_the_last() {
+fn the_sequencer_has_a_learner_from_the_first_step_of_a_move_until_the_last() {
     let mut model = rested(3, 1);
     model.nodes.extend([node(4, ""), node(5, "")]);
     for (from, to) in [(3, 4), (4, 5)] {
         model.move_manually(1, from, to).unwrap();
         plan_leaders(&model.nodes, &mut model.ranges);
-        model.assert_root_follows();
-        model.ranges.iter_mut().for_each(|range| range.placement.settle(&[]));
+        model.assert_sequencer_follows();
+        model.ranges.iter_mut().for_each(|range| range.placement.converge(&[]));
         model.rest();
     }
     assert_eq!((model.replicas(4), model.replicas(5)), (0, 2));
@@ -62,56 +62,56 @@ fn the_root_has_a_learner_from_the_first_step_of_a_move_until_the_last() {
 fn a_thousand_ranges_spread_over_all_nodes() {
     let model = rested(9, 1000);
     model.assert_even(Model::replicas);
-    model.assert_root_follows();
+    model.assert_sequencer_follows();
 }
 
 #[test]
-fn replicas_of_the_root_serve_while_they_change_roles() {
+fn replicas_of_the_sequencer_serve_while_they_change_roles() {
     let mut model = rested(6, 12);
-    let (before, old) = (model.root().clone(), model.root().leader);
+    let (before, old) = (model.sequencer().clone(), model.sequencer().leader);
     let new = before.wanted().find(|one| one.is_learner).unwrap().node;
     model.move_manually(0, old, new).unwrap();
-    assert!(model.root().is_moving());
-    assert_eq!(model.root().serving().count(), 6);
+    assert!(model.sequencer().is_moving());
+    assert_eq!(model.sequencer().serving().count(), 6);
     model.rest();
-    assert_eq!(model.root().created, before.created);
-    assert_eq!([old, new].map(|id| model.root().on(id).unwrap().is_learner), [true, false]);
+    assert_eq!(model.sequencer().created, before.created);
+    assert_eq!([old, new].map(|id| model.sequencer().on(id).unwrap().is_learner), [true, false]);
 }
 
 #[test]
-fn a_node_with_a_damaged_root_leads_nothing_until_it_has_a_new_one() {
+fn a_node_with_a_corrupt_sequencer_leads_nothing_until_it_has_a_new_one() {
     let mut model = rested(6, 12);
-    for old in model.root().replicas.clone() {
-        model.ranges[0].placement.mark_damaged(old.id).unwrap();
+    for old in model.sequencer().replicas.clone() {
+        model.ranges[0].placement.mark_corrupt(old.id).unwrap();
         plan(&model.nodes, &mut model.ranges);
         assert_eq!(model.leaders(old.node), 0);
-        model.ranges[0].placement.settle(&[]);
+        model.ranges[0].placement.converge(&[]);
         model.ranges[0].placement.replicas.retain(Replica::is_wanted);
         model.rest();
-        model.assert_root_follows();
-        assert_ne!(model.root().on(old.node).unwrap().id, old.id);
+        model.assert_sequencer_follows();
+        assert_ne!(model.sequencer().on(old.node).unwrap().id, old.id);
     }
 }
 
 #[test]
-fn the_learners_of_a_root_replace_its_lost_voters() {
+fn the_learners_of_a_sequencer_replace_its_lost_voters() {
     let mut model = rested(6, 12);
-    let voters = model.root().voting();
+    let voters = model.sequencer().voting();
     model.nodes.retain(|node| voters.on(node.id).is_none());
     model.rest();
-    assert!(model.nodes.iter().all(|node| model.root().voting().is_active_on(node.id)));
+    assert!(model.nodes.iter().all(|node| model.sequencer().voting().is_active_on(node.id)));
 }
 
 #[test]
-fn data_leaders_stay_with_the_root_until_the_keyspace_is_busy() {
+fn data_leaders_stay_with_the_sequencer_until_the_keyspace_is_busy() {
     let mut model = rested(3, 10);
-    let home = model.root().leader;
+    let home = model.sequencer().leader;
     model.ranges[0].load = 200;
     model.ranges[1..].iter_mut().for_each(|one| one.load = 100_000);
     for is_busy in [false, true, false] {
         model.ranges[0].placement.saturated_at_per_s = is_busy.then_some(1);
         model.rest();
-        assert_eq!((model.root().leader, model.leaders(home) == 11), (home, !is_busy));
+        assert_eq!((model.sequencer().leader, model.leaders(home) == 11), (home, !is_busy));
     }
 }
 
@@ -193,7 +193,7 @@ fn busy_data_ranges_that_grow_stay_where_their_load_has_put_them() {
 
 #[test]
 fn a_manual_move_remains_but_cannot_violate_rules() {
-    let mut model = founded(world(), 4);
+    let mut model = bootstrapped(world(), 4);
     model.ranges[1].rules.constraints = texts("region=eu");
     model.ranges[2].rules.survive = "region".to_owned();
     model.rest();
@@ -202,7 +202,7 @@ fn a_manual_move_remains_but_cannot_violate_rules() {
         let has = |id: &u64| model.ranges[at].placement.on(*id).is_some();
         let (from, to) = ((1..=3).find(has).unwrap(), (4..=6).find(|id| !has(id)).unwrap());
         assert_eq!(model.move_manually(at, from, to).is_ok(), is_allowed);
-        model.ranges[at].placement.settle(&[]);
+        model.ranges[at].placement.converge(&[]);
         model.rest();
         assert_eq!(model.move_manually(at, 0, to).is_ok(), is_allowed);
         model.rest();
@@ -215,11 +215,11 @@ fn the_moves_of_several_split_keyspaces_end_with_any_load() {
     for seed in 0..200 {
         let mut model = rested(4 + seed % 5, 19);
         for range in &mut model.ranges {
-            let (root, drawn) = (range.id / 5 * 5, mixed(seed, range.id));
+            let (sequencer, drawn) = (range.id / 5 * 5, mixed(seed, range.id));
             range.role = match range.id {
                 15.. => Role::Whole,
-                id if id == root => Role::Root,
-                _ => Role::Data { root },
+                id if id == sequencer => Role::Sequencer,
+                _ => Role::Data { sequencer },
             };
             range.load = drawn % 3 * (drawn % (100 + 5 * seed));
             range.placement.saturated_at_per_s = (drawn % 5 < 3).then_some(1);
@@ -232,13 +232,13 @@ fn the_moves_of_several_split_keyspaces_end_with_any_load() {
     }
 }
 
-/// A recovery keeps one replica of a data range, and marks the other survivors as damaged. They are erased only when the range has
-/// settled, which it cannot do with voters on removed nodes.
+/// A recovery keeps one replica of a data range, and marks the other survivors as corrupt. They are erased only when the range has
+/// converged, which it cannot do with voters on removed nodes.
 #[test]
-fn lost_replicas_leave_although_the_only_other_node_has_a_damaged_one() {
+fn lost_replicas_leave_although_the_only_other_node_has_a_corrupt_one() {
     let mut model = rested(3, 1);
-    let damaged = model.ranges[1].placement.on(2).unwrap().id;
-    model.ranges[1].placement.mark_damaged(damaged);
+    let corrupt = model.ranges[1].placement.on(2).unwrap().id;
+    model.ranges[1].placement.mark_corrupt(corrupt);
     model.nodes.pop();
     plan(&model.nodes, &mut model.ranges);
     assert!(model.ranges[1].placement.wanted().map(|one| one.node).eq([1]));

@@ -48,7 +48,7 @@ impl Events {
         .await;
     }
 
-    /// Sends a text, unless another one was sent recently. It does not wait.
+    /// Sends a progress text, unless one was sent recently. Never waits: the text is dropped if the queue is full.
     pub(crate) fn progress(&self, text: impl FnOnce() -> String) {
         let mut progress_at = lock(&self.progress_at);
         if progress_at.elapsed() >= PROGRESS_INTERVAL {

@@ -1,4 +1,4 @@
-//! Lists, verifies or erases the chains of keyspaces. Damage in one keyspace or archive does not stop the work on the others.
+//! Lists, verifies or erases the chains of keyspaces. Corruption in one keyspace or archive does not stop the work on the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,16 +23,19 @@ pub enum Inspection {
 }
 
 impl Inspection {
-    /// A verification needs as much memory as a restore.
+    /// The number of keyspaces to inspect concurrently. It is low except for a list, because a verification needs as much memory as a
+    /// restore.
     fn keyspaces_at_once(self) -> usize {
         if self == Self::List { 8 } else { 2 }
     }
 }
 
-/// The keyspaces that a cluster backs up to each archive. A store that was erased does not show that it lacks them.
+/// The keyspaces that a cluster backs up to each archive. Without this list, a verification could not notice that their objects were
+/// deleted.
 pub type Expected = BTreeMap<backup::ArchiveId, BTreeSet<String>>;
 
-/// Inspects one keyspace or all, in each of these archives. It only fails if none has the keyspace: other failures are events.
+/// Inspects one keyspace, or all, in each of these archives. Returns an error only if no archive has the keyspace. Other failures are
+/// reported as events.
 pub async fn inspect(
     inspection: Inspection,
     candidates: Vec<Candidate>,
@@ -62,7 +65,7 @@ pub async fn inspect(
     if is_absent { Err(no_backup(keyspace)) } else { Ok(()) }
 }
 
-/// Ends at the first failure of the store, which would repeat for each keyspace.
+/// Inspects the named keyspaces of one archive. Stops at the first failure of the object store, which would recur for each keyspace.
 async fn inspect_archive(
     inspection: Inspection,
     open: &OpenArchive,
@@ -126,7 +129,7 @@ impl Visit {
         }));
     }
 
-    /// The chains whose ends are intact.
+    /// Returns the chains of the keyspace whose ends are intact, and reports the others as failures.
     async fn chains(&mut self, io: &Io) -> Result<Vec<ChainInfo>, BackupError> {
         let all = self.open.archive.chains(io, &self.name).await?;
         if all.is_empty() {
@@ -181,7 +184,7 @@ impl Visit {
                 self.fail(error);
             }
         }
-        // After damage, reading the state would only name an object again.
+        // Skip the state if corruption was found, because reading it would only report the same object again.
         if self.found.is_empty() {
             let point =
                 self.open.archive.resolve(io, &self.name, Moment::Newest, None).await?.point;

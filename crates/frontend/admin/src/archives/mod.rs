@@ -1,6 +1,6 @@
 //! Reads continuous backups for an operator. A node runs this code for the service `Backups`, and the command line runs it without a cluster.
 //!
-//! - `store` drives the routines of the crate `backup` on threads of their own.
+//! - `store` drives the coroutines of the crate `backup` on threads of their own.
 //! - This module finds the archive and the state that an operator means.
 //! - `inspect` lists, verifies and erases chains, and `state` reads one whole state.
 //!
@@ -87,9 +87,10 @@ impl Candidate {
 }
 
 impl OpenArchive {
-    /// Opens the only candidate that has the keyspace, or that has any.
+    /// Opens the only candidate that has the keyspace, or that has any keyspace if none is named. Fails if there are several, or none.
     ///
-    /// An archive that cannot be opened counts, too. Otherwise damage or a wrong key would select the data of another cluster.
+    /// An archive that cannot be opened counts as a match, too. Otherwise corruption or a wrong key could select the data of another
+    /// cluster.
     pub async fn choose(
         candidates: Vec<Candidate>,
         keyspace: Option<&str>,
@@ -149,7 +150,7 @@ impl OpenArchive {
         }
     }
 
-    /// Finds the moment of a selection for one keyspace.
+    /// Finds the restore point of one keyspace for a selection: its newest state, or that at a revision or a time.
     pub(crate) async fn resolve(
         &self,
         keyspace: &str,
@@ -168,7 +169,8 @@ impl OpenArchive {
     }
 }
 
-/// L7: A copy has the times at which the writes have arrived. Nothing proves what its clients had written to the source by then.
+/// L7: Refuses to restore by time if the keyspace followed a source at that time. A copy records when each write arrived, so nothing proves
+/// that it had all writes that the source had accepted by then.
 pub(crate) fn check_time(
     resolved: &Resolved,
     selection: &pb::BackupSelection,
@@ -190,7 +192,7 @@ fn no_backup(keyspace: Option<&str>) -> Failure {
     BackupError::Absent(format!("there is no backup of {whose}: see `quorate backup list`")).into()
 }
 
-/// Says that a keyspace has received a state.
+/// Builds the event that reports the restored state of a keyspace.
 pub(crate) fn restored(keyspace: &str, resolved: &Resolved) -> pb::BackupRestored {
     pb::BackupRestored {
         keyspace: keyspace.to_owned(),

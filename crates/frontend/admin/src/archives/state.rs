@@ -14,7 +14,7 @@ use proto::quoratepb as pb;
 
 use super::{Events, OpenArchive, Store, refusal, restored};
 
-/// What remains of a state that was read to its end.
+/// The result of reading a whole state. The keys are counted, but not kept.
 pub(crate) struct ReadState {
     /// The leases, users and roles.
     pub(crate) rows: View,
@@ -29,7 +29,7 @@ struct CheckedReader {
 }
 
 impl CheckedReader {
-    /// Also returns a state that has only the rows.
+    /// Opens a restore point. Returns the reader for its keys, and a view with only its leases, users and roles.
     async fn open(
         io: &Io,
         point: &RestorePoint,
@@ -103,7 +103,7 @@ pub async fn export(
     Ok(exported)
 }
 
-/// Returns the guards of the state. Blocks.
+/// Writes the snapshot file, and blocks until it is complete. Returns the guards of the state, which the file cannot contain.
 fn write_file(
     store: &Store,
     Resolved { point, .. }: Resolved,

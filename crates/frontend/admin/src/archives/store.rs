@@ -1,6 +1,6 @@
-//! Drives routines outside of the core. Each has its own thread, because it decodes and sorts many MiB.
+//! Runs the coroutines of the crate `backup` outside of the core. Each has its own thread, because it decodes and sorts many MiB.
 //!
-//! INVARIANT: A routine begins no request after its future was dropped. Its thread holds the slot of the call until it has ended.
+//! INVARIANT: A coroutine begins no request after its future was dropped. Its thread holds the pool slot of the call until the thread ends.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -8,21 +8,21 @@ use std::time::Duration;
 use api::Failure;
 use api::pool::Slot;
 use backup::store::{Location, Stores};
-use backup::{BackupError, Effect, EffectResult, Io, Limits, Routine, RoutineStep};
+use backup::{BackupError, Coroutine, CoroutineStep, Effect, EffectResult, Io, Limits};
 use tokio::sync::oneshot;
 
 use super::refusal;
 
-/// How often a request is sent. An operator waits, so the pauses are only three seconds together.
+/// The maximum number of attempts for a request. An operator is waiting, so the pauses between them add up to only three seconds.
 const ATTEMPTS: u32 = 5;
 
-/// A request that has failed after this time is not repeated, because the store hangs.
+/// A request that fails only after this time is not retried, because the store probably hangs.
 const HANGING_AFTER: Duration = Duration::from_secs(15);
 
 /// How often a thread that waits for the store checks whether its call has ended.
 const CANCEL_POLL: Duration = Duration::from_millis(100);
 
-/// One location, with the means to reach it.
+/// A client for one location in an object store.
 #[derive(Clone)]
 pub struct Store {
     stores: Arc<dyn Stores>,
@@ -32,14 +32,14 @@ pub struct Store {
 }
 
 impl Store {
-    /// Checks the URL and the files of a location, for a process that is no node.
+    /// Checks the URL and the files of a location, and returns a store for it. This is for a process that is not a node.
     pub async fn open(stores: Arc<dyn Stores>, location: Location) -> Result<Self, Failure> {
         Self { stores, location: location.into(), limits: Limits::default(), _slot: None }
             .checked()
             .await
     }
 
-    /// A store for the call that has this slot.
+    /// Creates a store for a call on a node. The store holds the call's slot in the pool for archives.
     pub(crate) fn of_call(
         stores: Arc<dyn Stores>,
         location: Location,
@@ -49,7 +49,7 @@ impl Store {
         Self { stores, location: location.into(), limits, _slot: Some(slot) }
     }
 
-    /// Another location of the catalog, for the same call.
+    /// Returns a store for another location from the catalog. It shares the slot of this store.
     pub(crate) fn at(&self, location: Location) -> Self {
         Self { location: location.into(), ..self.clone() }
     }
@@ -66,7 +66,7 @@ impl Store {
         &self.location
     }
 
-    /// Runs a routine on a new thread, which it may block.
+    /// Runs a coroutine on a new thread, which it may block.
     pub(crate) async fn run<T: Send + 'static, F>(
         &self,
         work: impl FnOnce(Io) -> F,
@@ -74,12 +74,12 @@ impl Store {
     where
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
     {
-        let routine = Routine::new(ATTEMPTS, work);
-        let _cancels_on_drop = routine.running();
-        self.on_thread(move |store| Ok(store.drive(routine)?)).await
+        let coroutine = Coroutine::new(ATTEMPTS, work);
+        let _cancels_on_drop = coroutine.running();
+        self.on_thread(move |store| Ok(store.drive(coroutine)?)).await
     }
 
-    /// Runs a routine on this thread. Blocks.
+    /// Runs a coroutine on this thread. Blocks.
     pub(super) fn run_here<T: 'static, F>(
         &self,
         work: impl FnOnce(Io) -> F,
@@ -87,7 +87,7 @@ impl Store {
     where
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
     {
-        self.drive(Routine::new(ATTEMPTS, work))
+        self.drive(Coroutine::new(ATTEMPTS, work))
     }
 
     pub(super) async fn on_thread<T: Send + 'static>(
@@ -104,12 +104,12 @@ impl Store {
 
     fn drive<T: 'static>(
         &self,
-        mut routine: Routine<Result<T, BackupError>>,
+        mut coroutine: Coroutine<Result<T, BackupError>>,
     ) -> Result<T, BackupError> {
         let (sender, replies) = mpsc::channel();
         let mut ready = Some(EffectResult::Continue);
         let mut sent_at = std::time::Instant::now();
-        while !routine.is_cancelled() {
+        while !coroutine.is_cancelled() {
             let Some(result) = ready.take().or_else(|| replies.recv_timeout(CANCEL_POLL).ok())
             else {
                 continue;
@@ -117,22 +117,22 @@ impl Store {
             if matches!(result, EffectResult::Store(Err(backup::store::StoreError::Failed(_))))
                 && sent_at.elapsed() >= HANGING_AFTER
             {
-                routine.stop_repeating();
+                coroutine.stop_retrying();
             }
-            match routine.resume(result) {
-                RoutineStep::Done(output) => return output,
-                RoutineStep::Needs(_) if routine.is_cancelled() => break,
-                RoutineStep::Needs(Effect::Store(request)) => {
+            match coroutine.resume(result) {
+                CoroutineStep::Done(output) => return output,
+                CoroutineStep::Needs(_) if coroutine.is_cancelled() => break,
+                CoroutineStep::Needs(Effect::Store(request)) => {
                     sent_at = std::time::Instant::now();
                     let sender = sender.clone();
                     let done = move |reply| drop(sender.send(EffectResult::Store(reply)));
                     self.stores.begin(&self.location, request, Box::new(done));
                 }
-                RoutineStep::Needs(Effect::Sleep(pause)) => {
+                CoroutineStep::Needs(Effect::Sleep(pause)) => {
                     std::thread::sleep(pause);
                     ready = Some(EffectResult::Continue);
                 }
-                RoutineStep::Needs(Effect::Query(..)) => unreachable!("only streams ask ranges"),
+                CoroutineStep::Needs(Effect::Query(..)) => unreachable!("only streams ask ranges"),
             }
         }
         Err(keyspace::Error::Canceled.into())
@@ -145,7 +145,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use api::pool::{Party, Slots};
+    use api::pool::{Slots, TenantId};
 
     /// Reports each request, and never replies.
     #[derive(Debug, Default)]
@@ -162,20 +162,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_routine_that_waits_for_its_store_ends_with_its_call() {
+    async fn a_coroutine_that_waits_for_its_store_ends_with_its_call() {
         let slots = Slots::new(1, 1, Default::default());
         let silent = Arc::new(Silent::default());
         let store = Store::of_call(
             silent.clone(),
             Location::default(),
             Limits::default(),
-            slots.acquire(Party::Default).await.into(),
+            slots.acquire(TenantId::Default).await.into(),
         );
         tokio::select! {
             _ = store.run(async |io| backup::probe(&io, 1).await) => unreachable!(),
             () = silent.0.notified() => {}
         }
         drop(store);
-        tokio::time::timeout(Duration::from_secs(60), slots.acquire(Party::Default)).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), slots.acquire(TenantId::Default))
+            .await
+            .unwrap();
     }
 }

@@ -54,8 +54,8 @@ pub(crate) async fn configure(
     targets_for(&handle, name)
 }
 
-/// Makes a location the target of the cluster in the name of this node, like `quorate backup enable`. Writes nothing if the cluster has
-/// this target, and the interval and the retention that are not 0 in `policy`.
+/// Makes a location the backup target of the cluster, like `quorate backup enable`, but with the permissions of this node. Writes nothing
+/// if the cluster already has this target with the same interval and retention. A value of 0 in `policy` matches any.
 ///
 /// # Errors
 /// Those of that command.
@@ -89,7 +89,8 @@ fn random() -> u64 {
     RandomState::new().hash_one(())
 }
 
-/// Completes and tests the location of a request. `None` gives a keyspace the target of the cluster.
+/// Completes the location of a request from the present target, and tests it. Returns `None` if the keyspace should use the target of the
+/// cluster.
 async fn location_to_enable(
     context: &Context,
     request: &pb::BackupConfigureRequest,
@@ -149,7 +150,7 @@ async fn tested(
         )));
     }
     let store = open(location).await?;
-    // An operator must be able to raise the limit of a target while its store is down.
+    // Do not probe a known location, because an operator must be able to raise the limit of a target while its store is down.
     if !known.contains(&store.location()) {
         store.run(async |io| backup::probe(&io, random()).await).await?;
     }

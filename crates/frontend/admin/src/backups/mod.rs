@@ -69,7 +69,8 @@ pub(crate) async fn targets(
     targets_for(&read_as_administrator(&context, None).await?, request.keyspace.as_deref())
 }
 
-/// Without a quorum, an operator must choose between a survivor and the backup. The users that this node knows suffice then.
+/// Checks that the caller is an administrator, for a call that only reads. Without a leader, it uses the users that this node knows: an
+/// operator who has lost the quorum needs the list of backups, to choose between a surviving replica and a restore.
 async fn read_as_administrator(
     context: &Context,
     arguments: Option<serde_json::Value>,
@@ -147,7 +148,7 @@ async fn own_archives(
     Ok(targets.into_iter().map(candidate).collect())
 }
 
-/// The archives that these have replaced when their key or their parameters changed, the latest first.
+/// Returns the earlier archives that the `present` ones replaced when their key or their parameters changed, the latest first.
 fn former_archives(handle: &Handle, present: &[Candidate]) -> Result<Vec<Candidate>, Failure> {
     let backups = Backups::of(&handle.view())?;
     let mut found = Vec::new();
@@ -166,7 +167,7 @@ fn former_archives(handle: &Handle, present: &[Candidate]) -> Result<Vec<Candida
     Ok(found)
 }
 
-/// Opens the latest archive of this cluster that has the moment of a selection. If none has it, that is the present one.
+/// Opens the latest archive of this cluster that contains the selected moment. If no archive contains it, returns the present one.
 async fn open_own(
     context: &Context,
     selection: &pb::BackupSelection,
@@ -182,7 +183,7 @@ async fn open_own(
     {
         return present;
     }
-    // Damage must not select an older state.
+    // Only `NotFound` leads to an earlier archive. Corruption must not silently select an older state.
     let lacks_moment = async |opened: &Result<OpenArchive, Failure>| match opened {
         Ok(open) => {
             open.resolve(name, selection).await.is_err_and(|failure| failure.code == Code::NotFound)
@@ -260,7 +261,7 @@ async fn inspect(
     archives::inspect(inspection, candidates, keyspace, expected, events).await
 }
 
-/// Reads all keyspaces.
+/// Returns, for each archive, the keyspaces that should be backed up to it. This reads the records of all keyspaces.
 fn expected_keyspaces(catalog: &mvcc::View) -> Result<Expected, keyspace::Error> {
     let backups = Backups::of(catalog)?;
     let mut expected = Expected::new();
@@ -277,7 +278,7 @@ fn plain_url(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or(url).trim_end_matches('/')
 }
 
-/// The audit log also has refused calls, whose URL may contain credentials (B7).
+/// Describes a location for the audit log, without credentials. The log also records refused calls, whose URL may contain them (B7).
 fn audited_location(location: &Location) -> Value {
     let url = if location.url.contains('@') { "(hidden)" } else { plain_url(&location.url) };
     json!({ "url": short(url), "key_file": short(&location.key_file), "credentials_file": short(&location.credentials_file) })

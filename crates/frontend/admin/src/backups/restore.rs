@@ -1,9 +1,10 @@
 //! `BackupRestore`: begins a job for each keyspace, and waits for it.
 //!
-//! The call keeps no record. The *origin* of a restored keyspace identifies its state in the backup, so a repeated call finds its work.
-//! [`catalog::restore`] decides what happens to an existing keyspace.
+//! The call stores no state of its own. The *origin* of a restored keyspace identifies its state in the backup, so a retried call
+//! recognizes what is already restored. [`catalog::restore`] decides what happens to an existing keyspace.
 //!
-//! The permissions are checked when the call and each job begin. So the call survives the administrators that `default` brings.
+//! Permissions are only checked at the start of the call and of each job. So the call continues even if the restore of `default` replaces
+//! the administrators.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ const JOB_POLL: Duration = Duration::from_secs(1);
 /// A forged index may have a later time, which cannot be formatted (B8).
 const YEAR_10000_MS: u64 = 253_402_300_800_000;
 
-/// One call.
+/// The state of one `BackupRestore` call.
 struct Restore {
     context: Rc<Context>,
     handle: Handle,
@@ -82,7 +83,7 @@ pub(super) async fn run(
     });
     let Some(name) = &restore.selection.keyspace else { return restore.all(open).await };
     let begun = restore.begin(&open, name).await?;
-    // Waiting needs no slot.
+    // Release the slot for archives, because waiting for the job does not need it.
     drop(open);
     restore.finish(begun).await
 }
@@ -92,7 +93,7 @@ impl Restore {
         self.selection.keyspace.is_none()
     }
 
-    /// The node that loads the keyspace adds the time.
+    /// Describes the new timeline of a restored keyspace. The node that loads the keyspace adds the time.
     fn fork(&self, resolved: &Resolved) -> Fork {
         Fork {
             first_timeline: Some(resolved.description.keyspace.origin),
@@ -103,8 +104,10 @@ impl Restore {
         }
     }
 
-    /// L5: A keyspace that returns under its own name keeps its role, because its primary may still run. An operator who picks an earlier
-    /// moment of one keyspace wants its data instead.
+    /// Returns the role of the restored keyspace.
+    ///
+    /// L5: A keyspace that is restored under its own name keeps its role, because its primary may still run. If the operator picks an
+    /// earlier moment of one keyspace, the goal is that data, so the keyspace becomes a primary.
     fn role(&self, name: &str, resolved: &Resolved) -> Role {
         let returns = name == resolved.point.keyspace()
             && (self.is_of_all() || self.selection.moment.is_none());
@@ -116,14 +119,17 @@ impl Restore {
         }
     }
 
-    /// L6: Anyone who can write to the store can forge a backup without encryption.
+    /// Returns whether the privileged settings in the backup are accepted, or `None` if the operator has not decided.
+    ///
+    /// L6: Only an encrypted backup is trusted by default, because anyone who can write to the store can forge an unencrypted one.
     fn consent(&self, open: &OpenArchive) -> Option<bool> {
         self.request
             .accept_privileges
             .or((!open.store.location().key_file.is_empty()).then_some(true))
     }
 
-    /// Replaces the settings of the backup by those that the keyspace gets.
+    /// Replaces the settings from the backup in `change` by those that the restored keyspace may have. Privileges need the operator's
+    /// consent.
     fn grant(
         &self,
         open: &OpenArchive,
@@ -140,14 +146,15 @@ impl Restore {
             catalog.settings()?.default_quota(self.handle.status().smallest_disk_bytes);
         change.settings =
             proposed.restored(self.consent(open), original, quota_bytes).map_err(refusal)?;
-        // A keyspace that names no quota would get one that fits its data, however much a forgery has.
+        // Give the keyspace the default quota. Otherwise it would get one that fits its data, however large a forged backup is.
         if self.consent(open) != Some(true) && change.name != catalog::DEFAULT_KEYSPACE {
             change.settings.quota_bytes.get_or_insert(quota_bytes);
         }
         Ok(())
     }
 
-    /// A source is a privilege, too, because it makes the nodes read files and send them.
+    /// Returns the record with which a restored keyspace follows its source again. This needs the operator's consent, because a source
+    /// makes the nodes read local files and send their contents.
     fn followed(
         &self,
         open: &OpenArchive,
@@ -170,7 +177,8 @@ impl Restore {
         )))
     }
 
-    /// Whether the state must have authentication. A whole cluster returns as it was, but no restore removes the administrators by accident.
+    /// Whether the restored state must have authentication. The restore of a whole cluster accepts keyspaces without it, except `default`,
+    /// so that no restore removes the administrators by accident.
     fn is_protected(&self, name: &str) -> Result<bool, Failure> {
         let may_be_open = self.request.anonymous || (self.is_of_all() && name != DEFAULT_KEYSPACE);
         Ok(!may_be_open && self.context.keyspace.is_auth_enabled()?)
@@ -180,6 +188,8 @@ impl Restore {
         self.events.send(Kind::Warning(text)).await;
     }
 
+    /// Whether the operator must name a time, because several of the keyspaces have commit-wait.
+    ///
     /// B9: The backups of a lost cluster end at different times. Only the operator can choose between the last writes and a consistent cut.
     fn needs_common_time(&self, open: &OpenArchive) -> bool {
         let mut names = open.archive.with_commit_wait();
@@ -223,7 +233,7 @@ impl Restore {
         for name in &self.request.except {
             names.remove(name);
         }
-        // After `default`, the caller may no longer be an administrator.
+        // Restore `default` last, because the caller may no longer be an administrator afterwards.
         let last = names.take(DEFAULT_KEYSPACE);
         let mut results = Vec::new();
         for group in [Vec::from_iter(names), Vec::from_iter(last)] {
@@ -249,7 +259,8 @@ impl Restore {
         }
     }
 
-    /// Sends the result or the failure of a keyspace. Returns false if it did not exist at this time.
+    /// Restores one keyspace as part of a restore of all, and sends its result or failure as an event. Returns false if the keyspace did
+    /// not exist at this time.
     async fn one_of_all(
         self: Rc<Self>,
         open: OpenArchive,
@@ -288,7 +299,7 @@ impl Restore {
             Begun { job: None, result: restored(name, &resolved), url: location.url.clone() };
         let mut change = self.change(name, &resolved)?;
         let role = self.role(name, &resolved);
-        // One consent covers both, so the administrator must see both questions.
+        // `--accept-privileges` accepts both the settings and the source. So if both need it, the error must show both.
         let granted = self.grant(open, old_name, &mut change);
         if role == Role::Following {
             change.follow =
@@ -319,7 +330,7 @@ impl Restore {
             (Action::Replace | Action::ReplaceIfUnused, Some(found)) => {
                 self.check_may_replace(&found).await?;
                 self.check_state(open, &resolved).await?;
-                // Reading may have taken long.
+                // Check again, because reading the state may have taken long, and a client may have written meanwhile.
                 self.check_may_replace(&found).await?;
                 change.replaces = found.ranges().next().map_or(0, |range| range.0);
             }
@@ -352,7 +363,7 @@ impl Restore {
         Ok(begun)
     }
 
-    /// Checks a description like the request of a client (B8).
+    /// Builds the catalog change from the description in the backup, which is validated like the request of a client (B8).
     fn change(&self, name: &str, resolved: &Resolved) -> Result<KeyspaceChange, Failure> {
         let mut create = pb::KeyspaceCreateRequest {
             name: name.to_owned(),
@@ -370,14 +381,15 @@ impl Restore {
             }
         }
         let mut change = settings(&create)?;
-        if create.rules.is_some_and(|rules| rules.follows_members) {
+        if create.rules.is_some_and(|rules| rules.replicated_on_all_members) {
             change.rules = Some(catalog::rules_like_members(&self.handle.view())?);
         }
         complete_boundaries(&mut change)?;
         Ok(change)
     }
 
-    /// The port may be taken by now. That must not prevent the restore of the data.
+    /// Begins the job that loads the keyspace, and returns its id. If the keyspace's port is refused, retries without a port, because a
+    /// port that is taken by now must not prevent the restore of the data.
     async fn begin_job(&self, mut change: KeyspaceChange, load: Load) -> Result<u64, Error> {
         let reason =
             match self.handle.begin_load(self.caller.clone(), change.clone(), load.clone()).await {
@@ -391,7 +403,8 @@ impl Restore {
         Ok(job)
     }
 
-    /// Continues with the job of an incomplete keyspace, if that restores what this call wants. The newest state may have changed meanwhile.
+    /// Attaches this call to the running job of an incomplete keyspace, and fails if that job restores a different state. A call for the
+    /// newest state accepts any state of the same chain, because the backup may have advanced since the job began.
     fn attach(
         &self,
         found: &Keyspace,
@@ -445,14 +458,15 @@ impl Restore {
         Ok(Existing { is_ready: keyspace.phase() == KeyspacePhase::Ready, history, condition })
     }
 
-    /// Fails if `default` has data that the operator has not given up. Its history does not matter any more.
+    /// Fails if `default` has ever had keys or users, unless the operator has allowed to replace it. The origin of `default` is not
+    /// considered here.
     async fn check_may_replace(&self, default: &Keyspace) -> Result<(), Failure> {
         if self.action(DEFAULT_KEYSPACE, Some(default), History::Other)? == Action::Replace {
             return Ok(());
         }
         let dispatcher = Dispatcher::of_node(&self.context.api, DEFAULT_KEYSPACE);
         let problem = match dispatcher.auth_status().await {
-            // Both revisions begin at 1.
+            // `default` is unused if the revision and the auth revision still have their initial value, 1.
             Ok(status)
                 if status.auth_revision <= 1
                     && status.header.is_some_and(|header| header.revision == 1) =>
@@ -468,7 +482,8 @@ impl Restore {
         )))
     }
 
-    /// The job deletes the old `default` first. So this function looks for the reasons for which the job would fail afterwards.
+    /// Reads the backup of `default`, and fails if the job could not restore it. This must be known in advance, because the job deletes the
+    /// old `default` first.
     async fn check_state(&self, open: &OpenArchive, resolved: &Resolved) -> Result<(), Failure> {
         if self.fork(resolved).timeline(0, mvcc::Revision(0)).first_revision
             >= keyspace::BUMPED_REVISION_MAX
@@ -554,7 +569,7 @@ fn about_role(name: &str, role: Role) -> Option<String> {
     }
 }
 
-/// The newest moments to which all keyspaces can be restored.
+/// Returns a text that offers the operator the newest moments to which all keyspaces can be restored.
 fn choices(open: &OpenArchive) -> String {
     let newest = "--newest restores the last state of each keyspace, from different moments";
     match open.archive.complete_ms() {

@@ -50,7 +50,7 @@ pub(super) async fn run(
         tokio::try_join!(read, write(context, &keyspace, &mut work, pages, &events))
     {
         let text = format!(
-            "the restore has stopped after {}. To continue, repeat it with --revision {}",
+            "the restore has stopped after {}. To continue, retry it with --revision {}",
             describe(&work),
             result.revision
         );
@@ -70,11 +70,11 @@ async fn write(
     events: &Events,
 ) -> Result<(), Failure> {
     let name = &keyspace.name;
-    // Guards apply to a node, too.
+    // Pass on the caller's fencing tokens, because guards also apply to the writes of a node.
     let fencing_tokens = context.options.fencing_tokens.clone();
     let options = CallOptions { fencing_tokens, ..CallOptions::default() };
     loop {
-        // A later keyspace with this name may have another owner.
+        // Stop if the keyspace was deleted and created again, because the new one may have another owner.
         if find(&context.keyspace.node, name)?.keyspace.id() != keyspace.id() {
             return Err(with_name(Error::KeyspaceNotFound, name));
         }
@@ -82,7 +82,8 @@ async fn write(
         match work.step() {
             WriteBackStep::ReadOld => match pages.recv().await {
                 Some(page) => work.add_old(page),
-                // The reader reports its failure. It must not count as the end of the state, or all further keys would be newer ones.
+                // The reader has failed, and reports that itself. Do not treat this as the end of the old state: all remaining keys would
+                // then seem newer than the backup.
                 None => return Ok(()),
             },
             WriteBackStep::ReadCurrent(range) => work.compare(dispatcher.range(&range).await?),
@@ -91,7 +92,7 @@ async fn write(
             WriteBackStep::Done => return Ok(()),
         }
         events.progress(|| describe(work));
-        // Local reads may never wait, and other clients share this thread.
+        // Yield, because local reads may complete without waiting, and other clients share this thread.
         tokio::task::yield_now().await;
     }
 }

@@ -18,7 +18,8 @@ use super::runner::Runner;
 use super::sources::{DEFAULT_HAS_KEYS, WOULD_OPEN_CLUSTER, first_key};
 use super::turns::Turn;
 
-/// The file is synced after this number of bytes. Otherwise the syncs of the log would wait for much more at once.
+/// The file is synced each time this many bytes were written. Otherwise a sync of the Raft log could have to wait for a large amount of
+/// dirty data.
 const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
 /// The conversion needs this many times the size of the file: for its sort, and for the temporary state.
@@ -33,7 +34,7 @@ const FILE_SLACK_BYTES: u64 = 64 << 20;
 #[derive(Clone, Copy)]
 pub(super) enum SnapshotSize {
     File(u64),
-    /// Its keys, leases and users after the conversion.
+    /// The size of its keys, leases and users after the conversion.
     Data(u64),
 }
 
@@ -134,7 +135,7 @@ impl Download for SnapshotDownload {
                 .prefix(DIRECTORY_PREFIX)
                 .tempdir_in(&runner.config.snapshot_dir)?;
             let revisions = file.revisions()?;
-            // The alarms belong to the members of the source.
+            // Alarms are not copied, because they belong to the members of the source.
             let view = node::restore_temporarily(
                 dir.path(),
                 revisions,
@@ -145,7 +146,7 @@ impl Download for SnapshotDownload {
                     file.write_history(restore, revisions.compacted, &mut |_, _, _| {}).map(drop)
                 },
             )?;
-            // The load reports a chunk that cannot be read.
+            // Ignore a chunk that cannot be read here, because the load reports it later.
             let bytes = view.export().map_while(Result::ok).map(|chunk| chunk.len() as u64).sum();
             Ok((view, dir, bytes))
         });
@@ -155,7 +156,7 @@ impl Download for SnapshotDownload {
         check_former_ranges(&runner).await?;
         check_administrators(&runner, Permissions::default().is_enabled(&view)?)?;
 
-        // The load continues if this session ends, so its thread owns the temporary state.
+        // The exporting thread owns the temporary state, because the load continues even if this session of the job ends.
         let (sender, chunks) = std::sync::mpsc::sync_channel(1);
         tokio::task::spawn_blocking(move || {
             let _load_has_ended =
@@ -179,7 +180,8 @@ impl Download for SnapshotDownload {
     }
 }
 
-/// A change at the source must not end the authentication of the whole cluster.
+/// Refuses a snapshot without authentication for `default`, if the cluster has authentication. Otherwise a change at the source would
+/// disable it for the whole cluster.
 fn check_administrators(runner: &Runner, has_authentication: bool) -> Result<(), Stop> {
     let is_default = runner.keyspace == catalog::DEFAULT_KEYSPACE;
     if is_default
@@ -191,7 +193,8 @@ fn check_administrators(runner: &Runner, has_authentication: bool) -> Result<(),
     Ok(())
 }
 
-/// A write to `default` may have been on its way when the job began. The load must not delete it.
+/// Fails if the old `default` has keys, which the load would delete. It was empty before the job began, but a write may have been in flight
+/// then.
 async fn check_former_ranges(runner: &Runner) -> Result<(), Stop> {
     let catalog = runner.catalog.view();
     let job = catalog.job(runner.job)?.unwrap_or_default();

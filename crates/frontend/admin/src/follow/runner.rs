@@ -27,7 +27,7 @@ use super::download::{SnapshotDownload, SnapshotSize};
 use super::threads::{JobThreads, RunningJob};
 use super::turns::Turns;
 
-/// After a snapshot that exceeds the quota, the job asks for no other one for this time, unless the quota changes.
+/// After a snapshot has exceeded the quota, the job downloads no other one for this time, unless the quota is raised enough.
 const OVER_QUOTA_PAUSE: Duration = Duration::from_secs(300);
 
 /// Starts and stops the jobs, until the node stops.
@@ -82,7 +82,7 @@ type Unpaid = Arc<Mutex<Vec<Cost>>>;
 
 /// What the jobs of a node share.
 pub(super) struct Shares {
-    /// Their number.
+    /// The number of jobs.
     jobs: AtomicUsize,
     downloads: Turns,
     pub(super) conversions: Arc<Semaphore>,
@@ -90,7 +90,7 @@ pub(super) struct Shares {
     arrivals: ArrivalLimit,
 }
 
-/// This node, as one job uses it.
+/// The interface through which one job uses this node.
 #[derive(Clone)]
 pub(super) struct Runner {
     pub(super) catalog: Handle,
@@ -99,9 +99,9 @@ pub(super) struct Runner {
     pub(super) shares: Arc<Shares>,
     pub(super) job: u64,
     pub(super) keyspace: String,
-    /// The last error in the log.
+    /// The last error that was logged, so that it is not logged again.
     logged: RefCell<String>,
-    /// When the quota has refused a snapshot, and its size.
+    /// The time and the size of the last snapshot that exceeded the quota.
     refused_snapshot: Arc<Mutex<Option<(Duration, SnapshotSize)>>>,
     unpaid: Unpaid,
 }
@@ -117,7 +117,7 @@ impl migration::Clock for Runner {
 }
 
 impl Runner {
-    /// Applies the quota of the next load to a snapshot, before that load deletes the copy.
+    /// Checks a snapshot against the quota that its load will have. This must come first, because the load deletes the present copy.
     pub(super) fn admit_snapshot(&self, size: SnapshotSize) -> Result<(), Stop> {
         let admitted = self.check_quota(size);
         *lock(&self.refused_snapshot) = admitted.is_err().then_some((self.catalog.now(), size));
@@ -240,7 +240,8 @@ pub(super) struct LocalReplica {
     handle: Handle,
     unpaid: Unpaid,
     large_batches: Arc<Semaphore>,
-    /// The rate limit applies to each of these, and this one replays the writes of all.
+    /// The number of nodes. The rate limit applies per node, but this node replays the writes of all, so their cost is divided by this
+    /// number.
     nodes: usize,
 }
 
@@ -266,7 +267,8 @@ impl Replica for LocalReplica {
 
     async fn replay(&self, request: Replay) -> Result<(), Error> {
         let may_enable_logins = matches!(request.change, None | Some(Replayed::Accounts(_)));
-        // The source has clients of its own, which no gate limits. Calls that a gate passes on have another bucket, so none counts twice.
+        // Charge replayed writes to the rate limit, because the source has direct clients that no gate limits. Calls through a gate use a
+        // separate bucket, so no write counts twice in one bucket.
         if let Some(Replayed::Revision(revision)) = &request.change
             && self.handle.rate().limit().is_some()
         {
@@ -275,8 +277,8 @@ impl Replica for LocalReplica {
             lock(&self.unpaid).push(cost.shared_by(self.nodes));
         }
         self.handle.execute(Request::Replay(request)).await?;
-        // Administrators log in to the catalog, which gets its key for tokens from `default`. And after the takeover, all clients log
-        // in at once.
+        // Create the key for tokens now, for two reasons. Administrators log in to the catalog, which gets its key from `default`. And
+        // after the cutover, all clients log in at once.
         if may_enable_logins && keyspace::Permissions::default().is_enabled(&self.view())? {
             self.handle.execute(api::new_token_key()?).await?;
         }

@@ -22,7 +22,7 @@ use serde_json::json;
 use crate::keyspaces::{self, administer};
 use crate::{jobs, peer};
 
-/// The limits of a source. Each call of a client decodes its record.
+/// The limits for the description of a source. It must be small, because each call of a client decodes the record that contains it.
 const ENDPOINTS_MAX: usize = 16;
 const SOURCE_BYTES_MAX: usize = 4096;
 
@@ -86,7 +86,8 @@ pub(crate) async fn probe_for_peer(
     probe(&context, &source).await.map(|_| pb::Done {})
 }
 
-/// Every node passes calls on, so every node needs the files and a route.
+/// Checks that all other running nodes can use the source. Every node forwards calls to it, so every node needs the credential files and a
+/// network route.
 async fn probe_from_others(context: &Context, source: &pb::Source) -> Result<(), Failure> {
     let handle = &context.keyspace.node;
     let nodes = handle.nodes();
@@ -109,7 +110,7 @@ async fn probe_from_others(context: &Context, source: &pb::Source) -> Result<(),
     Ok(())
 }
 
-/// What is wrong with a request, whatever the source says.
+/// Validates a request without contacting the source. Returns the first mistake, if any.
 fn mistake(create: &pb::KeyspaceCreateRequest, source: &pb::Source) -> Option<&'static str> {
     let files = [&source.ca_file, &source.cert_file, &source.key_file, &source.password_file];
     let mut of_prefixes = create.prefix_rules.iter().filter_map(|one| one.rules.as_ref());
@@ -143,7 +144,8 @@ fn mistake(create: &pb::KeyspaceCreateRequest, source: &pb::Source) -> Option<&'
     )
 }
 
-/// `default` has the administrators, and may have keys.
+/// Checks that `default` may follow a source: the operator must confirm that the source's users become the administrators, and `default`
+/// must have no keys.
 async fn check_default(context: &Context, request: &pb::FollowRequest) -> Result<(), Failure> {
     if !request.adopt_administrators {
         return Err(refused(
@@ -194,7 +196,8 @@ fn new_record(source: pb::Source, identity: Identity) -> Box<Follow> {
     Box::new(Follow { source, identity, alarm_base, ..Follow::default() })
 }
 
-/// The record for a copy that a backup restores at this revision. It checks the description like the request of a client (B8).
+/// Builds the follow record for a copy that is restored from a backup at this revision. The description is validated like the request of a
+/// client (B8).
 pub(crate) fn restored_record(described: Bytes, revision: i64) -> Result<Box<Follow>, Failure> {
     if described.len() > 3 * SOURCE_BYTES_MAX {
         return Err(refused("the backup has an invalid source"));
@@ -211,7 +214,8 @@ pub(crate) fn restored_record(described: Bytes, revision: i64) -> Result<Box<Fol
     }))
 }
 
-/// The identity of a source. If a keyspace with this name has a copy that the source continues, it has the timeline of that copy.
+/// Returns the identity to record for a source. If the keyspace already has a copy, and the source's history contains the state of that
+/// copy, the identity keeps the copy's timeline.
 fn identity_for(handle: &Handle, name: &str, history: &History) -> Result<Identity, Failure> {
     let catalog = handle.view();
     let job = catalog.job(catalog.keyspace_named(name)?.unwrap_or_default().follow_job)?;
@@ -265,7 +269,7 @@ pub(crate) async fn follow(
     jobs::find(&handle, job)
 }
 
-/// An administrator's access to the job of a keyspace.
+/// The follow job of a keyspace, and the administrator who changes it.
 struct Followed {
     handle: Handle,
     caller: Caller,
@@ -297,7 +301,8 @@ impl Followed {
         jobs::find(&self.handle, self.job)
     }
 
-    /// Whether the source answers, has all that the copy has, and is not superseded.
+    /// Whether the source is still usable: it answers, its history is related to that of the copy, and it is not superseded. False for a
+    /// halted job.
     async fn has_source(&self, context: &Context) -> bool {
         let Follow { source, identity, position, is_halted, .. } = &self.record;
         let is_related = |probed: Probed| probed.history.is_related_to(*identity);

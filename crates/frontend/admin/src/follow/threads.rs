@@ -10,26 +10,27 @@ use node::Handle;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot};
 
-/// The further threads of each one, for conversions of snapshots and for host names.
+/// The size of the blocking pool of each job thread, which converts snapshots and resolves host names.
 const BLOCKING_THREADS_MAX: usize = 8;
 
 /// Creates the future of a job on its thread.
 type Start = Box<dyn FnOnce() -> LocalFuture<'static, ()> + Send>;
 
-/// Dropping it ends all its threads.
+/// The threads of all jobs. Dropping this value ends them.
 pub(super) struct JobThreads {
     node: Handle,
-    /// Each queue has at most the jobs of the catalog, for each time that it changes before the thread looks.
+    /// The queue of new jobs for each thread. It needs no explicit bound, because each change of the catalog adds at most one entry per
+    /// job.
     queues: Vec<Option<mpsc::UnboundedSender<Start>>>,
     /// The thread for the next job.
     next: usize,
 }
 
-/// Dropping it stops the job.
+/// The handle of a job. Dropping it stops the job.
 pub(super) struct RunningJob(oneshot::Sender<()>);
 
 impl RunningJob {
-    /// Whether it has panicked, or has found no thread.
+    /// Whether the job has ended, because it has panicked or its thread could not be started.
     pub(super) fn has_ended(&self) -> bool {
         self.0.is_closed()
     }
@@ -65,7 +66,7 @@ impl JobThreads {
     }
 }
 
-/// After an error, the queue is closed.
+/// Starts a job thread, and returns the queue for its jobs. If the thread cannot be started, the queue is closed.
 fn spawn(number: usize, node: Handle) -> mpsc::UnboundedSender<Start> {
     let (queue, mut jobs) = mpsc::unbounded_channel::<Start>();
     let failed = |error: std::io::Error| {

@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// After this time, the next turn begins beside this one. Otherwise a slow source would delay all others for ever.
+/// A download gives up its permit after this time, and continues beside the next one. Otherwise a slow source would delay all others for
+/// ever.
 const TURN_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Turns(Arc<Semaphore>);
 
-/// It ends when it is dropped.
+/// The permit for one download. Dropping it lets the next download begin.
 pub(super) struct Turn {
     _holder: JoinSet<()>,
 }

@@ -1,4 +1,4 @@
-//! Attributes one running call.
+//! Records one running call for the statistics of its client.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::monitor::unix_time;
 /// What is known about a running call.
 pub(crate) struct CallRecord {
     call: Call,
-    /// `None` for a call of a node, and until the keyspace is known to exist.
+    /// The counters of the connection in this keyspace. `None` for a node's own call, and until the keyspace is known to exist.
     usage: Option<Arc<Usage>>,
     pub(crate) phases: Phases,
     /// The encoded request, if it has keys. Only a slow call decodes it again.
@@ -43,7 +43,7 @@ impl CallRecord {
         self.usage.as_ref()
     }
 
-    /// The only request has arrived.
+    /// Records that the only request of the call has arrived.
     pub(crate) fn received(&self, request: &Bytes) {
         self.phases.enter(Phase::Other);
         if matches!(self.call, Call::Range | Call::Put | Call::DeleteRange | Call::Txn) {
@@ -51,7 +51,7 @@ impl CallRecord {
         }
     }
 
-    /// A request has arrived on a stream.
+    /// Counts a request that has arrived on a stream as one call.
     pub(crate) fn received_on_stream(&self) {
         if let Some(usage) = &self.usage {
             usage.count_call();
@@ -77,7 +77,7 @@ impl CallRecord {
         }
     }
 
-    /// The call has succeeded.
+    /// Adds the size of a write request to the client's written bytes. Call it only after the call has succeeded.
     pub(crate) fn count_written(&self) {
         if matches!(self.call, Call::Put | Call::DeleteRange | Call::Txn)
             && let Some(usage) = &self.usage
@@ -88,7 +88,7 @@ impl CallRecord {
         }
     }
 
-    /// Adds the call to the slow ones, unless its client is a stranger to the keyspace.
+    /// Adds the call to the list of slow calls, unless its client is not authenticated for the keyspace.
     pub(crate) fn note_slow(
         &self,
         all: &Attribution,

@@ -1,7 +1,8 @@
 //! The open connections, and what each does in each keyspace.
 //!
-//! The node of a client counts its calls, bytes and watches. If it forwards the calls, only the other node knows the user and the
-//! lag of the watches. That node returns the user with each call, and keeps the lag in a *forwarded* connection with the same id.
+//! The node to which a client is connected counts its calls, bytes and watches. If that node forwards the calls, only the serving node
+//! knows the user and the lag of the watches. The serving node returns the user with each call, and stores the lag in a *forwarded*
+//! connection, which has the same id as the client's connection.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -19,7 +20,8 @@ use super::{Requester, Scope, TEXT_BYTES_MAX, whole};
 use crate::budget::{Account, lock};
 use crate::monitor::unix_time;
 
-/// A connection that uses more keyspaces forgets those in which it has no running call. The ledger keeps their sums.
+/// The maximum number of keyspaces that are tracked for one connection. At this limit, the keyspaces without a running call are dropped.
+/// Their totals remain in the ledger.
 const KEYSPACES_MAX: usize = 16;
 
 /// Ids begin at a random number of this many bits, so that those of different nodes and processes differ.
@@ -27,8 +29,8 @@ const ID_BITS: u32 = 48;
 
 /// All connections of a node.
 pub struct Connections {
-    /// Each connection by the id of its account, under [`Scope::All`] and under each of its keyspaces. So the question of a tenant visits
-    /// only its own connections.
+    /// The open connections, by scope and account id. Each is listed under [`Scope::All`] and under each of its keyspaces, so that the
+    /// query of a tenant visits only that tenant's connections.
     open: Mutex<BTreeMap<(Scope, u64), Weak<Connection>>>,
     ledger: Arc<Mutex<Ledger>>,
     first_id: u64,
@@ -42,7 +44,7 @@ struct Connection {
     keyspaces: Mutex<BTreeMap<Arc<str>, Arc<Usage>>>,
 }
 
-/// The side of a connection that its own thread uses. The connection is listed until this value is dropped.
+/// The handle through which a frontend thread updates the statistics of a connection. The connection is listed until this value is dropped.
 pub(crate) struct Tracker {
     all: Arc<Connections>,
     connection: Arc<Connection>,
@@ -50,7 +52,7 @@ pub(crate) struct Tracker {
     last: RefCell<Option<Arc<Usage>>>,
 }
 
-/// What one connection does in one keyspace.
+/// The counters of one connection in one keyspace.
 pub(crate) struct Usage {
     keyspace: KeyspaceId,
     keyspace_name: Arc<str>,
@@ -60,13 +62,13 @@ pub(crate) struct Usage {
     watches: Counter,
     lag_revisions: Counter,
     owner: Mutex<Owner>,
-    /// `None` for a forwarded connection, which the node of the client counts.
+    /// `None` for a forwarded connection, because the node to which the client is connected counts its traffic.
     ledger: Option<Arc<Mutex<Ledger>>>,
 }
 
 struct Owner {
     requester: Arc<Requester>,
-    /// The part of the counters that the ledger has.
+    /// The values of the counters when they were last added to the ledger.
     settled: pb::Traffic,
 }
 
@@ -103,7 +105,7 @@ impl Connections {
         }
     }
 
-    /// Adds a connection. `forwarded` is its id, if it belongs to another node.
+    /// Registers a connection. If another node forwards its calls, `forwarded` is the id that the connection has on that node.
     pub(crate) fn open(
         self: &Arc<Self>,
         account: &Arc<Account>,
@@ -129,7 +131,7 @@ impl Connections {
         all
     }
 
-    /// Closes a connection to this node. Returns the address of its client, unless there is no such connection.
+    /// Closes a client's connection to this node. Returns the address of the client, or `None` if there is no such connection.
     pub fn close(&self, id: u64) -> Option<String> {
         let connection =
             lock(&self.open).get(&(Scope::All, id.checked_sub(self.first_id)?))?.upgrade()?;
@@ -140,7 +142,7 @@ impl Connections {
         Some(connection.account.peer.to_string())
     }
 
-    /// Moves the counters of all connections into the ledger. It visits each, so it must not run on a frontend thread.
+    /// Adds the new traffic of all connections to the ledger. This visits every connection, so it must not run on a frontend thread.
     pub(super) fn settle_all(&self) {
         for connection in self.within(Scope::All) {
             for usage in connection.usages(Scope::All) {
@@ -149,7 +151,7 @@ impl Connections {
         }
     }
 
-    /// The `limit` largest lags of forwarded connections. It visits each one in the scope.
+    /// Returns the `limit` largest watch lags of forwarded connections. This visits every connection in the scope.
     pub fn forwarded_lags(&self, scope: Scope, limit: usize) -> Vec<pb::WatchLag> {
         let mut lags = Vec::new();
         for connection in self.within(scope).iter().filter(|connection| connection.is_forwarded) {
@@ -166,7 +168,8 @@ impl Connections {
         lags
     }
 
-    /// This node's part of a list. `lags` are the [forwarded lags](Self::forwarded_lags) of all nodes. It visits each one in the scope.
+    /// Returns this node's part of the cluster-wide list of clients. `lags` are the [forwarded lags](Self::forwarded_lags) of all nodes.
+    /// This visits every connection in the scope.
     pub fn list(
         &self,
         scope: Scope,
@@ -178,7 +181,7 @@ impl Connections {
             let largest = elsewhere.entry((lag.connection, lag.keyspace)).or_insert(0);
             *largest = lag.revisions.max(*largest);
         }
-        // Only the first entries get their texts, because a node can have very many.
+        // Names and addresses are formatted only after sorting and truncating, because a node can have very many connections.
         let mut entries = Vec::new();
         for connection in
             self.within(scope).into_iter().filter(|connection| !connection.is_forwarded)
@@ -232,7 +235,7 @@ impl Connections {
     }
 }
 
-/// The position of an entry in a list: the smallest first.
+/// Returns the sort key of a connection. In ascending order, the connection with the largest amount comes first.
 pub fn rank(entry: &pb::Connection, order: pb::ClientOrder) -> impl Ord + use<> {
     let traffic = entry.traffic.unwrap_or_default();
     let amount = match order {
@@ -271,7 +274,7 @@ impl Tracker {
         last.clone()
     }
 
-    /// Begins the usage of a keyspace that exists.
+    /// Creates the counters of this connection for a keyspace, which must exist.
     pub(crate) fn begin(&self, keyspace: KeyspaceId, keyspace_name: &str) -> Arc<Usage> {
         let Connection { account, is_forwarded, keyspaces, .. } = &*self.connection;
         let keyspace_name = Arc::<str>::from(keyspace_name);
@@ -334,7 +337,7 @@ impl Usage {
         self.read_bytes.add(bytes);
     }
 
-    /// Raises the lag to that of one stream.
+    /// Records the watch lag of one stream, if it is the largest of this connection.
     pub(crate) fn raise_lag(&self, revisions: u64) {
         self.lag_revisions.set(revisions.max(self.lag_revisions.get()));
     }
@@ -348,7 +351,7 @@ impl Usage {
         Arc::clone(&lock(&self.owner).requester)
     }
 
-    /// Attributes this call and the following ones to a user, if it is another one and `is_known`.
+    /// Attributes this call and later ones to the user `name`. Does nothing if the user is unchanged, or if `is_known` returns false.
     pub(crate) fn set_user(&self, name: &str, is_known: impl FnOnce() -> bool) {
         let end = (0..=name.len().min(TEXT_BYTES_MAX)).rfind(|&at| name.is_char_boundary(at));
         let name = &name[..end.unwrap_or(0)];
@@ -372,7 +375,7 @@ impl Usage {
         }
     }
 
-    /// Adds to the ledger what it lacks.
+    /// Adds the traffic since the last call of this function to the ledger.
     fn settle(&self, owner: &mut Owner) {
         let Some(ledger) = &self.ledger else { return };
         let current = self.traffic();
@@ -472,11 +475,11 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_keeps_few_keyspaces_and_no_name_of_a_stranger() {
+    fn a_connection_keeps_few_keyspaces_and_no_name_of_an_unauthenticated_client() {
         let (all, budget) = node();
         let tracker = all.open(&budget.open(Remote::Unix), None);
         let watched = tracker.begin(KeyspaceId(0), "watched");
-        watched.set_user("stranger", || false);
+        watched.set_user("unauthenticated", || false);
         for id in 1..50 {
             tracker.begin(KeyspaceId(id), &format!("k{id}")).count_call();
         }

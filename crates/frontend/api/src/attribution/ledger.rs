@@ -96,7 +96,7 @@ impl Slot {
             add_to(&mut of_node, traffic);
             add_to(of_keyspaces.entry(client.keyspace).or_default(), traffic);
         }
-        // All keyspaces together weigh as much as the node.
+        // Divide by the number of keyspaces, so that the shares within keyspaces have the same total weight as the shares of the node.
         let keyspaces = of_keyspaces.len() as f64;
         let mut weighed = Vec::new();
         for (client, traffic) in std::mem::take(&mut self.clients) {

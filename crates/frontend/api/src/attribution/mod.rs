@@ -1,19 +1,19 @@
-//! Who does what on this node. All of it is in bounded memory, and none of it is replicated.
+//! Statistics about the clients of this node. They use bounded memory, and are not replicated.
 //!
 //! | part | content | recorded by | bound |
 //! |---|---|---|---|
 //! | `connections` | each open connection, with its calls, bytes and watches | the node of the client | 16 keyspaces for each connection |
 //! | `ledger` | the calls and bytes of each client in each minute | the node of the client | 256 clients for each minute |
-//! | `renewers` | who has last renewed each lease | the node that serves the call | 100,000 leases |
+//! | `renewers` | the client that last renewed each lease | the node that serves the call | 100,000 leases |
 //! | `slow_calls` | recent slow calls, with their `phases` | both | 256 calls |
 //!
-//! When a part is full, the keyspace with the most entries loses some. So a tenant cannot displace the entries of another one.
-//! The crate `admin` collects the parts of all nodes.
+//! When a part is full, the keyspace with the most entries loses some. So a tenant cannot displace the entries of another one. The crate
+//! `admin` collects the parts of all nodes.
 //!
-//! A call that is not slow only adds to counters of its own connection, so it takes no lock that another thread wants.
+//! A call that is not slow only adds to counters of its own connection, so it takes no contended lock.
 //!
-//! INVARIANT: Names of users and keys come only from callers that their keyspace knows. So a stranger cannot place text on the
-//! page of a tenant.
+//! INVARIANT: Names of users and keys are recorded only for callers that are authenticated for the keyspace. So an unauthenticated client
+//! cannot place text on a tenant's page of the console.
 
 mod call;
 pub mod connections;
@@ -42,7 +42,7 @@ const TEXT_BYTES_MAX: usize = 128;
 /// How often the counters of open connections go into the ledger.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The parts, which all frontend threads share.
+/// The client statistics of a node. All frontend threads share them.
 pub struct Attribution {
     /// The open connections.
     pub connections: Arc<Connections>,
@@ -53,7 +53,7 @@ pub struct Attribution {
 }
 
 impl Attribution {
-    /// The ledger and the renewers remember the last `retention`.
+    /// `retention` is the time for which the ledger and the list of lease renewers keep their entries.
     pub(crate) fn new(retention: Duration) -> Self {
         Self {
             connections: Arc::new(Connections::new(retention)),
@@ -106,7 +106,7 @@ impl Requester {
     }
 }
 
-/// The keyspaces that a question concerns.
+/// The keyspaces that a query covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
     /// All keyspaces.

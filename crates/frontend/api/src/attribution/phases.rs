@@ -1,7 +1,7 @@
-//! Where the time of a call goes.
+//! Measures how long a call spends in each phase.
 //!
-//! A handler names the [`Phase`] before it waits. The clock is only read when the call wakes up again, so a call that never waits
-//! costs nothing. The work between two waits counts for the second one.
+//! A handler sets the [`Phase`] before it waits. The clock is only read when the call wakes up again, so a call that never waits costs
+//! nothing. The work between two waits is added to the phase of the second wait.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -52,7 +52,7 @@ pub(crate) struct Phases {
     current: Cell<Phase>,
     /// The time of each phase, up to the last [`Phases::mark`].
     took_us: [Cell<u32>; NAMES.len()],
-    /// Their sum.
+    /// The sum of `took_us`.
     marked_us: Cell<u32>,
 }
 
@@ -75,7 +75,7 @@ impl Phases {
         now.saturating_duration_since(self.began)
     }
 
-    /// Adds the time since the last mark to the current phase. Times end at 71 minutes.
+    /// Adds the time since the last mark to the current phase. Times saturate at 71 minutes (`u32::MAX` microseconds).
     pub(crate) fn mark(&self, now: Instant) {
         let elapsed_us = u32::try_from(self.elapsed(now).as_micros()).unwrap_or(u32::MAX);
         let new_us = elapsed_us.saturating_sub(self.marked_us.get());

@@ -22,7 +22,7 @@ pub(crate) struct Renewer {
     pub(crate) is_grant: bool,
 }
 
-/// INVARIANT: No lease is in both.
+/// The renewals of one keyspace. INVARIANT: No lease is in both generations.
 #[derive(Default)]
 struct Generations {
     young: HashMap<i64, Renewer>,
@@ -34,7 +34,7 @@ impl Generations {
         self.young.len() + self.old.len()
     }
 
-    /// Returns the number of leases that it has dropped.
+    /// Drops the old generation, and makes the young one old. Returns the number of dropped leases.
     fn age(&mut self) -> usize {
         std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).len()
     }

@@ -49,7 +49,7 @@ impl SlowCalls {
     }
 }
 
-/// Puts the first keys of a request into an entry. They share no memory with the request.
+/// Copies the first keys of a request into the record of a slow call. The copies do not keep the request's buffer alive.
 pub(crate) fn add_keys(call: &mut pb::SlowCall, request: &Request) {
     match request {
         Request::Range(range) => add_key(call, &range.key, &range.range_end),
@@ -60,7 +60,7 @@ pub(crate) fn add_keys(call: &mut pb::SlowCall, request: &Request) {
     }
 }
 
-/// The decoder limits the depth of nested transactions.
+/// The recursion is bounded, because the decoder limits the depth of nested transactions.
 fn add_keys_of_txn(call: &mut pb::SlowCall, txn: &TxnRequest) {
     for compare in &txn.compare {
         add_key(call, &compare.key, &compare.range_end);

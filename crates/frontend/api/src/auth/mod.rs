@@ -1,4 +1,4 @@
-//! Finds out who has sent a call: verifies tokens and passwords, and issues tokens.
+//! Authenticates the caller: verifies tokens and passwords, and issues tokens.
 //!
 //! The result is an [`keyspace::Caller`]. The state machine decides what this caller may do.
 //!
@@ -8,8 +8,8 @@
 //! A node remembers the tokens that it has verified, so a call needs no cryptography. A connection also remembers
 //! its last token, so most calls do not need the cache that all threads share.
 //!
-//! A token is only valid in the keyspace that has issued it, although all of them use the same keys for JSON Web Tokens.
-//! The catalog also accepts the tokens of `default`, because it has a copy of its administrators and of its key.
+//! A token is only valid in the keyspace that issued it, although all keyspaces use the same keys for JSON Web Tokens. The catalog also
+//! accepts the tokens of `default`, because it has a copy of the administrators and the token key of `default`.
 //!
 //! # Simple tokens
 //!
@@ -57,8 +57,8 @@ const TOKEN_KEY_BYTES: usize = 32;
 const CACHE_ENTRY_BYTES: usize = 256;
 const USUAL_TOKEN_BYTES: u64 = 512;
 
-/// The check of a signature takes up to milliseconds, and anyone can send thousands of forged tokens. So a connection waits
-/// for this time after each, and the thread serves the others.
+/// How long a connection waits after each forged token, so that the thread can serve other connections. Checking a signature takes up to
+/// milliseconds, and anyone can send thousands of forged tokens.
 const FORGED_TOKEN_PAUSE: Duration = Duration::from_millis(2);
 
 /// What all frontend threads share for authentication.
@@ -77,7 +77,7 @@ impl quick_cache::Weighter<Arc<[u8]>, Arc<Verified>> for TokenBytes {
     }
 }
 
-/// What a connection needs to check its tokens.
+/// The state of token verification for one connection.
 #[derive(Default)]
 pub(crate) struct ConnectionTokens {
     last_valid: RefCell<Option<Arc<Verified>>>,
@@ -127,7 +127,7 @@ fn unix_time_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
-/// Returns the caller who has sent this token.
+/// Verifies a token, and returns the caller that it identifies.
 ///
 /// # Errors
 /// [`Error::InvalidAuthToken`] if authentication is enabled, and the token is forged or has expired. Errors of a
@@ -150,7 +150,7 @@ pub(crate) async fn identify(
     let verified =
         match keyspace.authenticator.verified.get(token).filter(|known| known.keyspace_id == id) {
             Some(verified) => Some(verified),
-            // This keeps the future small that every call needs.
+            // Boxed, so that this rare case does not enlarge the future of every call.
             None => Box::pin(verify(keyspace, connection, token)).await?,
         };
     let caller = verified.as_ref().and_then(|verified| verified.use_now(ttl));
@@ -210,7 +210,8 @@ async fn verify_jwt(
     };
     drop(turn);
     let known = keyspace.permissions.borrow_mut().revision(&keyspace.node.view())?;
-    // The catalog lacks the changes of other users, so its revision is usually lower.
+    // A newer auth revision means that this replica is behind. The catalog is an exception: it only copies the administrators of `default`,
+    // so its auth revision is usually lower than that of their tokens.
     if claims.revision() > known && !keyspace.is_catalog() {
         linearizable_view(keyspace).await?;
     }
@@ -222,7 +223,7 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     let Ok(index) = suffix.parse() else { return Ok(None) };
     let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.node.view());
     let is_behind = if keyspace.is_catalog() {
-        // The index may belong to the log of `default`.
+        // The index may refer to the log of `default`, so it cannot be compared with the catalog's. Catch up only if the key is missing.
         stored()?.is_none()
     } else {
         keyspace.node.view().applied().index < index
@@ -235,8 +236,8 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     Ok(claims.filter(|claims| claims.has_index(suffix)))
 }
 
-/// Whether the catalog accepts a token, even an expired one. This is fast enough for each call, so of JSON Web Tokens it knows only those that
-/// this node has verified.
+/// Whether this cluster issued a token to an administrator, even if it has expired. This must be fast enough for every call, so it
+/// recognizes a JSON Web Token only if the token is in this node's cache.
 pub(crate) fn is_of_administrator(catalog: &Keyspace, token: &[u8]) -> Result<bool, Error> {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
     if let Some(known) = catalog.authenticator.verified.get(token) {
@@ -265,7 +266,7 @@ pub(crate) async fn issue(
     }
     let key = token_key(keyspace).await?;
     let index = keyspace.node.view().applied().index;
-    // The current second may be nearly over.
+    // Add one second to the expiry, because the current second may be nearly over.
     let signed = tokens::sign(
         &Jwt::of_secret(&key),
         audience(keyspace),
@@ -277,8 +278,8 @@ pub(crate) async fn issue(
     Ok(format!("{signed}.{index}"))
 }
 
-/// Creates the key for simple tokens after authentication was enabled. An administrator's first login may come when there is
-/// no quorum for that.
+/// Creates the key for simple tokens right after authentication was enabled. Creating it is a write, and the cluster may have no quorum
+/// when an administrator first logs in.
 pub(crate) async fn prepare_logins(keyspace: &Keyspace) {
     if keyspace.config.auth.jwt.is_none()
         && let Err(failure) = token_key(keyspace).await

@@ -1,8 +1,8 @@
 //! Hashes and checks passwords with bcrypt, which takes tens of milliseconds on purpose.
 //!
-//! Anyone can try to log in. So only a few threads do this work, and keyspaces take turns on them. Each IP address has
-//! only a few passwords in their queue. A client that sends thousands of logins delays the login of another client by
-//! only one of them, unless both have the same address and the same keyspace.
+//! Anyone can try to log in. So only a few threads do this work, and keyspaces share them fairly. Each IP address may have only a few
+//! passwords in the queue of these threads. A client that sends thousands of logins therefore delays another client's login by only one
+//! password check, unless both clients have the same address and the same keyspace.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -16,13 +16,13 @@ use tokio::sync::oneshot;
 
 use crate::budget::{Address, lock};
 use crate::failure::Failure;
-use crate::pool::{Party, Slots};
+use crate::pool::{Slots, TenantId};
 
 /// bcrypt ignores the rest of a longer password.
 const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The address of a client, and its keyspace.
-pub(crate) type Sender = (Address, Party);
+pub(crate) type Sender = (Address, TenantId);
 
 /// Hashes and checks passwords on a limited number of threads.
 pub struct Passwords {
@@ -30,13 +30,13 @@ pub struct Passwords {
     cost_max: u32,
     thread_count: usize,
     threads: Arc<Slots>,
-    /// The places that each address has in the queue of `threads`.
+    /// For each address, a semaphore that limits its number of entries in the queue of `threads`.
     places: Mutex<BTreeMap<Address, Weak<Slots>>>,
     waiting: Gauge,
 }
 
 impl Passwords {
-    /// One keyspace can use `threads`. There is another thread for the others.
+    /// One keyspace can use up to `threads` threads. One additional thread stays available for other keyspaces.
     pub(super) fn new(cost: u32, cost_max: u32, threads: NonZeroUsize, waiting: Gauge) -> Self {
         let thread_count = threads.get();
         let threads = Slots::new(thread_count, thread_count + 1, waiting.clone());
@@ -64,14 +64,14 @@ impl Passwords {
         self.run(from, move || Self::hash_here(&password, cost)).await?
     }
 
-    /// Computes that hash on this thread.
+    /// Hashes a password on the calling thread. Returns the hash, encoded in base64.
     pub fn hash_here(password: &str, cost: u32) -> Result<String, Failure> {
         let hash = bcrypt::hash_with_result(password, cost);
         let hash = hash.map_err(|error| Failure::internal(format!("bcrypt: {error}")))?;
         Ok(base64::prelude::BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
     }
 
-    /// Whether the password has this hash. No password has a malformed hash.
+    /// Returns whether the password matches the hash. A malformed hash matches no password.
     pub(crate) async fn verify(
         &self,
         from: Sender,
@@ -84,14 +84,15 @@ impl Passwords {
         Ok(self.run(from, verify).await?.unwrap_or(false))
     }
 
-    /// The threads for large reads are not suitable: they get no CPU time while the node is busy.
+    /// Runs `work` on a new thread, once a slot is free. The pool for large reads is not suitable, because its threads get no CPU time
+    /// while the node is busy.
     async fn run<T: Send + 'static>(
         &self,
-        (address, party): Sender,
+        (address, tenant_id): Sender,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let _place = self.places_of(address).acquire(party).await;
-        let slot = self.threads.acquire(party).await;
+        let _place = self.places_of(address).acquire(tenant_id).await;
+        let slot = self.threads.acquire(tenant_id).await;
         let (sender, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name("bcrypt".to_owned()).spawn(move || {
             // Sending fails if the client has disconnected.

@@ -13,7 +13,8 @@ use crate::failure::Failure;
 /// The content of a token. Numbers may have fractions, and times are seconds since 1970.
 #[derive(Debug, Deserialize)]
 pub(super) struct Claims {
-    /// The alias protects `default` from verifiers that ignore the keyspace, such as etcd: they find no user.
+    /// Tokens of other keyspaces than `default` use the alias. So a verifier that ignores the keyspace, such as etcd, finds no user in
+    /// them, and does not accept them for `default`.
     #[serde(alias = "keyspace_username")]
     pub(super) username: String,
     revision: f64,

@@ -1,8 +1,8 @@
 //! Memory for the responses of large reads.
 //!
-//! The size of a response is unknown before it is read. So a [`Meter`] reserves memory while the read proceeds. If there
-//! is none, the read continues without keeping the keys, only to find the size. It then waits for this amount, and starts
-//! again. So no read waits while it holds memory or a thread.
+//! The size of a response is unknown before it is read. So a [`Meter`] reserves memory while the read proceeds. If no memory is free, the
+//! read continues without keeping the keys, only to find the size. It then waits for this amount, and starts again. So no read waits while
+//! it holds memory or a thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,8 @@ impl Meter {
         !self.is_refused
     }
 
-    /// Reserves all that the read has kept, because it is going to wait. If this returns false, the read must drop its keys.
+    /// Reserves memory for all keys that the read has kept so far. Call it before the read waits. If it returns false, the read must drop
+    /// its keys.
     pub(crate) fn reserve_kept(&mut self, account: &Arc<Account>) -> bool {
         let reserved = self.reservation.as_ref().map_or(0, Reservation::bytes);
         let missing = self.needed_bytes.saturating_sub(reserved);
@@ -64,12 +65,12 @@ impl Meter {
         self.needed_bytes > STEP_BYTES
     }
 
-    /// Whether the read has not kept all keys. It must then [wait](Meter::wait).
+    /// Whether the read had to drop keys for lack of memory. It must then [wait](Meter::wait), and start again.
     pub(crate) fn is_refused(&self) -> bool {
         self.is_refused
     }
 
-    /// Keeps the memory of a complete read until its encoded response was sent.
+    /// Attaches the reservation of a finished read to its encoded response, so that the memory counts until the response is sent.
     pub(crate) fn hold(self, response: Bytes) -> Bytes {
         match self.reservation {
             Some(reservation) => reservation.hold(response),

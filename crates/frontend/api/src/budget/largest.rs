@@ -1,7 +1,7 @@
 //! The order in which connections are closed when memory or file descriptors run out.
 //!
-//! The keyspace that holds the most loses a connection, and there the IP address that holds the most. So a keyspace that
-//! holds less than an equal share is never affected, however many connections others open.
+//! The next connection to close belongs to the keyspace that uses the most, and within that keyspace to the IP address that uses the most.
+//! So a keyspace that uses less than an equal share is never affected, however many connections other keyspaces open.
 //!
 //! Source: *longest queue drop* (Suter, Lakshman, Stiliadis and Choudhury, INFOCOM 1998, §3).
 
@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use super::{Address, Owner};
 
-/// What one connection holds.
+/// One connection, with the amount of memory or file descriptors that it uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Holder {
-    /// Among the connections of one owner, the highest rank goes first, and of equal ones the highest index.
+    /// Among the connections of one owner, the one with the highest rank is closed first. The highest index breaks ties.
     pub(super) rank: u64,
     pub(super) index: usize,
     pub(super) amount: u64,

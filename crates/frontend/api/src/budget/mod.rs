@@ -10,8 +10,8 @@
 //!
 //! Rule 2 also applies when the node runs out of file descriptors. Each connection then counts as one.
 //!
-//! A connection counts for the first keyspace of whose [`Tenant`] it has made a call. Until then it is a *stranger*, and all
-//! strangers count as one keyspace. So a client cannot make another keyspace look large.
+//! A connection counts for the first keyspace in which it makes a call as that keyspace's [`Tenant`]. Until then it is *unauthenticated*,
+//! and all unauthenticated connections together count as one keyspace. So a client cannot make another keyspace look large.
 //!
 //! INVARIANT: `used` is the sum of the charges on all accounts that are not closed. A closed account no longer counts,
 //! because its thread is about to free its memory.
@@ -68,12 +68,12 @@ pub(crate) type Address = Option<IpAddr>;
 /// The keyspace and the address that a connection counts for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Owner {
-    /// The id of the tenant, or [`STRANGERS`].
+    /// The id of the tenant, or [`UNAUTHENTICATED_CLIENTS`].
     tenant: u64,
     address: Address,
 }
 
-const STRANGERS: u64 = 0;
+const UNAUTHENTICATED_CLIENTS: u64 = 0;
 
 /// The limit for the memory of all clients, and the accounts that count against it.
 pub struct Budget {
@@ -112,7 +112,7 @@ pub struct Charge {
     bytes: usize,
 }
 
-/// A message that holds `T` until its last byte was sent.
+/// A message together with a guard, such as a charge, that is dropped when the last byte of the message has been sent.
 pub(crate) struct Held<T>(pub(crate) Bytes, pub(crate) T);
 
 impl<T> AsRef<[u8]> for Held<T> {
@@ -180,7 +180,8 @@ impl Budget {
         lock(&self.accounts).by_id.values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Reservations end here, and rule 2 frees memory down to here, because it visits all accounts.
+    /// The soft limit. Reservations are granted up to this amount, and rule 2 frees memory down to it. The gap to the hard limit keeps rule
+    /// 2 from running often, because each run visits all accounts.
     fn comfortable_bytes(&self) -> i64 {
         self.limit_bytes - self.limit_bytes / 16
     }
@@ -193,8 +194,10 @@ impl Budget {
         let holders = open.map(|(index, account)| {
             let owner = account.owner();
             let amount = account.open_bytes();
-            // Every client is a stranger for a moment, so old strangers go first. Of other equal connections, the newest does.
-            let age = if owner.tenant == STRANGERS { newest - account.id + 1 } else { 1 };
+            // Every connection is unauthenticated at first, so old unauthenticated connections are closed before new ones. Among other
+            // connections of equal size, the newest is closed first.
+            let age =
+                if owner.tenant == UNAUTHENTICATED_CLIENTS { newest - account.id + 1 } else { 1 };
             (owner, Holder { rank: amount.saturating_mul(age), index, amount })
         });
         holders.collect::<Largest>().map(move |index| Arc::clone(&accounts[index]))
@@ -230,7 +233,8 @@ impl Budget {
         }
     }
 
-    /// Closes `count` connections by rule 2, the oldest of an owner first. Those that are being closed already count.
+    /// Closes `count` connections by rule 2, beginning with the oldest connection of an owner. Connections that are already being closed
+    /// are subtracted from `count`.
     pub fn free_descriptors(&self, count: usize) {
         let mut accounts = self.all_accounts();
         accounts.retain(|account| account.task.get().is_some_and(|task| !task.is_finished()));
@@ -271,7 +275,7 @@ impl Account {
         self.bytes.load(Relaxed) & CLOSED != 0
     }
 
-    /// Whether any memory counts for it.
+    /// Whether any memory is charged to this account.
     pub(crate) fn is_in_use(&self) -> bool {
         self.open_bytes() > 0
     }
@@ -282,7 +286,8 @@ impl Account {
         Charge { account: Arc::clone(self), bytes }
     }
 
-    /// Runs a parser that may need `bytes`, if the budget has space for them. Returns its result with a charge for what that really holds.
+    /// Charges `bytes`, the most that a parser may need, and runs the parser. Returns its result, and a charge for the memory that the
+    /// result really uses.
     ///
     /// # Errors
     /// If the account is closed, for example because of this charge.
@@ -300,13 +305,13 @@ impl Account {
         Ok((parsed, charge))
     }
 
-    /// Charges for a message as long as any part of it exists.
+    /// Returns the message with a charge attached, which lasts until the last slice of the message is dropped.
     pub fn hold(self: &Arc<Self>, message: Bytes) -> Bytes {
         let charge = self.charge(message.len() + MESSAGE_BYTES);
         Bytes::from_owner(Held(message, charge))
     }
 
-    /// The budget against which it counts.
+    /// The budget to which this account belongs.
     pub fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
@@ -318,21 +323,24 @@ impl Account {
         }
     }
 
-    /// The tenant that the connection counts for, unless it is a stranger.
+    /// The tenant that the connection counts for, unless its client is unauthenticated.
     pub fn tenant(&self) -> Option<&Arc<Tenant>> {
         self.tenant.get()
     }
 
-    /// The client has made a call of this tenant. Only the first one counts.
+    /// Assigns the connection to a tenant, after a call as that tenant. Does nothing if the connection already has a tenant.
     pub fn belongs_to(&self, tenant: &Arc<Tenant>) {
         self.tenant.get_or_init(|| Arc::clone(tenant));
     }
 
     fn owner(&self) -> Owner {
-        Owner { tenant: self.tenant().map_or(STRANGERS, |one| one.id), address: self.address() }
+        Owner {
+            tenant: self.tenant().map_or(UNAUTHENTICATED_CLIENTS, |one| one.id),
+            address: self.address(),
+        }
     }
 
-    /// What counts for the budget.
+    /// The bytes of this account that count against the budget: 0 once the account is closed.
     fn open_bytes(&self) -> u64 {
         Some(self.bytes.load(Relaxed)).filter(|bytes| bytes & CLOSED == 0).unwrap_or(0)
     }
@@ -348,7 +356,7 @@ impl Account {
         }
     }
 
-    /// Ends the connection. Returns the bytes that it held, unless it was closed before.
+    /// Closes the connection. Returns the bytes that it held, or `None` if it was already closed.
     pub(crate) fn close(&self) -> Option<u64> {
         let bytes = Some(self.bytes.fetch_or(CLOSED, Relaxed)).filter(|all| all & CLOSED == 0)?;
         self.budget.used.dec_by(signed(bytes));
@@ -452,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn old_strangers_are_closed_before_a_new_one() {
+    fn old_unauthenticated_clients_are_closed_before_a_new_one() {
         let budget = budget(64 * MIB);
         let _idle: Vec<_> = (0..63).map(|_| budget.open(host(1)).charge(MIB)).collect();
         assert!(!budget.open(host(1)).charge(4 * MIB).account.is_closed());

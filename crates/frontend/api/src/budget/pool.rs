@@ -1,10 +1,13 @@
-//! Memory that is reserved before it is allocated. There is one pool for responses and events, and one for requests. So a call
-//! that holds its request can wait for its response without a deadlock.
+//! Pools of memory that is reserved before it is allocated. There is one pool for responses and events, and one for requests. So a call
+//! that holds the memory of its request can wait for the memory of its response without a deadlock.
 //!
-//! A client must not keep a reservation from others for long. While one waits, the server closes a connection
+//! A client must not block the reservations of other clients for long. While a reservation waits, the server closes a connection in two
+//! cases:
 //!
-//! - if it hardly moves the messages for which it holds memory, unless it belongs to another keyspace that holds little;
-//! - if the waiting one has been the next for [`PATIENCE_CHECKS`], and would still hold less than the owner of this connection.
+//! - The connection is too slow to send or receive the messages for which it holds memory. It is spared if it belongs to a different
+//!   keyspace than the waiting reservation, and that keyspace holds little.
+//! - The reservation has been first in the queue for [`PATIENCE_CHECKS`] checks, and even with it, its owner would hold less than the owner
+//!   of the connection.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,7 +22,7 @@ use super::queue::{Queue, Waiting};
 use super::{Account, Budget, Charge, Held, Owner, lock, signed};
 use crate::failure::Failure;
 
-/// The number of checks for which the next reservation waits for clients that hold more.
+/// After this many checks, the first reservation in the queue stops waiting for clients that hold more: their connections are closed.
 const PATIENCE_CHECKS: u32 = 4;
 
 /// A keyspace with less than this fraction of a pool never loses a connection to the reservations of other keyspaces.
@@ -41,20 +44,20 @@ type Granted = (Arc<Account>, oneshot::Sender<Reservation>);
 pub(super) struct Pool {
     pub(super) limit_bytes: usize,
     queue: Mutex<Queue<Granted>>,
-    /// The number of the next reservation at the last check, and for how many checks it has been the next.
+    /// The number of the reservation that was first in the queue at the last check, and for how many checks it has been first.
     blocked: Mutex<(u64, u32)>,
     pub(super) waiting: Gauge,
 }
 
-/// The reservations of a connection, and how fast its client moves the messages for which they are.
+/// The reserved memory of a connection, and the data that shows whether its client transfers messages too slowly.
 #[derive(Default)]
 pub(super) struct Holdings {
     bytes: [AtomicUsize; 2],
-    /// The number of reservations that wait for the client.
+    /// The number of reservations whose message the client is still sending or receiving.
     in_transit: AtomicUsize,
-    /// The bytes that it has sent and received since the last check.
+    /// The bytes that the client has sent and received since the last check.
     moved_bytes: AtomicU64,
-    /// Whether it has had such reservations all the time since the last check.
+    /// Whether `in_transit` has been above 0 all the time since the last check.
     was_behind: AtomicBool,
 }
 
@@ -95,8 +98,8 @@ impl Budget {
 
     /// Whether a reservation fits. `uncharged` bytes were reserved, but do not count for an account yet.
     ///
-    /// If connections and calls have used up the budget, each keyspace still gets one reservation at a time. That closes
-    /// connections of the largest keyspace.
+    /// If connections and calls have used up the budget, each keyspace still gets one reservation at a time. If that exceeds the budget,
+    /// connections of the largest keyspace are closed.
     fn fits(
         &self,
         (purpose, queue): (Use, &Queue<Granted>),
@@ -109,7 +112,7 @@ impl Budget {
             && (is_free || queue.held(owner).0 == 0)
     }
 
-    /// Passes as much memory as possible on to the reservations that wait.
+    /// Grants waiting reservations, in the order of the queue, as long as they fit.
     fn grant(&self, purpose: Use, mut queue: MutexGuard<'_, Queue<Granted>>) {
         let mut granted = Vec::new();
         let mut uncharged = 0;
@@ -121,7 +124,7 @@ impl Budget {
             granted.extend(queue.remove(owner, number).map(|waiting| (owner, waiting)));
         }
         self.pool(purpose).waiting.set(signed(queue.waiting));
-        // A reservation that its call no longer takes is dropped, which needs the lock.
+        // Unlock before sending. If a call has stopped waiting, its reservation is dropped here, and dropping takes the lock.
         drop(queue);
         for (owner, Waiting { bytes, value: (account, sender), .. }) in granted {
             let mut reservation = Reservation::of(&account, purpose, owner);
@@ -130,8 +133,8 @@ impl Budget {
         }
     }
 
-    /// Closes the connections that keep memory from others. A client is slow if it has moved less than
-    /// `bytes_min` since the last call.
+    /// Closes the connections that block waiting reservations. A client is slow if it has transferred less than `bytes_min` since the last
+    /// call of this function.
     pub fn close_slow_clients(&self, bytes_min: u64) {
         if self.pools.iter().all(|pool| lock(&pool.queue).reserved_bytes == 0) {
             return;
@@ -191,7 +194,8 @@ impl Account {
         self.budget.pool(purpose).limit_bytes
     }
 
-    /// Waits for a reservation, or for the whole pool if that is less. The caller must not hold another one of this pool.
+    /// Waits until `bytes` are reserved, or the whole pool if that is smaller. The caller must not hold another reservation of this pool,
+    /// because that could deadlock.
     pub(crate) async fn reserve(self: &Arc<Self>, purpose: Use, bytes: usize) -> Reservation {
         let budget = &*self.budget;
         let owner = self.owner();
@@ -246,7 +250,7 @@ impl Reservation {
         self.charge.set(bytes);
     }
 
-    /// Reserves more, if this needs no wait, and does not take the turn of another client.
+    /// Tries to reserve `more` bytes without waiting. Returns false if they do not fit, or if a waiting reservation has priority.
     pub(crate) fn try_grow(&mut self, more: usize) -> bool {
         let Account { budget, .. } = &*self.charge.account;
         let mut queue = lock(&budget.pool(self.purpose).queue);
@@ -282,7 +286,8 @@ impl Reservation {
         part
     }
 
-    /// Sets whether the memory is free only when the client has sent or received a message.
+    /// Sets whether this memory is released only when the client has finished sending or receiving a message. Only such reservations can
+    /// make a client count as slow.
     pub(crate) fn set_in_transit(&mut self, is_in_transit: bool) {
         let holdings = &self.charge.account.holdings;
         match (std::mem::replace(&mut self.is_in_transit, is_in_transit), is_in_transit) {
@@ -294,7 +299,7 @@ impl Reservation {
         }
     }
 
-    /// Reduces the reservation to the size of an encoded response, and keeps it until this was sent.
+    /// Shrinks the reservation to the size of an encoded response, and attaches it to the response until that has been sent.
     pub(crate) fn hold(mut self, response: Bytes) -> Bytes {
         self.shrink_to(response.len());
         if self.bytes == 0 {

@@ -1,10 +1,10 @@
 //! Decides which reservation is granted next. It has no locks and no clock.
 //!
-//! The next one is that of the keyspace that holds the least *with* this reservation, and within the keyspace that of the
-//! address that then holds the least (*max-min fairness*). The reservations of one address keep their order.
+//! The queue chooses the keyspace that would hold the least memory *after* the grant, and within that keyspace the address that would hold
+//! the least (*max-min fairness*). The reservations of one address are granted in order.
 //!
-//! A client with many reservations that are a little smaller would then always be first. So if a keyspace or an address holds
-//! nothing, its reservation counts for less by all that others have received since its last turn.
+//! With only this rule, a client with many slightly smaller reservations would starve a larger one. So reservations age: if a keyspace or
+//! an address holds nothing, the bytes granted to others since its last grant are subtracted from the size of its reservation.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,7 @@ use super::{Address, Owner};
 
 /// A reservation that waits.
 pub(super) struct Waiting<T> {
-    /// Identifies it.
+    /// Identifies the reservation. Later reservations have higher numbers.
     pub(super) number: u64,
     pub(super) bytes: usize,
     pub(super) value: T,
@@ -20,7 +20,7 @@ pub(super) struct Waiting<T> {
 
 struct Client<T> {
     reserved_bytes: usize,
-    /// [`Queue::granted_bytes`] after its last turn, or when it has arrived.
+    /// The value of [`Queue::granted_bytes`] after this client's last grant, or when it joined the queue.
     served_at: usize,
     waiting: VecDeque<Waiting<T>>,
 }
@@ -53,7 +53,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// What the keyspace of an owner holds, and what its address holds there.
+    /// Returns the bytes that the owner's keyspace has reserved, and the bytes that the owner's address has reserved in that keyspace.
     pub(super) fn held(&self, owner: Owner) -> (usize, usize) {
         self.keyspaces.get(&owner.tenant).map_or((0, 0), |keyspace| {
             let client = keyspace.clients.get(&owner.address);
@@ -119,7 +119,8 @@ impl<T> Queue<T> {
         })
     }
 
-    /// The reservation with the lowest rank is next. An owner that holds nothing gains what others have received meanwhile.
+    /// Returns the rank of a reservation of `bytes`. The lowest rank is granted next. If the owner holds nothing, the rank falls by the
+    /// bytes granted to others since `served_at`.
     fn rank(&self, reserved_bytes: usize, served_at: usize, bytes: usize) -> usize {
         match reserved_bytes {
             0 => bytes.saturating_sub(self.granted_bytes.wrapping_sub(served_at)),
@@ -127,7 +128,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Whether `owner` may take `bytes` more without taking the turn of a reservation that waits.
+    /// Whether `owner` may reserve `bytes` more without overtaking a waiting reservation that has priority.
     pub(super) fn is_first(&self, owner: Owner, bytes: usize) -> bool {
         let Some((next, waiting)) = self.next() else { return true };
         let own = self.held(owner);

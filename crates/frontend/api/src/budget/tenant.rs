@@ -11,14 +11,14 @@ pub struct Tenant {
     pub(crate) budget: Arc<Budget>,
     /// The name of the keyspace.
     pub name: String,
-    /// Never 0, which stands for strangers.
+    /// Never 0, which stands for unauthenticated clients.
     pub(super) id: u64,
     /// The number of its watches.
     pub(crate) watches: AtomicUsize,
     streams: AtomicUsize,
     /// The rate limit for the calls that this node passes on to the source of the keyspace.
     pub(crate) source_rate: node::Rate,
-    /// The same for calls that may be those of strangers.
+    /// A separate rate limit for such calls from clients that may be unauthenticated.
     pub(crate) unchecked_source_rate: node::Rate,
 }
 

@@ -9,10 +9,10 @@ use crate::failure::Failure;
 use crate::read_index::linearizable_view;
 
 impl Context {
-    /// The members of this cluster, without a check of the caller.
+    /// Returns the members of this cluster. Does not check the permissions of the caller.
     ///
-    /// Some clients replace their endpoints by the URLs in this list. If the address selects the keyspace, the URLs of the
-    /// members would lead them to `default`. So they receive the URL that they have used instead.
+    /// Some clients replace their endpoints by the URLs in this list. If the host name that a client has used selects its keyspace, the
+    /// real URLs of the members would lead it to `default`. So such a client receives the URL that it has used for every member.
     pub(crate) async fn members(
         &self,
         request: pb::MemberListRequest,

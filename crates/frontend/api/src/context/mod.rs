@@ -1,4 +1,4 @@
-//! What a handler knows about its call, and what it may do with it.
+//! The context of a running call: its state, and the operations that its handler can use.
 //!
 //! All calls go through the same steps, in the order of etcd: select the keyspace, check the restrictions for learners
 //! and for clients that require a leader, and read the message. At the end of a call, its duration and status are
@@ -47,24 +47,25 @@ pub struct Context {
     pub keyspace: Rc<Keyspace>,
     /// The name of the keyspace, if this node has no replica of it, or the call has a `gate`. Then `keyspace` is the catalog.
     remote: Option<String>,
-    /// The way to the source, if the keyspace has followed one at the beginning of the call.
+    /// The gate that forwards the call to a source, if the keyspace was following a source when the call began.
     gate: Option<Rc<SourceGate>>,
     /// The host that the client has used, if it selects the keyspace and the call lists the members.
     pub(crate) keyspace_host: Option<String>,
     /// The method.
     pub call: Call,
     client: Rc<Client>,
-    /// The credentials and wishes of the client.
+    /// The credentials and options that the client has sent.
     pub options: CallOptions,
     /// The record for the audit log, if the call is administrative.
     audit: RefCell<Option<Box<AuditRecord>>>,
-    /// Who makes the call, and where its time goes.
+    /// The requester of the call, and the time that the call has spent in each phase.
     pub(crate) record: CallRecord,
     /// The memory of the only request message.
     charge: RefCell<Charge>,
-    /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the node.
+    /// When the call began, or when it passed the rate limit. The wait for the rate limit is excluded from the duration of the call,
+    /// because it says nothing about the health of the node.
     pub(crate) began: Cell<Instant>,
-    /// When a request has first failed in a way that allows a repeat.
+    /// When a request of this call first failed with a retryable error.
     failed_at: Cell<Option<Instant>>,
     pub(crate) admitted: RefCell<Admitted>,
     /// An upper bound for the staleness of the response.
@@ -72,12 +73,14 @@ pub struct Context {
     is_finished: Cell<bool>,
     /// What the forwarding node has added. Empty for the call of a local client.
     pub(crate) attempt: Attempt,
-    /// Whether a call that waits in a queue would find its entry again at another node, and whether it has gone there.
+    /// `is_resumable`: whether another node could continue this call. A call that waits for a lock or an election must be able to find its
+    /// key there. `is_handed_over`: whether the call has been left to another node.
     pub is_resumable: Cell<bool>,
     pub(crate) is_handed_over: Cell<bool>,
 }
 
-/// The keyspace in which a call runs, if its client has selected this one.
+/// Returns the keyspace in which a call runs, given the keyspace that its client has selected. Administrative calls may run in the catalog
+/// instead. Fails if a tenant makes a call that concerns the whole cluster.
 fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Failure> {
     if call.describes_clients() && selected == DEFAULT_KEYSPACE {
         Ok(Cow::Borrowed(SYSTEM_KEYSPACE))
@@ -92,7 +95,7 @@ fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Fail
     }
 }
 
-/// The name of the keyspace of a call, if it is not open yet. Or why the head of the call is invalid.
+/// The name of the keyspace that must be opened for a call, or `None` if it is already open. An error if the head of the call is invalid.
 pub(crate) type ToOpen = Result<Option<String>, Failure>;
 
 impl Context {
@@ -115,7 +118,7 @@ impl Context {
         };
         let host = || String::from_utf8_lossy(host.unwrap_or_default()).into_owned();
         let (mut options, name) = match (selected, options) {
-            // Its reads would silently return the present.
+            // A transaction does not support `quorate-time`. Without this error, its reads would silently return current data.
             (_, Ok(options)) if call == Call::Txn && options.time_ms.is_some() => {
                 let text =
                     "quorate-time: a transaction needs revisions: ask for one with RevisionAt";
@@ -135,7 +138,7 @@ impl Context {
         let began = Instant::now();
         let context = Rc::new(Context {
             api: Rc::clone(api),
-            // After an error the call only reports it, so it never uses this keyspace.
+            // The catalog is a placeholder: either `prepare` opens the real keyspace, or the call only reports its error.
             keyspace: open.unwrap_or_else(|| Rc::clone(api.keyspaces.catalog())),
             remote: None,
             gate: None,
@@ -169,12 +172,16 @@ impl Context {
         self.check_restrictions().await
     }
 
-    /// Finds out what serves the call: the source of its keyspace, the replica of this node, or another node.
+    /// Decides what serves the call, and records that in the context. The first case that applies wins:
+    ///
+    /// 1. The keyspace follows a source. The call goes through its gate, because the local copy may lag behind.
+    /// 2. This node has a replica. The call runs in it.
+    /// 3. Another node has a replica. The call is forwarded, unless it has been forwarded already, or concerns the whole cluster.
     async fn locate(&mut self, name: String) -> Result<(), Failure> {
         let api = Rc::clone(&self.api);
         let system = api.keyspaces.catalog();
         if self.client.is_forwarded && self.find_gate(&name)?.is_some() {
-            // The other node may know of a takeover that this one has not heard of.
+            // The forwarding node may already know of a cutover that this node has not applied yet. So catch up with the catalog first.
             linearizable_view(system).await.map_err(|_| Error::NoReplica)?;
             api.gates.refresh(system)?;
         }
@@ -184,7 +191,7 @@ impl Context {
         let mut opened = Err(Error::NoReplica.into());
         if gate.is_none() && !is_elsewhere {
             opened = Box::pin(api.keyspaces.open(&name)).await;
-            // This may have brought the catalog up to date. No client must read a copy.
+            // Opening may have updated the catalog, so look for a gate again. Clients must not read a keyspace that still follows a source.
             api.gates.refresh(system)?;
             gate = self.find_gate(&name)?;
         }
@@ -199,7 +206,8 @@ impl Context {
             opened = Err(Error::NoReplica.into());
         }
         match opened {
-            // The catalog has the administrators of `default`, and some of these calls concern this very node.
+            // Run the call in the catalog instead of forwarding it. The catalog can authenticate the administrators of `default`, and some
+            // of these calls concern this particular node.
             Err(_) if self.call.concerns_cluster() => {}
             Err(failure) if self.may_forward(&failure) => self.remote = Some(name),
             opened => self.keyspace = opened?,
@@ -207,7 +215,7 @@ impl Context {
         Ok(())
     }
 
-    /// The gate through which the call must go. A node itself reads the copy.
+    /// Returns the gate through which the call must go to a source, if any. A node's own calls read the local copy instead.
     fn find_gate(&self, name: &str) -> Result<Option<Rc<SourceGate>>, Error> {
         let gate = self.api.gates.get(self.api.keyspaces.catalog(), name)?;
         Ok(if gate.is_some() && !self.client.is_node && goes_to_source(self.call) {
@@ -217,7 +225,7 @@ impl Context {
         })
     }
 
-    /// This call, for the source of its keyspace.
+    /// Returns a handle that makes this call at the source, if the keyspace follows one.
     pub(crate) fn at_source(&self) -> Option<SourceCall<'_>> {
         Some(SourceCall { context: self, gate: self.gate.as_deref()? })
     }
@@ -241,7 +249,7 @@ impl Context {
         }
     }
 
-    /// Names what the call waits for next.
+    /// Sets the phase to which the next wait of the call is attributed.
     pub(crate) fn enter(&self, phase: Phase) {
         self.record.phases.enter(phase);
     }
@@ -285,16 +293,17 @@ impl Context {
         self.call.may_wait() && !(self.call == Call::LeaseKeepAlive && self.client.is_forwarded)
     }
 
-    /// The failure of a call that has not ended when this node stops. The node that has forwarded it may continue it elsewhere.
+    /// Returns the failure for a call that is still running when this node stops. If the call was forwarded and can be retried or resumed,
+    /// the failure tells the forwarding node to continue it elsewhere.
     pub(crate) fn stopped(&self) -> Failure {
-        if self.client.is_forwarded && (self.call.is_repeatable() || self.is_resumable.get()) {
+        if self.client.is_forwarded && (self.call.is_retryable() || self.is_resumable.get()) {
             self.is_handed_over.set(true);
             return Failure::of_refusal(Refusal::Absent);
         }
         Failure::from(Error::Stopped).after_other_steps()
     }
 
-    /// Whether another node continues this call, which must therefore keep its entry in a queue.
+    /// Whether another node continues this call. The call must then leave its key in the queue of its lock or election.
     pub(crate) fn is_handed_over(&self) -> bool {
         self.is_handed_over.get()
     }
@@ -317,20 +326,21 @@ impl Context {
         all.is_ok_and(|all| all.iter().any(|&other| other != node.member_id()))
     }
 
-    /// Returns true after a pause, if a request that has failed like this should be sent again.
-    pub(crate) async fn pause_before_repeat(&self, failure: &Failure) -> bool {
+    /// Decides whether to retry a request after `failure`. If so, sleeps for the backoff and returns true. Only a change of the leader is
+    /// retried, and only for a limited time.
+    pub(crate) async fn pause_before_retry(&self, failure: &Failure) -> bool {
         let error = Error::LeaderChanged;
         if !failure.is(error.clone()) {
             return false;
         }
-        // A stream or a lock may have failed long before this request.
+        // A stream or a lock call can run for a long time, so an earlier failure does not count against the time limit of this request.
         let failed_at = match self.failed_at.get() {
             Some(first) if !self.may_wait() => first,
             _ => Instant::now(),
         };
         self.failed_at.set(Some(failed_at));
         let Some(pause) =
-            routing::repeat_after(&error, failed_at.elapsed(), self.api.config.election_timeout)
+            routing::retry_after(&error, failed_at.elapsed(), self.api.config.election_timeout)
         else {
             return false;
         };
@@ -344,7 +354,7 @@ impl Context {
         failure.is_no_replica() && !self.client.is_forwarded
     }
 
-    /// This call, for another node that serves its keyspace.
+    /// Describes this call for forwarding to another node that serves its keyspace.
     pub(crate) fn outgoing(&self) -> Outgoing<'_> {
         let name = self.remote.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name());
         let left = |timeout: Duration| timeout.saturating_sub(self.began.get().elapsed());
@@ -358,7 +368,7 @@ impl Context {
         }
     }
 
-    /// Lets another node answer a request, and returns the encoded response.
+    /// Forwards a request to the source of the keyspace or to another node, and returns the encoded response.
     pub(crate) async fn forward(
         &self,
         outgoing: &Outgoing<'_>,
@@ -384,7 +394,8 @@ impl Context {
         Ok(response)
     }
 
-    /// A response of another node to `Status`, with the id of this one. Operators use this call to identify an endpoint.
+    /// Puts this node's member id and learner flag into another node's response to `Status`, because operators use this call to identify an
+    /// endpoint.
     fn with_own_id(&self, response: &Bytes) -> Result<Bytes, Failure> {
         let mut status: proto::etcdserverpb::StatusResponse = decode_response(response)?;
         let own = self.keyspace.raft_status();
@@ -499,7 +510,7 @@ impl Context {
         if failed.is_none() {
             self.record.count_written();
         }
-        // In contrast to the log, this list includes the wait for a rate limit or another node.
+        // Unlike the log of slow requests, the list of slow calls includes the time spent waiting for a rate limit or another node.
         let is_slow = self.record.phases.elapsed(now) > self.api.config.slow_request;
         if is_slow && !self.may_wait() && !self.call.is_extension() {
             self.record.note_slow(&self.api.attribution, &self.client.account, now, failed);
@@ -507,7 +518,7 @@ impl Context {
         self.api.metrics.handled(self.call, failed, took);
         let is_of_local_client = !self.client.is_forwarded && !self.client.is_node;
         if is_of_local_client && !self.call.may_wait() && !self.call.is_extension() {
-            // A client with a short timeout disconnects before the call fails.
+            // A late cancellation counts as an error, because a client with a short timeout disconnects before the call itself fails.
             let is_late = took > self.api.config.slow_request;
             let is_error =
                 |one: &Failure| one.is_of_server() || (one.code == Code::Canceled && is_late);
@@ -524,13 +535,13 @@ impl Context {
         if let Some(failure) = failed
             && matches!(failure.code, Code::Internal | Code::DataLoss)
         {
-            // The message may repeat what the client has sent.
+            // Truncate the message, because it may quote what the client has sent.
             let error: String = failure.message.chars().take(1000).collect();
             let path = self.call.path();
             let peer = self.peer();
             tracing::warn!(path, %peer, code = ?failure.code, error, "call failed");
         }
-        // Only the node with the replica knows whether a call has waited for a rate limit.
+        // A forwarded call is not logged here: only the serving node knows whether it was slow because of a rate limit.
         let may_wait = self.may_wait() || self.remote.is_some();
         if took > self.api.config.slow_request && !may_wait {
             self.report_slow(took, failed);
@@ -573,7 +584,7 @@ impl Context {
         self.remote.is_some()
     }
 
-    /// Sets the memory of the request for which the call has no reservation.
+    /// Sets the charge for the part of the request's memory that no reservation covers.
     pub(crate) fn charge_request(&self, bytes: usize) {
         self.charge.borrow_mut().set(bytes);
     }

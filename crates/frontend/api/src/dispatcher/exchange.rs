@@ -61,7 +61,7 @@ impl Requests for OneRequest {
     }
 }
 
-/// The requests of a watch: its creation, and then one for its progress after each notification.
+/// The requests of a watch: first the create request, then one progress request each time `wants_progress` is notified.
 pub(super) struct WatchRequests {
     pub(super) creation: OneRequest,
     pub(super) wants_progress: Rc<Notify>,
@@ -180,7 +180,7 @@ pub(super) async fn decode_response<A: Message + Default + 'static>(
         return crate::message::decode_response(&message);
     }
     let account = &dispatcher.client.account;
-    // The keys of the result share the buffer of the message, so that buffer keeps the charge for as long as they exist.
+    // The decoded keys point into the buffer of the message. Attaching the charge to that buffer keeps it for as long as any key exists.
     let charge = Arc::new(Mutex::new(account.charge(0)));
     let message = Bytes::from_owner(Held(message, Arc::clone(&charge)));
     let work = move || {
@@ -199,8 +199,8 @@ pub(super) struct Responses {
 }
 
 impl Responses {
-    /// The call gets its own task. Otherwise it would hold up the queues for memory and for the rate limit while its frontend does
-    /// not read.
+    /// Starts the call in a task of its own. If the frontend polled it instead, a frontend that stops reading would block the queues for
+    /// memory and for the rate limit.
     pub(super) fn start(
         dispatcher: &Dispatcher,
         call: PendingCall,
@@ -221,7 +221,7 @@ impl Responses {
     /// Waits for the next response. After the end of the call, it always returns the same failure.
     pub(super) async fn next<A: Message + Default + 'static>(&mut self) -> Result<A, Failure> {
         let response = decode_response(&self.dispatcher, self.outbox.first().await?).await?;
-        // The response has remained in the queue so far, because the caller may drop this future.
+        // Remove the response only now, so that it is not lost if the caller drops this future during decoding.
         self.outbox.pop();
         Ok(response)
     }

@@ -1,9 +1,9 @@
 //! Typed calls, for frontends whose clients do not speak etcd's protocol.
 //!
-//! A [`Dispatcher`] encodes each request, and runs it as a [`PendingCall`], like a call with gRPC. The limits for size and
-//! memory measure the encoding, and a node without a replica forwards it. So a typed call needs it anyway.
+//! A [`Dispatcher`] encodes each request, and runs it as a [`PendingCall`], like a gRPC call. A typed call needs the encoding anyway: the
+//! limits for size and memory measure it, and a node without a replica forwards it.
 //!
-//! INVARIANT: A dispatcher calls no handler and no node itself. So it cannot skip a check, and it gets each new one.
+//! INVARIANT: A dispatcher never calls a handler or the node directly. So it cannot skip a check, and new checks apply to it automatically.
 //!
 //! Caveat: A typed call copies its request and its response once more than a call with gRPC.
 
@@ -251,7 +251,7 @@ impl Api {
     /// If the keyspace does not exist, or is not available.
     pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
         match self.keyspaces.open(name).await {
-            // Its copy is being replaced. The source checks the caller.
+            // The keyspace follows a source, and its local copy is being replaced. The source authenticates the caller.
             Err(_) if self.passes_on(name) => Ok(false),
             Err(failure) if failure.is_no_replica() => {
                 Ok(Dispatcher::of_node(self, name).auth_status().await?.enabled)
@@ -279,7 +279,8 @@ impl Watch {
         self.responses.next().await
     }
 
-    /// Asks for a response without events, up to whose revision the watch has delivered all. As in etcd, a watch that is behind sends none.
+    /// Requests a progress notification: a response without events, which says that all events up to its revision were delivered. As in
+    /// etcd, a watch that is behind sends none.
     pub fn request_progress(&self) {
         self.wants_progress.notify_one();
     }

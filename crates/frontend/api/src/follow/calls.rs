@@ -1,4 +1,5 @@
-//! Makes the calls of clients at the source. Their messages are not decoded, but count against the memory budget and the rate limit.
+//! Forwards the calls of clients to the source that their keyspace follows. The messages are not decoded, but they count against the memory
+//! budget and the rate limit.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -40,7 +41,7 @@ fn kind_of(call: Call, request: &Bytes) -> Result<CallKind, Failure> {
         Alarm if decode::<AlarmRequest>(request.clone())?.action() == AlarmAction::Get => {
             CallKind::Read
         }
-        _ if call.is_repeatable() => CallKind::Read,
+        _ if call.is_retryable() => CallKind::Read,
         _ => CallKind::Administration,
     })
 }
@@ -52,7 +53,7 @@ pub(crate) struct SourceCall<'a> {
 }
 
 impl SourceCall<'_> {
-    /// etcd ignores headers that it does not know, so such a read would silently return the present.
+    /// Refuses a call with `quorate-time`. etcd ignores unknown headers, so the source would silently return current data.
     pub(crate) fn check(options: &CallOptions) -> Result<(), Failure> {
         if options.time_ms.is_some() {
             let text =
@@ -66,12 +67,13 @@ impl SourceCall<'_> {
         &self.gate.observer.tenant
     }
 
-    /// Whether the source has accepted a call of this connection. Only the source can tell a user from a stranger.
+    /// Whether the source has already accepted a call of this connection. Only the source can authenticate the client.
     pub(crate) fn is_of_tenant(&self) -> bool {
         self.context.client().account.tenant().is_some_and(|own| Arc::ptr_eq(own, self.tenant()))
     }
 
-    /// Whether a success of this call proves that it is the tenant's. Some versions of etcd serve all other calls to anyone.
+    /// Whether a success of this call proves that the client belongs to the tenant. Only some methods prove it, because some versions of
+    /// etcd serve the others without authentication.
     fn is_checked(&self) -> bool {
         use Call::{Authenticate, DeleteRange, Put, Range, Txn};
         let call = self.context.call;
@@ -88,8 +90,10 @@ impl SourceCall<'_> {
         }
     }
 
-    /// Passes a call through the gate, within the rate limit. The call of an unknown client counts only once the source has accepted it,
-    /// so a stranger cannot use up the limit.
+    /// Passes a call through the gate, within the rate limit. Returns `None` if the local keyspace must serve the call instead.
+    ///
+    /// The call of a client that is not authenticated yet is charged only after the source has accepted it. So an unauthenticated client
+    /// cannot use up the limit.
     async fn pass<T>(
         &self,
         kind: CallKind,
@@ -125,7 +129,8 @@ impl SourceCall<'_> {
         self.context.options.token.as_deref()
     }
 
-    /// A member without a leader must refuse the call, because the client cannot choose another one.
+    /// Returns the head of the call for the source. It requires a leader: a member of the source without one must refuse the call, because
+    /// the client cannot choose another member.
     pub(crate) fn head(&self, credentials: Credentials) -> Head {
         let fencing_tokens = self.context.options.fencing_tokens.clone();
         Head { fencing_tokens, ..Head::new(self.context.call.path(), credentials) }
@@ -142,7 +147,7 @@ impl SourceCall<'_> {
         Ok(connection.call(head, request.clone()))
     }
 
-    /// Waits until the client can take a response. The source keeps sending meanwhile.
+    /// Waits until the client can take a response. The source keeps sending meanwhile, so its flow-control window is charged to the client.
     pub(crate) async fn writable(&self, out: &dyn ResponseStream) {
         let charged = async {
             let _window = self.context.client().account.charge(WINDOW_BYTES as usize);
@@ -178,7 +183,7 @@ impl SourceCall<'_> {
         Ok(responses.next().await?.map(|response| meter.hold(response)))
     }
 
-    /// Makes a call with one response. Returns `None` if the keyspace must serve it.
+    /// Makes a unary call at the source, and returns the response. Returns `None` if the local keyspace must serve the call instead.
     pub(crate) async fn exchange(&self, request: &Bytes) -> Result<Option<Bytes>, Failure> {
         let context = self.context;
         let kind = kind_of(context.call, request)?;
@@ -201,7 +206,8 @@ impl SourceCall<'_> {
         let Some(response) = self.pass(kind, request, send).await? else {
             return Ok(None);
         };
-        // The source has checked the caller, but its members would lead the client back to it.
+        // The source has checked the caller. Return the members of this cluster, because those of the source would lead the client back
+        // there.
         if context.call == Call::MemberList {
             let header = source::decode_header(&response)?;
             let own = context.members(decode(request.clone())?).await?;
@@ -213,13 +219,14 @@ impl SourceCall<'_> {
         Ok(Some(response))
     }
 
-    /// Makes a call with a stream of responses. Returns false if the keyspace must serve it.
+    /// Makes a call with a stream of responses at the source. Returns false if the local keyspace must serve the call instead.
     pub(crate) async fn stream(
         &self,
         request: &Bytes,
         open: OpenStream<'_>,
     ) -> Result<bool, Failure> {
-        // An observer begins with the current leader, so it can begin again. Other streams end at the source, like a write.
+        // `Observe` can be restarted, because it begins with the current leader of the election. Other streams must finish at the source,
+        // so the gate treats them like writes.
         let is_observer = self.context.call == Call::Observe;
         let has_sent = Cell::new(false);
         let send = async |connection: &Rc<dyn Connection>, credentials| {

@@ -1,6 +1,6 @@
 //! Keeps the credentials of this cluster's administrators away from a source, which a tenant may run (M11).
 //!
-//! An administrator needs only one wrong option to send them: `--user root --keyspace NAME` logs in to that keyspace.
+//! One wrong option is enough for an administrator to send them by mistake: `--user root --keyspace NAME` logs in to that keyspace.
 
 use bytes::Bytes;
 use catalog::DEFAULT_KEYSPACE;
@@ -13,12 +13,13 @@ use crate::failure::Failure;
 use crate::forward::{Outgoing, Route, Target};
 use crate::message::decode;
 
-/// The users of the source of `default` are the administrators. And a client that may not reach the catalog must not test passwords there.
+/// Whether a login must be checked for the credentials of an administrator. There are two exceptions. The users of the source of `default`
+/// are the administrators themselves. And a client that may not reach the catalog must not be able to test passwords against it.
 fn may_be_mistaken(context: &Context, keyspace: &str) -> bool {
     keyspace != DEFAULT_KEYSPACE && context.client().selector.may_administer()
 }
 
-/// Refuses the name and the password of an administrator, unless the copy shows that the source has the same ones.
+/// Refuses a login with the name and password of an administrator, unless the local copy shows that the source has the same credentials.
 pub(super) async fn check_login(
     context: &Context,
     keyspace: &str,
@@ -35,11 +36,11 @@ pub(super) async fn check_login(
         Err(error) => return Err(error.into()),
     };
     let account = &context.client().account;
-    let sender = (account.address(), context.api.party_of(account));
+    let sender = (account.address(), context.api.tenant_id_of(account));
     if !catalog.authenticator.passwords.verify(sender, password, hash).await? {
         return Ok(());
     }
-    // The client gets the error of the copy, which is also that of the source unless its users have just changed.
+    // Try the login against the local copy. Its error is the one that the source would return, unless the users there have just changed.
     let node = context.api.own_client();
     let outgoing = Outgoing::new(&node, Target::Keyspace(keyspace), Call::Authenticate);
     Route::new(&context.api, &outgoing).exchange(request.clone()).await.map(drop)

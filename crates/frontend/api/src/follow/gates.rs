@@ -21,10 +21,10 @@ use crate::read_index::linearizable_view;
 
 pub(crate) type SourceGate = Gate<JobObserver>;
 
-/// Follows the record of one job for all calls of a thread.
+/// Watches the catalog record of one follow job, on behalf of all calls of a thread.
 pub(crate) struct JobObserver {
     catalog: Handle,
-    /// Its calls share their read indexes.
+    /// The catalog's keyspace on this thread. Reading through it lets concurrent calls share a read index.
     system: Rc<Keyspace>,
     job: u64,
     pub(super) tenant: Arc<Tenant>,
@@ -95,7 +95,7 @@ impl JobObserver {
 
 impl Observer for JobObserver {
     async fn confirm(&self) -> Result<Position, CallError> {
-        // A stream of keep-alives keeps its gate for ever, and this stage is the last one.
+        // Skip the read of the catalog, because this stage is final. A stream of keep-alives keeps using its gate even after the cutover.
         if let Some(last) = self.position.borrow().filter(|last| last.stage() == Stage::Retiring) {
             return Ok(last);
         }
@@ -107,7 +107,7 @@ impl Observer for JobObserver {
             };
             let error = Error::LeaderChanged;
             let waited = self.catalog.now() - began;
-            match node::routing::repeat_after(&error, waited, self.catalog.election_timeout()) {
+            match node::routing::retry_after(&error, waited, self.catalog.election_timeout()) {
                 Some(pause) if failure.is(error) => tokio::time::sleep(pause).await,
                 _ => {
                     let Failure { code, message, .. } = failure;
@@ -133,7 +133,7 @@ impl Observer for JobObserver {
 /// See the [module](self).
 #[derive(Default)]
 pub(crate) struct Gates {
-    /// The version of the catalog from which they are.
+    /// The version of the catalog from which the gates were built.
     version: Cell<u64>,
     by_keyspace: RefCell<HashMap<String, Rc<SourceGate>>>,
 }
@@ -151,7 +151,7 @@ impl Gates {
         Ok(self.by_keyspace.borrow().get(name).cloned())
     }
 
-    /// Reads the newest view of the catalog, which can be ahead of its published version.
+    /// Rebuilds the gates from the newest view of the catalog, which can be ahead of the catalog's published version.
     pub(crate) fn refresh(&self, system: &Rc<Keyspace>) -> Result<(), Error> {
         let view = system.node.view();
         let version = view.applied().index;

@@ -7,7 +7,7 @@
 //! | `calls` | the calls of clients at the source. `service::watch_source` has the watches |
 //! | `credentials` | what a source must not receive |
 //!
-//! To a call, the source is like another node with a replica. After the takeover, the call finds a real one in the usual way.
+//! A call treats the source like another node with a replica. After the cutover, it finds a real replica in the usual way.
 
 pub(crate) mod calls;
 pub(crate) mod credentials;

@@ -14,19 +14,19 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use super::pipes::{Kind, Pipes, Violation};
+use super::streams::{ForwardedStreams, Kind, Violation};
 use crate::api::Api;
 
 /// The size of a read. The thread does other work between two reads.
 const READ_BYTES: usize = 64 << 10;
 
-/// How often a connection is checked in each election timeout. Both sides count checks instead of time, so their own pause does
-/// not count against the other.
+/// How often a connection is checked in each election timeout. Both sides count checks instead of measuring time, so that a pause of the
+/// local process is not mistaken for silence of the peer.
 pub(super) const CHECKS_PER_TIMEOUT: u32 = 10;
 
-/// The numbers of election timeouts after which a silent connection is doubted, and after which it is closed. A write on it
-/// waits for as long as it would at a follower.
-const DOUBTED_AFTER_TIMEOUTS: u32 = 3;
+/// The numbers of election timeouts after which a silent connection becomes suspect, and after which it is closed. With the second limit, a
+/// forwarded write waits as long as it would at a follower.
+const SUSPECT_AFTER_TIMEOUTS: u32 = 3;
 const SILENT_TIMEOUTS_MAX: u32 = 8;
 
 /// The number of election timeouts after which a connection without calls is closed.
@@ -35,7 +35,8 @@ const IDLE_TIMEOUTS_MAX: u32 = 60;
 /// After a failed attempt to connect, calls fail at once for this time.
 const REDIAL_AFTER: Duration = Duration::from_millis(20);
 
-/// A call that could use another node waits for a new connection for this part of an election timeout, and these round trips.
+/// A call that could use another node waits for a new connection for at most `election timeout / PATIENCE_PER_TIMEOUT`, plus
+/// `PATIENCE_ROUND_TRIPS` round trips.
 const PATIENCE_PER_TIMEOUT: u32 = 5;
 const PATIENCE_ROUND_TRIPS: u32 = 5;
 
@@ -55,7 +56,7 @@ pub(crate) enum ConnectError {
 }
 
 /// A connection, or when and why the attempt to open it has failed.
-type Dialed = Result<Rc<Pipes>, (Instant, ConnectError)>;
+type Dialed = Result<Rc<ForwardedStreams>, (Instant, ConnectError)>;
 
 /// The connection to one node. A task of its own opens it, so that a call can give up without ending the attempt.
 #[derive(Default)]
@@ -72,17 +73,19 @@ struct Way {
 pub(super) struct Connections(RefCell<BTreeMap<u64, Rc<Way>>>);
 
 impl Api {
-    /// Returns the connection to a node, which may be this one, and opens it if necessary. Unless the call `insists` on this node, it
-    /// waits only briefly for that, and not at all after an attempt without an answer.
+    /// Returns the connection to a node, which may be the local node, and opens it if necessary.
+    ///
+    /// If `insists` is true, waits until the attempt to connect has ended. Otherwise waits only briefly, and not at all if the previous
+    /// attempt got no answer.
     pub(super) async fn connection(
         self: &Rc<Self>,
         own: &Handle,
         node: u64,
         insists: bool,
-    ) -> Result<Rc<Pipes>, ConnectError> {
+    ) -> Result<Rc<ForwardedStreams>, ConnectError> {
         let way = Rc::clone(self.forwarder.connections.0.borrow_mut().entry(node).or_default());
         match &*way.last.borrow() {
-            Some(Ok(pipes)) if !pipes.is_closing() => return Ok(Rc::clone(pipes)),
+            Some(Ok(streams)) if !streams.is_closing() => return Ok(Rc::clone(streams)),
             Some(Err((at, reason))) if at.elapsed() < REDIAL_AFTER => return Err(reason.clone()),
             _ => {}
         }
@@ -113,14 +116,18 @@ impl Api {
         last.expect("an attempt has ended").map_err(|(_, reason)| reason)
     }
 
-    async fn connect(self: &Rc<Self>, own: &Handle, node: u64) -> Result<Rc<Pipes>, ConnectError> {
-        let pipes = Pipes::new(false);
+    async fn connect(
+        self: &Rc<Self>,
+        own: &Handle,
+        node: u64,
+    ) -> Result<Rc<ForwardedStreams>, ConnectError> {
+        let streams = ForwardedStreams::new(false);
         let relay = relay_to(own, node).ok_or(ConnectError::Down)?;
         if node == own.member_id() {
             let (near, far) = tokio::io::duplex(READ_BYTES);
             (self.loopback)(Rc::clone(self), far);
-            spawn_local(forward_on(near, Rc::clone(&pipes), own.clone(), (node, relay)));
-            return Ok(pipes);
+            spawn_local(forward_on(near, Rc::clone(&streams), own.clone(), (node, relay)));
+            return Ok(streams);
         }
         let way_changes = async {
             while relay_to(own, node) == Some(relay) {
@@ -131,66 +138,67 @@ impl Api {
             stream = own.connect(node) => stream.map_err(|error| ConnectError::Io(Arc::new(error)))?,
             () = way_changes => return Err(ConnectError::RouteChanged),
         };
-        spawn_local(forward_on(stream, Rc::clone(&pipes), own.clone(), (node, relay)));
-        Ok(pipes)
+        spawn_local(forward_on(stream, Rc::clone(&streams), own.clone(), (node, relay)));
+        Ok(streams)
     }
 }
 
-/// The relay for a node, or 0 if it needs none. `None` if the node is down.
+/// Returns the id of the node that relays traffic to node `id`, or 0 if the link is direct. `None` if the node is down.
 fn relay_to(own: &Handle, id: u64) -> Option<u64> {
     let known =
         own.nodes().iter().find(|node| node.id == id && node.is_up()).map(|node| node.relay);
     known.or((id == own.member_id()).then_some(0))
 }
 
-/// Drives the forwarding side of a connection. A machine that fails or is cut off does not close its connections.
+/// Drives the forwarding side of a connection, and closes it when it is idle or silent. The check for silence is necessary because a
+/// machine that fails or is cut off does not close its connections.
 async fn forward_on(
     io: impl AsyncRead + AsyncWrite,
-    pipes: Rc<Pipes>,
+    streams: Rc<ForwardedStreams>,
     own: Handle,
     (node, relay): (u64, u64),
 ) {
     let mut idle_checks = 0;
     let check = |silent_checks| {
-        idle_checks = if pipes.is_idle() { idle_checks + 1 } else { 0 };
+        idle_checks = if streams.is_idle() { idle_checks + 1 } else { 0 };
         if relay_to(&own, node) != Some(relay)
-            || silent_checks >= DOUBTED_AFTER_TIMEOUTS * CHECKS_PER_TIMEOUT
+            || silent_checks >= SUSPECT_AFTER_TIMEOUTS * CHECKS_PER_TIMEOUT
         {
-            pipes.doubt();
+            streams.mark_suspect();
         }
         let idle_checks_max =
-            if pipes.is_closing() { 1 } else { IDLE_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT };
+            if streams.is_closing() { 1 } else { IDLE_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT };
         idle_checks < idle_checks_max && silent_checks < SILENT_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT
     };
     if let Err(error) =
-        drive(io, &pipes, own.election_timeout(), check, |_, _| Err(Violation)).await
+        drive(io, &streams, own.election_timeout(), check, |_, _| Err(Violation)).await
     {
         tracing::debug!(node = format_args!("{node:x}"), %error, "lost a connection for forwarded calls");
     }
 }
 
-/// Passes bytes between a connection and its pipes, until it fails or `check` returns false. `check` receives the number of
-/// checks since bytes have last arrived. For `opened`, see [`Pipes::receive`].
+/// Moves bytes between a connection and its forwarded streams, until the connection fails or `check` returns false. `check` runs
+/// periodically, and receives the number of checks since bytes last arrived. For `opened`, see [`ForwardedStreams::receive`].
 pub(super) async fn drive(
     io: impl AsyncRead + AsyncWrite,
-    pipes: &Pipes,
+    streams: &ForwardedStreams,
     election_timeout: Duration,
     mut check: impl FnMut(u32) -> bool,
     mut opened: impl FnMut(u64, &[u8]) -> Result<(), Violation>,
 ) -> io::Result<()> {
-    /// Also ends the calls if the task is aborted.
-    struct Guard<'a>(&'a Pipes);
+    /// Fails the calls of the connection when it is dropped, so also if the task is aborted.
+    struct Guard<'a>(&'a ForwardedStreams);
     impl Drop for Guard<'_> {
         fn drop(&mut self) {
             self.0.lose();
         }
     }
-    let _guard = Guard(pipes);
+    let _guard = Guard(streams);
     let silent_checks = Cell::new(0);
     let (mut reader, mut writer) = tokio::io::split(io);
     let write = async {
         loop {
-            writer.write_all(&poll_fn(|context| pipes.poll_output(context)).await).await?;
+            writer.write_all(&poll_fn(|context| streams.poll_output(context)).await).await?;
             writer.flush().await?;
         }
     };
@@ -203,7 +211,7 @@ pub(super) async fn drive(
                 return Ok(());
             }
             silent_checks.set(0);
-            pipes
+            streams
                 .receive(&mut input, &mut opened)
                 .map_err(|Violation| io::ErrorKind::InvalidData)?;
             if bytes >= READ_BYTES / 8 {
@@ -218,7 +226,7 @@ pub(super) async fn drive(
                 break;
             }
             if number == 0 {
-                pipes.signal(Kind::Ping);
+                streams.signal(Kind::Ping);
             }
         }
     };

@@ -5,7 +5,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | `pipes` | many calls on one connection, without blocking each other |
+//! | `streams` | many calls on one connection, without blocking each other |
 //! | `wire` | the head and the status of a call |
 //! | `connection` | opens, checks and closes connections |
 //! | `serve` | the side of the other node |
@@ -15,9 +15,9 @@
 //! forwarded one by one.
 
 mod connection;
-mod pipes;
 mod queries;
 mod serve;
+mod streams;
 pub(crate) mod wire;
 
 use std::cell::RefCell;
@@ -31,12 +31,12 @@ use bytes::Bytes;
 use catalog::SYSTEM_KEYSPACE;
 use keyspace::{Code, Error};
 use node::Handle;
-use node::routing::{self, Refusal, Search, Step};
+use node::routing::{self, Refusal, RouteStep, Search};
 use placement::Placement;
 use prost::Message;
 
-use self::pipes::{Arrived, Kind, Pipe};
 pub(crate) use self::queries::Queries;
+use self::streams::{Arrived, ForwardedStream, Kind};
 pub(crate) use self::wire::{Attempt, ForwardedClient};
 use self::wire::{Head, Status, micros};
 use crate::api::Api;
@@ -57,7 +57,7 @@ const PLACEMENTS_MAX: usize = 4096;
 pub enum Target<'a> {
     /// Any node that serves this keyspace.
     Keyspace(&'a str),
-    /// This node, in the catalog.
+    /// The node with this id. The call runs in its catalog.
     Node(u64),
 }
 
@@ -117,11 +117,11 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-/// What a frontend thread keeps for forwarding.
+/// The connections and cached placements with which a frontend thread forwards calls.
 #[derive(Default)]
 pub(crate) struct Forwarder {
     connections: connection::Connections,
-    /// The placements of keyspaces, and the version of the catalog from which they are.
+    /// The version of the catalog, and the placements of keyspaces that were read from that version.
     placements: RefCell<(u64, HashMap<String, Rc<Placement>>)>,
 }
 
@@ -167,10 +167,10 @@ impl Forwarder {
 
 /// A call at another node. Dropping it aborts the call.
 pub struct RemoteCall {
-    pipe: Pipe,
+    stream: ForwardedStream,
     account: Arc<Account>,
     usage: Option<Arc<Usage>>,
-    is_repeatable: bool,
+    is_retryable: bool,
 }
 
 /// The next step of a call at another node.
@@ -190,21 +190,21 @@ impl RemoteCall {
     pub fn send(&self, request: Bytes) {
         let [a, b, c, d] =
             u32::try_from(request.len()).expect("a request has a limit").to_be_bytes();
-        self.pipe.send(Kind::Data, &[0, a, b, c, d], request);
+        self.stream.send(Kind::Data, &[0, a, b, c, d], request);
     }
 
     /// Waits until few requests are queued.
     pub fn writable(&self) -> impl Future<Output = ()> {
-        poll_fn(|context| self.pipe.poll_writable(context))
+        poll_fn(|context| self.stream.poll_writable(context))
     }
 
-    /// Waits for the next step. The other node may send more only while this function waits.
+    /// Waits for the next event of the call. The serving node gets new flow-control credit only while this function waits.
     pub async fn receive(&self) -> Result<Received, Failure> {
-        let (status, is_last) = match poll_fn(|cx| self.pipe.poll_next(cx, self.is_repeatable))
+        let (status, is_last) = match poll_fn(|cx| self.stream.poll_next(cx, self.is_retryable))
             .await
         {
             Arrived::Message(message) => return Ok(Received::Message(message)),
-            Arrived::Lost if self.is_repeatable => return Ok(Received::Refused(Refusal::Absent)),
+            Arrived::Lost if self.is_retryable => return Ok(Received::Refused(Refusal::Absent)),
             Arrived::Lost | Arrived::Reset => return Err(Error::TimeoutDueToConnectionLost.into()),
             Arrived::Accept(status) => (status, false),
             Arrived::End(status) => (status, true),
@@ -253,7 +253,8 @@ impl<'a> Route<'a> {
         self.own.member_id()
     }
 
-    /// A node has refused the call. If it `has_served` the call for a while, the search begins again.
+    /// Records that a node has refused the call. If the node had been serving the call (`has_served`), the search and its time limit
+    /// restart.
     pub(crate) fn refused(&mut self, node: u64, refusal: Refusal, has_served: bool) {
         if has_served {
             self.search = Search::new(self.own.election_timeout());
@@ -262,16 +263,17 @@ impl<'a> Route<'a> {
         self.search.refused(node, refusal);
     }
 
-    /// The next node to ask, and whether to insist. `None` if no replica can be reached.
+    /// Returns the next node to try, and whether to insist: whether that node should keep the call even if its replica has no leader.
+    /// `None` if no replica can be reached.
     pub(crate) async fn next_node(&mut self) -> Result<Option<(u64, bool)>, Failure> {
         let name = self.outgoing.keyspace();
         let nearest = self.outgoing.options.staleness_max.is_some();
         loop {
             let candidates = self.api.forwarder.candidates(self.own, name, nearest)?;
             match self.search.next(self.began.elapsed(), &candidates) {
-                Step::Ask { node, insists } => return Ok(Some((node, insists))),
-                Step::Pause(pause) => tokio::time::sleep(pause).await,
-                Step::GiveUp => return Ok(None),
+                RouteStep::Ask { node, insists } => return Ok(Some((node, insists))),
+                RouteStep::Pause(pause) => tokio::time::sleep(pause).await,
+                RouteStep::GiveUp => return Ok(None),
             }
         }
     }
@@ -294,17 +296,17 @@ impl<'a> Route<'a> {
         node: u64,
         attempt: Attempt,
     ) -> Result<RemoteCall, connection::ConnectError> {
-        let pipes = self.api.connection(self.own, node, attempt.insists).await?;
+        let streams = self.api.connection(self.own, node, attempt.insists).await?;
         let outgoing = self.outgoing;
         let account = Arc::clone(&outgoing.client.account);
         let head = outgoing.head(attempt);
-        let pipe = pipes.open(outgoing.keyspace(), &account, head.encode_to_vec().into());
+        let stream = streams.open(outgoing.keyspace(), &account, head.encode_to_vec().into());
         self.api.metrics.forwarded_calls.inc();
         let usage = outgoing.client.tracker.find(outgoing.keyspace());
-        Ok(RemoteCall { pipe, account, usage, is_repeatable: outgoing.call.is_repeatable() })
+        Ok(RemoteCall { stream, account, usage, is_retryable: outgoing.call.is_retryable() })
     }
 
-    /// Sends the only request of the call to the next node that can be reached.
+    /// Sends the only request of the call to the next node that can be reached. Returns the id of that node, and the running call.
     pub async fn send(&mut self, request: &Bytes) -> Result<(u64, RemoteCall), Failure> {
         loop {
             let (node, insists) = match self.outgoing.target {
@@ -321,7 +323,7 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// A call for one node has no alternative.
+    /// Records a refusal, so that the search tries the next node. Fails if the call is addressed to one specific node.
     fn refused_or_fail(
         &mut self,
         node: u64,
@@ -356,8 +358,9 @@ impl<'a> Route<'a> {
                     Received::Message(response) => {
                         has_sent = true;
                         count_sent(response.len());
-                        // A snapshot that cannot continue elsewhere must outlast a short silence of its node.
-                        call.is_repeatable &= self.outgoing.call == Call::Observe;
+                        // After its first response, a stream such as a snapshot cannot move to another node. So it must not give up when
+                        // the connection becomes suspect.
+                        call.is_retryable &= self.outgoing.call == Call::Observe;
                         out.get_or_insert_with(open).send(response).await;
                     }
                     Received::Done(staleness) => return Ok(staleness),
@@ -371,7 +374,7 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// Makes a call with one request and one response. Returns that with its prefix, and its staleness.
+    /// Makes a call with one request and one response. Returns the response with its length prefix, and its staleness.
     pub(crate) async fn exchange(
         &mut self,
         request: Bytes,

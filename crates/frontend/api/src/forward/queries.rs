@@ -1,9 +1,9 @@
 //! Lets frontends answer each other's queries for data ranges, without the core threads of both nodes.
 //!
-//! This is only a shortcut. The core chooses the replica ([`Handle::answerer`]). A query that this replica does not answer at once, for any
-//! reason, goes to the core, which waits for lagging replicas and tries others.
+//! This is only a fast path. The core chooses the replica ([`Handle::answerer`]). If that replica does not answer a query at once, for any
+//! reason, the query falls back to the core, which waits for lagging replicas and tries others.
 //!
-//! A thread sends one batch of a keyspace to a peer at a time. The queries that arrive meanwhile share the next one.
+//! A thread has at most one batch in flight for each keyspace and peer. Queries that arrive meanwhile go into the next batch.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::task::{spawn_local, yield_now};
 
-use super::pipes::Arrived;
+use super::streams::Arrived;
 use super::wire::{DirectAnswer, DirectAnswers, DirectQuery, Head};
 use crate::api::Api;
 
@@ -27,19 +27,20 @@ use crate::api::Api;
 const BATCH_QUERIES_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// A batch waits for further queries as long as this many arrive at a time. A burst is divided among many peers.
+/// A batch keeps waiting for further queries as long as at least this many arrive at a time. The number is low, because a burst is divided
+/// among many peers.
 const BURST_MIN: usize = 2;
 
-/// A peer leaves the rest of a batch unanswered when its answers have this size. No single one may have twice as much.
+/// A peer leaves the rest of a batch unanswered when its answers reach this size. A single answer may be at most twice as large.
 const ANSWERS_BYTES_MAX: usize = 1 << 20;
 
-/// It lets other work run after each of these times.
+/// While a thread answers a batch, it yields to other tasks at this interval.
 const TURN: Duration = Duration::from_millis(1);
 
-/// A batch waits for this part of an election timeout, and for two round trips.
+/// The timeout of a batch is the election timeout divided by this number, plus two round trips.
 const PATIENCE_PER_TIMEOUT: u32 = 10;
 
-/// A query that gets no answer returns to its caller.
+/// Sends the answer to the caller of a query. Without an answer, the caller gets its query back, and passes it to the core.
 type Caller = oneshot::Sender<Result<Answer, Query>>;
 
 #[derive(Default)]
@@ -156,10 +157,10 @@ impl Queries {
 
     async fn exchange(&self, node: NodeId, head: &Head) -> Option<DirectAnswers> {
         let api = self.api.upgrade()?;
-        let pipes = api.connection(&api.keyspaces.catalog().node, node.0, false).await.ok()?;
-        let pipe =
-            pipes.open(&head.keyspace, &api.own_client().account, head.encode_to_vec().into());
-        let Arrived::End(answers) = poll_fn(|context| pipe.poll_next(context, true)).await else {
+        let streams = api.connection(&api.keyspaces.catalog().node, node.0, false).await.ok()?;
+        let stream =
+            streams.open(&head.keyspace, &api.own_client().account, head.encode_to_vec().into());
+        let Arrived::End(answers) = poll_fn(|context| stream.poll_next(context, true)).await else {
             return None;
         };
         // Decoding from a slice copies each value, so that a slow client does not keep the whole batch in memory.

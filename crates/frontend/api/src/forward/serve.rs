@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
 use super::connection::{CHECKS_PER_TIMEOUT, drive};
-use super::pipes::{Arrived, Kind, Pipe, Pipes, Violation};
+use super::streams::{Arrived, ForwardedStream, ForwardedStreams, Kind, Violation};
 use super::wire::{ForwardedClient, Head, Status, micros};
 use crate::call::{Call, CallHead, CallOptions, unknown};
 use crate::client::Client;
@@ -25,28 +25,28 @@ use crate::message::PREFIX_BYTES;
 use crate::protocol::{CALL_BYTES, Requests, Responder, ResponseStream};
 use crate::server::ApiServer;
 
-/// The number of election timeouts after which a silent connection is closed. The other node may only have paused.
+/// The number of election timeouts after which a silent connection is closed. It is high, because the forwarding node may only have paused.
 const SILENT_TIMEOUTS_MAX: u32 = 30;
 
 /// The serving side of a connection.
 struct Served {
     server: ApiServer,
-    pipes: Rc<Pipes>,
-    /// The recent clients by their descriptions, and whether each has begun a call since the last sweep.
+    streams: Rc<ForwardedStreams>,
+    /// The recent clients by their encoded descriptions, each with a flag that says whether it has begun a call since the last sweep.
     clients: RefCell<HashMap<Bytes, (Rc<Client>, bool)>>,
-    /// Notified while calls that may last for ever must continue at another node.
+    /// Notified when streams and waiting calls must move to another node, because this node stops or turns clients away.
     interruption: Rc<Notify>,
 }
 
 impl ApiServer {
-    /// Serves a connection on which another node forwards calls, until that node closes it. It does so after this node has begun
-    /// to stop.
+    /// Serves a connection on which another node forwards calls, until that node closes it. When this node begins to stop, it sends
+    /// `Closing`, so that the forwarding node closes the connection.
     pub async fn serve_node(self, io: impl AsyncRead + AsyncWrite) {
-        let pipes = Pipes::new(true);
+        let streams = ForwardedStreams::new(true);
         let timeout = self.api.config.election_timeout;
         let served = Served {
             server: self,
-            pipes,
+            streams,
             clients: RefCell::default(),
             interruption: Rc::default(),
         };
@@ -57,12 +57,12 @@ impl ApiServer {
         };
         let stop = async {
             let _ = served.server.api.drain.clone().wait_for(|drain| *drain).await;
-            served.pipes.signal(Kind::Closing);
+            served.streams.signal(Kind::Closing);
             served.interruption.notify_waiters();
             std::future::pending().await
         };
         let outcome = tokio::select! {
-            outcome = drive(io, &served.pipes, timeout, check, |id, head| served.open(id, head)) => outcome,
+            outcome = drive(io, &served.streams, timeout, check, |id, head| served.open(id, head)) => outcome,
             never = stop => never,
         };
         if let Err(error) = outcome {
@@ -88,7 +88,7 @@ impl Served {
             is_needed && !client.account.is_closed()
         });
         if has_closed {
-            self.pipes.abort_closed_accounts();
+            self.streams.abort_closed_accounts();
         }
     }
 
@@ -112,42 +112,47 @@ impl Served {
             return Ok(());
         }
         let client = self.client(&head.client)?;
-        let pipe = Rc::new(self.pipes.add(id, &head.keyspace, &client.account));
+        let stream = Rc::new(self.streams.add(id, &head.keyspace, &client.account));
         let interruption = Rc::clone(&self.interruption);
         let wants_tenant = head.wants_tenant;
         let begun = self.begin(&client, &mut head);
         let keyspace = head.keyspace;
-        let responder =
-            PipeResponder { pipe: Rc::clone(&pipe), client, keyspace, interruption, wants_tenant };
+        let responder = ForwardedResponder {
+            stream: Rc::clone(&stream),
+            client,
+            keyspace,
+            interruption,
+            wants_tenant,
+        };
         match begun {
             Err(failure) => responder.finish(Err(failure)),
             Ok(call) => {
                 let charge = responder.client.account.charge(charged_bytes);
                 let bytes_max = self.server.api.config.message_bytes_max();
-                let requests = PipeRequests { pipe: Rc::clone(&pipe), bytes_max };
+                let requests = ForwardedRequests { stream: Rc::clone(&stream), bytes_max };
                 let task = tokio::task::spawn_local(async move {
                     responder.finish(call.run(requests, &responder).await);
                     drop(charge);
                 });
-                pipe.served_by(task.abort_handle());
+                stream.served_by(task.abort_handle());
             }
         }
         Ok(())
     }
 
     fn answer(&self, id: u64, head: Head) {
-        let pipe =
-            Rc::new(self.pipes.add(id, &head.keyspace, &self.server.api.own_client().account));
+        let stream =
+            Rc::new(self.streams.add(id, &head.keyspace, &self.server.api.own_client().account));
         let catalog = Rc::clone(self.server.api.keyspaces.catalog());
-        let of_task = Rc::clone(&pipe);
+        let of_task = Rc::clone(&stream);
         let task = tokio::task::spawn_local(async move {
             of_task.send(Kind::End, &[], super::queries::answer(&catalog.node, head.queries).await);
         });
-        pipe.served_by(task.abort_handle());
+        stream.served_by(task.abort_handle());
     }
 
     fn begin(&self, client: &Rc<Client>, head: &mut Head) -> Result<PendingCall, Failure> {
-        // The status of a cluster must include a node that has trouble.
+        // The calls of other nodes are still served, because the status of the cluster must include a node that has trouble.
         if self.turns_clients_away() && !client.is_node {
             return Err(Error::NoReplica.into());
         }
@@ -171,28 +176,28 @@ impl Served {
     }
 }
 
-struct PipeRequests {
-    pipe: Rc<Pipe>,
+struct ForwardedRequests {
+    stream: Rc<ForwardedStream>,
     bytes_max: usize,
 }
 
-impl Requests for PipeRequests {
+impl Requests for ForwardedRequests {
     async fn next_size(&mut self) -> Result<Option<usize>, Failure> {
         let bytes =
-            poll_fn(|context| self.pipe.poll_len(context)).await.map(|len| len - PREFIX_BYTES);
-        // The other node may have a higher limit.
+            poll_fn(|context| self.stream.poll_len(context)).await.map(|len| len - PREFIX_BYTES);
+        // Check the size again, because the forwarding node may have a higher limit.
         if bytes > Some(self.bytes_max) { Err(Error::RequestTooLarge.into()) } else { Ok(bytes) }
     }
 
     fn set_reserved(&mut self, bytes: usize) {
-        self.pipe.set_reserved(bytes);
+        self.stream.set_reserved(bytes);
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
-        let pipe = &self.pipe;
-        let next = poll_fn(|context| match pipe.poll_len(context) {
+        let stream = &self.stream;
+        let next = poll_fn(|context| match stream.poll_len(context) {
             Poll::Ready(Some(len)) if len - PREFIX_BYTES > self.bytes_max => Poll::Ready(None),
-            _ => pipe.poll_next(context, false).map(Some),
+            _ => stream.poll_next(context, false).map(Some),
         });
         match next.await.ok_or(Error::RequestTooLarge)? {
             Arrived::Message(message) => Ok(Some(message.slice(PREFIX_BYTES..))),
@@ -206,15 +211,15 @@ impl Requests for PipeRequests {
     }
 }
 
-struct PipeResponder {
-    pipe: Rc<Pipe>,
+struct ForwardedResponder {
+    stream: Rc<ForwardedStream>,
     client: Rc<Client>,
     keyspace: String,
     interruption: Rc<Notify>,
     wants_tenant: bool,
 }
 
-impl PipeResponder {
+impl ForwardedResponder {
     fn send_status(&self, kind: Kind, status: Status) {
         let tenant = if self.wants_tenant { self.client.account.tenant() } else { None };
         let requester = self.client.tracker.find(&self.keyspace).map(|usage| usage.requester());
@@ -223,14 +228,14 @@ impl PipeResponder {
             user: requester.filter(|one| !one.user.is_empty()).map(|one| one.user.to_string()),
             ..status
         };
-        self.pipe.send(kind, &[], status.encode_to_vec().into());
+        self.stream.send(kind, &[], status.encode_to_vec().into());
     }
 
     fn finish(&self, outcome: Result<Reply, Failure>) {
         let status = match outcome {
             Ok(Reply { message, staleness }) => {
                 if let Some(message) = message {
-                    self.pipe.send(Kind::Data, &[], message);
+                    self.stream.send(Kind::Data, &[], message);
                 }
                 Status { staleness_us: staleness.map(micros), ..Status::default() }
             }
@@ -245,10 +250,10 @@ impl PipeResponder {
     }
 }
 
-impl Responder for PipeResponder {
+impl Responder for ForwardedResponder {
     fn open(&self) -> Rc<dyn ResponseStream> {
         self.send_status(Kind::Accept, Status::default());
-        Rc::<Pipe>::clone(&self.pipe)
+        Rc::<ForwardedStream>::clone(&self.stream)
     }
 
     fn interrupted(&self) -> impl Future<Output = ()> {
@@ -256,9 +261,9 @@ impl Responder for PipeResponder {
     }
 }
 
-impl ResponseStream for Pipe {
+impl ResponseStream for ForwardedStream {
     fn poll_writable(&self, context: &mut Context<'_>) -> Poll<()> {
-        Pipe::poll_writable(self, context)
+        ForwardedStream::poll_writable(self, context)
     }
 
     fn put(&self, first: Bytes, second: Option<Bytes>) {

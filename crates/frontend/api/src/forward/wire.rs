@@ -17,7 +17,7 @@ pub(crate) struct ForwardedClient {
     /// Whether the node itself makes the calls. They have all permissions.
     #[prost(bool, tag = "4")]
     pub(crate) is_node: bool,
-    /// Keyspaces from this id on are newer than its connection.
+    /// Keyspaces with this id or a higher one were created after the client connected.
     #[prost(uint64, tag = "5")]
     pub(crate) next_keyspace_id: u64,
     /// Identifies the connection in the whole cluster.
@@ -47,7 +47,7 @@ pub(super) struct Head {
     pub(super) require_leader: bool,
     #[prost(bool, tag = "9")]
     pub(super) wants_version: bool,
-    /// The forwarding node cannot check credentials, so it asks for which keyspace the connection counts.
+    /// Asks the serving node to return the tenant to which the connection belongs. The forwarding node cannot check credentials itself.
     #[prost(bool, tag = "10")]
     pub(super) wants_tenant: bool,
     #[prost(message, required, tag = "11")]
@@ -56,7 +56,7 @@ pub(super) struct Head {
     pub(super) time_ms: Option<u64>,
     #[prost(int64, repeated, tag = "13")]
     pub(super) fencing_tokens: Vec<i64>,
-    /// If there are any, the pipe has no call, and its `End` has [`DirectAnswers`].
+    /// If not empty, this forwarded stream carries a batch of queries instead of a call, and its `End` contains [`DirectAnswers`].
     #[prost(message, repeated, tag = "14")]
     pub(super) queries: Vec<DirectQuery>,
 }
@@ -86,10 +86,10 @@ pub(super) struct DirectAnswer {
 /// What the forwarding node adds to a call.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Attempt {
-    /// See [`node::routing::Step::Ask`].
+    /// See [`node::routing::RouteStep::Ask`].
     #[prost(bool, tag = "1")]
     pub(crate) insists: bool,
-    /// The number of watches that the stream continues. They are its first requests.
+    /// The number of existing watches that this stream takes over from another replica. They are sent as its first requests.
     #[prost(uint64, tag = "2")]
     pub(crate) watches: u64,
     /// See [`keyspace::watch::Bookmarks::next_id`].
@@ -116,7 +116,7 @@ pub(super) struct Status {
     pub(super) user: Option<String>,
 }
 
-/// Rounds up.
+/// Converts a duration to microseconds, rounding up.
 pub(super) fn micros(time: std::time::Duration) -> u64 {
     time.as_nanos().div_ceil(1000).try_into().unwrap_or(u64::MAX)
 }

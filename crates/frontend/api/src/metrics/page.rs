@@ -7,7 +7,7 @@ use super::StateNumbers;
 use crate::alarms::alarms;
 use crate::keyspace::Keyspace;
 
-/// The page `/metrics`. `keyspace` is `default`.
+/// Returns the text of the page `/metrics`. `keyspace` must be `default`.
 pub fn metrics_page(keyspace: &Keyspace) -> String {
     let view = keyspace.node.view();
     let node = keyspace.node.status();
@@ -16,7 +16,7 @@ pub fn metrics_page(keyspace: &Keyspace) -> String {
     let in_data_ranges = keyspace::split::Totals::of(&view).unwrap_or_default();
     let state = StateNumbers {
         checks: node.counts.hashes_computed,
-        damaged_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
+        corrupt_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
             as u64,
         has_corrupt_alarm: node.counts.ranges_unclear > 0
             || alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),

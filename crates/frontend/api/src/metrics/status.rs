@@ -20,7 +20,7 @@ pub(super) struct StatusGauges {
     keys: Gauge<u64, AtomicU64>,
     auth_revision: Gauge<u64, AtomicU64>,
     checks: Counter,
-    damaged_members: Gauge<u64, AtomicU64>,
+    corrupt_members: Gauge<u64, AtomicU64>,
     corrupt_alarm: Gauge,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct StateNumbers {
     pub(crate) keys: u64,
     pub(crate) auth_revision: u64,
     pub(crate) checks: u64,
-    pub(crate) damaged_members: u64,
+    pub(crate) corrupt_members: u64,
     pub(crate) has_corrupt_alarm: bool,
 }
 
@@ -94,9 +94,9 @@ impl StatusGauges {
                 "Corruption checks of any keyspace in which this node has taken part",
                 Counter::default(),
             ),
-            damaged_members: register(
+            corrupt_members: register(
                 r,
-                "quorate_damaged_members",
+                "quorate_corrupt_members",
                 "Replicas of any keyspace that had wrong data, and are not replaced yet",
                 Gauge::default(),
             ),
@@ -120,7 +120,7 @@ impl StatusGauges {
         self.keys.set(state.keys);
         self.auth_revision.set(state.auth_revision);
         self.checks.inner().store(state.checks, Ordering::Relaxed);
-        self.damaged_members.set(state.damaged_members);
+        self.corrupt_members.set(state.corrupt_members);
         self.corrupt_alarm.set(i64::from(state.has_corrupt_alarm));
     }
 }

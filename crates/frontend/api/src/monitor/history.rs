@@ -10,7 +10,7 @@ use proto::quoratepb::Point;
 pub(crate) const STEP_S: u64 = 2;
 /// About the number of points in a chart.
 const CHART_POINTS: u64 = 150;
-/// Four for each power of two, up to 2^32 microseconds.
+/// The number of buckets of the latency histogram: four for each power of two, up to 2^32 microseconds.
 const BUCKETS: usize = 128;
 
 /// A histogram of the calls since the last point.
@@ -70,7 +70,7 @@ impl History {
         Self { points: VecDeque::new(), points_max: retention.as_secs() / STEP_S }
     }
 
-    /// If the clock has gone back, a point replaces those that seem newer.
+    /// Appends points. If the clock has gone back, a new point replaces all points with the same or a later time.
     pub fn extend(&mut self, points: impl IntoIterator<Item = Point>) {
         for point in points {
             self.points.truncate(self.points.partition_point(|old| old.time_s < point.time_s));

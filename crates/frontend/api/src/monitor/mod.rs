@@ -1,4 +1,4 @@
-//! What a node remembers for the console. All of it is in bounded memory, so it needs neither a quorum nor a disk.
+//! The data that a node keeps for the console. It is in bounded memory, so it needs neither a quorum nor a disk.
 //!
 //! | part | content |
 //! |---|---|
@@ -16,7 +16,7 @@ use node::Handle;
 use self::history::{CallTimes, History, STEP_S};
 use self::samples::Samples;
 
-/// The parts, which all frontend threads share.
+/// The monitoring data of a node. All frontend threads share it.
 pub struct Monitor {
     pub(crate) calls: CallTimes,
     history: Mutex<History>,

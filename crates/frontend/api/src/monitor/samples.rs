@@ -1,8 +1,8 @@
 //! Samples the keys of calls.
 //!
-//! In each *slot* of time, every call of a keyspace is a sample at first. When the keyspace has too many, each pair becomes one
-//! sample with the weight of both, and the distance to the next sample doubles. So a quiet keyspace has exact figures next to a
-//! busy one, and a busy one rarely takes the lock.
+//! At the start of each time *slot*, every call of a keyspace is sampled. When the keyspace has too many samples, each pair is merged into
+//! one sample with the weight of both, and the *stride*, the mean number of calls between two samples, doubles. So a quiet keyspace has
+//! exact figures even next to a busy one, and a busy one rarely takes the lock.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +17,7 @@ pub const SLOT_S: u64 = 15;
 /// The maximum number of samples in each of the last two slots, and in an older one.
 const RECENT_SAMPLES_MAX: usize = 1024;
 const OLD_SAMPLES_MAX: usize = 256;
-/// The longest mean distance between two samples, and that for a keyspace that a crowded slot does not know.
+/// The largest stride, and the initial stride of a new keyspace in a slot that has already dropped keyspaces for lack of space.
 const STRIDE_MAX: u32 = 1024;
 const CROWDED_STRIDE: u32 = 64;
 /// The length at which keys are cut.
@@ -31,7 +31,8 @@ pub(crate) struct Countdown {
 }
 
 impl Countdown {
-    /// Counts a call. `sample` receives the weight, and returns the distance to the next sample.
+    /// Counts a call, and runs `sample` if a sample is due. `sample` receives its weight, which is the number of calls since the last
+    /// sample, and returns the number of calls until the next one.
     pub(crate) fn count(&self, sample: impl FnOnce(u32) -> u32) {
         self.calls.set(self.calls.get() + 1);
         if self.calls.get() >= self.due.get() {
@@ -45,7 +46,8 @@ pub fn sample(time_s: u64, key: &[u8], weight: u32) -> Sample {
     Sample { time_s, key: Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]), weight }
 }
 
-/// A random number. With fixed distances, a client with a short cycle of keys would show only some of them.
+/// Returns a random number below `limit`. Sampling is random, because a fixed stride would miss some keys of a client that cycles through a
+/// few keys.
 fn below(limit: u32) -> u32 {
     u32::try_from(RandomState::new().hash_one(()) % u64::from(limit.max(1))).unwrap_or(0)
 }
@@ -57,7 +59,8 @@ struct Sampled {
 }
 
 impl Sampled {
-    /// Keeps the sum of the weights, and the expected weight of each key.
+    /// Merges pairs of samples until at most `count_max` remain. This preserves the sum of the weights, and the expected weight of each
+    /// key.
     fn thin_to(&mut self, count_max: usize) {
         let merge = |pair: &[Sample]| {
             let weight = pair.iter().map(|one| one.weight).fold(0, u32::saturating_add);
@@ -110,7 +113,7 @@ impl Samples {
         Self { slots: VecDeque::new(), retention_s: retention.as_secs().max(SLOT_S) }
     }
 
-    /// Returns the distance to the next sample.
+    /// Stores a sample. Returns the number of calls until the next sample of this keyspace.
     pub(crate) fn add(&mut self, keyspace: u64, sample: Sample) -> u32 {
         let start_s = sample.time_s / SLOT_S * SLOT_S;
         // Another thread may just have begun the next slot.
@@ -139,7 +142,7 @@ impl Samples {
         1 + below(2 * sampled.stride - 1)
     }
 
-    /// About `count_max` samples from the slots since `start_s`. Half of them are from the last two.
+    /// Returns about `count_max` samples of a keyspace from the slots since `start_s`. Half of them are from the last two slots.
     pub fn of(&self, keyspace: u64, start_s: u64, count_max: usize) -> Vec<Sample> {
         let slots = self.slots.iter().filter(|slot| slot.start_s >= start_s);
         let mut all: Vec<_> =

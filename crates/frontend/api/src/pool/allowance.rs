@@ -1,4 +1,4 @@
-//! Limits a read on a frontend thread, for which all clients of this thread wait.
+//! Limits a read that runs on a frontend thread, because it blocks all other clients of that thread.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use mvcc::Monitor;
 /// The size of the rows that a read may visit.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Few small rows can take long, too, if the engine has to read large blocks for them.
+/// The time limit. Even a few small rows can take long, if the engine has to read large blocks for them.
 const TIME_MAX: Duration = Duration::from_millis(10);
 
-/// The number of rows between two looks at the clock.
+/// The clock is read once for this number of rows.
 const ROWS_PER_CLOCK: usize = 8;
 
 /// Interrupts a read that takes too many rows, bytes or milliseconds. It then begins again in the pool.

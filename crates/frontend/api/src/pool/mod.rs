@@ -23,14 +23,14 @@ use prometheus_client::registry::Registry;
 
 pub(crate) use allowance::Allowance;
 use running::RunningReads;
-pub use slots::{Party, Slot, Slots};
+pub use slots::{Slot, Slots, TenantId};
 
 use crate::failure::Failure;
 
-/// The number of large reads for each frontend thread that one keyspace can run while others have none.
+/// The number of shared slots for large reads, per frontend thread. One keyspace can use all of them while no other keyspace reads.
 const SHARED_READS: usize = 8;
 
-/// The same for the snapshots of a node. Backups have as many slots of their own.
+/// The number of shared slots for the snapshots of a node. Backups have a separate pool of the same size.
 const SHARED_SNAPSHOTS: usize = 4;
 
 /// The number of calls that read continuous backups at a time. Each can need the memory of two restores.
@@ -98,15 +98,16 @@ impl Pools {
         pools
     }
 
-    /// Reads `view` on another thread, when `party` has its turn.
+    /// Waits for a read slot for `tenant`, then takes a view with `view` and runs `work` with it on another thread. Fails if the node
+    /// cancels the read because it pins too much memory.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        party: Party,
+        tenant: TenantId,
         view: impl FnOnce() -> Result<View, Failure>,
         work: impl FnOnce(View) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let slot = self.reads.acquire(party).await;
-        let (cancel, view) = self.running.begin(party, &view()?);
+        let slot = self.reads.acquire(tenant).await;
+        let (cancel, view) = self.running.begin(tenant, &view()?);
         let result = run_blocking(move || {
             let _slot = slot;
             work(view)
@@ -116,13 +117,13 @@ impl Pools {
         result
     }
 
-    /// Runs `work` on another thread, when `party` has its turn. It cannot be ended, so its input must be limited.
+    /// Waits for a read slot for `tenant`, then runs `work` on another thread. The work cannot be cancelled, so its input must be bounded.
     pub async fn run<T: Send + 'static>(
         &self,
-        party: Party,
+        tenant: TenantId,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let slot = self.reads.acquire(party).await;
+        let slot = self.reads.acquire(tenant).await;
         run_blocking(move || {
             let _slot = slot;
             work()
@@ -132,18 +133,19 @@ impl Pools {
 
     /// Waits until the call of an administrator may use object stores.
     pub async fn archives(&self) -> Slot {
-        self.archives.acquire(Party::Default).await
+        self.archives.acquire(TenantId::Default).await
     }
 
-    /// Waits until a snapshot may begin. Only administrators get one of `default`, or ask through a node.
-    pub async fn snapshot(&self, party: Party, is_for_node: bool) -> Slot {
-        let is_backup = is_for_node || party == Party::Default;
+    /// Waits for a slot for a snapshot. A snapshot of `default`, or one that a node requests, uses the separate slots for backups, because
+    /// only administrators can cause it.
+    pub async fn snapshot(&self, tenant: TenantId, is_for_node: bool) -> Slot {
+        let is_backup = is_for_node || tenant == TenantId::Default;
         let slots = if is_backup { &self.backups } else { &self.snapshots };
-        slots.acquire(party).await
+        slots.acquire(tenant).await
     }
 }
 
-/// Runs `work` on a thread that may block, without waiting for a turn. Tenants must not be able to cause it.
+/// Runs `work` on a thread that may block, without waiting for a slot. Nothing limits such work, so tenants must not be able to trigger it.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -174,7 +176,7 @@ mod tests {
             ends.send(Instant::now() < deadline).unwrap();
         };
         tokio::select! {
-            _ = pools.read(Party::Tenant(2), || Ok(state.view()), endless) => unreachable!(),
+            _ = pools.read(TenantId::Keyspace(2), || Ok(state.view()), endless) => unreachable!(),
             _ = has_begun => {}
         }
         assert!(has_ended.await.unwrap());

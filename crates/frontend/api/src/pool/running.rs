@@ -1,10 +1,10 @@
 //! The long reads that are running, and the memory that their views pin.
 //!
-//! A view keeps its memtables in memory, also after a checkpoint has written them. So a tenant could pin one set of memtables after the
-//! other: it writes, begins a slow read, and writes again. The node therefore limits the *pinned* memory. Above that limit, the keyspace
-//! that pins the most loses its newest reads.
+//! A view keeps its memtables in memory, even after they have been flushed. So a tenant could pin one set of memtables after the other: it
+//! writes, begins a slow read, and writes again. The node therefore limits the *pinned* memory. Above that limit, it cancels the newest
+//! reads of the keyspace that pins the most.
 //!
-//! INVARIANT: The read that pins the most never ends in this way, unless the whole process lacks memory. Otherwise a keyspace with many writes
+//! INVARIANT: The read that pins the most is never cancelled, unless the whole process lacks memory. Otherwise a keyspace with many writes
 //! could never be hashed or saved.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +16,12 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::Party;
+use super::TenantId;
 use crate::budget::lock;
 use crate::failure::Failure;
 
-/// A read uses its first view all the time, and the view of a data range only until it takes the next ones.
+/// The number of views that are tracked for one read: its first view, which it uses until the end, and the newest ones. It drops the view
+/// of a data range when it takes the next views.
 const VIEWS_MAX: usize = 4;
 
 /// See the [module](self).
@@ -35,7 +36,7 @@ pub struct RunningReads {
 
 /// The monitor of a read. It exists as long as the views of that read.
 struct Read {
-    party: Party,
+    tenant: TenantId,
     views: Mutex<Vec<WeakView>>,
     cancellation: Arc<Cancellation>,
 }
@@ -55,7 +56,7 @@ impl Monitor for Read {
     }
 }
 
-/// Ends the reads of a view when it is dropped.
+/// Cancels the reads of a view when it is dropped.
 pub struct CancelOnDrop(Arc<Cancellation>);
 
 impl CancelOnDrop {
@@ -103,18 +104,18 @@ impl RunningReads {
             pinned_bytes: Gauge::default(),
             ended: Counter::default(),
         };
-        let help = "Memtables that a checkpoint has written, and that long reads keep in memory";
+        let help = "Memtables that a flush has written, and that long reads keep in memory";
         registry.register("quorate_pinned_memtable_bytes", help, reads.pinned_bytes.clone());
         let help = "Long reads that have ended because they kept too many memtables in memory";
         registry.register("quorate_pinning_reads_ended", help, reads.ended.clone());
         reads
     }
 
-    /// Returns the view with which the read must work.
-    pub fn begin(&self, party: Party, view: &View) -> (CancelOnDrop, View) {
+    /// Registers a long read. Returns a guard that cancels the read when dropped, and the monitored view that the read must use.
+    pub fn begin(&self, tenant: TenantId, view: &View) -> (CancelOnDrop, View) {
         let cancellation = Arc::<Cancellation>::default();
         let read = Arc::new(Read {
-            party,
+            tenant,
             views: Mutex::default(),
             cancellation: Arc::clone(&cancellation),
         });
@@ -124,7 +125,8 @@ impl RunningReads {
         (CancelOnDrop(cancellation), view.monitored(read))
     }
 
-    /// Ends reads until the others are within the limit. If the process `lacks_memory`, all of them together must be.
+    /// Cancels reads until the pinned memory is within the limit. The memory of the read that pins the most is exempt, unless the process
+    /// `lacks_memory`.
     pub(crate) fn enforce_limit(&self, lacks_memory: bool) {
         let reads: Vec<_> = lock(&self.reads).iter().filter_map(Weak::upgrade).collect();
         let mut all: Vec<_> = reads.into_iter().map(Pinning::of).collect();
@@ -140,14 +142,15 @@ impl RunningReads {
         }
         all.retain(|one| !one.memtables.is_empty());
         while bytes_of(&all) > self.pinned_bytes_max {
-            let mut by_party = BTreeMap::<Party, Vec<&Pinning>>::new();
+            let mut by_tenant = BTreeMap::<TenantId, Vec<&Pinning>>::new();
             for one in &all {
-                by_party.entry(one.read.party).or_default().push(one);
+                by_tenant.entry(one.read.tenant).or_default().push(one);
             }
-            let largest = by_party.into_iter().max_by_key(|(_, own)| bytes_of(own.iter().copied()));
-            let (party, _) = largest.expect("some read pins memory");
-            let newest = all.iter().rposition(|one| one.read.party == party);
-            all.remove(newest.expect("the party has a read")).read.cancellation.cancel();
+            let largest =
+                by_tenant.into_iter().max_by_key(|(_, own)| bytes_of(own.iter().copied()));
+            let (tenant, _) = largest.expect("some read pins memory");
+            let newest = all.iter().rposition(|one| one.read.tenant == tenant);
+            all.remove(newest.expect("the tenant has a read")).read.cancellation.cancel();
             self.ended.inc();
         }
     }
@@ -162,7 +165,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Writes a memtable of this size, and begins two reads before its checkpoint.
+    /// Writes a memtable of this size, and begins two reads before its flush.
     fn pin(reads: &RunningReads, keyspace: u64, bytes: usize) -> [(CancelOnDrop, View); 2] {
         let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
         let revision = state.view().revision().next();
@@ -170,11 +173,11 @@ mod tests {
         let changes = vec![Change { key: record.key(), record: Some(record), position: 0 }];
         let commit = Some(Arc::new(Commit::new(revision, changes)));
         state.apply(Batch { index: 1, term: 1, commit, ..Batch::default() });
-        // The second read is that of a split keyspace, which begins at its root.
-        let root = State::open(Arc::new(MemEngine::new())).unwrap();
-        let (cancel, of_root) = reads.begin(Party::Tenant(keyspace), &root.view());
-        let split = (cancel, state.view().monitored_like(&of_root));
-        let both = [reads.begin(Party::Tenant(keyspace), &state.view()), split];
+        // The second read is that of a split keyspace, which begins at its sequencer.
+        let sequencer = State::open(Arc::new(MemEngine::new())).unwrap();
+        let (cancel, of_sequencer) = reads.begin(TenantId::Keyspace(keyspace), &sequencer.view());
+        let split = (cancel, state.view().monitored_like(&of_sequencer));
+        let both = [reads.begin(TenantId::Keyspace(keyspace), &state.view()), split];
         let done = state.freeze().unwrap().run().unwrap();
         drop(state.finish(done));
         both

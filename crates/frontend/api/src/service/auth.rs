@@ -20,7 +20,8 @@ pub(crate) async fn authenticate(
 ) -> Result<pb::AuthenticateResponse, Failure> {
     context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
     let keyspace = &context.keyspace;
-    // An administrator must be able to see the status without a quorum. Calls that need one check the user again.
+    // Skip the linearizable read, because an administrator must be able to log in and see the status without a quorum. Calls that need a
+    // quorum check the user again.
     let needs_no_quorum = keyspace.is_catalog() && !keyspace.has_leader();
     let view =
         if needs_no_quorum { keyspace.node.view() } else { linearizable_view(keyspace).await? };
@@ -55,7 +56,7 @@ pub(crate) async fn user_add(
     }
 }
 
-/// Without a password, the request may contain its hash.
+/// Changes the password of a user. If the request has no password, it may contain a hash instead.
 pub(crate) async fn user_change_password(
     context: Rc<Context>,
     mut request: pb::AuthUserChangePasswordRequest,
@@ -83,5 +84,5 @@ pub async fn hash(context: &Context, password: String) -> Result<String, Failure
 }
 
 fn sender(context: &Context) -> auth::Sender {
-    (context.client().account.address(), context.keyspace.party())
+    (context.client().account.address(), context.keyspace.tenant_id())
 }

@@ -18,10 +18,10 @@ use crate::budget::Meter;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// A large row counts once more for each of these numbers of bytes.
+/// A row counts as one row, plus one for each multiple of this size.
 const ROW_BYTES: usize = 1 << 10;
 
-/// A write that returns at most this many keys needs no preview. It is like a read without a reservation.
+/// A write that returns at most this many keys needs no preview, because its response is small enough to need no reservation.
 const RETURNED_KEYS_UNRESERVED: usize = 2;
 
 /// Counts the rows that a view has visited against the rate limit, even if their read was cancelled.
@@ -39,12 +39,12 @@ impl Monitor for Touched {
 
 impl Drop for Touched {
     fn drop(&mut self) {
-        // The first row is part of the call.
+        // The base cost of the call covers the first row.
         self.node.rate().charge(Lane::Calls, Cost::of_rows(self.rows.get_mut().saturating_sub(1)));
     }
 }
 
-/// Returns a view whose reads the call is charged for.
+/// Wraps a view, so that the rows read through it count against the rate limit of the call.
 pub(crate) fn metered(context: &Context, view: View) -> View {
     match context.rate_limited() {
         Some(node) => view.monitored(Arc::new(Touched { node: node.clone(), rows: 0.into() })),
@@ -63,47 +63,52 @@ pub(crate) fn needs_preview(context: &Context, request: &Request) -> bool {
 /// Charges for the rows that a request for the leader rewrites, and for the data ranges that take part in it.
 pub(crate) fn charge_write(context: &Context, command: &Command) -> Result<(), Error> {
     let Some(node) = context.rate_limited() else { return Ok(()) };
-    let root = node.view();
-    let bytes = command.request.rewritten_bytes(&root)?;
+    let sequencer = node.view();
+    let bytes = command.request.rewritten_bytes(&sequencer)?;
     context.charge_rate(|| Cost::of_bytes(bytes));
-    if node.is_split(&root) {
-        let as_root =
-            context.keyspace.permissions.borrow_mut().check(&root, &command.caller, Need::Root);
-        let layout = node.layout(&root)?;
+    if node.is_split(&sequencer) {
+        let as_root = context.keyspace.permissions.borrow_mut().check(
+            &sequencer,
+            &command.caller,
+            Need::Root,
+        );
+        let layout = node.layout(&sequencer)?;
         let ranges = match &command.request {
-            // Each range follows the root with an entry of its own.
+            // After the sequencer compacts, each data range writes a log entry of its own.
             Request::Compact(_) => layout.ranges().len(),
-            _ => layout.visits(&root, command, as_root.is_err())?,
+            _ => layout.visits(&sequencer, command, as_root.is_err())?,
         };
         context.charge_rate(|| Cost::of_ranges(ranges));
     }
     Ok(())
 }
 
-/// Charges for the rows of a request for the leader, and waits for the memory of its response.
+/// Dry-runs a write in the current state, to charge for its rows and to estimate its response. Waits for the memory of that response, and
+/// returns the meter that holds it.
 pub(crate) async fn preview(context: &Context, request: &Request) -> Result<Meter, Failure> {
     let keyspace = &context.keyspace;
-    // The leader will refuse a stranger.
+    // Spend no work on an unauthenticated client, because the leader will refuse its request.
     if !context.is_tenant().await {
         return Ok(Meter::default());
     }
     let (step, _) = Reading::new(context, ReadKind::Preview(request), &|_| Ok(())).next().await?;
     let ReadStep::Previewed(bytes) = step else { return Err(wrong_response_type()) };
-    // The leader refuses a larger response. It may also take the other branch of a transaction.
+    // Cap the estimate at the leader's limit for a response. Do not fail above it, because the leader may take the other branch of a
+    // transaction.
     let bytes = bytes.min(keyspace.config.limits.response_bytes_max);
     Meter::expecting(&context.client().account, bytes, keyspace.config.memory_wait_max).await
 }
 
-/// Returns the token of a call that has released a lease or a lock.
+/// Refunds the rate limit for a call that has really released a lease or a lock.
 pub(crate) fn refund_release(context: &Context, response: &Response) {
     if let Some(node) = context.rate_limited()
-        && context.call.lane() == Some(Lane::Upkeep)
+        && context.call.lane() == Some(Lane::Leases)
         && match response {
             Response::DeleteRange(delete) => delete.deleted > 0,
             Response::Txn(txn) => txn.succeeded,
             _ => true,
         }
     {
-        node.rate().refund(Lane::Upkeep);
+        node.rate().refund(Lane::Leases);
     }
 }

@@ -48,7 +48,7 @@ pub(crate) async fn campaign(
         if !entry.is_first {
             session::wait_for_turn(&working, &request.name, candidate.rev).await?;
         }
-        // As in etcd, it is older than a new value.
+        // As in etcd, return the header from joining the queue, although a new value was written at a later revision.
         Ok(entry.header)
     };
     let undoing = Rc::clone(&context);
@@ -157,7 +157,7 @@ pub(crate) async fn observe(
     }
 }
 
-/// Sends a version of the leader's key, unless it was the last one sent. `sent` has the revisions of that one.
+/// Sends a version of the leader's key, unless it equals the last version sent. `sent` has the create and mod revisions of that version.
 fn announce(
     context: &Context,
     responses: &dyn ResponseStream,

@@ -1,6 +1,7 @@
 //! Finds the data ranges of a span that cannot be read, so that a list can leave them out.
 //!
-//! A range without a quorum is only *suspect*: one of its replicas may still serve serializable reads. A short read decides.
+//! A range without a quorum is not necessarily unavailable: one of its replicas may still serve serializable reads. So each such range is
+//! probed with a short read.
 
 use std::rc::Rc;
 
@@ -84,7 +85,7 @@ fn suspects(context: &Context, span: &KeySpan) -> Result<Vec<(u64, KeySpan)>, Fa
     let mut suspects = Vec::new();
     for range in catalog.ranges_of(&keyspace)? {
         let is_suspect = range.is_refilling || !range.placement.has_quorum(&nodes);
-        if range.root().is_some() && is_suspect {
+        if range.sequencer().is_some() && is_suspect {
             let end = Some(range.end.clone()).filter(|end| !end.is_empty());
             let part = overlap(span, &KeySpan { start: range.start.clone(), end });
             suspects.extend(part.map(|part| (range.id().0, part)));

@@ -1,4 +1,5 @@
-//! The call `FencingTokenCheck`, for resources outside of the store. The other calls of its service are requests to the state machine.
+//! The call `FencingTokenCheck`, with which a resource outside of the store validates a fencing token. The other calls of the service are
+//! requests to the state machine.
 
 use std::rc::Rc;
 
@@ -27,7 +28,7 @@ pub(crate) async fn check_token(
         return Err(wrong_response_type());
     };
 
-    // A local read proves nothing in a copy, which lags behind its source.
+    // Refuse while the keyspace follows a source. The local copy lags behind, so it may show a former holder of the lock.
     let catalog = node.catalog().view();
     let keyspace = catalog.keyspace(node.keyspace_id())?.unwrap_or_default();
     if keyspace.follow_job != 0 {
@@ -38,17 +39,18 @@ pub(crate) async fn check_token(
     let Some(encoded) = found.kvs.into_iter().next() else { return Ok(response) };
     let oldest = Record::decode(encoded).map_err(|error| Failure::internal(error.to_string()))?;
 
-    // A key that a restore or a recovery may have brought back holds nothing.
-    let root = node.view();
+    // A key that a restore or a recovery may have brought back does not hold the lock. So no token is current while a bump of the revision
+    // is pending, or if the key is not newer than the token floor.
+    let sequencer = node.view();
     let mut recoveries = keyspace.recoveries;
     if catalog.counts()?.recovery != 0 {
         for range in catalog.ranges_of(&keyspace)? {
             recoveries = recoveries.max(keyspace.recoveries_with(&range));
         }
     }
-    let awaits_bump = node.is_split(&root)
-        && keyspace::split::Totals::of(&root)?.bumped_recoveries() < recoveries;
-    if !awaits_bump && oldest.create_revision > keyspace::guards::token_floor(&root)? {
+    let awaits_bump = node.is_split(&sequencer)
+        && keyspace::split::Totals::of(&sequencer)?.bumped_recoveries() < recoveries;
+    if !awaits_bump && oldest.create_revision > keyspace::guards::token_floor(&sequencer)? {
         response.current_token = oldest.create_revision.0;
         response.is_current = response.current_token == request.token;
         response.holder_key = oldest.key();
@@ -60,7 +62,7 @@ pub(crate) async fn check_token(
 pub(super) fn count_refusal(context: &Context, error: Error) -> Failure {
     if let Error::Fenced(reason) = &error {
         context.keyspace.metrics.fenced_writes.inc();
-        // Any client can cause this as often as it likes.
+        // Only at the level debug, because any client can cause this as often as it likes.
         tracing::debug!(
             keyspace = context.keyspace.node.keyspace_name(),
             reason,

@@ -4,7 +4,7 @@
 //! each would wait for the leader, and leases would expire. So the server executes all requests that have arrived, and
 //! answers them in their order.
 //!
-//! Each renewal finds its own way, like any request. So the stream outlives the replica with which it has begun.
+//! Each renewal is routed separately, like any request. So the stream continues even if the replica with which it began moves away.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -27,7 +27,7 @@ use crate::protocol::{RequestStream, ResponseStream};
 /// The maximum number of requests on one stream that are executed at the same time.
 const IN_PROGRESS_MAX: usize = 1024;
 
-/// A request that is being executed. It ends with its stream.
+/// A renewal in progress. Its task is aborted when the stream ends.
 struct Renewal(JoinHandle<Result<Bytes, Failure>>);
 
 impl Drop for Renewal {
@@ -48,7 +48,7 @@ pub(crate) async fn keep_alive(
     let interrupted = async {
         if !context.is_remote() {
             let failure = context.keyspace.interrupted(context.options.require_leader).await;
-            // The stream outlives the replica.
+            // Keep the stream open if the replica has only moved away, because renewals can be forwarded.
             if !failure.is_no_replica() {
                 return failure;
             }
@@ -89,7 +89,7 @@ async fn renew_all(
     tokio::try_join!(receive, respond).map(|((), ())| ())
 }
 
-/// Returns the encoded response.
+/// Renews a lease through the local replica, or else through another node. Returns the encoded response.
 async fn renew_anywhere(
     context: Rc<Context>,
     request: pb::LeaseKeepAliveRequest,
@@ -101,7 +101,7 @@ async fn renew_anywhere(
         }
     }
     let mut outgoing = context.outgoing();
-    // Both apply to the stream. A renewal waits for an election.
+    // Both options apply to the stream as a whole. A single renewal should wait through an election.
     outgoing.options.timeout = None;
     outgoing.options.require_leader = false;
     Box::pin(context.forward(&outgoing, request.encode_to_vec().into())).await
@@ -133,7 +133,7 @@ async fn wait_for_rate_limit(context: &Context, lease: i64) -> Result<(), Failur
     }
     let keyspace = &context.keyspace;
     let ttl = keyspace::lease_ttl(&keyspace.node.view(), LeaseId(lease))?;
-    let admitted = context.wait_on_stream(Lane::Upkeep, 0);
+    let admitted = context.wait_on_stream(Lane::Leases, 0);
     match ttl.map(|ttl| keyspace.renewals.borrow_mut().count(lease, ttl, Instant::now())) {
         Some(None) => {}
         Some(Some(due)) => drop(tokio::time::timeout_at(due.into(), admitted).await),

@@ -77,10 +77,11 @@ pub(crate) async fn alarm(
                     add_full_disk(member, &mut response.alarms);
                 }
             }
-            // A damaged replica is not an alarm of the state machine, because the others continue to write.
+            // A corrupt replica raises no alarm in the state machine, because the other replicas continue to write. So add it from the
+            // catalog.
             if lists(AlarmType::Corrupt) {
                 let alarm = AlarmType::Corrupt as i32;
-                for member_id in damaged_members(&keyspace.node)? {
+                for member_id in corrupt_members(&keyspace.node)? {
                     response.alarms.push(pb::AlarmMember { member_id, alarm });
                 }
             }
@@ -90,13 +91,13 @@ pub(crate) async fn alarm(
     }
 }
 
-/// The members with a damaged replica of any range of a keyspace.
-fn damaged_members(handle: &node::Handle) -> Result<BTreeSet<u64>, Error> {
+/// The members with a corrupt replica of any range of a keyspace.
+fn corrupt_members(handle: &node::Handle) -> Result<BTreeSet<u64>, Error> {
     let catalog = handle.catalog().view();
     let record = catalog.keyspace(handle.keyspace_id())?.unwrap_or_default();
     let ranges = catalog.ranges_of(&record)?;
     let replicas = ranges.iter().flat_map(|range| &range.placement.replicas);
-    Ok(replicas.filter(|replica| replica.is_damaged).map(|replica| replica.node).collect())
+    Ok(replicas.filter(|replica| replica.is_corrupt).map(|replica| replica.node).collect())
 }
 
 fn signed(bytes: u64) -> i64 {

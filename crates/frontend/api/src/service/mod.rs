@@ -45,7 +45,7 @@ fn service_handler(call: ServiceCall, is_forwarded: bool) -> Handler {
             Handler::checked_server_stream(keyspace::RangeStream::check, range_stream::run)
         }
         ServiceCall::Watch => Handler(Form::Watch),
-        // Another node forwards each renewal as a call of its own.
+        // The forwarding node sends each renewal as a separate unary call.
         ServiceCall::LeaseKeepAlive if is_forwarded => Handler::unary(lease::renew),
         ServiceCall::LeaseKeepAlive => {
             Handler(Form::BothStream(Box::new(|context, requests, open| {

@@ -27,7 +27,7 @@ use crate::protocol::ResponseStream;
 const ENTRIES_MAX: usize = 200;
 const KEY_BYTES_MAX: usize = 64 << 10;
 const PARTS_MAX: usize = 32;
-/// While the page has parts left, a size is only projected from at least this many keys and bytes.
+/// The size of a prefix is extrapolated only from at least this many keys and bytes, unless the page has reached its last part.
 const SAMPLE_KEYS_MIN: u64 = 100;
 const SAMPLE_BYTES_MIN: u64 = 256 << 10;
 
@@ -105,7 +105,7 @@ impl Page {
         self.entries.len() >= ENTRIES_MAX || self.key_bytes >= KEY_BYTES_MAX
     }
 
-    /// Returns false if the key belongs to the next page.
+    /// Adds a key to the entry of its prefix. Returns false if the key belongs to the next page.
     fn add(&mut self, key: &[u8], value_bytes: usize) -> bool {
         let slash = key.iter().skip(self.prefix_bytes).position(|&byte| byte == b'/');
         let name = slash.map_or(key, |at| &key[..=self.prefix_bytes + at]);
@@ -125,7 +125,7 @@ impl Page {
     }
 }
 
-/// Adds keys whose values were not read.
+/// Adds `keys` keys whose values were not read to an entry, and extrapolates their size from the average so far.
 fn project(entry: &mut pb::PrefixEntry, keys: u64) {
     entry.size_bytes += (entry.size_bytes / entry.keys).saturating_mul(keys);
     entry.keys += keys;
@@ -151,13 +151,13 @@ impl ResponseStream for FirstResponse {
     }
 
     fn put(&self, first: Bytes, second: Option<Bytes>) {
-        // The copy ends the reservation of memory, which a call must not hold while it waits for the next one.
+        // Copying releases the memory reservation, which the call must not hold while it waits for its next reservation.
         let message = [first, second.unwrap_or_default()].concat();
         self.0.take().map(|sender| sender.send(message.into()));
     }
 }
 
-/// A `Range` with a limit would also count all further keys.
+/// Returns the first part of a `RangeStream`. A `Range` with a limit would be slower, because it also counts all further keys.
 async fn first_part(
     context: &Rc<Context>,
     request: RangeRequest,

@@ -42,7 +42,7 @@ const ENCODED: Finish<Bytes> = Finish {
 pub(crate) async fn execute(context: &Context, request: Request) -> Result<Response, Failure> {
     loop {
         match run(context, request.clone(), &TYPED).await {
-            Err(failure) if context.pause_before_repeat(&failure).await => {}
+            Err(failure) if context.pause_before_retry(&failure).await => {}
             result => return result,
         }
     }
@@ -106,8 +106,8 @@ async fn run<T: Send + 'static>(
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
     }
-    // A get in a keyspace with one range is the most frequent call. It needs neither an allowance nor other nodes, so it saves the
-    // box, the copy of the request and the further views of a `Reading`.
+    // Fast path for the most frequent call: a get in a single-range keyspace. It needs neither a limit on its work nor other nodes. So it
+    // avoids the allocation, the copy of the request and the additional views of a `Reading`.
     if is_get(&command.request) && !keyspace.node.is_split(&view) {
         let limits = &keyspace.config.limits;
         keyspace.permissions.borrow_mut().authorize(&view, &command, limits)?;
@@ -138,7 +138,8 @@ async fn read<T: Send + 'static>(
     Reading::new(context, ReadKind::Response(&command.request), &authorize).respond(finish).await
 }
 
-/// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.
+/// Refuses the request of an unauthenticated client on this node, so that it never reaches the leader. Such requests are cheap to send,
+/// because a few compressed bytes can expand to a large request.
 async fn screen(keyspace: &Rc<Keyspace>, command: &Command) -> Result<(), Failure> {
     let view = linearizable_view(keyspace).await?;
     Ok(keyspace.permissions.borrow_mut().screen(&view, command, &keyspace.config.limits)?)

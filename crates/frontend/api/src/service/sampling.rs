@@ -15,7 +15,7 @@ pub(super) fn count(context: &Context, caller: &Caller, request: &Request) {
     }
     let Some(key) = first_key(request) else { return };
     context.keyspace.next_sample.count(|weight| {
-        // Strangers must not place their text on the page of a tenant.
+        // Do not sample unauthenticated clients, because their keys would appear on the tenant's page of the console.
         let view = context.keyspace.node.view();
         if context.keyspace.permissions.borrow_mut().check(&view, caller, Need::User).is_err() {
             return 1;

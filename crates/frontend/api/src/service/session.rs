@@ -46,7 +46,7 @@ pub(crate) struct QueueEntry {
 /// Returns the requested lease, or creates one if `requested` is 0.
 pub(crate) async fn lease(context: &Context, requested: i64) -> Result<i64, Failure> {
     if requested != 0 {
-        // The lease identifies the entry, so another node would find it.
+        // The client's lease determines its key in the queue, so another node could find the key and resume the call.
         context.is_resumable.set(true);
         return Ok(requested);
     }
@@ -148,7 +148,7 @@ pub(crate) fn key_of(kv: Bytes) -> Result<Bytes, Failure> {
     Ok(Bytes::copy_from_slice(&record.key()))
 }
 
-/// A watch that a call uses itself.
+/// A watch that a handler uses internally, to wait for changes of a queue.
 pub(crate) struct Watch {
     stream: Stream,
     require_leader: bool,
@@ -248,8 +248,8 @@ pub(crate) async fn leave(
     Ok(txn(context, removal(key, revision)).await?.header)
 }
 
-/// Removes an entry that this call has added. The node does it itself, because the caller's token may have expired while
-/// it waited.
+/// Removes an entry that this call has added, unless another node continues the call. It uses the permissions of the node, because the
+/// caller's token may have expired during the wait.
 pub(crate) async fn withdraw(
     context: Rc<Context>,
     key: Bytes,

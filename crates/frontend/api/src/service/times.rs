@@ -1,9 +1,10 @@
 //! The service Times, and the metadata `quorate-time` of reads and watches. Both use the [table](keyspace::times) of the first range.
 //!
-//! Any user of a keyspace may ask. Times say nothing about keys, and each response already shows how fast the revision grows.
+//! Any user of a keyspace may make these calls. Times reveal nothing about keys, and each response already shows how fast the revision
+//! grows.
 //!
-//! With commit-wait, a time always means the same revision. So even a serializable or stale read asks the leader to close its time,
-//! unless the local state already has a later one.
+//! With commit-wait, a time must always map to the same revision. So even a serializable or stale read asks the leader to *close* its time,
+//! which rules out further writes up to that time. That is skipped if the local state shows that the time is already closed.
 
 use std::rc::Rc;
 
@@ -24,7 +25,7 @@ use crate::read_index::linearizable_view;
 /// One call asks for the times of at most this many revisions.
 const REVISIONS_MAX: usize = 128;
 
-/// About as many rows are read by one search in a large table.
+/// The estimated number of rows that one search in a large table reads, for the rate limit.
 const SEARCH_ROWS: usize = 20;
 
 pub(crate) async fn revision_at(
@@ -74,7 +75,7 @@ pub(crate) async fn timelines(
         context.keyspace.permissions.borrow_mut().check(&view, &caller, Need::Root).is_ok();
     let timelines = Lineage::of(&view)?.or_first(origin).timelines().to_vec();
     let cluster_id = node.cluster_id();
-    // The status of the replica can be a moment older than its view.
+    // Take the timeline for the cluster id from the view, because the status of the replica can be slightly older.
     let mut header = context.keyspace.header(view.revision()).unwrap_or_default();
     header.cluster_id = client_cluster_id(cluster_id, timelines[0].id);
     Ok(pb::TimelinesResponse {
@@ -85,7 +86,8 @@ pub(crate) async fn timelines(
     })
 }
 
-/// A view in which the caller may search for a time. With commit-wait, it has all writes up to that time.
+/// Checks that the caller is a user, and returns a view in which to look up `time_ms`. With commit-wait, the view has all writes up to that
+/// time.
 async fn view_for(
     context: &Context,
     caller: &Caller,
@@ -102,11 +104,11 @@ async fn view_for(
     // A waiting read must pin no view.
     drop(view);
     execute_as_node(&keyspace.node, Request::CloseTime(time_ms)).await?;
-    // A replica that lags may pass the response on before it has the writes.
+    // Catch up again, because a lagging replica may return the leader's response before it has applied the writes.
     linearizable_view(keyspace).await
 }
 
-/// What the catalog of this node says about a keyspace.
+/// Returns the commit-wait setting of a keyspace, from this node's catalog.
 pub fn commit_wait_of(keyspace: &Handle) -> Result<times::CommitWaitSetting, Error> {
     let catalog = keyspace.catalog().view();
     let placed = catalog.placed_keyspace(keyspace.keyspace_id())?;
@@ -117,7 +119,8 @@ async fn execute_as_node(keyspace: &Handle, request: Request) -> Result<(), Erro
     keyspace.execute_as(Command { caller: Caller::Node, ..request.into() }).await.map(drop)
 }
 
-/// Returns the view for a read. A read without a revision gets the one at the time of its call, if that has a time.
+/// Returns the view for a read. If the call has a time and the request has no revision, sets the request's revision to the one at that
+/// time.
 pub(super) async fn resolve_read(
     context: &Context,
     caller: &Caller,
@@ -133,9 +136,9 @@ pub(super) async fn resolve_read(
     }
 }
 
-/// Lets a watch without a revision begin after the time of its stream, if that has one.
+/// If the stream has a time and the watch has no start revision, sets the start revision to the first one after that time.
 ///
-/// The node of the client does this, even without a replica. It must know the revision to continue the watch at another node.
+/// The client's own node does this, even without a replica, because it needs the revision to continue the watch at another node.
 pub(super) async fn resolve_watch(
     context: &Rc<Context>,
     watch: &mut WatchCreateRequest,

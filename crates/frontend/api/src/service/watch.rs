@@ -30,14 +30,15 @@ impl From<HubReset> for Failure {
     }
 }
 
-/// How often a hub tells the node that forwards a stream how far that has come, in election timeouts. If this node fails, the
-/// watches continue from there.
+/// How often a hub reports the progress of a forwarded stream to the forwarding node, in election timeouts. If the serving node fails, the
+/// watches continue from the last reported revision.
 const PROGRESS_EVERY_TIMEOUTS: u32 = 2;
 
-/// The number of watches that a hub adopts between two turns of other clients.
+/// A hub yields to other tasks each time it has adopted this number of watches.
 const ADOPTED_AT_ONCE: usize = 256;
 
-/// Lets the hub of this thread serve a stream, until the failure. Afterwards the bookmarks have the watches again.
+/// Serves a stream from the hub of this thread, and returns the failure that ends it. If the stream can continue elsewhere, the bookmarks
+/// of the session then contain its watches.
 pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
     let context = session.context;
     let keyspace = &context.keyspace;
@@ -74,7 +75,7 @@ pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
         () = stop => context.stopped(),
         never = Box::pin(tell_progress), if is_forwarded => never,
     };
-    // The messages have their memory already, so the client need not be ready for them.
+    // Send the remaining messages without waiting for the client. That is safe, because their memory is already accounted for.
     let flush = || {
         let mut messages = std::iter::from_fn(|| stream.take());
         messages.try_for_each(|message| put(session, &watchers, message, None))
@@ -126,7 +127,7 @@ async fn receive(session: &Session<'_>, stream: &Stream) -> Result<(), Failure> 
     loop {
         let request = session.inbox.first().await;
         let refusal = Box::pin(admit(context, &request)).await?;
-        // Events may have filled the stream since the last request.
+        // Wait until the hub has space for a request, because events may have filled the stream's buffer since the last one.
         stream.accepts().await?;
         let refusal = refusal.or_else(|| above_limit(context, &request));
         session.inbox.pop();
@@ -134,7 +135,7 @@ async fn receive(session: &Session<'_>, stream: &Stream) -> Result<(), Failure> 
     }
 }
 
-/// Waits for the rate limit, and checks the permissions.
+/// Waits for the rate limit, and checks the permissions. Returns the reason if the request must be refused.
 async fn admit(context: &Context, request: &WatchRequest) -> Result<Option<String>, Failure> {
     if !matches!(request.request_union, Some(RequestUnion::CancelRequest(_))) {
         context.wait_on_stream(Lane::Calls, prost::Message::encoded_len(request)).await;

@@ -1,7 +1,8 @@
 //! Keeps a watch stream running while replicas move, fail or lose their leader. The client notices nothing.
 //!
-//! The node of the client owns the stream. One hub at a time serves it, on this node (`watch`) or on another one. Between two hubs,
-//! the [`Bookmarks`] hold each watch with the next revision that it needs, and the requests without a response.
+//! The node to which the client is connected owns the stream. One hub at a time serves the stream, on this node (`watch`) or on another
+//! one. While the stream moves between hubs, the [`Bookmarks`] hold each watch with the next revision that it needs, and the unanswered
+//! requests.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -62,7 +63,8 @@ impl Inbox {
         *self.requests.borrow_mut() = earlier;
     }
 
-    /// Reads one request at a time. After the last one, the client still receives events.
+    /// Reads the client's requests into the inbox, one at a time. Returns only on a failure, because a client that has closed its side of
+    /// the stream still receives events.
     async fn fill(&self, context: &Rc<Context>, mut messages: Box<dyn RequestStream>) -> Failure {
         loop {
             while !self.requests.borrow().is_empty() {
@@ -74,9 +76,9 @@ impl Inbox {
                 Err(failure) => return failure,
             };
             if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
-                // A client can repeat a filter a million times, and each needs four bytes.
+                // Remove duplicate and unknown filters. A client can repeat a filter a million times, and each needs four bytes.
                 create.filters = (0..2).filter(|known| create.filters.contains(known)).collect();
-                // The keys would keep the whole message in memory.
+                // Copy the keys, because they would otherwise keep the whole message in memory.
                 create.key = Bytes::copy_from_slice(&create.key);
                 create.range_end = Bytes::copy_from_slice(&create.range_end);
             }
@@ -92,7 +94,7 @@ impl Inbox {
     }
 }
 
-/// A stream of a client, whichever hub serves it.
+/// The state of a client's watch stream that outlives the hubs that serve it.
 pub(super) struct Session<'a> {
     pub(super) context: &'a Rc<Context>,
     pub(super) inbox: Inbox,
@@ -151,7 +153,8 @@ impl Session<'_> {
                 () = &mut stop => Err(context.stopped()),
             };
             if let Err(failure) = outcome {
-                // They may be behind the last progress that the source has sent.
+                // Discard the bookmarks, so that no final progress is sent from them. They may be behind the last progress that the source
+                // has sent.
                 self.bookmarks.take();
                 return failure;
             }
@@ -178,12 +181,17 @@ impl Session<'_> {
         }
     }
 
-    /// Lets other nodes serve the stream, because of what the own replica lacks. Succeeds when that replica should serve it again.
+    /// Relays the stream to replicas on other nodes. `why` says whether the local replica is absent or has no leader.
+    ///
+    /// 1. Choose the next node. Return `Ok` if the search insists on the local replica, which must then serve the stream again.
+    /// 2. Put the unanswered requests back into the inbox, because the previous hub will not answer them.
+    /// 3. Open a stream to that node, send it the watches of the bookmarks, and relay messages in both directions.
+    /// 4. When that node gives the stream up, start again at step 1. Fail instead if the bookmarks cannot continue the stream.
     async fn serve_elsewhere(&self, why: Refusal) -> Result<(), Failure> {
         let context = self.context;
         let outgoing = context.outgoing();
         let mut route = Route::new(&context.api, &outgoing);
-        // After a takeover, this node may have the only replica.
+        // Do not skip this node after a cutover, because it may have the only replica.
         if context.at_source().is_none() {
             route.refused(route.own_id(), why, false);
         }
@@ -254,7 +262,8 @@ impl Session<'_> {
         };
         let responses = async {
             loop {
-                // The other node gets credit only while the client reads, so it sees how fast that is.
+                // Receive only when the client can take more. The serving node then gets credit at the client's pace, and notices a slow
+                // client.
                 out.writable().await;
                 let message = match call.receive().await? {
                     Received::Message(message) => message,

@@ -1,4 +1,5 @@
-//! Lets the source of a keyspace serve a watch stream, until the keyspace takes over. The bookmarks then have its watches.
+//! Relays a watch stream to the source of its keyspace until the cutover. The bookmarks then contain its watches, so that a replica can
+//! continue them.
 //!
 //! If the member of the source fails, the stream ends, and the client resumes its watches as it does with etcd.
 
@@ -20,7 +21,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::follow::calls::SourceCall;
 
-/// Succeeds when a replica must continue the stream.
+/// Relays the stream to the source. Returns `Ok` after the cutover, when a replica must continue the stream.
 pub(super) async fn serve(session: &Session<'_>, call: SourceCall<'_>) -> Result<(), Failure> {
     let context = session.context;
     let gate = call.gate;
@@ -37,13 +38,13 @@ pub(super) async fn serve(session: &Session<'_>, call: SourceCall<'_>) -> Result
     let mut to_client = pin!(relay.pass_responses(&mut *responses));
     let position = tokio::select! {
         biased;
-        position = gate.takeover() => position?,
+        position = gate.cutover() => position?,
         Err(error) = &mut to_client => {
             gate.failed(&connection, &error);
             return Err(failure_of(error));
         }
         never = relay.pass_requests(&*requests) => never,
-        // A node without a leader of the catalog would not hear of the takeover.
+        // End the stream if the catalog has no leader, because this node would then not learn of the cutover.
         _ = context.keyspace.interrupted(true) => return Err(failure_of(Error::NoLeader.into())),
     };
     if let Some(last) = position.last_revision {
@@ -60,8 +61,10 @@ pub(super) async fn serve(session: &Session<'_>, call: SourceCall<'_>) -> Result
     Ok(gate.served().await?)
 }
 
-/// After the takeover, the token of a stream is invalid. Its watches continue. But etcd's clients would only get a refusal for each new
-/// one, because they log in when they open a stream. So the first new watch ends the stream.
+/// Ends a stream from before the cutover when it creates a new watch, so that its client logs in again.
+///
+/// The source's token is invalid after the cutover. Existing watches continue, but etcd's clients would get a refusal for each new watch,
+/// because they only log in when they open a stream.
 pub(super) fn check_token(context: &Context, request: &WatchRequest) -> Result<(), Failure> {
     let has_old_token = context.at_source().is_some_and(|call| call.token().is_some());
     if has_old_token && matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
@@ -73,7 +76,8 @@ pub(super) fn check_token(context: &Context, request: &WatchRequest) -> Result<(
     Ok(())
 }
 
-/// etcd's clients give up a watch after "no leader". But another member, or another node, may have one.
+/// Converts an error of the source, and replaces the text of `Unavailable` errors. etcd's clients give up a watch after "no leader",
+/// although a retry may reach a member or a node that has a leader.
 fn failure_of(error: CallError) -> Failure {
     match Failure::from(error) {
         failure if failure.code == Code::Unavailable => Failure::new(
@@ -91,7 +95,8 @@ struct TenantWatches<'a> {
 }
 
 impl TenantWatches<'_> {
-    /// Fails above the limit. That ends the stream, because only the source can refuse a single watch.
+    /// Sets the number of watches. Fails above the limit of the keyspace. That ends the whole stream, because only the source can refuse a
+    /// single watch.
     fn set(&mut self, count: usize) -> Result<(), CallError> {
         let tenant = self.call.tenant();
         let before = std::mem::replace(&mut self.count, count);

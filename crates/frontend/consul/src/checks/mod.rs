@@ -48,14 +48,14 @@ const RESIGN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What the checks of all keyspaces share.
 pub(crate) struct Checks {
-    /// Those of the node, lowered to fit the limit for open files.
+    /// The limits of the node, lowered to fit the limit for open files.
     limits: Limits,
-    /// The keyspaces that this node checks.
+    /// The number of keyspaces that this node checks.
     keyspaces: Cell<usize>,
-    /// The shares of the keyspaces can exceed the limit while their number grows.
+    /// Limits the running checks of the node. The shares of the keyspaces alone can exceed that limit while the number of keyspaces grows.
     runs: Semaphore,
-    /// Surveys have their own connections, because they are needed when all runs wait for their timeouts.
-    survey_connections: Semaphore,
+    /// Connectivity probes have their own connections, because they are needed when all runs wait for their timeouts.
+    connectivity_probe_connections: Semaphore,
     lookups: Arc<Semaphore>,
     tls: TlsClients,
 }
@@ -69,7 +69,7 @@ impl Checks {
             limits,
             keyspaces: Cell::new(0),
             runs: Semaphore::new(limits.running_checks_max),
-            survey_connections: Semaphore::new(limits.running_checks_max.div_ceil(2)),
+            connectivity_probe_connections: Semaphore::new(limits.running_checks_max.div_ceil(2)),
             lookups: Arc::new(Semaphore::new(limits.check_lookups_max)),
             tls: TlsClients::default(),
         }
@@ -105,7 +105,7 @@ pub(crate) async fn admit(caller: &Caller<'_>, change: &Change) -> Result<(), Er
     if probes.is_empty() {
         return Ok(());
     }
-    // A stranger must not learn the networks.
+    // An unauthenticated client must not learn the networks.
     let key = layout::node(&change.node);
     caller
         .catch_up(authorize(caller, vec![Span::key(key.clone())], Consistency::Linearizable).await?)
@@ -207,11 +207,11 @@ impl Runner<'_> {
                 self.consul.metrics.checks.count_run(outcome.verdict);
                 Done::Run(job, outcome)
             }
-            Task::Survey(jobs) => {
-                self.consul.metrics.checks.surveys.inc();
+            Task::ConnectivityProbe(jobs) => {
+                self.consul.metrics.checks.connectivity_probes.inc();
                 let answers = join_all(jobs.iter().map(|job| self.reaches(job))).await;
                 let reached = answers.into_iter().filter(|&is_reached| is_reached).count();
-                Done::Survey(Reach { tried: jobs.len(), reached })
+                Done::ConnectivityProbe(Reach { tried: jobs.len(), reached })
             }
         }
     }
@@ -252,9 +252,10 @@ impl Runner<'_> {
         }
     }
 
-    /// A check that is malformed or forbidden says nothing good about the network.
+    /// Whether the host of a check accepts or refuses a connection. Returns false for a malformed or forbidden check, because it does not
+    /// show that the network works.
     async fn reaches(&self, job: &Job) -> bool {
-        let _permit = self.consul.checks.survey_connections.acquire().await;
+        let _permit = self.consul.checks.connectivity_probe_connections.acquire().await;
         let target = Target::of(job.probe()).ok();
         let Some(target) = target.filter(|target| target.host_from(job.node_address()).is_ok())
         else {

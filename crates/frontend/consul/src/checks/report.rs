@@ -21,7 +21,7 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct CheckMetrics {
     runs: Family<[(&'static str, &'static str); 1], Counter>,
     pub(super) writes: Counter,
-    pub(super) surveys: Counter,
+    pub(super) connectivity_probes: Counter,
     takeovers: Counter,
     keyspaces: Gauge,
     scheduled: Gauge,
@@ -37,9 +37,9 @@ impl CheckMetrics {
         for (name, help, counter) in [
             ("check_writes", "Transactions with the results of active checks", &self.writes),
             (
-                "check_surveys",
+                "check_connectivity_probes",
                 "Tests of whether this node reaches the checked hosts",
-                &self.surveys,
+                &self.connectivity_probes,
             ),
             (
                 "check_takeovers",
@@ -119,7 +119,7 @@ impl Drop for Reporter<'_> {
     }
 }
 
-/// The text and the remedy.
+/// Returns the text and the remedy of the most serious problem, if there is one.
 fn worst_problem(keyspace: &str, summary: Summary) -> Option<(String, String)> {
     let Summary { skipped, refused, delay, poor_reach, error, .. } = summary;
     if let Some(error) = error {

@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 12;
 /// Consul's number of answers over UDP without EDNS.
 const PLAIN_ANSWERS_MAX: usize = 3;
 
-/// It bounds the time for one reply.
+/// The most answers in a reply. This bounds the time to build one.
 const ANSWERS_MAX: usize = 1024;
 
 /// How a query has arrived.
@@ -67,7 +67,8 @@ pub(super) struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// The error is the reply to an invalid message. A response gets none, so that two servers cannot answer each other forever.
+    /// Parses a query. For an invalid message, the error contains the reply. A message that is itself a response gets no reply, so that two
+    /// servers cannot answer each other forever.
     pub(super) fn parse(
         bytes: &'a [u8],
         transport: Transport,

@@ -149,7 +149,7 @@ struct DnsServer {
 
 impl DnsServer {
     async fn serve_udp(self: Rc<Self>, mut socket: Datagrams) {
-        // The further byte shows that a query is too long.
+        // The buffer has one extra byte, to detect a query that is too long.
         let mut buffer = [0; PLAIN_BYTES_MAX as usize + 1];
         let mut busy = Duration::ZERO;
         loop {

@@ -202,7 +202,7 @@ impl Rosters {
                 *self = Self::new(self.bytes_max);
             }
             self.bytes += roster.bytes();
-            // Failed instances and duplicates have also taken time.
+            // Failed instances and duplicates count, too, because building the roster has spent time on them.
             let entries: usize = instances.iter().map(|one| 2 * (1 + one.service.tags.len())).sum();
             let kept_until = now + LIFETIME_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
             self.cached.insert(key.clone(), Cached { roster, origin, index, kept_until });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::receive::{Step, depends_on_itself, enhance_your_calm, fixed_size};
+use super::receive::{FrameOutcome, depends_on_itself, enhance_your_calm, fixed_size};
 use super::{Connection, Phase, SHUTDOWN_PING};
 use crate::error::{Code, ConnectionError, connection_error, protocol_error};
 use crate::frame::{self, Header};
@@ -120,7 +120,7 @@ impl Connection {
         now: Duration,
         header: Header,
         payload: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         let more = i64::from(u32::from_be_bytes(*fixed_size(payload)?) & 0x7fff_ffff);
         if header.stream == 0 {
             if more == 0 {
@@ -134,14 +134,14 @@ impl Connection {
                 ));
             }
             self.pump();
-            return Ok(Step::Next);
+            return Ok(FrameOutcome::Next);
         }
         let Some(slot) = self.streams.find(header.stream) else {
             if self.is_idle(header.stream) && !self.is_excluded(header.stream) {
                 return Err(protocol_error("WINDOW_UPDATE on an idle stream"));
             }
             // The stream ended while the frame was in flight.
-            return Ok(Step::Next);
+            return Ok(FrameOutcome::Next);
         };
         if more == 0 {
             return self.stream_error(now, header.stream, Code::PROTOCOL_ERROR);
@@ -153,7 +153,7 @@ impl Connection {
         }
         self.schedule(slot);
         self.pump();
-        Ok(Step::Next)
+        Ok(FrameOutcome::Next)
     }
 
     pub(super) fn ping(
@@ -214,7 +214,7 @@ impl Connection {
         now: Duration,
         header: Header,
         payload: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         if header.stream == 0 {
             return Err(protocol_error("PRIORITY without a stream"));
         }
@@ -222,7 +222,7 @@ impl Connection {
         let code = match payload.first_chunk::<5>() {
             Some(priority) if payload.len() == 5 => {
                 if !depends_on_itself(priority, header.stream) {
-                    return Ok(Step::Next);
+                    return Ok(FrameOutcome::Next);
                 }
                 Code::PROTOCOL_ERROR
             }

@@ -11,7 +11,7 @@ use crate::head::{HeadBuilder, Outcome};
 
 /// The result of handling a frame.
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
-pub(super) enum Step {
+pub(super) enum FrameOutcome {
     Event(Event),
     /// The frame was handled, and there is no event to report.
     Next,
@@ -32,9 +32,9 @@ impl Connection {
                 return None;
             }
             match self.step(now, input) {
-                Ok(Step::Event(event)) => return Some(event),
-                Ok(Step::Next) => {}
-                Ok(Step::Incomplete) => return None,
+                Ok(FrameOutcome::Event(event)) => return Some(event),
+                Ok(FrameOutcome::Next) => {}
+                Ok(FrameOutcome::Incomplete) => return None,
                 Err(error) => {
                     self.fail(error);
                     return Some(Event::Failed(error));
@@ -43,14 +43,18 @@ impl Connection {
         }
     }
 
-    fn step(&mut self, now: Duration, input: &mut BytesMut) -> Result<Step, ConnectionError> {
+    fn step(
+        &mut self,
+        now: Duration,
+        input: &mut BytesMut,
+    ) -> Result<FrameOutcome, ConnectionError> {
         if !self.preface_received {
             let part = input.len().min(frame::PREFACE.len());
             if input[..part] != frame::PREFACE[..part] {
                 return Err(protocol_error("invalid preface"));
             }
             if part < frame::PREFACE.len() {
-                return Ok(Step::Incomplete);
+                return Ok(FrameOutcome::Incomplete);
             }
             input.advance(part);
             self.preface_received = true;
@@ -58,7 +62,7 @@ impl Connection {
                 self.phase = Phase::Settings;
             }
         }
-        let Some(header) = Header::read(input) else { return Ok(Step::Incomplete) };
+        let Some(header) = Header::read(input) else { return Ok(FrameOutcome::Incomplete) };
         if header.length > self.config.frame_bytes_max as usize {
             return Err(connection_error(Code::FRAME_SIZE_ERROR, "frame too large"));
         }
@@ -69,7 +73,7 @@ impl Connection {
         }
         let total = frame::HEADER_BYTES + header.length;
         if input.len() < total {
-            return Ok(Step::Incomplete);
+            return Ok(FrameOutcome::Incomplete);
         }
         self.last_received = now;
         self.keepalive_deadline = None;
@@ -93,19 +97,19 @@ impl Connection {
         now: Duration,
         header: Header,
         payload: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         match header.kind {
             frame::HEADERS => self.headers(now, header, payload),
             frame::CONTINUATION => self.continuation(now, header, payload),
             frame::RST_STREAM => self.rst_stream(now, header, payload),
             frame::WINDOW_UPDATE => self.window_update(now, header, payload),
-            frame::SETTINGS => self.settings(now, header, payload).map(|()| Step::Next),
-            frame::PING => self.ping(now, header, payload).map(|()| Step::Next),
-            frame::GOAWAY => self.goaway(header, payload).map(|()| Step::Next),
+            frame::SETTINGS => self.settings(now, header, payload).map(|()| FrameOutcome::Next),
+            frame::PING => self.ping(now, header, payload).map(|()| FrameOutcome::Next),
+            frame::GOAWAY => self.goaway(header, payload).map(|()| FrameOutcome::Next),
             frame::PRIORITY => self.priority(now, header, payload),
             frame::PUSH_PROMISE => Err(protocol_error("PUSH_PROMISE from a client")),
             // Unknown frames must be ignored (RFC 9113 §4.1).
-            _ => self.count_no_op(now).map(|()| Step::Next),
+            _ => self.count_no_op(now).map(|()| FrameOutcome::Next),
         }
     }
 
@@ -114,7 +118,7 @@ impl Connection {
         now: Duration,
         header: Header,
         mut payload: Bytes,
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         if header.stream == 0 {
             return Err(protocol_error("DATA without a stream"));
         }
@@ -162,13 +166,17 @@ impl Connection {
         if padding > 0 {
             self.release(stream, padding);
         }
-        Ok(Step::Event(Event::Data { stream, tag, bytes: payload, end }))
+        Ok(FrameOutcome::Event(Event::Data { stream, tag, bytes: payload, end }))
     }
 
     /// Handles DATA on a stream that is not open.
-    fn data_without_stream(&mut self, now: Duration, id: u32) -> Result<Step, ConnectionError> {
+    fn data_without_stream(
+        &mut self,
+        now: Duration,
+        id: u32,
+    ) -> Result<FrameOutcome, ConnectionError> {
         if self.is_excluded(id) {
-            return Ok(Step::Next);
+            return Ok(FrameOutcome::Next);
         }
         if self.is_idle(id) {
             return Err(protocol_error("DATA on an idle stream"));
@@ -179,7 +187,7 @@ impl Connection {
             self.count_no_op(now)?;
             frame::rst_stream(self.output.tail(), id, Code::STREAM_CLOSED);
         }
-        Ok(Step::Next)
+        Ok(FrameOutcome::Next)
     }
 
     fn headers(
@@ -187,7 +195,7 @@ impl Connection {
         now: Duration,
         header: Header,
         mut payload: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         if header.stream.is_multiple_of(2) {
             return Err(protocol_error("HEADERS with an even stream identifier"));
         }
@@ -215,7 +223,7 @@ impl Connection {
                 continuations: 0,
                 deadline: now.saturating_add(self.config.header_timeout),
             });
-            return Ok(Step::Next);
+            return Ok(FrameOutcome::Next);
         }
         self.block_complete(now, header.stream, header.has(frame::END_STREAM), payload)
     }
@@ -225,7 +233,7 @@ impl Connection {
         now: Duration,
         header: Header,
         payload: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         let Some(mut block) = self.block.take() else {
             return Err(protocol_error("CONTINUATION without HEADERS"));
         };
@@ -241,7 +249,7 @@ impl Connection {
             return self.block_complete(now, block.stream, end, &block.bytes);
         }
         self.block = Some(block);
-        Ok(Step::Next)
+        Ok(FrameOutcome::Next)
     }
 
     /// Handles a complete header block. The decoder must process every block, even if the stream is refused or already
@@ -252,7 +260,7 @@ impl Connection {
         id: u32,
         end: bool,
         block: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         let is_refused = self.streams.len() >= self.config.streams_max as usize;
         let mut builder = HeadBuilder::new(
             self.config.header_list_bytes_max as usize,
@@ -266,7 +274,7 @@ impl Connection {
         }
         if !self.is_idle(id) {
             return match self.streams.ended(id) {
-                Some(true) => self.count_no_op(now).map(|()| Step::Next),
+                Some(true) => self.count_no_op(now).map(|()| FrameOutcome::Next),
                 Some(false) => {
                     Err(connection_error(Code::STREAM_CLOSED, "HEADERS on a closed stream"))
                 }
@@ -276,13 +284,13 @@ impl Connection {
         if self.is_excluded(id) {
             // The client has not received the final GOAWAY yet. It contains the last processed stream, so the client
             // will know that it can retry this request.
-            return self.count_no_op(now).map(|()| Step::Next);
+            return self.count_no_op(now).map(|()| FrameOutcome::Next);
         }
         self.last_stream = id;
         if is_refused || self.queued_bytes >= self.config.queued_bytes_max {
             self.streams.remember_reset(id);
             frame::rst_stream(self.output.tail(), id, Code::REFUSED_STREAM);
-            return self.count_reset(now).map(|()| Step::Next);
+            return self.count_reset(now).map(|()| FrameOutcome::Next);
         }
         self.open(now, id, end, builder.finish())
     }
@@ -293,32 +301,32 @@ impl Connection {
         id: u32,
         end: bool,
         outcome: Outcome,
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         let (head, expected) = match outcome {
             Outcome::Request { head, content_length } => (head, content_length),
             Outcome::Malformed => {
                 self.streams.remember_reset(id);
                 frame::rst_stream(self.output.tail(), id, Code::PROTOCOL_ERROR);
-                return self.count_reset(now).map(|()| Step::Next);
+                return self.count_reset(now).map(|()| FrameOutcome::Next);
             }
             Outcome::TooLarge => {
                 let window = i64::from(self.config.stream_window_bytes);
                 let slot = self.streams.insert(id, window, self.peer.initial_window);
                 self.streams.at(slot).remote_ended = end;
                 self.send_head(StreamId(id), 431, &Fields::Static(&[]), true);
-                return self.count_reset(now).map(|()| Step::Next);
+                return self.count_reset(now).map(|()| FrameOutcome::Next);
             }
         };
         if end && expected.is_some_and(|bytes| bytes > 0) {
             self.streams.remember_reset(id);
             frame::rst_stream(self.output.tail(), id, Code::PROTOCOL_ERROR);
-            return self.count_reset(now).map(|()| Step::Next);
+            return self.count_reset(now).map(|()| FrameOutcome::Next);
         }
         let window = i64::from(self.config.stream_window_bytes);
         let slot = self.streams.insert(id, window, self.peer.initial_window);
         let stream = self.streams.at(slot);
         (stream.remote_ended, stream.expected) = (end, expected);
-        Ok(Step::Event(Event::Request { stream: StreamId(id), head, end }))
+        Ok(FrameOutcome::Event(Event::Request { stream: StreamId(id), head, end }))
     }
 
     /// Handles the trailers of a request. Their fields are ignored, but they end the request.
@@ -329,7 +337,7 @@ impl Connection {
         slot: usize,
         end: bool,
         builder: &HeadBuilder,
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         let stream = self.streams.at(slot);
         if stream.remote_ended {
             return self.stream_error(now, id, Code::STREAM_CLOSED);
@@ -340,7 +348,7 @@ impl Connection {
         stream.remote_ended = true;
         let tag = stream.tag;
         let bytes = Bytes::new();
-        Ok(Step::Event(Event::Data { stream: StreamId(id), tag, bytes, end: true }))
+        Ok(FrameOutcome::Event(Event::Data { stream: StreamId(id), tag, bytes, end: true }))
     }
 
     fn rst_stream(
@@ -348,19 +356,19 @@ impl Connection {
         now: Duration,
         header: Header,
         payload: &[u8],
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         let code = Code(u32::from_be_bytes(*fixed_size(payload)?));
         if self.is_excluded(header.stream) {
-            return self.count_reset(now).map(|()| Step::Next);
+            return self.count_reset(now).map(|()| FrameOutcome::Next);
         }
         if self.is_idle(header.stream) {
             return Err(protocol_error("RST_STREAM on an idle stream"));
         }
         self.count_reset(now)?;
-        let Some(slot) = self.streams.find(header.stream) else { return Ok(Step::Next) };
+        let Some(slot) = self.streams.find(header.stream) else { return Ok(FrameOutcome::Next) };
         let tag = self.streams.at(slot).tag;
         self.remove(slot, false);
-        Ok(Step::Event(Event::Reset { stream: StreamId(header.stream), tag, code }))
+        Ok(FrameOutcome::Event(Event::Reset { stream: StreamId(header.stream), tag, code }))
     }
 
     /// Resets a stream on which the client violated the protocol (RFC 9113 §5.4.2).
@@ -369,13 +377,13 @@ impl Connection {
         now: Duration,
         id: u32,
         code: Code,
-    ) -> Result<Step, ConnectionError> {
+    ) -> Result<FrameOutcome, ConnectionError> {
         frame::rst_stream(self.output.tail(), id, code);
         self.count_reset(now)?;
-        let Some(slot) = self.streams.find(id) else { return Ok(Step::Next) };
+        let Some(slot) = self.streams.find(id) else { return Ok(FrameOutcome::Next) };
         let tag = self.streams.at(slot).tag;
         self.remove(slot, true);
-        Ok(Step::Event(Event::Reset { stream: StreamId(id), tag, code }))
+        Ok(FrameOutcome::Event(Event::Reset { stream: StreamId(id), tag, code }))
     }
 
     /// Whether the client has not yet opened the stream (RFC 9113 §5.1).

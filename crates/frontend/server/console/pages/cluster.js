@@ -4,7 +4,7 @@ import { drainNode, moveLeader, splitRange, unpinRange } from '../actions.js';
 import { administer, settings } from '../api.js';
 import { count, namer, number, plural, rate, sentence, size, span } from '../format.js';
 import { ClusterMap, Legend, LinkMatrix } from '../parts/map.js';
-import { ShardStrip } from '../parts/shards.js';
+import { CoreThreadStrip } from '../parts/core-threads.js';
 import { Card, CloseButton, Dialog, Failure, Figures, Heading, Pending, Search, html, link, usePoll, useState, useWork } from '../ui.js';
 import { EventTable, useEvents } from './events.js';
 import { RangeState } from './keyspaces.js';
@@ -77,7 +77,7 @@ function NodeDetails({ node, age_s: age, is_stale: isStale, act, demo }) {
   const [isUp, resumes] = [node.health === 'up', node.duty !== 'serving'];
   return html`
     <small>Leads ${count(node.leaders)} of ${plural(node.replicas, 'range')}<br />${isStale ? sentence(reportAge(age)) : `Requests of clients: ${rate(node.calls_per_s)}`}</small>
-    ${!isStale && node.shards && html`<${ShardStrip} shards=${node.shards} />`}
+    ${!isStale && node.core_threads && html`<${CoreThreadStrip} threads=${node.core_threads} />`}
     ${age !== undefined && html`<small><${DiskUse} node=${node} /></small>`}
     <div class="tools">
       ${settings.is_demo && html`<button class="small primary" onClick=${() => demo(`${isUp ? 'stop' : 'start'}/${node.name}`)}>${isUp ? 'Stop' : 'Start'}</button>`}
@@ -92,7 +92,7 @@ function RangeDialog({ range, nameOf, act, onClose }) {
   };
   return html`<${Dialog} title="Range ${range.range} of ${range.name}" onClose=${onClose}><div class="stack">
     <p><${RangeState} range=${range} nameOf=${nameOf} /></p>
-    ${span(range) === 'root' && html`<p class="soft">The root has no keys of its own. It numbers the writes of the other ranges, and shows their total size.</p>`}
+    ${span(range) === 'sequencer' && html`<p class="soft">The sequencer has no keys of its own. It numbers the writes of the other ranges, and shows their total size.</p>`}
     <${Figures} items=${[
       ['Span', span(range)], ['Size', range.revision ? size(range.size_bytes) : '–'],
       ['Leader', range.leader ? nameOf(range.leader) : '–'], ['Voters', range.voters?.map(nameOf).sort().join(', ')],

@@ -5,7 +5,7 @@ import { SYSTEM, call } from '../api.js';
 import { fromWire, parentOf, showKey, toWire } from '../bytes.js';
 import { count, cut, namer, number, plural, rate, size, span } from '../format.js';
 import { HeatMap } from '../parts/heat.js';
-import { shardOf } from '../parts/shards.js';
+import { coreThreadOf } from '../parts/core-threads.js';
 import { Bar, Card, Figures, Heading, Pager, Pending, Table, WindowChoice, html, link, usePoll, useState } from '../ui.js';
 import { ClientRanking } from './clients.js';
 import { keyLink } from './key.js';
@@ -28,7 +28,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
   const { keyspace: first, ranges = [], nodes = [], missing, busiest_keys: keys } = poll.data;
   const { settings = {} } = first;
   const nameOf = namer(nodes);
-  const hosts = (cluster?.nodes ?? []).map(({ node }) => node).filter((node) => node.shards && nodes.some(({ id }) => id === node.id));
+  const hosts = (cluster?.nodes ?? []).map(({ node }) => node).filter((node) => node.core_threads && nodes.some(({ id }) => id === node.id));
   const mover = (range) => cluster && range.voters?.length > 1 && html`<button class="small" onClick=${() => act(moveLeader(range, nameOf))}>Move leader…</button>`;
   return html`
     <${Heading} title="Keyspace ${keyspace}">
@@ -55,15 +55,15 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     <${Card} title="Rules"><${Figures} items=${[
       ['Placement', describeRules(first.rules)],
       ...(first.prefix_rules ?? []).map(({ prefix, rules }) => [`Keys under ${showKey(fromWire(prefix))}`, describeRules(rules)]),
-      ['Splits', settings.split === 'NEVER' || first.rules?.follows_members ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
+      ['Splits', settings.split === 'NEVER' || first.rules?.replicated_on_all_members ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
       ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
       ...(settings.commit_wait ? [['Commit-wait', 'on']] : []),
-      ...(hosts.length > 0 ? [['Shard', hosts.map((node) => `${shardOf(first, node)} on ${node.name}`).join(', ')]] : []),
+      ...(hosts.length > 0 ? [['Core thread', hosts.map((node) => `${coreThreadOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>
     <${Card} title="Ranges">
       <${Table} rows=${[first, ...ranges.slice(0, RANGES_PER_PAGE)]} rowKey=${(range) => range.range} columns=${[
         ['Range', (range) => range.range],
-        ['Span', (range) => html`<span class="key">${span(range)}</span> ${span(range) === 'root' && html`<small>sum of all</small>`}`, 'span'],
+        ['Span', (range) => html`<span class="key">${span(range)}</span> ${span(range) === 'sequencer' && html`<small>sum of all</small>`}`, 'span'],
         ['State', (range) => html`<${RangeState} range=${range} nameOf=${nameOf} />`],
         ['Leader', (range) => (range.leader ? nameOf(range.leader) : '–')],
         ['Voters', (range) => range.voters?.map(nameOf).sort().join(', '), 'optional'],
@@ -74,8 +74,8 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     <//>`;
 }
 
-function describeRules({ replicas, constraints, leader_preferences: leaders, survive, follows_members: followsMembers } = {}) {
-  if (followsMembers) return 'a replica on each member, as in etcd';
+function describeRules({ replicas, constraints, leader_preferences: leaders, survive, replicated_on_all_members: isOnAllMembers } = {}) {
+  if (isOnAllMembers) return 'a replica on each member, as in etcd';
   return [
     replicas ? plural(replicas, 'replica') : 'up to 3 replicas', constraints && `only on ${constraints.join(' and ')}`,
     leaders && `leader on ${leaders.join(' or else ')}`, survive && `survives the loss of one ${survive}`,

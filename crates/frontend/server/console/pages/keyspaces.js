@@ -13,7 +13,7 @@ const QUOTA_WARNING = 0.8;
 /** For each state other than READY and INCOMPLETE: its name, and what clients get. */
 const FAILURES = {
   LOST: ['lost', 'no replica is left'],
-  ISOLATED: ['isolated', 'replicas have crashed their nodes, so it takes no writes'],
+  QUARANTINED: ['quarantined', 'replicas have crashed their nodes, so it takes no writes'],
   NO_QUORUM: ['no quorum', 'takes no writes'],
   CORRUPT: ['corrupt', 'takes no writes'],
   NO_COMMIT_TIME: ['no commit time', 'takes no writes, because commit-wait needs a correct clock'],

@@ -1,8 +1,8 @@
-// One node: its state, its shards, its charts, its links and its clients.
+// One node: its state, its core threads, its charts, its links and its clients.
 
 import { drainNode } from '../actions.js';
 import { count, latency, namer, number, rate, sentence, size } from '../format.js';
-import { ShardList } from '../parts/shards.js';
+import { CoreThreadList } from '../parts/core-threads.js';
 import { Badge, Bar, Card, Figures, Heading, Table, WindowChoice, html, link } from '../ui.js';
 import { Connections } from './clients.js';
 import { EventTable, useEvents } from './events.js';
@@ -16,9 +16,9 @@ export function DiskUse({ node: { disk, disk_used_bytes: used, disk_free_bytes: 
   return html`${size(used)}, ${size(free)} free<${Bar} share=${share} kind=${DISK_MARKS[disk]?.[0]} />`;
 }
 
-function clockError({ error_us: errorUs, is_refuted: isRefuted }) {
+function clockError({ error_us: errorUs, exceeds_clock_offset: exceedsClockOffset }) {
   if (errorUs === undefined) return 'unknown';
-  return html`${latency(errorUs)} ${isRefuted && html`<${Badge} kind="bad">refuted<//>`}`;
+  return html`${latency(errorUs)} ${exceedsClockOffset && html`<${Badge} kind="bad">offset exceeded<//>`}`;
 }
 
 export function NodePage({ cluster, id, act, windowS, setWindowS }) {
@@ -49,8 +49,8 @@ export function NodePage({ cluster, id, act, windowS, setWindowS }) {
       ['Disk', age === undefined ? '–' : html`<${DiskUse} node=${node} />`],
       [node.clock?.is_declared ? 'Declared clock error' : 'Clock error', isStale ? '–' : clockError(node.clock ?? {})],
     ]} />
-    ${!isStale && node.shards && html`<${Card} title="Shards" tools=${html`<small>Each has one thread. Shard 0 also counts the range of the catalog.</small>`}>
-      <${ShardList} shards=${node.shards} />
+    ${!isStale && node.core_threads && html`<${Card} title="Core threads" tools=${html`<small>Core thread 0 also counts the range of the catalog.</small>`}>
+      <${CoreThreadList} threads=${node.core_threads} />
     <//>`}
     <${Charts} cluster=${cluster} events=${events} windowS=${windowS} note=${age === undefined && 'no report'} />
     <${Connections} scope=${{ cluster, node: id }} act=${act} />

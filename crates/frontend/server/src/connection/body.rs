@@ -36,7 +36,7 @@ impl Unconsumed {
         self.set(self.bytes - bytes);
     }
 
-    /// A growing buffer is up to twice as large as its content.
+    /// Updates the count and its charge to the memory budget. A growing buffer is up to twice as large as its content.
     fn set(&mut self, bytes: usize) {
         self.bytes = bytes;
         self.charge.set(2 * bytes.saturating_sub(self.reserved_bytes));

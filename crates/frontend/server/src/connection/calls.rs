@@ -82,7 +82,7 @@ struct Slot {
 pub(super) struct Calls {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// The sum over the slots.
+    /// The sum of `head_bytes` over all slots.
     head_bytes: usize,
     woken: Arc<WokenList>,
     /// An empty list, to reuse its memory.

@@ -226,7 +226,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
         while !self.waiting.is_empty() {
             self.start_oldest();
         }
-        // An idle connection keeps room for one head.
+        // An idle connection keeps capacity for one waiting request.
         self.waiting.shrink_to(1);
         if self.input.is_empty() && self.input.capacity() > INPUT_KEPT_BYTES {
             self.input = BytesMut::new();

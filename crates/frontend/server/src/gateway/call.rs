@@ -73,7 +73,7 @@ impl<S: Source + 'static> Requests for JsonRequests<S> {
 /// Responses that wait for their conversion. `None` follows the last one.
 type Unconverted = Option<Result<Bytes, Failure>>;
 
-/// The stream of responses. It is only writable while none is unconverted, which limits the queue.
+/// The stream of responses. It is only writable while no response waits for its conversion to JSON, which bounds the queue.
 struct Outbox {
     account: Arc<Account>,
     queue: mpsc::UnboundedSender<Unconverted>,
@@ -97,7 +97,7 @@ impl ResponseStream for Outbox {
     }
 }
 
-/// The way back to the client of a JSON call.
+/// Sends the responses of a JSON call to its client.
 pub(super) struct JsonResponder {
     frontend: Rc<Frontend>,
     client: Rc<Client>,

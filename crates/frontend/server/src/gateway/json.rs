@@ -42,7 +42,7 @@ impl Types {
         message.map(|message| message.encode_to_vec().into()).map_err(invalid)
     }
 
-    /// Converts a response to JSON, between two texts. The fields keep the order of their declaration.
+    /// Appends `before`, the response as JSON, and `after` to `json`. The fields keep the order of their declaration.
     pub(super) fn decode(
         &self,
         response: Bytes,

@@ -65,7 +65,8 @@ fn write_whole(kind: &MessageDescriptor, message: Bytes, out: &mut impl Write) -
     Ok(message.serialize_with_options(&mut serde_json::Serializer::new(out), &options)?)
 }
 
-/// Where a field occurs in a message that this server has encoded, with the size of its content if it has a length.
+/// Returns the byte range of each occurrence of a field, with the size of its content if it is length-delimited. This server must have
+/// encoded the message.
 fn occurrences(
     message: &[u8],
     field: &FieldDescriptor,

@@ -251,7 +251,7 @@ async fn answer(
         if call.kind() != Kind::BothStream {
             requests.receive_only().await?;
         }
-        // An administrator must still be able to see why.
+        // Calls to the catalog are still served, so that an administrator can see why the node turns clients away.
         let is_for_catalog =
             || headers.get(KEYSPACE).is_some_and(|name| name == catalog::SYSTEM_KEYSPACE);
         if frontend.turns_clients_away() && !is_for_catalog() {

@@ -4,7 +4,7 @@
 //! Messages and HTTP/2 DATA frames are independent of each other, but nearly always a frame contains exactly one
 //! message. The fields that prost decodes refer to the buffer of their message.
 //!
-//! INVARIANT: What a call keeps is not much smaller than the buffer that it refers to, because the budget counts only the former.
+//! INVARIANT: A message that a call keeps is not much smaller than the buffer that it refers to. The memory budget counts only the message.
 
 use std::io::Read as _;
 

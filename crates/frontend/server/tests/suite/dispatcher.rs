@@ -191,8 +191,8 @@ fn all_calls_work_in_a_split_keyspace() {
     run(async {
         let node = TestNode::single().await;
         node.create(KeyspaceChange { split_at: vec!["n".into()], ..team() }).await;
-        let root = node.keyspace("team").await;
-        assert!(root.is_split(&root.view()));
+        let sequencer = node.keyspace("team").await;
+        assert!(sequencer.is_split(&sequencer.view()));
         let frontend = TypedFrontend::start(&node);
         check_all_calls(&frontend.connect("team")).await;
     });

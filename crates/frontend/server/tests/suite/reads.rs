@@ -1,6 +1,6 @@
 //! Large reads, before, during and after the first split of their keyspace.
 
-use catalog::{KeyspaceAction, KeyspaceChange, ResizeRequest};
+use catalog::{KeyspaceAction, KeyspaceChange, SplitMergeRequest};
 use keyspace::{Caller, Command, Request};
 use node::Handle;
 use prost::Message;
@@ -38,8 +38,11 @@ async fn start_filled() -> (TestServer, Handle) {
 }
 
 async fn split(team: &Handle) {
-    let request =
-        ResizeRequest { keyspace: team.keyspace_id().0, key: "k55".into(), ..Default::default() };
+    let request = SplitMergeRequest {
+        keyspace: team.keyspace_id().0,
+        key: "k55".into(),
+        ..Default::default()
+    };
     team.catalog().execute_as(Command::new(Caller::Node, request.into())).await.unwrap();
     until("the keyspace has two data ranges", async || {
         team.layout(&team.view()).is_ok_and(|layout| layout.ranges().len() == 2)

@@ -15,7 +15,7 @@ use super::write::Meta;
 /// Why a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The file is not a bbolt database, or it is damaged.
+    /// The file is not a bbolt database, or it is corrupt.
     #[error(transparent)]
     Database(#[from] ReadError),
     /// The file is a bbolt database, but not one of etcd: a required bucket is missing.

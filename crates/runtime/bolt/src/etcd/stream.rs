@@ -104,7 +104,7 @@ pub enum VerifyError {
         bytes: u64,
     },
     /// The digest does not match the database.
-    #[error("the snapshot is damaged: its SHA-256 does not match")]
+    #[error("the snapshot is corrupt: its SHA-256 does not match")]
     Mismatch,
 }
 

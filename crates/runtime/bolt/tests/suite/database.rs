@@ -1,4 +1,4 @@
-//! Writing and reading databases, and reading damaged ones.
+//! Writing and reading databases, and reading corrupt ones.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -160,15 +160,15 @@ fn small() -> Vec<u8> {
 
 #[test]
 #[ignore = "ci: slow without optimization"]
-fn damaged_bytes_cause_no_panic() {
+fn corrupt_bytes_cause_no_panic() {
     let bytes = small();
     let tree = read_tree(&open(bytes.clone()).expect("valid").root()).expect("valid");
     let (mut refused, mut changed, mut harmless) = (0, 0, 0);
     for at in 0..bytes.len() {
         for flip in [0x01, 0x80, 0xff] {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= flip;
-            let outcome = open(damaged).and_then(|reader| {
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= flip;
+            let outcome = open(corrupted).and_then(|reader| {
                 reader.check()?;
                 read_tree(&reader.root())
             });
@@ -179,7 +179,7 @@ fn damaged_bytes_cause_no_panic() {
             }
         }
     }
-    // bbolt has checksums only for meta pages. So damaged values can only be detected with the snapshot's SHA-256.
+    // bbolt has checksums only for meta pages. So corrupt values can only be detected with the snapshot's SHA-256.
     assert!(
         refused > 3000 && changed > 10_000 && harmless > 1000,
         "{refused} {changed} {harmless}"
@@ -203,15 +203,15 @@ fn one_valid_meta_is_enough() {
     let bytes = small();
     let whole = read_tree(&open(bytes.clone()).expect("valid").root()).expect("valid");
     for at in [20, PAGE_SIZE + 20] {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 1;
-        let reader = open(damaged).expect("the other meta page is valid");
+        let mut corrupted = bytes.clone();
+        corrupted[at] ^= 1;
+        let reader = open(corrupted).expect("the other meta page is valid");
         assert_eq!(read_tree(&reader.root()).expect("valid"), whole);
     }
-    let mut damaged = bytes;
-    damaged[20] ^= 1;
-    damaged[PAGE_SIZE + 20] ^= 1;
-    assert!(matches!(open(damaged), Err(ReadError::NoValidMeta)));
+    let mut corrupted = bytes;
+    corrupted[20] ^= 1;
+    corrupted[PAGE_SIZE + 20] ^= 1;
+    assert!(matches!(open(corrupted), Err(ReadError::NoValidMeta)));
 }
 
 fn problem(bytes: Vec<u8>) -> Option<(PageId, Problem)> {
@@ -229,39 +229,39 @@ fn page_of(bytes: &[u8], flags: u8) -> usize {
 }
 
 #[test]
-fn structural_damage_is_reported() {
+fn structural_corruption_is_reported() {
     let bytes = small();
     assert_eq!(problem(bytes.clone()), None);
     let branch = page_of(&bytes, 0x01);
     let freelist = page_of(&bytes, 0x10);
-    let damage = |page: usize, at: usize, with: &[u8]| {
-        let mut damaged = bytes.clone();
+    let corrupt = |page: usize, at: usize, with: &[u8]| {
+        let mut corrupted = bytes.clone();
         let at = page * PAGE_SIZE + at;
-        damaged[at..at + with.len()].copy_from_slice(with);
-        problem(damaged).expect("noticed").1
+        corrupted[at..at + with.len()].copy_from_slice(with);
+        problem(corrupted).expect("noticed").1
     };
     let child = |index: usize| 16 + index * 16 + 8;
     let word = |value: usize| (value as u64).to_le_bytes();
-    assert_eq!(damage(branch, 0, &word(3)), Problem::WrongId);
-    assert_eq!(damage(branch, 8, &[0x10, 0]), Problem::WrongKind);
-    assert_eq!(damage(branch, 8, &[0x40, 0]), Problem::WrongKind);
-    assert_eq!(damage(branch, 10, &[0, 0]), Problem::EmptyBranch);
-    assert_eq!(damage(branch, 10, &[255, 255]), Problem::ElementOutOfBounds);
-    assert_eq!(damage(branch, 12, &[255; 4]), Problem::OutOfBounds);
-    assert_eq!(damage(branch, child(0), &word(0)), Problem::OutOfBounds);
-    assert_eq!(damage(branch, child(0), &word(1 << 40)), Problem::OutOfBounds);
-    assert_eq!(damage(branch, child(0), &word(branch)), Problem::UsedTwice, "a cycle");
-    assert_eq!(damage(branch, child(1), &word(2)), Problem::KeyOrder, "the first child twice");
-    assert_eq!(damage(branch, 16 + 4, &[255; 4]), Problem::ElementOutOfBounds);
-    assert_eq!(damage(2, 16 + 8, &[0; 4]), Problem::KeyOrder, "an empty key");
+    assert_eq!(corrupt(branch, 0, &word(3)), Problem::WrongId);
+    assert_eq!(corrupt(branch, 8, &[0x10, 0]), Problem::WrongKind);
+    assert_eq!(corrupt(branch, 8, &[0x40, 0]), Problem::WrongKind);
+    assert_eq!(corrupt(branch, 10, &[0, 0]), Problem::EmptyBranch);
+    assert_eq!(corrupt(branch, 10, &[255, 255]), Problem::ElementOutOfBounds);
+    assert_eq!(corrupt(branch, 12, &[255; 4]), Problem::OutOfBounds);
+    assert_eq!(corrupt(branch, child(0), &word(0)), Problem::OutOfBounds);
+    assert_eq!(corrupt(branch, child(0), &word(1 << 40)), Problem::OutOfBounds);
+    assert_eq!(corrupt(branch, child(0), &word(branch)), Problem::UsedTwice, "a cycle");
+    assert_eq!(corrupt(branch, child(1), &word(2)), Problem::KeyOrder, "the first child twice");
+    assert_eq!(corrupt(branch, 16 + 4, &[255; 4]), Problem::ElementOutOfBounds);
+    assert_eq!(corrupt(2, 16 + 8, &[0; 4]), Problem::KeyOrder, "an empty key");
     let long = u32::try_from(PAGE_SIZE / 2).unwrap().to_le_bytes();
     assert_eq!(
-        damage(2, 16 + 12, &long),
+        corrupt(2, 16 + 12, &long),
         Problem::ElementsOverlap,
         "a value that covers later ones"
     );
-    assert_eq!(damage(freelist, 8, &[2, 0]), Problem::WrongKind);
-    assert_eq!(damage(freelist, 10, &[1, 0]), Problem::UsedTwice, "page 0 in the freelist");
+    assert_eq!(corrupt(freelist, 8, &[2, 0]), Problem::WrongKind);
+    assert_eq!(corrupt(freelist, 10, &[1, 0]), Problem::UsedTwice, "page 0 in the freelist");
     let limits = Limits { node_bytes_max: PAGE_SIZE as u64 };
     let limited = Reader::open(bytes.clone(), limits).expect("the meta pages are valid").check();
     let large = Problem::TooLarge { limit: PAGE_SIZE as u64 };
@@ -281,19 +281,19 @@ fn cycle_is_detected_while_reading() {
 }
 
 #[test]
-fn random_damage_causes_no_panic() {
+fn random_corruption_causes_no_panic() {
     let bytes = small();
     let mut refused = 0;
     for seed in 0..3000 {
         let mut random = Pcg64::seed_from_u64(seed);
-        let mut damaged = bytes.clone();
+        let mut corrupted = bytes.clone();
         let page = random.random_range(2..bytes.len() / PAGE_SIZE);
         for _ in 0..random.random_range(1..5) {
             // The first bytes of a page contain its header and its elements.
             let at = page * PAGE_SIZE + random.random_range(0..200);
-            damaged[at] = random.random();
+            corrupted[at] = random.random();
         }
-        let reader = open(damaged).expect("the meta pages are valid");
+        let reader = open(corrupted).expect("the meta pages are valid");
         refused += u32::from(reader.check().is_err() | read_tree(&reader.root()).is_err());
         let _ = reader.bucket(b"a").map(|bucket| bucket.map(|bucket| bucket.last().is_ok()));
     }

@@ -5,7 +5,7 @@
 //!
 //! 1. The first one orders the operations by key, newest revision first. All operations of one revision on one key are then
 //!    next to each other, and become one version.
-//! 2. The second one returns the events of these versions to the order of their operations.
+//! 2. The second one sorts the events of these versions back into the order of their operations.
 //!
 //! The result is what Quorate writes for the same transactions. It differs from etcd's history in two cases:
 //!
@@ -24,7 +24,7 @@ use prost::Message as _;
 
 use super::{ConvertError, ConvertProgress, Result};
 
-/// The size of all puts of one revision that is not compacted. A snapshot keeps them in memory together. With etcd's
+/// The maximum total size of the puts in one uncompacted revision, because writing a snapshot keeps them in memory together. With etcd's
 /// default limits, a transaction can put 192 MiB.
 const REVISION_PUT_BYTES_MAX: usize = 256 << 20;
 
@@ -88,7 +88,8 @@ impl Outcome {
         Self { has_deletion: self.has_deletion || next.record.is_none(), last: next, ..self }
     }
 
-    /// For each event, whether it is a deletion. Without an event, there is no version either.
+    /// Returns the events of this result, in order: `true` is a deletion, and `false` a put. If there is no event, no version is written
+    /// either.
     fn events(&self) -> &'static [bool] {
         match (self.existed && self.has_deletion, self.last.record.is_some()) {
             (true, true) => &[true, false],
@@ -99,8 +100,8 @@ impl Outcome {
     }
 }
 
-/// Writes the history. `versions` are those of a database with `file_bytes`, in their order. Returns the number of versions
-/// that it has written.
+/// Writes the history, and returns the number of versions written. `versions` are those of an etcd database, in the order of their
+/// revisions. `file_bytes` is the size of that database, for the progress.
 pub(super) fn convert(
     versions: impl Iterator<Item = Result<Version>>,
     file_bytes: u64,

@@ -17,13 +17,13 @@ use proto::authpb;
 /// The memory for the lists of one user or role. It suffices for the highest `--max-user-bytes`.
 const ACCOUNT_BYTES_MAX: usize = 20 << 20;
 
-/// What a role of a user, or a permission of a role, counts in addition to its encoding. An empty one needs memory, too.
+/// The bytes that each role of a user, and each permission of a role, counts in addition to its encoding. Even an empty one needs memory.
 const ACCOUNT_ITEM_BYTES: usize = 16;
 
 /// Why a snapshot cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub enum ConvertError {
-    /// The file is damaged, or cannot be read.
+    /// The file is corrupt, or cannot be read.
     #[error("{0}")]
     Invalid(String),
     /// A temporary file cannot be used.
@@ -56,7 +56,8 @@ impl SnapshotFile {
         let bytes = file.metadata().map_err(|error| invalid(&error))?.len();
         let snapshot =
             Snapshot::open(file, bolt::Limits::default()).map_err(|error| invalid(&error))?;
-        // Anyone can compute the checksum. Pages that are used twice would let a small file cause any amount of work.
+        // The checksum does not protect against a forged file. Check that no page is used twice, or a small file could cause any amount of
+        // work.
         snapshot.reader().check().map_err(|error| invalid(&error))?;
         Ok(Self { name: name.to_owned(), snapshot, bytes })
     }
@@ -68,7 +69,7 @@ impl SnapshotFile {
     /// The revisions of its state. A compaction that has only begun counts as complete.
     ///
     /// # Errors
-    /// If the file is damaged. This also applies to the following functions.
+    /// If the file is corrupt. This also applies to the following functions.
     pub fn revisions(&self) -> Result<RestoredRevisions> {
         let meta = self.checked(self.snapshot.meta())?;
         let compacted = meta.finished_compact.max(meta.scheduled_compact).unwrap_or(0);

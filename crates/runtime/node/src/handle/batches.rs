@@ -31,7 +31,7 @@ const BURST_MIN: usize = 16;
 /// A batch with this many requests waits no longer. One keyspace cannot have more small queries at a peer.
 const BATCH_FULL: usize = 256;
 
-/// The way to a call that waits for a result.
+/// The channel to a call that waits for a result.
 type Caller<T> = oneshot::Sender<Result<T, Error>>;
 
 /// A result on its way to the thread of its call.
@@ -40,8 +40,8 @@ pub(crate) enum Delivery {
     Response(Caller<Response>, Result<Response, Error>),
 }
 
-/// The way to a thread, for the results of one turn of a shard. It holds at most one result for each pending request, and closes
-/// with its last recipient.
+/// The channel to a frontend thread. Each item has the results of one turn of a shard. The channel holds at most one result for each
+/// pending request, and closes with its last recipient.
 type Thread = mpsc::UnboundedSender<Vec<Delivery>>;
 
 /// Where the result of a request goes.
@@ -51,13 +51,13 @@ pub(crate) struct Recipient<T> {
 }
 
 impl<T> Recipient<T> {
-    /// Also returns the result.
+    /// Returns a recipient, and the future that resolves to its result.
     fn new(thread: Thread) -> (Self, impl Future<Output = Result<T, Error>>) {
         let (caller, result) = oneshot::channel();
         (Self { thread, caller }, async { result.await.unwrap_or(Err(Error::Stopped)) })
     }
 
-    /// Ends a request that has not left its thread.
+    /// Fails a request that was not sent to a shard.
     fn refuse(self, error: Error) {
         let _ = self.caller.send(Err(error));
     }
@@ -126,7 +126,7 @@ pub async fn end_of_burst(growth_min: usize, len: impl Fn() -> usize) {
 /// Collects the requests of one thread for one keyspace, so that they share the wake-ups of threads and the frames to peers.
 pub struct Batcher {
     node: Handle,
-    /// For each shard. They already count as pending requests, so their number is limited.
+    /// The unsent requests for each shard. They already count as pending requests, so their number is limited.
     unsent: RefCell<Vec<Vec<Event>>>,
     /// The channel for the results of the pending requests. All batches share it, so that their results share groups.
     results: RefCell<Option<mpsc::WeakUnboundedSender<Vec<Delivery>>>>,
@@ -250,7 +250,8 @@ impl Handle {
         pending
     }
 
-    /// A query counts as a pending request until the shard has its result. `None` if that has refused it.
+    /// Returns the event for a query, which counts as a pending request until the shard has its result. If the query gets no permits, sends
+    /// the error to the recipient and returns `None`.
     fn query_event(
         &self,
         range: RangeId,

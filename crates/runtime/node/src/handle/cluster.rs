@@ -36,7 +36,7 @@ impl Handle {
         }
     }
 
-    /// The same for the time of one request.
+    /// Waits until `holds` is true for this node's catalog, but at most for the request timeout.
     async fn wait_briefly(
         &self,
         mut holds: impl FnMut(&View) -> Result<bool, Error>,
@@ -79,10 +79,10 @@ impl Handle {
                 // The caller may rely on the new vote, for example by stopping another member.
                 let votes = self.wait_briefly(|catalog| {
                     let default = catalog.placed_keyspace(KeyspaceId::DEFAULT)?;
-                    let following =
-                        default.filter(|default| default.keyspace.rules.follows_members);
+                    let on_all_members =
+                        default.filter(|default| default.keyspace.rules.replicated_on_all_members);
                     let replica =
-                        following.and_then(|default| default.range.placement.on(id).copied());
+                        on_all_members.and_then(|default| default.range.placement.on(id).copied());
                     Ok(replica.is_none_or(|replica| replica.state() != ReplicaState::Joining))
                 });
                 votes.await.map(|()| response)
@@ -94,7 +94,7 @@ impl Handle {
     /// Executes a request for the users of `default`. Succeeds only when the catalog has the resulting administrators.
     pub(super) async fn change_administrators(&self, command: Command) -> Result<Response, Error> {
         let before = Administrators::version_of(&self.view())?;
-        // The repetition of this request changes nothing, but its first attempt may not have reached the catalog.
+        // A retry of this request changes nothing, but its first attempt may not have reached the catalog.
         let enables = matches!(command.request, Request::AuthEnable(_));
         let response = self.submit(command).await?;
         let version = Administrators::version_of(&self.view())?;

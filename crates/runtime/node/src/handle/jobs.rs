@@ -91,7 +91,7 @@ impl Handle {
     }
 
     /// Like [`Handle::restore_keyspace`], but returns the id of the job at once. In a split keyspace, the chunks are those of the
-    /// root, and the job then waits for [each data range](Handle::loader_of). For a refill, they are those of the new range.
+    /// sequencer, and the job then waits for [each data range](Handle::loader_of). For a refill, they are those of the new range.
     ///
     /// # Errors
     /// Those of [`Handle::change_keyspace`].
@@ -108,7 +108,7 @@ impl Handle {
             process: Some(self.shared.process),
             ..access.into()
         };
-        // A job that follows a source would begin a new load after each crash, so the incident is its own.
+        // A job that follows a source would begin a new load after each crash, so a crash counts against that job and not against the load.
         let follow_job = Some(change.follow_job).filter(|&id| id != 0);
         let job = self.begin_load(caller, change, load).await?;
         self.write_range(job, Owner::Job(follow_job.unwrap_or(job)), chunks).map(|()| job)

@@ -86,7 +86,7 @@ impl Handle {
     /// first time since its start.
     pub async fn data_range(&self, range: RangeId) -> Result<Handle, Error> {
         let found = self.shared.catalog.view().descriptor(range)?;
-        let found = found.filter(|found| found.root() == Some(self.range()));
+        let found = found.filter(|found| found.sequencer() == Some(self.range()));
         self.open(&self.name, &found.ok_or(Error::NoReplica)?).await
     }
 
@@ -141,12 +141,14 @@ impl Handle {
         self.shared.stores.clone()
     }
 
-    /// Stores the node that should lead this keyspace, and returns true. Returns false if the placement names no leaders.
-    /// All nodes must write this change, and no quota limits it. So the next one has to wait.
+    /// Stores in the catalog which node should lead this keyspace, and returns true. Returns false if the keyspace is replicated on all
+    /// members, because its placement names no leader. All nodes must write this change, and no quota limits it. So the next change has to
+    /// wait for a pause.
     pub(super) async fn name_leader(&self, node: u64) -> Result<bool, Error> {
         let mut next_at = self.served.next_leader_at.lock().await;
         let found = self.shared.catalog.view().placed(self.range())?;
-        let Some(Placed { range, .. }) = found.filter(|one| !one.keyspace.rules.follows_members)
+        let Some(Placed { range, .. }) =
+            found.filter(|one| !one.keyspace.rules.replicated_on_all_members)
         else {
             return Ok(false);
         };

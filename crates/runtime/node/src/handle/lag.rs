@@ -35,7 +35,8 @@ impl LagReporter {
         }
     }
 
-    /// The reader has `reached` a revision of the keyspace. `took` is the time for work that it does once for each write.
+    /// Records that the reader has `reached` a revision, and reports its lag at most once per interval. `took` is the time for work that
+    /// the reader does once for each write.
     pub fn worked(&mut self, keyspace: &Handle, reached: i64, took: Duration) {
         self.meter.add_work(took);
         let now = keyspace.now();
@@ -50,7 +51,7 @@ impl LagReporter {
         let lag = self
             .meter
             .measure(now, self.marks.front().map_or(Duration::ZERO, |&(_, since)| now - since));
-        if lag.total.is_zero() || keyspace.inbox.stuck_since().is_some() {
+        if lag.total.is_zero() || keyspace.inbox.stalled_since().is_some() {
             return;
         }
         if lag.own > self.queue.tolerance() {
@@ -61,7 +62,7 @@ impl LagReporter {
 }
 
 impl Handle {
-    /// Whether all writes must pass the shard of the first range, which delays them.
+    /// Whether a reader lags too far. Then all writes must pass the shard of the first range, which delays them.
     pub(super) fn has_lagging_queue(&self) -> bool {
         let until_ms = self.served.lags_until_ms.load(Relaxed);
         until_ms > 0 && millis(self.now()) < until_ms

@@ -114,7 +114,7 @@ impl Handle {
     /// The space that the state uses on the disk, and the space that remains for it, in bytes.
     #[must_use]
     pub fn disk_bytes(&self) -> (u64, u64) {
-        (self.shared.engine.disk_bytes(), self.shared.engine.room_bytes().unwrap_or(0))
+        (self.shared.engine.disk_bytes(), self.shared.engine.free_space_bytes().unwrap_or(0))
     }
 
     /// Removes the replicas on `lost` and removed nodes from the system range, if it needs them for a quorum. Its next leader

@@ -1,14 +1,14 @@
 //! Reads the data ranges of a split keyspace.
 //!
 //! After a query, the core thread *attaches* the local replica of its range. Frontends then read this replica without the core, for their
-//! own clients and for other nodes. If they do not, it is detached, so that it can sleep. The core of the asking node names the peer that
-//! has answered, and its frontends ask that one for a few seconds.
+//! own clients and for other nodes. A replica that they no longer read is detached, so that it can hibernate. If a peer has answered a
+//! query, the core of the asking node tells its frontends, which then ask that peer directly for a few seconds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use keyspace::split::{Layout, Read, ReadKind, ReadStep, RootCache};
+use keyspace::split::{Layout, Read, ReadKind, ReadStep, SequencerCache};
 use keyspace::{Error, Request, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
@@ -24,7 +24,7 @@ const SILENT_CHECKS: u32 = 4;
 /// The replicas of data ranges that frontends use without the core.
 #[derive(Default)]
 pub(crate) struct Attached {
-    /// Each with the number of checks since its last read.
+    /// The attached replicas, each with the number of checks since its last read.
     local: RwLock<BTreeMap<RangeId, (Arc<Served>, AtomicU32)>>,
     answerers: RwLock<Answerers>,
 }
@@ -33,7 +33,8 @@ pub(crate) struct Attached {
 #[derive(Default)]
 struct Answerers {
     chosen: BTreeMap<RangeId, (NodeId, u32)>,
-    /// The core of such a peer may still answer, so the local core may choose it again.
+    /// The peers that have left a batch unanswered. This is separate from `chosen`: the core of such a peer may still answer, so the local
+    /// core may choose it again.
     silent: BTreeMap<NodeId, u32>,
 }
 
@@ -85,7 +86,7 @@ impl Attached {
         }
     }
 
-    /// Counts one check.
+    /// Counts one check, and removes the replicas and peers that have expired.
     pub(crate) fn expire(&self) {
         self.local.write().unwrap_or_else(PoisonError::into_inner).retain(|_, (served, idle)| {
             served.ended().is_none() && idle.fetch_add(1, Relaxed) < CHECKS_MAX
@@ -95,23 +96,23 @@ impl Attached {
 }
 
 impl Handle {
-    /// Whether the keyspace consists of a root and data ranges in all views from now on. Otherwise `view` has its keys.
+    /// Whether the keyspace consists of a sequencer and data ranges in all views from now on. Otherwise `view` has its keys.
     #[must_use]
     pub fn is_split(&self, view: &View) -> bool {
         view.span_version() > 0 || self.served.layout.load().is_some()
     }
 
-    /// The data ranges in a view of the root.
+    /// The data ranges in a view of the sequencer.
     ///
     /// # Errors
-    /// [`Error::RangeChanged`] if the view shows no root; those of the view.
-    pub fn layout(&self, root: &View) -> Result<Arc<Layout>, Error> {
+    /// [`Error::RangeChanged`] if the view shows no sequencer; those of the view.
+    pub fn layout(&self, sequencer: &View) -> Result<Arc<Layout>, Error> {
         let layout = Arc::new(match self.served.layout.load_full() {
-            Some(known) => match known.replaced_in(root)? {
+            Some(known) => match known.replaced_in(sequencer)? {
                 Some(new) => new,
                 None => return Ok(known),
             },
-            None => Layout::of(root)?.ok_or(Error::RangeChanged)?,
+            None => Layout::of(sequencer)?.ok_or(Error::RangeChanged)?,
         });
         self.served.layout.store(Some(Arc::clone(&layout)));
         Ok(layout)
@@ -140,18 +141,19 @@ impl Handle {
             .was_silent(node);
     }
 
-    /// Answers a request that needs no leader, in the state `root` or a later one.
-    pub(super) async fn read(&self, root: View, request: &Request) -> Result<Response, Error> {
+    /// Answers a request that needs no leader, in the state `sequencer` or a later one.
+    pub(super) async fn read(&self, sequencer: View, request: &Request) -> Result<Response, Error> {
         let kind = ReadKind::Response(request);
         let limits = self.limits();
-        if !self.is_split(&root) || !request.reads_keys() {
-            return keyspace::read(&root, request, limits);
+        if !self.is_split(&sequencer) || !request.reads_keys() {
+            return keyspace::read(&sequencer, request, limits);
         }
-        drop(root);
-        let root = self.view();
-        let layout = || self.layout(&root);
-        let mut read = Read::begin(RootCache::default().of(&root, layout)?, kind, limits)?;
-        drop(root);
+        drop(sequencer);
+        let sequencer = self.view();
+        let layout = || self.layout(&sequencer);
+        let mut read =
+            Read::begin(SequencerCache::default().of(&sequencer, layout)?, kind, limits)?;
+        drop(sequencer);
         loop {
             let step = read.advance(&|range| self.data_view(range), limits, &mut |_| true)?;
             match step {

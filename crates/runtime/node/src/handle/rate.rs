@@ -1,6 +1,6 @@
 //! Limits the calls per second that one node serves for a keyspace, with a token bucket.
 //!
-//! A call above the limit waits in a queue instead of failing, because most clients would repeat it at once, and so cause more
+//! A call above the limit waits in a queue instead of failing, because most clients would retry it at once, and so cause more
 //! load. It takes its tokens only when it begins. So a call that gives up costs nothing, and waiting calls notice both large
 //! responses and a new limit.
 //!
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::Handle;
 
-/// A keyspace that has not used its limit for this time can make up for it at once.
+/// A keyspace can save up its unused limit for this time, and spend it in one burst.
 const BURST: Duration = Duration::from_secs(1);
 
 /// Waiting calls begin together, at this interval. Otherwise each would need its own messages and its own sync.
@@ -44,7 +44,7 @@ impl Cost {
         Self(rows as f64 / 64.0)
     }
 
-    /// One of so many equal parts.
+    /// This cost divided by `parts`.
     #[must_use]
     pub fn shared_by(self, parts: usize) -> Self {
         Self(self.0 / parts.max(1) as f64)
@@ -65,14 +65,14 @@ impl std::ops::Add for Cost {
     }
 }
 
-/// The calls that wait for each other.
+/// A class of calls with its own bucket and queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// All others. The rows and bytes of all lanes count here.
+    /// All calls that belong to no other lane. The rows and bytes of all lanes count here.
     Calls,
-    /// Keep-alives, revocations and releases of locks. Only those count that were not needed.
-    Upkeep,
-    /// Logins. Only those count that have succeeded.
+    /// Keep-alives, revocations and releases of locks. Only unnecessary ones count against the limit.
+    Leases,
+    /// Logins. Only successful ones count against the limit.
     Logins,
 }
 
@@ -107,7 +107,7 @@ struct Queue {
 
 #[derive(Default)]
 struct Bucket {
-    /// The number of calls that the limit had not made up for at the time `at`.
+    /// The number of tokens that were taken and not yet refilled at the time `at`.
     used: f64,
     at: Duration,
     /// The limit at that time.
@@ -190,7 +190,7 @@ impl Rate {
         Arc::clone(&self.reading).lock_owned().await
     }
 
-    /// Waits until the limit has made up for the work so far. It does not queue behind calls that have not begun.
+    /// Waits until the bucket is out of debt. The caller does not queue behind calls that have not begun.
     pub async fn without_debt(&self) {
         while !self.admit_first(Lane::Calls, Cost::NONE) {
             tokio::time::sleep(STEP).await;

@@ -22,7 +22,7 @@ const IN_FLIGHT_MODEST: usize = 128;
 pub(crate) struct Served {
     pub(crate) range: RangeId,
     reader: ArcSwap<Reader>,
-    /// If the range is a root: the last layout that was read.
+    /// If the range is a sequencer: the last layout that was read.
     pub(crate) layout: arc_swap::ArcSwapOption<keyspace::split::Layout>,
     feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
     /// The fields of [`RangeStatus`]. They change in every turn, and frontends read them for every call.
@@ -38,7 +38,7 @@ pub(crate) struct Served {
     pub(super) rate: Rate,
     /// The pending requests of this keyspace.
     pub(super) in_flight: Arc<Limit>,
-    /// When a client may name another leader in the list of keyspaces.
+    /// The earliest time at which a client may store another leader for this keyspace in the catalog.
     pub(super) next_leader_at: tokio::sync::Mutex<Instant>,
     /// Why this member no longer serves the keyspace.
     end: OnceLock<Error>,

@@ -1,4 +1,4 @@
-//! Asks the shards of this node about their replicas. Operators need the answers most while a shard is stuck, so no call waits for one.
+//! Asks the shards of this node about their replicas. Operators need the answers most while a shard is stalled, so no call waits for one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,14 +11,14 @@ use tokio::sync::oneshot;
 use super::Handle;
 use crate::runtime::Event;
 
-/// How often a waiting call checks whether its shard has become stuck.
+/// How often a waiting call checks whether its shard has become stalled.
 const POLL: Duration = Duration::from_millis(100);
 
 impl Handle {
-    /// Whether a shard of this node does not answer the first one.
+    /// Whether a shard of this node is stalled: it does not answer the first shard.
     #[must_use]
-    pub fn is_stuck(&self, shard: ShardId) -> bool {
-        self.inbox.all().nth(shard.0).is_some_and(|inbox| inbox.stuck_since().is_some())
+    pub fn is_stalled(&self, shard: ShardId) -> bool {
+        self.inbox.all().nth(shard.0).is_some_and(|inbox| inbox.stalled_since().is_some())
     }
 
     /// Waits for an answer of each shard.
@@ -32,7 +32,7 @@ impl Handle {
         Ok(())
     }
 
-    /// The ranges that this member leads, in order. A stuck shard leads none.
+    /// The ranges that this member leads, in order. A stalled shard leads none.
     ///
     /// # Errors
     /// If the member has stopped, or does not answer in time.
@@ -50,15 +50,15 @@ impl Handle {
     /// # Errors
     /// If the member has stopped, or cannot read a state. [`Error::Timeout`] if a shard does not answer.
     pub async fn describe(&self, ranges: Vec<RangeId>) -> Result<Vec<RangeReport>, Error> {
-        let reports = self.describe_unless_stuck(&ranges).await?;
+        let reports = self.describe_unless_stalled(&ranges).await?;
         reports.into_iter().map(|report| report.ok_or(Error::Timeout)).collect()
     }
 
-    /// Like [`Handle::describe`], but returns `None` for each range in a stuck shard.
+    /// Like [`Handle::describe`], but returns `None` for each range in a stalled shard.
     ///
     /// # Errors
     /// If the member has stopped, cannot read a state, or does not answer in time.
-    pub async fn describe_unless_stuck(
+    pub async fn describe_unless_stalled(
         &self,
         ranges: &[RangeId],
     ) -> Result<Vec<Option<RangeReport>>, Error> {
@@ -88,13 +88,14 @@ impl Handle {
         self.ask_shard(shard, |sender| Event::Describe(ranges, sender, permits)).await?.transpose()
     }
 
-    /// Returns `None` if the shard is stuck. Such a shard gets no further events, so repeated calls do not fill its queue.
+    /// Sends a request to a shard, and waits for its answer. Returns `None` if the shard is stalled. Such a shard gets no further events,
+    /// so repeated calls do not fill its queue.
     async fn ask_shard<T>(
         &self,
         shard: ShardId,
         event: impl FnOnce(oneshot::Sender<T>) -> Event,
     ) -> Result<Option<T>, Error> {
-        if self.is_stuck(shard) {
+        if self.is_stalled(shard) {
             return Ok(None);
         }
         let began = Instant::now();
@@ -104,7 +105,7 @@ impl Handle {
             if let Ok(answer) = tokio::time::timeout(POLL, &mut receiver).await {
                 return answer.map(Some).map_err(|_| Error::Stopped);
             }
-            if self.is_stuck(shard) {
+            if self.is_stalled(shard) {
                 return Ok(None);
             }
         }

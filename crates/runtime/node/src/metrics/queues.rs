@@ -42,10 +42,14 @@ impl Queues {
         let help = "By how much this node delays writes because of a queue, in the keyspace where that is most";
         registry.register("quorate_write_delay_seconds", help, self.delay_seconds.clone());
         for (name, help, gauge) in [
-            ("quorate_memtable_bytes", "Changes that wait for a checkpoint", &self.memtable_bytes),
+            (
+                "quorate_memtable_bytes",
+                "Changes that wait for a memtable flush",
+                &self.memtable_bytes,
+            ),
             (
                 "quorate_check_pinned_memtable_bytes",
-                "Memtables that a checkpoint has written, and that corruption checks keep in memory",
+                "Memtables that a flush has written, and that corruption checks keep in memory",
                 &self.checks_pinned_bytes,
             ),
             (
@@ -55,13 +59,13 @@ impl Queues {
             ),
             (
                 "quorate_state_runs",
-                "Sorted runs that wait for a merge, in the table that has most",
+                "Sorted runs that wait for an LSM compaction, in the table that has most",
                 &self.runs,
             ),
             ("quorate_log_file_bytes", "Size of the files of the log", &self.log_file_bytes),
             (
                 "quorate_log_live_bytes",
-                "Entries that wait for a checkpoint, or remain for slow followers",
+                "Entries that wait for a memtable flush, or remain for slow followers",
                 &self.log_live_bytes,
             ),
         ] {

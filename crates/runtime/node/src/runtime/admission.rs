@@ -1,4 +1,4 @@
-//! How a member answers an [applicant](control::bootstrap) that knows the secret of its node set.
+//! How a member answers a [joining node](control::bootstrap) that knows the secret of its node set.
 
 use std::time::Duration;
 
@@ -9,16 +9,20 @@ use keyspace::Error;
 use crate::Handle;
 use crate::transport::bootstrap::Question;
 
-/// How long a member waits for the catalog's leader. The applicant waits longer than this, and then asks again.
+/// How long a member waits for the catalog's leader. The joining node waits longer than this, and then asks again.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-pub(super) async fn answer(catalog: Handle, founders: Vec<u64>, question: Question) -> MemberState {
+pub(super) async fn answer(
+    catalog: Handle,
+    initial_members: Vec<u64>,
+    question: Question,
+) -> MemberState {
     let (admission, obstacle) = match admit(&catalog, question).await {
         Ok(admission) => (admission, String::new()),
         Err(error) => (Admission::Pending, error.to_string()),
     };
     MemberState {
-        cluster: Cluster { id: catalog.cluster_id(), founders },
+        cluster: Cluster { id: catalog.cluster_id(), initial_members },
         admission: admission.into(),
         obstacle,
     }

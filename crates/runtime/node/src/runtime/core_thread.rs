@@ -74,11 +74,11 @@ pub(super) enum Ended {
     /// An error that requires a restart.
     Fatal(String),
     /// The catalog on this node has wrong data.
-    Damaged(String),
+    Corrupt(String),
 }
 
-/// Starts a thread for each shard. When one ends, all do. Returns that of the first shard, which waits for the others, closes the
-/// connections and the log, and calls `ended`. Its result is false if another shard is stuck.
+/// Starts a thread for each shard. When one ends, all do. Returns the first shard's thread, which waits for the others, closes the
+/// connections and the log, and calls `ended`. That thread returns false if another shard has not ended in time.
 pub(super) fn spawn_all(
     shards: impl Iterator<Item = (Shard<Engine>, Receiver<Event>)>,
     inbox: Inbox,
@@ -128,7 +128,7 @@ pub(super) fn spawn_all(
         for other in inbox.all().skip(1) {
             other.send(match &end {
                 Ended::Stopped | Ended::Removed => Event::Stop,
-                Ended::Fatal(reason) | Ended::Damaged(reason) => Event::Fatal(reason.clone()),
+                Ended::Fatal(reason) | Ended::Corrupt(reason) => Event::Fatal(reason.clone()),
             });
         }
         let have_ended =
@@ -178,8 +178,8 @@ impl CoreThread {
             match self.turn() {
                 Ok(None) => {}
                 Ok(Some(ended)) => return ended,
-                Err(fatal @ (Fatal::Damaged | Fatal::RolledBack)) => {
-                    return Ended::Damaged(fatal.to_string());
+                Err(fatal @ (Fatal::Corrupt | Fatal::RolledBack)) => {
+                    return Ended::Corrupt(fatal.to_string());
                 }
                 Err(fatal) => return Ended::Fatal(fatal.to_string()),
             }
@@ -360,7 +360,7 @@ impl CoreThread {
         }
     }
 
-    /// If a client has disconnected, its response is dropped.
+    /// Sends the answers in the output to their recipients. If a client has disconnected, its response is dropped.
     fn answer(&mut self, output: &mut Output<Engine>) {
         let mut results = Results::default();
         for (token, answer) in output.replies.drain(..) {
@@ -499,7 +499,7 @@ impl CoreThread {
         self.shard.step(now, Input::Busy { percent: loads[0].busy_percent })
     }
 
-    /// Counts the calls and the ranges, and lets the ranges sleep that no frontend uses any more.
+    /// Counts the calls and the ranges, and lets the ranges hibernate that no frontend uses any more.
     fn tidy(&mut self, now: Duration) -> Result<(), Fatal> {
         self.tidies_at = now + READING_INTERVAL;
         let counts = self.shard.counts();

@@ -19,7 +19,8 @@
 //! | `suspect job ID`, `suspect mirror ID` | by the `watchdog`, while a step of this owner takes much memory | as an incident |
 //! | blank | otherwise | never |
 //!
-//! An entry that needs too much memory gets each process killed during its replay. An operator rarely kills two in a row there.
+//! An entry that needs too much memory gets every process killed that replays it. An operator rarely kills two consecutive processes during
+//! the same replay.
 //!
 //! An [`Incident`] stays in the file until the catalog has it.
 //!
@@ -66,7 +67,7 @@ pub fn record_crash() {
     });
 }
 
-/// The first line.
+/// The content of the first line: the cause if the process dies now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Cause {
     #[default]
@@ -77,7 +78,7 @@ enum Cause {
     Suspect(Owner),
 }
 
-/// One of the other lines.
+/// The content of a line `range`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     crashes: Crashes,
@@ -219,7 +220,7 @@ impl CrashFile {
         self.replace_cause(&mut self.lock().cause, cause);
     }
 
-    /// The first crash remains, because others may follow from it.
+    /// Replaces the cause, unless a crash is already recorded. Later crashes may be consequences of the first.
     fn replace_cause(&self, current: &mut Cause, cause: Cause) {
         if *current != cause && !matches!(current, Cause::Crashed(_) | Cause::OwnerCrashed(_)) {
             *current = cause;

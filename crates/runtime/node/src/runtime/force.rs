@@ -8,8 +8,8 @@
 //! 1. The state is written, including the removal. It is now ahead of the log.
 //! 2. The log is reset to the same position. If the process crashes before, the next start does this.
 //!
-//! Then the member does the same for each range of each keyspace. A data range follows its root, and drops the writes that this has
-//! not decided. When the node runs, the root brings all ranges to one revision, as after any recovery.
+//! Then the member does the same for each range of each keyspace. A data range is processed after its sequencer, and drops the writes that
+//! the sequencer has not decided. When the node runs, the sequencer brings all ranges to one revision, as after any recovery.
 //!
 //! Each start with the flag begins new timelines, even without other members, because the directory may be a copy.
 //!
@@ -31,7 +31,7 @@ use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
 use node_core::boot::{self, Recovered};
-use node_core::{SKIPPED_TERMS, founders, heir_state, membership_row};
+use node_core::{SKIPPED_TERMS, initial_members, membership_row, right_hand_state};
 use raft::multi::GroupId;
 use raft::{LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
 use storage::Log;
@@ -52,7 +52,7 @@ type Machine = keyspace::Machine<Partition<Engine>>;
 struct Unwritten {
     range: RangeId,
     position: LogPosition,
-    checkpoint: mvcc::Job<Partition<Engine>>,
+    memtable_flush: mvcc::Job<Partition<Engine>>,
 }
 
 /// Makes `own` the only member. `restored` describes the log, which must be consistent with the state.
@@ -70,10 +70,10 @@ pub(super) fn alone(
     // The catalog has a copy of the key for the tokens of `default`. Equal nonces keep both equal.
     let fork = Fork::new(TimelineCause::ByRecovery, time_ms, machine.config().seed);
     apply_fork(machine, &mut position, &Fork { bump: Some(0), ..fork })?;
-    let detached = machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
-    machine.apply(Duration::ZERO, position.index.0, position.term.0, &detached).map_err(damaged)?;
+    let detached = machine.detach(position.term.0, Detached::SameKeyspace).map_err(corrupt)?;
+    machine.apply(Duration::ZERO, position.index.0, position.term.0, &detached).map_err(corrupt)?;
     position.index = position.index.next();
-    let members = machine.view().members().map_err(damaged)?;
+    let members = machine.view().members().map_err(corrupt)?;
     let others = members.iter().filter(|member| member.id != own.get());
     let removed: Vec<String> = others.map(|member| format!("{:x}", member.id)).collect();
     let write_batch = keyspace::transact_alone(&machine.view(), position.term.0, |txn| {
@@ -111,26 +111,28 @@ pub(super) fn keyspaces_alone(
              watches can miss writes, so restart all clients. `quorate recover` and --force-new-cluster-bump-amount avoid this"
         );
     }
-    for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
+    for keyspaces in system.view().all_placed().map_err(corrupt)?.chunks(KEYSPACES_AT_ONCE) {
         let mut unwritten = Vec::new();
-        let mut roots = BTreeMap::new();
+        let mut sequencers = BTreeMap::new();
         for placed @ Placed { keyspace, range } in keyspaces.iter().filter(|one| !one.is_loading())
         {
             let own = range.placement.wanted().find(|own| own.node == node.0);
-            let founders = founders(&range.placement);
+            let initial_members = initial_members(&range.placement);
             let range = range.id();
             let own = own.and_then(|own| ReplicaId::new(own.id));
             let restored = match recovered.get(&range) {
-                Some(Recovered::Replica(found)) => boot::with_founders((**found).clone(), founders),
-                None if own.is_some_and(|own| founders.contains(own)) => {
-                    Restored::founding(founders)
+                Some(Recovered::Replica(found)) => {
+                    boot::with_initial_members((**found).clone(), initial_members)
                 }
-                _ => Restored::blank(),
+                None if own.is_some_and(|own| initial_members.contains(own)) => {
+                    Restored::bootstrap(initial_members)
+                }
+                _ => Restored::uninitialized(),
             };
             let with_data = if restored.applied > LogIndex(0) { own } else { None };
             let Some(own) = with_data else {
-                let consequence = if placed.range.root().is_some() {
-                    "a data range, whose keys remain unavailable; if the keyspace still has its root, replace the range with \
+                let consequence = if placed.range.sequencer().is_some() {
+                    "a data range, whose keys remain unavailable; if the keyspace still has its sequencer, replace the range with \
                      `quorate recover --refill`"
                 } else {
                     "a keyspace, which remains unavailable; restore it from a snapshot, after deleting it unless it is default"
@@ -142,24 +144,25 @@ pub(super) fn keyspaces_alone(
                 );
                 continue;
             };
-            let mut machine = open(system, placed, &roots, limits)?;
-            let heir = |id| inherit(system, recovered, id);
-            let mut position = replay(log, range.group(), &restored, &mut machine, heir)?;
-            if keyspace.is_split() || keyspace.resizes.running.is_some() {
+            let mut machine = open(system, placed, &sequencers, limits)?;
+            let right_hand = |id| inherit(system, recovered, id);
+            let mut position = replay(log, range.group(), &restored, &mut machine, right_hand)?;
+            if keyspace.is_split() || keyspace.splits_and_merges.running.is_some() {
                 position.term.0 += u64::from(SKIPPED_TERMS.get());
             }
-            if placed.range.root().is_none() {
+            if placed.range.sequencer().is_none() {
                 let mut fork = keyspace.recovery_fork(time_ms, system.config().seed);
-                // etcd keeps its revisions. With guards, that would give out the tokens of lost holders again (G4).
-                if bump > 0 || Guards::of(&machine.view()).map_err(damaged)?.list().is_empty() {
+                // Without a bump, a keyspace keeps its revisions, as in etcd. With guards, that would reissue the fencing tokens of lost
+                // lock holders (G4).
+                if bump > 0 || Guards::of(&machine.view()).map_err(corrupt)?.list().is_empty() {
                     fork.bump = Some(bump);
                 }
                 apply_fork(&mut machine, &mut position, &fork)?;
             }
             let write_batch =
-                machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
+                machine.detach(position.term.0, Detached::SameKeyspace).map_err(corrupt)?;
             unwritten.push(remove_others(range, position, &mut machine, &write_batch, own)?);
-            roots.extend(machine.layout().map(|_| (range, machine.state().reader())));
+            sequencers.extend(machine.layout().map(|_| (range, machine.state().reader())));
             let restored = boot::beginning_at(position, Membership::of_voters([own]));
             recovered.insert(range, Recovered::Replica(Box::new(restored)));
         }
@@ -168,7 +171,7 @@ pub(super) fn keyspaces_alone(
     Ok(())
 }
 
-/// Applies a fork at `position`, and advances that.
+/// Applies a fork at `position`, and advances `position` by one entry.
 fn apply_fork(
     machine: &mut Machine,
     position: &mut LogPosition,
@@ -176,55 +179,56 @@ fn apply_fork(
 ) -> Result<(), StartError> {
     machine
         .apply(Duration::ZERO, position.index.0, position.term.0, &fork.write_batch())
-        .map_err(damaged)?;
+        .map_err(corrupt)?;
     position.index = position.index.next();
     Ok(())
 }
 
-/// Where a split puts its keys, unless the heir needs none on this node. The heir has a higher id, so its turn comes later.
+/// Returns where a replayed split puts the keys of its right-hand range, or `None` if that range needs none on this node. The right-hand
+/// range has a higher id, so it is processed later.
 fn inherit(
     system: &Machine,
     recovered: &mut BTreeMap<RangeId, Recovered>,
-    heir: RangeId,
-) -> Option<mvcc::Heir> {
-    let range = system.view().descriptor(heir).ok()??;
+    right_hand: RangeId,
+) -> Option<mvcc::RightHand> {
+    let range = system.view().descriptor(right_hand).ok()??;
     range.placement.wanted().next()?;
-    let mut restored = Restored::founding(Membership::default());
-    match recovered.get(&heir) {
-        Some(Recovered::Replica(blank)) if blank.applied == LogIndex(0) => {
-            restored.hard_state.term = restored.hard_state.term.max(blank.hard_state.term)
+    let mut restored = Restored::bootstrap(Membership::default());
+    match recovered.get(&right_hand) {
+        Some(Recovered::Replica(uninitialized)) if uninitialized.applied == LogIndex(0) => {
+            restored.hard_state.term = restored.hard_state.term.max(uninitialized.hard_state.term)
         }
         Some(_) => return None,
         None => {}
     }
-    recovered.insert(heir, Recovered::Replica(Box::new(restored)));
-    Some(heir_state(&range))
+    recovered.insert(right_hand, Recovered::Replica(Box::new(restored)));
+    Some(right_hand_state(&range))
 }
 
-/// Opens the state of a range. `roots` are those whose last entries are not in the engine yet.
+/// Opens the state of a range. `sequencers` are those whose last entries are not in the engine yet.
 fn open(
     system: &Machine,
     placed: &Placed,
-    roots: &BTreeMap<RangeId, mvcc::Reader>,
+    sequencers: &BTreeMap<RangeId, mvcc::Reader>,
     limits: mvcc::Limits,
 ) -> Result<Machine, StartError> {
     let stored =
-        |range| boot::open_range(system.state().engine().inner(), range, limits).map_err(damaged);
+        |range| boot::open_range(system.state().engine().inner(), range, limits).map_err(corrupt);
     let mut machine = Machine::open(stored(placed.range.id())?, system.config().clone());
     if machine.applied().index == 0 {
-        let LogPosition { index, term } = Restored::FOUNDED_AT;
+        let LogPosition { index, term } = Restored::BOOTSTRAPPED_AT;
         let row = system
             .view()
-            .founding_row(placed)
-            .map_err(damaged)?
+            .bootstrap_row(placed)
+            .map_err(corrupt)?
             .map(|(key, value)| (key, Some(value)));
-        machine.apply_with(Duration::ZERO, index.0, term.0, &Bytes::new(), row).map_err(damaged)?;
+        machine.apply_with(Duration::ZERO, index.0, term.0, &Bytes::new(), row).map_err(corrupt)?;
     }
-    machine.read_role().map_err(damaged)?;
-    if let Some((writes, root)) = machine.data_range_mut().zip(placed.range.root()) {
-        writes.set_root(Some(match roots.get(&root) {
+    machine.read_role().map_err(corrupt)?;
+    if let Some((writes, sequencer)) = machine.data_range_mut().zip(placed.range.sequencer()) {
+        writes.set_sequencer(Some(match sequencers.get(&sequencer) {
             Some(reader) => reader.clone(),
-            None => stored(root)?.reader(),
+            None => stored(sequencer)?.reader(),
         }));
     }
     Ok(machine)
@@ -240,10 +244,10 @@ fn remove_others(
 ) -> Result<Unwritten, StartError> {
     let row = Some(membership_row(&Membership::of_voters([own])));
     let LogPosition { index, term } = position;
-    machine.apply_with(Duration::ZERO, index.0, term.0, write_batch, row).map_err(damaged)?;
-    let checkpoint = machine.state_mut().freeze().expect("the state has a new entry");
+    machine.apply_with(Duration::ZERO, index.0, term.0, write_batch, row).map_err(corrupt)?;
+    let memtable_flush = machine.state_mut().freeze().expect("the state has a new entry");
     // If the write fails, the state must not contain parts of entries that another member could still overwrite.
-    Ok(Unwritten { range, position, checkpoint: checkpoint.in_one_write() })
+    Ok(Unwritten { range, position, memtable_flush: memtable_flush.in_one_write() })
 }
 
 /// Writes the states, and then resets the logs.
@@ -251,18 +255,18 @@ fn write(log: &mut Log<RealDisk>, ranges: Vec<Unwritten>) -> Result<(), StartErr
     if ranges.is_empty() {
         return Ok(());
     }
-    let parts = |one: Unwritten| (one.checkpoint, boot::begin_log(one.range, one.position));
-    let (checkpoints, resets): (Vec<_>, Vec<_>) = ranges.into_iter().map(parts).unzip();
-    mvcc::run_together(&checkpoints).map_err(|error| match error {
+    let parts = |one: Unwritten| (one.memtable_flush, boot::begin_log(one.range, one.position));
+    let (memtable_flushes, resets): (Vec<_>, Vec<_>) = ranges.into_iter().map(parts).unzip();
+    mvcc::run_together(&memtable_flushes).map_err(|error| match error {
         EngineError::Full { .. } => StartError::DiskFull(error.to_string()),
-        error => damaged(error),
+        error => corrupt(error),
     })?;
     log.append(&resets).map_err(|error| StartError::Log(error.to_string()))?;
     log.sync().map(drop).map_err(|error| StartError::Log(error.to_string()))
 }
 
-fn damaged(error: impl std::fmt::Display) -> StartError {
-    StartError::Damaged(error.to_string())
+fn corrupt(error: impl std::fmt::Display) -> StartError {
+    StartError::Corrupt(error.to_string())
 }
 
 /// Applies the rest of the log, and returns the position for one more entry with a new term. Skips changes of the Raft
@@ -272,30 +276,32 @@ pub(super) fn replay(
     group: GroupId,
     restored: &Restored,
     machine: &mut Machine,
-    mut heir: impl FnMut(RangeId) -> Option<mvcc::Heir>,
+    mut right_hand: impl FnMut(RangeId) -> Option<mvcc::RightHand>,
 ) -> Result<LogPosition, StartError> {
     let applied = machine.applied();
     let applied = LogPosition::new(applied.index, applied.term);
     if let Some(writes) = machine.data_range_mut() {
-        // A later entry may have the note with the decision about a write.
+        // A later entry may have the resolution record with the decision about a write.
         read_entries(log, group, restored, applied, |at, write_batch| {
             Ok(writes.commit(WriteId { term: at.term.0, index: at.index.0 }, write_batch)?)
         })?;
-        writes.void_undecided().map_err(damaged)?;
+        writes.abort_undecided().map_err(corrupt)?;
     }
     let last = read_entries(log, group, restored, applied, |at, write_batch| {
         let id = WriteId { term: at.term.0, index: at.index.0 };
-        let Some(resize) = machine.resize_in(id, write_batch)? else {
+        let Some(split_or_merge) = machine.split_or_merge_in(id, write_batch)? else {
             return Ok(machine
                 .apply_with(Duration::ZERO, id.index, id.term, write_batch, None)
                 .map(drop)?);
         };
-        if let Some(checkpoint) = machine.state_mut().freeze() {
-            drop(machine.state_mut().finish(checkpoint.in_one_write().run()?));
+        if let Some(memtable_flush) = machine.state_mut().freeze() {
+            drop(machine.state_mut().finish(memtable_flush.in_one_write().run()?));
         }
-        let heir = resize.heir_id().and_then(&mut heir);
-        let write = machine.begin_resize(id, *resize, heir).expect("the state is in the engine");
-        Ok(machine.end_resize(Duration::ZERO, write()?).map(drop)?)
+        let right_hand = split_or_merge.right_hand_id().and_then(&mut right_hand);
+        let write = machine
+            .begin_split_or_merge(id, *split_or_merge, right_hand)
+            .expect("the state is in the engine");
+        Ok(machine.end_split_or_merge(Duration::ZERO, write()?).map(drop)?)
     })?;
     let term = Term(last.term.max(restored.hard_state.term).0 + 1);
     Ok(LogPosition { index: last.index.next(), term })
@@ -313,7 +319,7 @@ fn read_entries(
     while last.index < restored.last_index {
         let entries = reader
             .entries(group, last.index.next(), restored.last_index, READ_BYTES)
-            .map_err(damaged)?;
+            .map_err(corrupt)?;
         for entry in entries {
             last = entry.position();
             let write_batch = match &entry.payload {
@@ -321,7 +327,7 @@ fn read_entries(
                 Payload::Data(write_batch) => write_batch.clone(),
                 Payload::Membership(change) => change.context.clone(),
             };
-            visit(last, &write_batch).map_err(|error| damaged(format!("entry {last}: {error}")))?;
+            visit(last, &write_batch).map_err(|error| corrupt(format!("entry {last}: {error}")))?;
         }
     }
     Ok(last)

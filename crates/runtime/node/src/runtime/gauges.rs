@@ -86,7 +86,8 @@ impl Gauges {
         self.shared.wall_clock.store(Arc::new(NodeClock {
             error_us: reading.bound.and_then(|bound| bound.as_micros().try_into().ok()),
             is_declared: matches!(self.clock_error, ClockErrorSource::Declared(_)),
-            is_refuted: clock.is_refuted() || (is_small && clock.usable().is_none()),
+            exceeds_clock_offset: clock.exceeds_clock_offset()
+                || (is_small && clock.usable().is_none()),
         }));
         Ok(reading.now)
     }
@@ -98,7 +99,7 @@ impl Gauges {
         now: Duration,
     ) -> Result<(), Fatal> {
         for one in self.inbox.all() {
-            one.queue().meter.set_stuck_since(first(shard).control().stuck_since(one.shard.0));
+            one.queue().meter.set_stalled_since(first(shard).control().stalled_since(one.shard.0));
         }
         if let Some(loads) =
             self.loads.advance(now, WINDOW, self.inbox.all().map(|one| one.load(now)).collect())
@@ -108,21 +109,21 @@ impl Gauges {
         }
         let now = self.report_time(shard)?;
         let engine = &self.shared.engine;
-        if let Some(damage) = engine.damage() {
-            return Err(self.damaged(&damage));
+        if let Some(corruption) = engine.corruption() {
+            return Err(self.corrupt(&corruption));
         }
         // The metrics compare this size with the quota of the keyspace `default`. The engine also contains other keyspaces,
         // and snapshots that are being received.
         let state =
             shard.machine_of(first(shard).shown_range()).expect("the range is awake").state();
         let in_use = state.row_bytes();
-        let in_use = in_use.map_err(|error| self.damaged(&error.to_string()))?;
+        let in_use = in_use.map_err(|error| self.corrupt(&error.to_string()))?;
         let in_data_ranges = keyspace::split::Totals::of(&state.view());
-        let in_data_ranges = in_data_ranges.map_err(|error| self.damaged(&error.to_string()))?;
+        let in_data_ranges = in_data_ranges.map_err(|error| self.corrupt(&error.to_string()))?;
         let in_use = in_use.saturating_add(in_data_ranges.size_bytes);
         let total = in_use.saturating_add(state.memtable_bytes() as u64);
         let (_, all_ranges) =
-            engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
+            engine.size_bytes().map_err(|error| self.corrupt(&error.to_string()))?;
         shard.step(now, NodeInput::StateBytes(all_ranges).into())?;
         let queues = &self.shared.metrics.queues;
         let counts = first(shard).status().counts;
@@ -143,16 +144,16 @@ impl Gauges {
         Ok(())
     }
 
-    /// A read has found damaged data. This member must not continue, because it cannot serve this data.
-    fn damaged(&self, damage: &str) -> Fatal {
-        Fatal::State(format!("{}: {damage}. {WHAT_TO_DO}", self.state_dir.display()))
+    /// Returns the fatal error after a read has found corrupt data. This member must not continue, because it cannot serve this data.
+    fn corrupt(&self, corruption: &str) -> Fatal {
+        Fatal::State(format!("{}: {corruption}. {WHAT_TO_DO}", self.state_dir.display()))
     }
 
     fn disk_space(&self) -> DiskSpace {
         DiskSpace {
             log_bytes: RealDisk.free_bytes(&self.log_dir).unwrap_or(u64::MAX),
             log_live_bytes: self.shared.metrics.queues.log_live_bytes.get().unsigned_abs(),
-            state_bytes: self.shared.engine.room_bytes().unwrap_or(u64::MAX),
+            state_bytes: self.shared.engine.free_space_bytes().unwrap_or(u64::MAX),
             capacity_bytes: rustix::fs::statvfs(&self.state_dir)
                 .ok()
                 .map(|stat| stat.f_blocks.saturating_mul(stat.f_frsize)),
@@ -192,8 +193,8 @@ impl Gauges {
     /// Updates the size at which this member refuses writes. `free_bytes` is the disk space for further growth.
     fn show_size_max(&self, shard: &Shard<Engine>, free_bytes: u64) {
         let size = &self.shared.metrics.size;
-        let room = signed(free_bytes / ENGINE_BYTES_A_BYTE);
-        let disk = size.total.get().saturating_add(room);
+        let free_space = signed(free_bytes / ENGINE_BYTES_A_BYTE);
+        let disk = size.total.get().saturating_add(free_space);
         let quota_bytes = shard
             .machine_of(first(shard).shown_range())
             .and_then(|own| own.config().limits.quota_bytes);

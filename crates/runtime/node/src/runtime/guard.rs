@@ -67,11 +67,11 @@ mod tests {
     #[test]
     fn a_panic_stops_the_node() {
         let (inbox, mut events) = Inbox::new(Clock::start(), crate::ShardCount::ONE);
-        let thread = spawn("checkpoint", inbox, || panic!("row {}", 7)).unwrap();
+        let thread = spawn("memtable-flush", inbox, || panic!("row {}", 7)).unwrap();
         thread.join().unwrap();
         let Ok(Event::Fatal(reason)) = events[0].recv() else {
             panic!("the panic was not reported")
         };
-        assert_eq!(reason, "the thread checkpoint panicked: row 7");
+        assert_eq!(reason, "the thread memtable-flush panicked: row 7");
     }
 }

@@ -18,7 +18,7 @@ pub(super) const STOP_PROBE: Duration = Duration::from_millis(5);
 pub struct ShardLoad {
     /// The time since the start in which its thread has had work. That includes waiting for a processor or for a read from disk.
     pub busy: Duration,
-    /// The same as a share of the last second or two, from 0 to 100.
+    /// The busy time as a share of the last second or two, from 0 to 100.
     pub busy_percent: u32,
     /// The number of events in its queue.
     pub queued: usize,
@@ -37,8 +37,8 @@ pub(super) struct Meter {
     turn_ended: AtomicU64,
     ranges: AtomicUsize,
     ranges_led: AtomicUsize,
-    /// The first shard writes this. It is 0 unless this shard is stuck.
-    stuck_since: AtomicU64,
+    /// The first shard writes this. It is 0 unless this shard is stalled.
+    stalled_since: AtomicU64,
 }
 
 fn nanos(time: Duration) -> u64 {
@@ -61,12 +61,12 @@ impl Meter {
         self.ranges_led.store(led, Relaxed);
     }
 
-    pub(super) fn set_stuck_since(&self, since: Option<Duration>) {
-        self.stuck_since.store(since.map_or(0, nanos), Relaxed);
+    pub(super) fn set_stalled_since(&self, since: Option<Duration>) {
+        self.stalled_since.store(since.map_or(0, nanos), Relaxed);
     }
 
-    pub(super) fn stuck_since(&self) -> Option<Duration> {
-        Some(self.stuck_since.load(Relaxed)).filter(|&since| since > 0).map(Duration::from_nanos)
+    pub(super) fn stalled_since(&self) -> Option<Duration> {
+        Some(self.stalled_since.load(Relaxed)).filter(|&since| since > 0).map(Duration::from_nanos)
     }
 
     /// The time since the last turn has begun.

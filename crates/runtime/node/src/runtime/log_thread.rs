@@ -93,7 +93,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The next command. `None` if it is time to repeat a write.
+    /// The next command. `None` if it is time to retry a write.
     fn wait(&mut self) -> Option<LogCommand> {
         let Some(pause) = self.queue.retry_after() else {
             return Some(self.commands.recv().unwrap_or(LogCommand::Stop));

@@ -5,7 +5,7 @@
 //! | core, one for each shard | passes events to its shard and executes its output |
 //! | log | appends and syncs, with one `fdatasync` for all waiting writes; then sends the frames that waited |
 //! | log reader | reads entries for slow followers |
-//! | checkpoint | writes to the state engine, and frees memory |
+//! | memtable-flush | writes to the state engine, and frees memory |
 //! | peers | a tokio runtime with the connections to and from peers; core and log write short frames themselves |
 //! | scan, evaluate and apply, several each | long-running reads, evaluations and applications |
 //! | snapshot, one for each snapshot | sends the state to a peer, or receives it |
@@ -71,7 +71,7 @@ use queue::{Receiver, Sender, queue};
 /// Frames of peers are not accepted while more events than this are waiting. They wait in their sockets.
 const INBOX_PEERS_MAX: usize = 1 << 14;
 
-/// The same limit for the total size of the waiting frames. Each shard has an equal part of it.
+/// Like `INBOX_PEERS_MAX`, for the total size of the waiting frames. Each shard has an equal part of it.
 const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 
 /// Receives the answer of the core to an input.
@@ -193,9 +193,9 @@ impl Inbox {
         self.input_for(ShardId::FIRST, input.into());
     }
 
-    /// Since when this shard has not answered the first one, if it is stuck.
-    pub(crate) fn stuck_since(&self) -> Option<Duration> {
-        self.queue().meter.stuck_since()
+    /// Since when this shard has not answered the first one, if it is stalled.
+    pub(crate) fn stalled_since(&self) -> Option<Duration> {
+        self.queue().meter.stalled_since()
     }
 
     fn load(&self, now: Duration) -> ShardLoad {
@@ -276,8 +276,8 @@ impl Inbox {
             if queue.sender.len() >= INBOX_PEERS_MAX
                 || queue.frame_bytes.load(Ordering::Relaxed) >= bytes_max
             {
-                // A stuck shard loses its frames instead. They would block the connections of all shards.
-                if queue.meter.stuck_since().is_none() {
+                // A stalled shard loses its frames instead. They would block the connections of all shards.
+                if queue.meter.stalled_since().is_none() {
                     return Err(frame);
                 }
                 skipped.push(shard);
@@ -310,8 +310,9 @@ impl Limit {
         (before < self.max).then_some(permit)
     }
 
-    /// Like [`Limit::acquire`], for a request that counts `count` times. It belongs to one of several users, which gets a
-    /// permit of `own`, too. The last quarter of the limit is for users within their own one, so that one user cannot take all.
+    /// Like [`Limit::acquire`], for a request that counts `count` times. Several users share this limit, and `own` is the limit of the
+    /// request's user. Returns a permit of each. The last quarter of the shared limit is reserved for users within their own limit, so that
+    /// one user cannot take all of it.
     pub(crate) fn acquire_shared(
         self: &Arc<Limit>,
         own: &Arc<Limit>,

@@ -29,8 +29,8 @@ pub(super) struct FromPeers {
     pub(super) receiving: Arc<Receiving>,
     /// The commit index when this member started. Until it has applied this entry, its member list may be obsolete.
     pub(super) committed_at_start: LogIndex,
-    /// See [`control::bootstrap::Cluster::founders`].
-    pub(super) founders: Vec<u64>,
+    /// See [`control::bootstrap::Cluster::initial_members`].
+    pub(super) initial_members: Vec<u64>,
 }
 
 impl Inbound for FromPeers {
@@ -41,8 +41,8 @@ impl Inbound for FromPeers {
     fn unreachable(&self, peer: NodeId, lane: Lane, undelivered: Vec<Bytes>) {
         // Requests are only sent on the bulk lane.
         let lost_at = if lane == Lane::Bulk { self.inbox.now() } else { Duration::ZERO };
-        // These inputs have no limit. A stuck shard does without them: its requests time out instead.
-        for inbox in self.inbox.all().filter(|inbox| inbox.stuck_since().is_none()) {
+        // Nothing bounds the number of these inputs, so a stalled shard does not receive them. Its requests time out instead.
+        for inbox in self.inbox.all().filter(|inbox| inbox.stalled_since().is_none()) {
             for frame in &undelivered {
                 inbox.input(Input::Undelivered(peer, frame.clone()));
             }
@@ -113,7 +113,7 @@ impl Inbound for FromPeers {
 
     fn admit(&self, question: Question) -> Pin<Box<dyn Future<Output = MemberState> + Send>> {
         let catalog = Handle::new(Arc::clone(&self.shared), &self.inbox);
-        Box::pin(super::admission::answer(catalog, self.founders.clone(), question))
+        Box::pin(super::admission::answer(catalog, self.initial_members.clone(), question))
     }
 
     fn frontend(&self) -> Option<mpsc::OwnedPermit<net::Stream>> {

@@ -16,7 +16,7 @@ struct State<T> {
     senders: usize,
     is_received: bool,
     sleeps: bool,
-    /// When a sender has woken the receiver, until that has noticed.
+    /// The time at which a sender has woken the receiver. Cleared when the receiver runs again.
     woken_at: Option<Instant>,
 }
 

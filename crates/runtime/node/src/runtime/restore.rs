@@ -30,7 +30,7 @@ use keyspace::split::{DataSpan, Layout};
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, ImportError, LeaseId, Load, Revision};
 use node_core::boot;
-use node_core::{founders, membership_row};
+use node_core::{initial_members, membership_row};
 use raft::{LogIndex, LogPosition, Restored};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use vfs::{Disk as _, RealDisk};
@@ -45,8 +45,8 @@ const RESTORING: &str = "restoring";
 
 /// The position of the restored state in the log. A member that joins later has a shorter log, and receives the state.
 const POSITION: LogPosition = LogPosition {
-    index: LogIndex(Restored::FOUNDED_AT.index.0 + 1),
-    term: Restored::FOUNDED_AT.term,
+    index: LogIndex(Restored::BOOTSTRAPPED_AT.index.0 + 1),
+    term: Restored::BOOTSTRAPPED_AT.term,
 };
 
 /// A reason why a restore has failed. Its files have been deleted.
@@ -256,7 +256,7 @@ pub fn restore_temporarily<X: From<RestoreError>>(
 }
 
 /// Builds one range of `layout` from a [restored](restore_temporarily) state, in the empty directory `dir`: the data range with this
-/// `span`, or else the root. The caller must delete the directory.
+/// `span`, or else the sequencer. The caller must delete the directory.
 ///
 /// # Errors
 /// If a state cannot be read or written.
@@ -311,7 +311,7 @@ struct Building {
     /// The file that marks the directory as incomplete.
     mark: PathBuf,
     identity: Identity,
-    members: Vec<catalog::FoundingMember>,
+    members: Vec<catalog::InitialMember>,
     restore: Restore,
 }
 
@@ -325,13 +325,14 @@ impl Building {
         let mark = data.path().join(RESTORING);
         fs::File::create(&mark).and_then(|file| file.sync_all()).map_err(io_error(&mark))?;
         RealDisk.sync_dir(data.path()).map_err(io_error(data.path()))?;
-        let (members, mut identity) = start::founding_identity(config)?;
+        let (members, mut identity) = start::bootstrap_identity(config)?;
         let parts = [identity.cluster_id, revisions.revision.0.cast_unsigned()];
         identity.cluster_id = catalog::cluster_id(&parts.into());
         let mut restore =
             Restore::begin(&data.engine_dir(), data.path(), revisions, Restore::MEMORY_BYTES)?;
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-        if let (key, Some(value)) = membership_row(&founders(&placement::Placement::founded(&ids)))
+        if let (key, Some(value)) =
+            membership_row(&initial_members(&placement::Placement::bootstrapped(&ids)))
         {
             restore.row((key, value))?;
         }
@@ -348,7 +349,7 @@ impl Building {
         let administrators = keyspace::Administrators::of(&self.restore.finish()?);
         let administrators =
             administrators.map_err(|error| keyspace::StateError::Invalid(error.to_string()))?;
-        boot::write_founding_state(&engine, &self.members, Some(administrators))
+        boot::write_bootstrap_state(&engine, &self.members, Some(administrators))
             .map_err(StartError::from)?;
         drop(engine);
         start::make_log(config, data, self.identity)?;
@@ -384,14 +385,14 @@ fn clear(config: &Config, data: &DataDir<RealDisk>, existed: bool) {
 /// Returns an error if a restore was interrupted in this directory. If only its last step is missing, completes it.
 ///
 /// # Errors
-/// Returns [`StartError::Damaged`] if the restore is incomplete.
+/// Returns [`StartError::Corrupt`] if the restore is incomplete.
 pub(super) fn refuse_unfinished(data: &DataDir<RealDisk>) -> Result<(), StartError> {
     let mark = data.path().join(RESTORING);
     if !mark.exists() {
         return Ok(());
     }
     if data.identity().is_none() {
-        return Err(StartError::Damaged(format!(
+        return Err(StartError::Corrupt(format!(
             "{} contains an interrupted restore: remove it, and run `quorate snapshot \
              restore` again",
             data.path().display()

@@ -67,8 +67,8 @@ enum ReceiveError {
     Head(#[from] wire::SnapshotHeadError),
     #[error("the stream does not begin with a snapshot message")]
     OtherMessage,
-    #[error("the shard of the range is stuck")]
-    ShardStuck,
+    #[error("the core thread of the range is stalled")]
+    Stalled,
     #[error("this member receives other snapshots, or has no replica of the range")]
     Refused,
     #[error(transparent)]
@@ -87,7 +87,7 @@ enum ReceiveError {
 pub(super) struct Snapshots {
     pub(super) runtime: Handle,
     pub(super) pacer: Arc<dyn Pacer>,
-    /// See [`Config::move_bytes_per_s`](crate::Config).
+    /// The rate limit for moving a replica: `move_bytes_per_s` in `CoreSettings`.
     pub(super) move_bytes_per_s: u64,
 }
 
@@ -213,8 +213,8 @@ impl Receiving {
         let position = snapshot.position;
         let inbox = self.inbox.of(self.inbox.shards().of_range(&self.shared.catalog.view(), range));
         // The sender has one snapshot at a time for this node, so a wait would delay those of all shards.
-        if inbox.stuck_since().is_some() {
-            return Err(ReceiveError::ShardStuck);
+        if inbox.stalled_since().is_some() {
+            return Err(ReceiveError::Stalled);
         }
         let offer = inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
         let target = offer.blocking_recv().ok().flatten();

@@ -14,12 +14,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use catalog::{Catalog as _, FoundingMember, PeerAddress, Relocation, SYSTEM_RANGE};
+use catalog::{Catalog as _, InitialMember, PeerAddress, Relocation, SYSTEM_RANGE};
 use keyspace::Machine;
 use multiraft::{NodeId, Store};
 use mvcc::engine::partition::Partition;
 use node_core::boot::{self, BootError, LivenessLog};
-use node_core::{CheckpointConfig, CoreConfig, MemberStatus, RangeStatus, Shard};
+use node_core::{CoreConfig, MemberStatus, MemtableFlushConfig, RangeStatus, Shard};
 use raft::{Raft, ReplicaId};
 use storage::log::{Log, OpenError, Recovered};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
@@ -72,8 +72,8 @@ pub enum StartError {
     #[error("the state cannot be opened: {0}")]
     Engine(#[from] StateEngineError),
     /// Log and state contradict each other, or something is missing.
-    #[error("the data directory is damaged: {0}")]
-    Damaged(String),
+    #[error("the data directory is corrupt: {0}")]
+    Corrupt(String),
     /// The disk has no space for what the start has to write. The data is unchanged.
     #[error("the disk is full: {0}. Free some space, and start the member again")]
     DiskFull(String),
@@ -115,14 +115,15 @@ pub enum Outcome {
     Removed,
     /// An error, with its description.
     Failed(String),
-    /// A corruption check has found wrong data in the catalog of this node, or a peer an older disk. With the message for the operator.
-    Damaged(String),
+    /// A corruption check has found wrong data in the catalog of this node, or a peer has found that its disk was rolled back. Contains the
+    /// message for the operator.
+    Corrupt(String),
 }
 
 impl From<BootError> for StartError {
     fn from(error: BootError) -> StartError {
         match error {
-            BootError::Damaged(reason) => unreadable(reason),
+            BootError::Corrupt(reason) => unreadable(reason),
             BootError::Log(reason) => StartError::Log(reason),
             BootError::DiskFull(reason) => StartError::DiskFull(reason),
         }
@@ -131,7 +132,7 @@ impl From<BootError> for StartError {
 
 /// The error for a state that cannot be read, with the remedy.
 fn unreadable(reason: impl std::fmt::Display) -> StartError {
-    StartError::Damaged(format!("{reason}. {}", crate::state_engine::WHAT_TO_DO))
+    StartError::Corrupt(format!("{reason}. {}", crate::state_engine::WHAT_TO_DO))
 }
 
 impl Node {
@@ -141,7 +142,7 @@ impl Node {
     /// Returns a [`StartError`].
     pub fn start(config: &Config) -> Result<Node, StartError> {
         config.validate_limits().map_err(StartError::Config)?;
-        // An address that is in use must not leave a new cluster behind.
+        // The peer ports are bound first, so that an address that is in use does not leave a new cluster behind.
         let links = Links::new(config).map_err(|error| StartError::Config(error.to_string()))?;
         let ports = transport::bind(&config.listen_peer_urls)?;
         let mut data = DataDir::open(RealDisk, &config.data_dir)?;
@@ -149,12 +150,13 @@ impl Node {
         refuse_etcd(&data)?;
         let identity = match data.identity() {
             Some(identity) => identity,
-            None => found_or_join(config, &links, &mut data)?,
+            None => bootstrap_or_join(config, &links, &mut data)?,
         };
-        bootstrap::forget_applicant(data.path())?;
-        let Memory { engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, .. } = config.memory;
-        tracing::info!(engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, "memory");
-        tracing::info!(core_threads = config.core.shards.get(), "shards");
+        bootstrap::forget_joining_node(data.path())?;
+        let Memory { engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, .. } =
+            config.memory;
+        tracing::info!(engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, "memory");
+        tracing::info!(core_threads = config.core.shards.get(), "core threads");
         let verdict = data.path().join(transport::ROLLED_BACK_FILE);
         let is_rolled_back = verdict.try_exists()?;
         if is_rolled_back && !config.force_new_cluster {
@@ -180,7 +182,7 @@ impl Node {
         match ended.await {
             Ok(Ended::Stopped) => Outcome::Stopped,
             Ok(Ended::Removed) => Outcome::Removed,
-            Ok(Ended::Damaged(reason)) => Outcome::Damaged(reason),
+            Ok(Ended::Corrupt(reason)) => Outcome::Corrupt(reason),
             Ok(Ended::Fatal(reason)) => Outcome::Failed(reason),
             Err(_) => Outcome::Failed("a core thread panicked".to_owned()),
         }
@@ -196,8 +198,8 @@ impl Node {
         );
         let core = self.core.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
         if core.is_some_and(|core| matches!(core.join(), Ok(false))) {
-            // The other threads would wait for that shard.
-            tracing::warn!("stopping without a shard that is stuck");
+            // A shard is stalled, and the other threads would wait for it.
+            tracing::warn!("stopping without a core thread that is stalled");
             return;
         }
         drop(self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take());
@@ -232,38 +234,38 @@ impl Handle {
 }
 
 fn replica(id: u64) -> Result<ReplicaId, StartError> {
-    ReplicaId::new(id).ok_or_else(|| StartError::Damaged("a member with id 0".to_owned()))
+    ReplicaId::new(id).ok_or_else(|| StartError::Corrupt("a member with id 0".to_owned()))
 }
 
 /// The marker file of a first start in progress.
-const FOUNDING: &str = "founding";
+const BOOTSTRAP: &str = "bootstrap";
 
 /// Executes the first start of a member, which creates a cluster together with the others or joins one.
-fn found_or_join(
+fn bootstrap_or_join(
     config: &Config,
     links: &Links,
     data: &mut DataDir<RealDisk>,
 ) -> Result<Identity, StartError> {
     config.validate().map_err(StartError::Config)?;
     refuse_ownerless(config, data)?;
-    let (founders, identity) = if config.founds_cluster() {
-        let (members, identity) = founding_identity(config)?;
+    let (initial_members, identity) = if config.bootstraps_cluster() {
+        let (members, identity) = bootstrap_identity(config)?;
         block_on(refuse_second_life(config, links, identity))?;
         (Some(members), identity)
     } else {
         (None, block_on(join(config, links))?)
     };
-    create(config, data, identity, founders.as_deref()).map(|()| identity)
+    create(config, data, identity, initial_members.as_deref()).map(|()| identity)
 }
 
-/// A directory with data, but without marker file and identity, is damaged and remains unchanged.
+/// A directory with data, but without marker file and identity, is corrupt and remains unchanged.
 fn refuse_ownerless(config: &Config, data: &DataDir<RealDisk>) -> Result<(), StartError> {
     let holds_data =
         |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !data.path().join(FOUNDING).exists()
+    if !data.path().join(BOOTSTRAP).exists()
         && (holds_data(&log_dir(config, data)) || holds_data(&data.engine_dir()))
     {
-        return Err(StartError::Damaged(format!(
+        return Err(StartError::Corrupt(format!(
             "{} contains data, but its file `identity` is missing. Restore the file, or \
              move the directory away and let the member join again",
             data.path().display()
@@ -272,7 +274,7 @@ fn refuse_ownerless(config: &Config, data: &DataDir<RealDisk>) -> Result<(), Sta
     Ok(())
 }
 
-/// Writes the data of a new member: the first catalog if it is one of the `founders`, or else an empty state.
+/// Writes the data of a new member: the first catalog if it is one of the `initial_members`, or else an empty state.
 ///
 /// A marker file is created first, and the identity is written last, when log and state are complete. After an
 /// interruption the next start begins again.
@@ -280,9 +282,9 @@ fn create(
     config: &Config,
     data: &mut DataDir<RealDisk>,
     identity: Identity,
-    founders: Option<&[FoundingMember]>,
+    initial_members: Option<&[InitialMember]>,
 ) -> Result<(), StartError> {
-    let mark = data.path().join(FOUNDING);
+    let mark = data.path().join(BOOTSTRAP);
     let log = log_dir(config, data);
     let io = |path: &Path| {
         let path = path.to_owned();
@@ -298,8 +300,8 @@ fn create(
     }
     state_engine::remove(data)?;
     let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
-    if let Some(members) = founders {
-        boot::write_founding_state(&engine, members, None)?;
+    if let Some(members) = initial_members {
+        boot::write_bootstrap_state(&engine, members, None)?;
     }
     drop(engine);
     make_log(config, data, identity)?;
@@ -326,7 +328,7 @@ fn open_log(
 ) -> Result<(Log<RealDisk>, Recovered), StartError> {
     let options = storage::log::Options { log_id: identity.member_id, ..options };
     Log::open(RealDisk, &log_dir(config, data), options).map_err(|error| match error {
-        OpenError::Missing { dir } => StartError::Damaged(format!(
+        OpenError::Missing { dir } => StartError::Corrupt(format!(
             "the log is missing in {}. If it is in another directory, set --wal-dir. Otherwise the votes and \
              acknowledged writes of this member are lost: run `quorate repair`, or remove the member from the \
              cluster and add it again",
@@ -344,11 +346,11 @@ fn log_dir(config: &Config, data: &DataDir<RealDisk>) -> PathBuf {
     config.log_dir.clone().unwrap_or_else(|| data.log_dir())
 }
 
-/// The founding members according to the settings, and the identity of this member.
-pub(super) fn founding_identity(
+/// The initial members according to the settings, and the identity of this member.
+pub(super) fn bootstrap_identity(
     config: &Config,
-) -> Result<(Vec<FoundingMember>, Identity), StartError> {
-    let members = config.initial_cluster.iter().map(|(name, urls)| FoundingMember {
+) -> Result<(Vec<InitialMember>, Identity), StartError> {
+    let members = config.initial_cluster.iter().map(|(name, urls)| InitialMember {
         id: catalog::member_id(urls, &config.initial_cluster_token, None),
         name: name.clone(),
         peer_urls: urls.clone(),
@@ -395,12 +397,12 @@ fn restore(
     let pacer = Arc::new(SleepingPacer::new());
     let options = EngineOptions { pacer: pacer.clone(), ..engine_options(config) };
     let engine = state_engine::open(data, options)?.ok_or_else(|| {
-        StartError::Damaged(format!("{} contains no state", data.path().display()))
+        StartError::Corrupt(format!("{} contains no state", data.path().display()))
     })?;
     let state = boot::open_range(&engine, SYSTEM_RANGE, ranges::high_priority(config).state);
     let state = state.map_err(|error| match error {
         mvcc::OpenError::Engine(error) => state_engine::failed(&data.engine_dir(), error).into(),
-        mvcc::OpenError::ImportUnfinished => StartError::Damaged(error.to_string()),
+        mvcc::OpenError::ImportUnfinished => StartError::Corrupt(error.to_string()),
     })?;
     // A new log would let the member serve without its votes and acknowledged writes.
     let options = storage::log::Options {
@@ -477,19 +479,19 @@ fn core_config(config: &Config, machine: keyspace::Config, replica: raft::Config
         log_caches_bytes_max: config.memory.total_bytes / 32,
         process: process_number(replica.seed),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
-        checkpoints: checkpoint_config(config),
+        memtable_flushes: memtable_flush_config(config),
         machine,
         replica: ranges::replica(config, &replica),
         high_replica: replica,
     }
 }
 
-fn checkpoint_config(config: &Config) -> CheckpointConfig {
-    CheckpointConfig {
-        bytes_min: config.memory.checkpoint_bytes_min,
-        bytes_max: config.memory.checkpoint_bytes,
+fn memtable_flush_config(config: &Config) -> MemtableFlushConfig {
+    MemtableFlushConfig {
+        bytes_min: config.memory.memtable_flush_bytes_min,
+        bytes_max: config.memory.memtable_flush_bytes,
         memtable_bytes_max: config.memory.memtable_bytes_max,
-        interval: config.checkpoint_interval,
+        interval: config.memtable_flush_interval,
     }
 }
 
@@ -591,7 +593,7 @@ fn run(
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
         receiving,
-        founders: bootstrap::founders(data.path())?,
+        initial_members: bootstrap::initial_member_ids(data.path())?,
         committed_at_start,
     });
     bootstrap::await_replicas(config, data.path(), &shared, &runtime);

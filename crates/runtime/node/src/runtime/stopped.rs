@@ -27,7 +27,7 @@ const ENTRIES: [&str; 10] = [
     "ranges",
 ];
 
-/// A locked data directory. It may be damaged in any way.
+/// A locked data directory. It may be corrupt in any way.
 pub struct Stopped {
     data_dir: PathBuf,
     log_dir: Option<PathBuf>,
@@ -44,7 +44,7 @@ impl Stopped {
         Ok(Self { data_dir: config.data_dir.clone(), log_dir: config.log_dir.clone(), _lock: lock })
     }
 
-    /// The owner of the data, unless the file that names it is missing or damaged.
+    /// The owner of the data, unless the file that names it is missing or corrupt.
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
         data_dir::read_identity(&RealDisk, &self.data_dir).ok().flatten()

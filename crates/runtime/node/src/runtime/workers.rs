@@ -54,7 +54,7 @@ impl Workers {
             // With a low priority, backups and watches would fall behind when they are needed most.
             urgent: queue("urgent", count, None)?,
             // The budget limits this thread. With a low priority, the memtables would grow while the processors are busy.
-            engine: queue("checkpoint", 1, None)?,
+            engine: queue("memtable-flush", 1, None)?,
             inbox: inbox.clone(),
             pacer: Arc::clone(&shared.pacer),
             watchdog: Arc::clone(&shared.watchdog),
@@ -69,11 +69,11 @@ impl Workers {
             TaskKind::Evaluate => &self.evaluate,
             TaskKind::Urgent => &self.urgent,
             TaskKind::Apply => &self.apply,
-            TaskKind::Checkpoint
+            TaskKind::MemtableFlush
             | TaskKind::Collect
             | TaskKind::Move
-            | TaskKind::Resize
-            | TaskKind::Merge
+            | TaskKind::SplitOrMerge
+            | TaskKind::LsmCompaction
             | TaskKind::Reload
             | TaskKind::Free => &self.engine,
         };
@@ -215,7 +215,7 @@ impl Queue {
 /// Runs a task and returns it to the core.
 fn run(mut task: Task<Engine>, inbox: &Inbox, metrics: &Metrics) {
     let result = match task.kind {
-        TaskKind::Checkpoint => timed(&metrics.checkpoint_seconds, || task.run()),
+        TaskKind::MemtableFlush => timed(&metrics.memtable_flush_seconds, || task.run()),
         _ => task.run(),
     };
     match result {

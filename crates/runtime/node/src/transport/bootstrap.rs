@@ -1,6 +1,6 @@
-//! The questions of an [applicant](control::bootstrap), and their answers. Both are part of a handshake.
+//! The questions of a [joining node](control::bootstrap), and their answers. Both are part of a handshake.
 //!
-//! The secret of the node set never leaves a node. Each message has an HMAC instead. That of an answer also covers the question, which
+//! The secret of the node set never leaves a node. Each message has an HMAC instead. The HMAC of an answer also covers the question, which
 //! has a random number, so an old answer is not valid for a new question.
 
 use std::io;
@@ -16,22 +16,22 @@ use tokio::task::JoinSet;
 
 use super::hello::{self, Hello, HelloError, Purpose, Welcome};
 use super::inbound::HELLO_TIMEOUT;
-use super::lobby::Lobby;
+use super::pending_handshakes::PendingHandshakes;
 use super::{Links, Port, outbound};
 use crate::retry;
 
-/// The context of a question's signature. That of an answer is the signature of its question.
-const QUESTION: &[u8; 32] = b"quorate question of an applicant";
+/// The context of a question's signature. The context of an answer's signature is the signature of its question.
+const QUESTION: &[u8; 32] = b"quorate: a joining node asks you";
 
-/// What an applicant sends to each other node.
+/// What a joining node sends to each other node.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Question {
     #[prost(fixed64, tag = "1")]
     pub(crate) id: u64,
-    /// The peer URL of the applicant.
+    /// The peer URL of the joining node.
     #[prost(string, tag = "2")]
     pub(crate) url: String,
-    /// See [`control::bootstrap::Applicant::joins`].
+    /// See [`control::bootstrap::JoiningNode::joins`].
     #[prost(fixed64, optional, tag = "3")]
     pub(crate) joins: Option<u64>,
     #[prost(fixed64, tag = "4")]
@@ -113,7 +113,7 @@ pub(super) async fn respond<F: Future<Output = Answer>>(
     }
 }
 
-/// Gives other applicants the latest `answer`, and refuses members, until the tasks end.
+/// Gives other joining nodes the latest `answer`, and refuses members, until the tasks end.
 pub(crate) fn listen(
     links: &Arc<Links>,
     ports: Vec<Port>,
@@ -122,28 +122,29 @@ pub(crate) fn listen(
     let mut tasks = JoinSet::new();
     for Port { reserved, tls } in ports {
         reserved.listen()?;
-        let port = ApplicantPort { links: Arc::clone(links), tls, answer: answer.clone() };
+        let port = JoiningNodePort { links: Arc::clone(links), tls, answer: answer.clone() };
         tasks.spawn(port.accept(reserved.open()?));
     }
     Ok(tasks)
 }
 
 #[derive(Clone)]
-struct ApplicantPort {
+struct JoiningNodePort {
     links: Arc<Links>,
     tls: bool,
     answer: watch::Receiver<Answer>,
 }
 
-impl ApplicantPort {
+impl JoiningNodePort {
     async fn accept(self, listener: Listener) {
-        let lobby = Arc::new(Lobby::default());
+        let pending_handshakes = Arc::new(PendingHandshakes::default());
         let mut connections = JoinSet::new();
         loop {
             let (socket, address) = retry::forever(retry::ACCEPT, || listener.accept(), drop).await;
             while connections.try_join_next().is_some() {}
             let size = crate::descriptors::handshakes_max(self.links.handshakes_max);
-            let Some(mut place) = lobby.enter(address, size, Instant::now()).await else {
+            let Some(mut place) = pending_handshakes.enter(address, size, Instant::now()).await
+            else {
                 continue;
             };
             let served = tokio::time::timeout(HELLO_TIMEOUT, self.clone().serve(socket));

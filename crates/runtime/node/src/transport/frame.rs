@@ -25,7 +25,7 @@ pub(crate) fn header(payload: &[u8]) -> io::Result<[u8; HEADER_BYTES]> {
     header_with(payload, &[])
 }
 
-/// The same for a payload that ends with a `trailer`.
+/// Like `header`, for a payload that ends with a `trailer`.
 pub(crate) fn header_with(payload: &[u8], trailer: &[u8]) -> io::Result<[u8; HEADER_BYTES]> {
     let length = u32::try_from(payload.len() + trailer.len())
         .ok()

@@ -63,7 +63,8 @@ pub(crate) struct Hello {
     /// The node for which the caller relays the connection.
     #[prost(fixed64, tag = "12")]
     pub(crate) passed_from: u64,
-    /// The id of a process at this address whose disk was rolled back. It may be so old that it knows no peer to call.
+    /// The id of the called member's process, if the caller has found that its disk was rolled back. That disk may be so old that the
+    /// process knows no peer to call.
     #[prost(fixed64, optional, tag = "13")]
     pub(crate) accused: Option<u64>,
     /// For [`Purpose::Bootstrap`].
@@ -90,7 +91,7 @@ pub(crate) struct Welcome {
     /// The process that answers, also with a refusal.
     #[prost(message, required, tag = "6")]
     pub(crate) from: Process,
-    /// The refusal is because the caller does not count as its member.
+    /// Set if the caller is refused because it is not accepted as the member that it claims to be.
     #[prost(enumeration = "Objection", optional, tag = "7")]
     pub(crate) objection: Option<i32>,
     /// For [`Purpose::Identify`].

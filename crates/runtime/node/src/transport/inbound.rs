@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::bootstrap::{self, Question};
 use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
-use super::lobby::{Lobby, Place};
+use super::pending_handshakes::{PendingHandshakes, Place};
 use super::silence::SilenceLimit;
 use super::{Inbound, Member, SILENCE_MAX, Transport, frame};
 use crate::{NodeId, retry};
@@ -30,17 +30,22 @@ const DESCRIBE_POLL: Duration = Duration::from_millis(10);
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 /// Accepts and serves connections of peers.
-pub(super) struct Door {
+pub(super) struct PeerListener {
     own: Arc<Member>,
     inbound: Arc<dyn Inbound>,
     transport: Arc<Transport>,
-    lobby: Arc<Lobby>,
+    pending_handshakes: Arc<PendingHandshakes>,
 }
 
-impl Door {
-    pub(super) fn new(transport: Arc<Transport>) -> Door {
+impl PeerListener {
+    pub(super) fn new(transport: Arc<Transport>) -> PeerListener {
         let own = Arc::clone(&transport.own);
-        Door { own, inbound: Arc::clone(&transport.inbound), transport, lobby: Arc::default() }
+        PeerListener {
+            own,
+            inbound: Arc::clone(&transport.inbound),
+            transport,
+            pending_handshakes: Arc::default(),
+        }
     }
 
     pub(super) async fn listen(self: Arc<Self>, listener: Listener, tls: bool) {
@@ -50,13 +55,14 @@ impl Door {
                 retry::forever(retry::ACCEPT, || listener.accept(), report).await;
             // An operator can change the limit for open files at any time.
             let size = crate::descriptors::handshakes_max(self.own.links.handshakes_max);
-            let Some(place) = self.lobby.enter(address, size, Instant::now()).await else {
+            let Some(place) = self.pending_handshakes.enter(address, size, Instant::now()).await
+            else {
                 self.dropped(address);
                 continue;
             };
-            let door = Arc::clone(&self);
+            let this = Arc::clone(&self);
             tokio::spawn(async move {
-                if let Err(error) = door.serve((socket, address), tls, place).await {
+                if let Err(error) = this.serve((socket, address), tls, place).await {
                     tracing::debug!(%address, %error, "peer connection ended");
                 }
             });
@@ -90,7 +96,7 @@ impl Door {
         self.serve_member(hello, welcome, stream).await
     }
 
-    /// Returns the connection if it is that of a member. Answers all others.
+    /// Returns the connection if a member has opened it. Answers all other callers here.
     async fn identify(
         &self,
         (socket, address): (Accepted, Remote),
@@ -120,7 +126,8 @@ impl Door {
         } else if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
             tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
-            // The member may have moved. Two nodes must not keep asking each other, though.
+            // The member may have moved, so refresh the address list. Other purposes must not do this, or two nodes could keep asking each
+            // other.
             if hello.purpose() == Purpose::Messages {
                 self.transport.refresh_list();
             }
@@ -204,7 +211,8 @@ impl Door {
         Answer { url, role: Some(Role::Member(self.inbound.admit(question).await)) }
     }
 
-    /// Adds the calling node to the cluster. After a temporary error, it asks again.
+    /// Adds the calling node to the cluster. After a temporary error, the welcome has neither `is_done` nor a refusal, and the caller
+    /// retries.
     async fn join(&self, Hello { token, peer_urls, .. }: Hello, welcome: &mut Welcome) {
         let change = NodeChange { token, peer_urls, ..NodeChange::new(NodeAction::Join, 0) };
         match self.inbound.join(change).await.unwrap_or(Err(Error::Stopped)) {

@@ -1,6 +1,6 @@
 //! Detects a member that returns with a new data directory.
 //!
-//! The ids of the founding members follow from `--initial-cluster`. So members that have lost their disks found the cluster
+//! The ids of the initial members follow from `--initial-cluster`. So members that have lost their disks bootstrap the cluster
 //! again, with the same ids, if no other member runs to stop them. They have forgotten their votes, and their new log has other
 //! entries at the same indexes and terms, so Raft cannot tell it from the old one.
 //!
@@ -32,7 +32,7 @@ impl Incarnations {
         let mut known = match fs::read(&path) {
             Ok(bytes) => parse(&bytes).ok_or_else(|| {
                 let advice = "remove this member from the cluster, and add a new one";
-                io::Error::other(format!("{} is damaged: {advice}", path.display()))
+                io::Error::other(format!("{} is corrupt: {advice}", path.display()))
             })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(error),

@@ -52,7 +52,8 @@ impl Member {
             }
             return Err(HelloError::Objected { member: self.node, witness: peer, why });
         }
-        // This comes before its answer: an older disk that was forced to continue alone says that this node is removed.
+        // Check the peer before trusting its answer: a rolled-back disk that was forced to continue alone would say that this node is
+        // removed.
         if let Some(why) = self.verifier.objection(welcome.from).await? {
             return Err(HelloError::Objected { member: peer, witness: self.node, why });
         }
@@ -79,7 +80,8 @@ impl Member {
         }
     }
 
-    /// Why a caller does not count as the listed member that it claims to be. Calls that member if the process is new.
+    /// Returns why a caller is not accepted as the listed member that it claims to be, or `None` if it is accepted. If its process is not
+    /// verified yet, calls the listed URLs of that member first.
     pub(super) async fn objection(&self, caller: Process) -> io::Result<Option<Objection>> {
         let member = NodeId(caller.member);
         let is_verified = || self.verifier.identities().is_verified(&caller);
@@ -101,7 +103,8 @@ impl Member {
         self.verifier.objection(caller).await
     }
 
-    /// The list of the process at the address of a peer, or an empty one. A member that has replaced the peer there counts, too.
+    /// Requests the address list from the process at the URLs of a peer, even if another member has replaced the peer there. Returns an
+    /// empty list if no process answers.
     pub(super) async fn list_at(&self, peer: NodeId) -> Vec<PeerAddress> {
         let urls = self.verifier.urls(peer).unwrap_or_default();
         let answered =

@@ -9,7 +9,7 @@
 //! its queued frames to the core ([`Inbound::unreachable`]). Queues are bounded ([`OUTBOUND_FRAMES_MAX`],
 //! [`OUTBOUND_BYTES_MAX`](node_core::wire::OUTBOUND_BYTES_MAX)). If a queue is full, new frames are dropped.
 //!
-//! Connections whose peers are not identified yet are limited in number (`lobby`), time and size.
+//! Connections whose peers are not identified yet are limited in number (`pending_handshakes`), time and size.
 //!
 //! A member accepts only the process that it has itself reached at a listed URL ([`control::Identities`]).
 //!
@@ -23,9 +23,9 @@ pub(crate) mod frame;
 pub(crate) mod hello;
 mod inbound;
 mod incarnations;
-mod lobby;
 mod member;
 mod outbound;
+mod pending_handshakes;
 mod ping;
 mod silence;
 mod verifier;
@@ -115,7 +115,7 @@ pub(crate) trait Inbound: Send + Sync + 'static {
         change: catalog::NodeChange,
     ) -> oneshot::Receiver<Result<keyspace::Response, keyspace::Error>>;
 
-    /// Answers an applicant that knows the secret of the node set.
+    /// Answers a joining node that knows the secret of the node set.
     fn admit(
         &self,
         question: bootstrap::Question,
@@ -216,11 +216,11 @@ impl Transport {
             watching.own.verifier.rolled_back().await;
             watching.inbound.rolled_back();
         });
-        let door = Arc::new(inbound::Door::new(Arc::clone(&transport)));
+        let listener = Arc::new(inbound::PeerListener::new(Arc::clone(&transport)));
         for Port { reserved, tls } in ports {
             reserved.listen()?;
             let _entered = transport.runtime.enter();
-            transport.runtime.spawn(Arc::clone(&door).listen(reserved.open()?, tls));
+            transport.runtime.spawn(Arc::clone(&listener).listen(reserved.open()?, tls));
         }
         Ok(transport)
     }
@@ -229,10 +229,10 @@ impl Transport {
     /// members that are no longer in the list.
     pub(crate) fn set_peers(self: &Arc<Self>, list: Vec<PeerAddress>) {
         self.own.verifier.identities().store(list, |node| self.inbound.was_removed(node));
-        self.follow_list();
+        self.handle_list_change();
     }
 
-    fn follow_list(self: &Arc<Self>) {
+    fn handle_list_change(self: &Arc<Self>) {
         let mut current = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         let listed = self.own.verifier.identities().list();
         for &id in current.keys().filter(|id| !listed.contains_key(id)) {
@@ -252,7 +252,7 @@ impl Transport {
             let mut list = transport.own.list_at(peer).await;
             list.retain(|address| !transport.inbound.was_removed(NodeId(address.node)));
             transport.own.verifier.identities().learn(list);
-            transport.follow_list();
+            transport.handle_list_change();
         });
     }
 

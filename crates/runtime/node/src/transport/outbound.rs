@@ -75,7 +75,7 @@ struct Writer {
     unsent: BytesMut,
     /// INVARIANT: Frames keep their order, because a sender only writes if no earlier frame waits for the task.
     is_idle: bool,
-    /// The error of a sender's write. The task must not repeat that write: TLS may have kept a copy of the frame, and the
+    /// The error of a sender's write. The task must not retry that write: TLS may have kept a copy of the frame, and the
     /// peer would receive it twice.
     failure: Option<io::Error>,
     sent: SentTo,
@@ -284,7 +284,7 @@ impl Connector {
             }
             tokio::select! {
                 () = sleep(pauses.after_failure()) => {}
-                // Two processes behind one address are new each time, so some pause remains.
+                // Two processes behind one address look new at each attempt, so keep a short pause.
                 () = self.own.verifier.new_process.notified() => sleep(BACKOFF.first()).await,
                 _ = self.closed.changed() => return,
             }
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_write_is_not_repeated() {
+    async fn a_failed_write_is_not_retried() {
         let (way, mut frames, far) = lane().await;
         drop(far);
         assert!(way.send("lost".into()));

@@ -94,11 +94,11 @@ impl Verifier {
         self.revocations.send_modify(|_| {});
     }
 
-    /// Why the disk of a verified process does not count, if it does not.
+    /// Returns why the data directory of a verified process is not accepted, or `None` if it is.
     pub(super) async fn objection(&self, process: Process) -> io::Result<Option<Objection>> {
         let all = Arc::clone(&self.incarnations);
         let admit = move || all.admit(NodeId(process.member), process.incarnation);
-        // The positions of two directories say nothing about each other, so this comes first.
+        // Check the incarnation first, because the log positions of two different directories cannot be compared.
         if !tokio::task::spawn_blocking(admit).await? {
             return Ok(Some(Objection::NewDirectory));
         }
@@ -114,7 +114,7 @@ impl Verifier {
         }
     }
 
-    /// The process of a member that this node has found rolled back, if that is the last one.
+    /// Returns the id of a member's latest process, if this node has found that its disk was rolled back.
     pub(super) fn accused(&self, member: NodeId) -> Option<u64> {
         let all = self.identities();
         let process = all.process(member).filter(|process| all.is_rolled_back(process))?;
@@ -122,7 +122,7 @@ impl Verifier {
         self.incarnations.has(member, process.incarnation).then_some(process.id)
     }
 
-    /// Stores the verdict of a peer, which blocks for a sync. All connections end.
+    /// Stores that a peer has found this node's disk rolled back, and ends all connections. Blocks for a sync.
     pub(super) fn set_rolled_back(&self) {
         let path = self.data_dir.join(ROLLED_BACK_FILE);
         if let Err(error) = fs::write(&path, "").and_then(|()| RealDisk.sync_dir(&self.data_dir)) {
@@ -131,7 +131,7 @@ impl Verifier {
         self.revocations.send_replace(true);
     }
 
-    /// Returns after such a verdict.
+    /// Waits until a peer has found this node's disk rolled back.
     pub(super) async fn rolled_back(&self) {
         let _self_has_the_sender =
             self.revocations.subscribe().wait_for(|&is_set| is_set).await.map(drop);

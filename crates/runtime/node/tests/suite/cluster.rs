@@ -379,14 +379,14 @@ fn a_replaced_state_does_not_count_towards_the_quota() {
     for config in &mut configs {
         config.limits.quota_bytes = Some(3 << 20);
         config.snapshot_catchup_entries = 1;
-        // No election may interrupt a write, and no checkpoint may correct the size of the range.
+        // No election may interrupt a write, and no memtable flush may correct the size of the range.
         config.election_timeout *= 5;
-        config.checkpoint_interval *= 100;
+        config.memtable_flush_interval *= 100;
     }
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let first = leader(&nodes);
     let (leader, behind) = (data(&nodes[first]), (first + 1) % 3);
-    // Each defragmentation begins with a checkpoint, which truncates the log.
+    // Each defragmentation begins with a memtable flush, which truncates the log.
     let write = |handle: &Handle, prefix: &str, value_bytes: usize| {
         for number in 0..20 {
             run(put(handle, &format!("{prefix}{number}"), &"v".repeat(value_bytes)));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::{configs, free_url, run};
 use catalog::{KeyspaceAction, KeyspaceChange};
-use keyspace::protection::{ProtectRequest, Protection};
+use keyspace::protected_revision::{ProtectRequest, ProtectedRevision};
 use keyspace::split::{Query, QueryKind};
 use keyspace::{Caller, Error, Request};
 use node::{Access, Config, Handle, InitialState, LoadError, Node, RangeId};
@@ -12,10 +12,10 @@ use proto::etcdserverpb as pb;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// The ranges of the catalog and of `default` never sleep.
+/// The ranges of the catalog and of `default` never hibernate.
 const ALWAYS_AWAKE: usize = 2;
 
-/// Repeats a call until it succeeds. The tests allow duplicates.
+/// Retries a call until it succeeds. The tests allow duplicates.
 async fn surely<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
     loop {
         match call().await {
@@ -99,12 +99,12 @@ fn assert_contents(node: &Node) {
 }
 
 #[test]
-fn keyspaces_are_separate_and_survive_sleep_and_a_restart() {
+fn keyspaces_are_separate_and_survive_hibernation_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 3);
     for config in &mut configs {
-        config.checkpoint_interval = Duration::from_millis(50);
-        config.core.range_sleep_after = Duration::from_millis(50);
+        config.memtable_flush_interval = Duration::from_millis(50);
+        config.core.range_hibernate_after = Duration::from_millis(50);
     }
     let nodes = start_with_keyspaces(&configs);
     run(until(async || {
@@ -119,7 +119,7 @@ fn keyspaces_are_separate_and_survive_sleep_and_a_restart() {
     stop(nodes);
 }
 
-/// A root can name a new range before the catalog of its node does.
+/// A sequencer can name a new range before the catalog of its node does.
 #[test]
 fn a_query_finds_a_range_that_the_catalog_has_lacked_before() {
     let dir = tempfile::tempdir().unwrap();
@@ -161,9 +161,11 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     let mut nodes = start_with_keyspaces(&configs(dir.path(), 3));
     let copier = nodes.pop().unwrap();
     let (handle, original) = (copier.handle(), run(open(&copier, "a")));
-    let protection = Some(Protection { wait_bytes_max: u64::MAX, ..Protection::default() });
-    run(original.execute(Request::Protect(ProtectRequest { expected_version: 0, protection })))
-        .unwrap();
+    let protected_revision =
+        Some(ProtectedRevision { wait_bytes_max: u64::MAX, ..ProtectedRevision::default() });
+    run(original
+        .execute(Request::Protect(ProtectRequest { expected_version: 0, protected_revision })))
+    .unwrap();
     let (source, id) = (run(original.read_index()).unwrap(), Some(original.keyspace_id()));
     run(handle.load_keyspace(Caller::Anonymous, settings("copy"), id, Access::Unchanged)).unwrap();
     let restore = |name, skipped| {
@@ -181,8 +183,8 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     assert_contents(&nodes[0]);
     assert_eq!(run(get(&nodes[0], "restored")).as_deref(), Some("a"));
     let copy = run(open(&nodes[0], "copy")).view();
-    assert!(Protection::of(&source).unwrap().is_some());
-    assert_eq!(Protection::of(&copy), Ok(None));
+    assert!(ProtectedRevision::of(&source).unwrap().is_some());
+    assert_eq!(ProtectedRevision::of(&copy), Ok(None));
     assert_eq!(copy.get(b"k", source.revision()).unwrap().unwrap().value(), &b"a"[..]);
     stop(nodes);
 }
@@ -244,8 +246,8 @@ fn a_member_receives_snapshots_after_an_outage() {
     let mut configs = configs(dir.path(), 3);
     for config in &mut configs {
         config.snapshot_catchup_entries = 0;
-        config.checkpoint_interval = Duration::from_millis(50);
-        config.core.range_sleep_after = Duration::from_millis(50);
+        config.memtable_flush_interval = Duration::from_millis(50);
+        config.core.range_hibernate_after = Duration::from_millis(50);
     }
     let mut nodes = start_with_keyspaces(&configs);
     nodes.pop().unwrap().stop();
@@ -253,7 +255,7 @@ fn a_member_receives_snapshots_after_an_outage() {
         run(put(&nodes[0], name, "overwritten"));
         run(put(&nodes[0], name, name));
     }
-    // A range sleeps after its checkpoint, which truncates the log.
+    // A range hibernates after its memtable flush, which truncates the log.
     run(until(async || {
         nodes.iter().all(|node| node.handle().status().ranges_awake == ALWAYS_AWAKE)
     }));

@@ -211,12 +211,12 @@ struct Service {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Client {
     updates: VecDeque<(RequestId, Update)>,
-    at: Step,
+    at: ClientStep,
 }
 
 /// The progress of a client with its first update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Step {
+enum ClientStep {
     #[default]
     Idle,
     Acquiring(u64),
@@ -252,10 +252,10 @@ impl Party {
             Part::Service(_) => "lock service".to_owned(),
             Part::FileServer => "file server".to_owned(),
             Part::Client(client) => match client.at {
-                Step::Idle => "client".to_owned(),
-                Step::Acquiring(_) => "wants the lock".to_owned(),
-                Step::Reading(token) => format!("reads under {token}"),
-                Step::Writing { token, .. } => format!("writes under {token}"),
+                ClientStep::Idle => "client".to_owned(),
+                ClientStep::Acquiring(_) => "wants the lock".to_owned(),
+                ClientStep::Reading(token) => format!("reads under {token}"),
+                ClientStep::Writing { token, .. } => format!("writes under {token}"),
             },
         };
         View { role, ..View::default() }
@@ -431,7 +431,7 @@ impl Client {
         match input {
             Input::Request { id, request } => {
                 self.updates.push_back((id, request));
-                if self.at == Step::Idle {
+                if self.at == ClientStep::Idle {
                     self.start_next(out);
                 }
             }
@@ -443,14 +443,14 @@ impl Client {
 
     fn receive(&mut self, message: &Message, out: &mut Out<'_, Party>) {
         match (*message).clone() {
-            Message::Granted { attempt, token } if self.at == Step::Acquiring(attempt) => {
-                self.at = Step::Reading(token);
+            Message::Granted { attempt, token } if self.at == ClientStep::Acquiring(attempt) => {
+                self.at = ClientStep::Reading(token);
                 self.send_request(out);
             }
-            Message::Contents { token, file } if self.at == Step::Reading(token) => {
+            Message::Contents { token, file } if self.at == ClientStep::Reading(token) => {
                 let update = self.updates.front().map_or(0, |&(_, Update(update))| update);
                 let sum = file.sum.wrapping_add(update);
-                self.at = Step::Writing { token, base: file.version, sum };
+                self.at = ClientStep::Writing { token, base: file.version, sum };
                 self.send_request(out);
             }
             Message::Written { token, .. } if self.writes(token) => {
@@ -461,7 +461,7 @@ impl Client {
                 self.start_next(out);
             }
             Message::Refused { token, .. }
-                if self.writes(token) || self.at == Step::Reading(token) =>
+                if self.writes(token) || self.at == ClientStep::Reading(token) =>
             {
                 out.note(|| format!("{token} is stale: the lock was lost"));
                 self.start_next(out);
@@ -471,25 +471,25 @@ impl Client {
     }
 
     fn writes(&self, token: Token) -> bool {
-        matches!(self.at, Step::Writing { token: own, .. } if own == token)
+        matches!(self.at, ClientStep::Writing { token: own, .. } if own == token)
     }
 
     /// Acquires the lock for the next update, if there is one.
     fn start_next(&mut self, out: &mut Out<'_, Party>) {
         if self.updates.is_empty() {
-            self.at = Step::Idle;
+            self.at = ClientStep::Idle;
             return out.cancel(Timer::Retry);
         }
-        self.at = Step::Acquiring(out.rng().below(u64::MAX));
+        self.at = ClientStep::Acquiring(out.rng().below(u64::MAX));
         self.send_request(out);
     }
 
     fn send_request(&self, out: &mut Out<'_, Party>) {
         let (to, message) = match self.at {
-            Step::Idle => return,
-            Step::Acquiring(attempt) => (SERVICE, Message::Acquire(attempt)),
-            Step::Reading(token) => (FILE_SERVER, Message::Read(token)),
-            Step::Writing { token, base, sum } => {
+            ClientStep::Idle => return,
+            ClientStep::Acquiring(attempt) => (SERVICE, Message::Acquire(attempt)),
+            ClientStep::Reading(token) => (FILE_SERVER, Message::Read(token)),
+            ClientStep::Writing { token, base, sum } => {
                 (FILE_SERVER, Message::Write { token, base, sum })
             }
         };

@@ -66,7 +66,7 @@ impl Protocol for MultiRaft {
 
     fn disk(&self, node: NodeId) -> Disk {
         let own = Range::all().filter(|range| range.nodes(self.n).contains(&node));
-        own.map(|range| (range, range.founding(self.n))).collect()
+        own.map(|range| (range, range.bootstrap(self.n))).collect()
     }
 
     fn process(&self, node: NodeId, _: &Disk) -> Server {

@@ -43,8 +43,8 @@ impl Range {
         [0, 1, 2].map(|offset| NodeId((self.0 + offset) % n))
     }
 
-    pub(super) fn founding(self, n: usize) -> Restored {
-        Restored::founding(Membership::of_voters(self.nodes(n).map(replica)))
+    pub(super) fn bootstrap(self, n: usize) -> Restored {
+        Restored::bootstrap(Membership::of_voters(self.nodes(n).map(replica)))
     }
 }
 

@@ -172,7 +172,7 @@ impl Disk {
 #[expect(clippy::struct_excessive_bools, reason = "one switch per setting")]
 pub(crate) struct Settings {
     /// The number of servers that the cluster begins with.
-    pub(super) founders: usize,
+    pub(super) initial_members: usize,
     write_us: u64,
     election_ms: u64,
     random_timers: bool,
@@ -183,9 +183,10 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(super) fn new(setup: &Setup) -> Self {
-        let founders = usize::try_from(setup.knob("founders")).unwrap_or(0).min(setup.n);
+        let initial_members =
+            usize::try_from(setup.knob("initial_members")).unwrap_or(0).min(setup.n);
         Self {
-            founders: if founders == 0 { setup.n } else { founders },
+            initial_members: if initial_members == 0 { setup.n } else { initial_members },
             write_us: setup.knob("write_us"),
             election_ms: setup.knob("election_ms"),
             random_timers: setup.knob("random_timers") == 1,

@@ -179,7 +179,7 @@ const VARIANTS: &[Variant] = &[
          when the membership changes.",
         100,
         &[
-            ("founders", 3),
+            ("initial_members", 3),
             ("changes", 60),
             ("pre_vote", 0),
             ("check_quorum", 0),
@@ -234,7 +234,7 @@ const fn switch(name: &'static str, description: &'static str, default: u64) -> 
 
 const KNOBS: &[Knob] = &[
     Knob {
-        name: "founders",
+        name: "initial_members",
         description: "The number of servers that the cluster begins with, counted from n0. The others can be added \
                       later. 0: all.",
         default: 0,

@@ -34,11 +34,11 @@ impl Protocol for Observer {
     }
 
     fn disk(&self, node: NodeId) -> Disk {
-        if node.0 >= self.settings.founders {
-            return Disk::new(Restored::blank());
+        if node.0 >= self.settings.initial_members {
+            return Disk::new(Restored::uninitialized());
         }
-        let founders = NodeId::all(self.settings.founders).map(replica);
-        Disk::new(Restored::founding(Membership::of_voters(founders)))
+        let initial_members = NodeId::all(self.settings.initial_members).map(replica);
+        Disk::new(Restored::bootstrap(Membership::of_voters(initial_members)))
     }
 
     fn process(&self, node: NodeId, disk: &Disk) -> Replica {

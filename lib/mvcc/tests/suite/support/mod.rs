@@ -19,8 +19,8 @@ pub(crate) fn apply<E: Engine>(state: &mut State<E>, changes: Vec<Change>) {
     state.apply(Batch { index: state.applied().index + 1, term: 1, commit, ..Batch::default() });
 }
 
-/// Writes a complete checkpoint.
-pub(crate) fn checkpoint<E: Engine>(state: &mut State<E>) {
+/// Runs a complete flush.
+pub(crate) fn flush<E: Engine>(state: &mut State<E>) {
     let job = state.freeze().expect("there is data to write, and no other job is running");
     drop(state.finish(job.run().expect("the engine works")));
 }

@@ -3,8 +3,8 @@
 //! The RFC takes only the name and the key from a trusted certificate. Go also applies all its restrictions, and so does
 //! this module: its validity, `CA:FALSE`, its usages, its path length and its name constraints.
 //!
-//! The search follows names, and checks signatures only when it has reached a trusted certificate, beginning there. So a
-//! stranger cannot make us compute with keys of their choice.
+//! The search follows names, and checks signatures only when it has reached a trusted certificate, beginning there. So an
+//! unauthenticated peer cannot make us compute with keys of its choice.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -26,7 +26,7 @@ pub(in crate::tls) enum Usage {
     Client,
 }
 
-/// The certificates of a trust file. Each is valid itself. If it is an authority, so are those that it has issued.
+/// The certificates of a trust bundle. Each is valid itself. If it is an authority, so are those that it has issued.
 #[derive(Debug)]
 pub(in crate::tls) struct Trusted(pub(in crate::tls) Vec<Certificate>);
 

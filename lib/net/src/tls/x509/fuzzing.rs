@@ -5,7 +5,7 @@ use super::{Certificate, Trusted, Usage};
 /// An authority with name constraints, and a client's certificate from it.
 ///
 /// # Panics
-/// If the file with these samples is damaged.
+/// If the file with these samples is corrupt.
 #[must_use]
 pub fn certificate_samples() -> Vec<Vec<u8>> {
     let blocks = pem::parse_many(include_str!("samples.pem")).expect("valid samples");

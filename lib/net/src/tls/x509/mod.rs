@@ -35,7 +35,7 @@ const UNIT: &[u8] = &[0x55, 4, 11];
 /// An organizational unit with this prefix restricts a certificate to the keyspaces that follow, separated by commas.
 pub(super) const KEYSPACES_PREFIX: &str = "keyspace:";
 
-/// A stranger chooses the names in the log, so each has at most this many characters there.
+/// An unauthenticated peer chooses the names in the log, so each has at most this many characters there.
 const SHOWN_CHARS_MAX: usize = 100;
 
 /// A certificate. It is well-formed, but not necessarily valid.

@@ -26,7 +26,7 @@ pub(in crate::tls) enum Reason {
     #[error("is not valid before {}. Check the clocks of this machine and of the issuer", date(*.0))]
     NotYetValid(SystemTime),
     #[error(
-        "was issued by {0}, which leads to no trusted authority. Add the authority to the trust file \
+        "was issued by {0}, which leads to no trusted authority. Add the authority to the trust bundle \
          (--trusted-ca-file, --peer-trusted-ca-file or --cacert), and intermediate ones to the file of the certificate"
     )]
     UnknownIssuer(String),

@@ -33,11 +33,15 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// The disk of a founding member, or that of a replica without data if `founding` is empty.
-    pub(super) fn new(founding: Membership) -> Self {
-        let blank = founding.voters.is_empty();
-        let restored = if blank { Restored::blank() } else { Restored::founding(founding.clone()) };
-        let app = App { applied: restored.truncated, digest: 0, membership: founding };
+    /// The disk of an initial member, or that of a replica without data if `initial_members` is empty.
+    pub(super) fn new(initial_members: Membership) -> Self {
+        let uninitialized = initial_members.voters.is_empty();
+        let restored = if uninitialized {
+            Restored::uninitialized()
+        } else {
+            Restored::bootstrap(initial_members.clone())
+        };
+        let app = App { applied: restored.truncated, digest: 0, membership: initial_members };
         Self {
             hard_state: restored.hard_state,
             truncated: restored.truncated,

@@ -8,8 +8,8 @@ use crate::rng::Rng;
 /// thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FaultProfile {
-    /// The number of replicas that found the group.
-    pub(crate) founders: u64,
+    /// The number of replicas that bootstrap the group.
+    pub(crate) initial_members: u64,
     /// Loss of a message.
     pub(crate) drop: u64,
     /// Duplication of a message.
@@ -39,7 +39,7 @@ pub(crate) struct FaultProfile {
     pub(crate) fortify: bool,
     /// Loss of the support between two stores. If it is 0, there is never any support.
     pub(crate) support_loss: u64,
-    /// The founders whose version does not have leader support, with a bit for each id.
+    /// The initial members whose version does not have leader support, with a bit for each id.
     pub(crate) old_version: u64,
     /// Upgrade of such a replica when it restarts.
     pub(crate) upgrade: u64,
@@ -60,7 +60,7 @@ impl FaultProfile {
             transfer: often(100),
             truncate: often(150),
             campaign: often(150),
-            founders: rng.one_of([1, 2, 3, 3, 3, 4, 5, 5]),
+            initial_members: rng.one_of([1, 2, 3, 3, 3, 4, 5, 5]),
             latency_ms_max: rng.one_of([2, 20, 120, 400]),
             disk_ms_max: rng.one_of([1, 10, 60, 300]),
             election_ms: rng.one_of([100, 200, 1_000]),

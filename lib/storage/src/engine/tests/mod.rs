@@ -1,4 +1,4 @@
-//! Tests of the engine. The main one compares it with the engine in memory, under crashes, full disks and damage.
+//! Tests of the engine. The main one compares it with the engine in memory, under crashes, full disks and corruption.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -9,7 +9,9 @@ use broken::Search;
 use bytes::Bytes;
 use mvcc::engine::mem::MemEngine;
 use mvcc::engine::partition::Partition;
-use mvcc::engine::{Engine, EngineError, Merging, Replace, Snapshot, Table, Write, conformance};
+use mvcc::engine::{
+    Engine, EngineError, LsmCompactionMode, Replace, Snapshot, Table, Write, conformance,
+};
 use mvcc::{AppliedMark, Batch, Change, Commit, Import, KeySpan, Limits, Record, Revision, State};
 use random::SplitMix64;
 use vfs::{Disk, DiskFile, RealDisk, SimDisk};
@@ -76,10 +78,10 @@ fn content(engine: &impl Engine) -> Result<Vec<Rows>> {
         .collect()
 }
 
-fn settle(engine: &Tested, merging: Merging) {
-    let steps = (0..10_000).take_while(|_| engine.needs_merge(merging));
-    steps.for_each(|_| engine.merge(merging).unwrap());
-    assert!(!engine.needs_merge(merging), "merges end");
+fn settle(engine: &Tested, mode: LsmCompactionMode) {
+    let steps = (0..10_000).take_while(|_| engine.needs_lsm_compaction(mode));
+    steps.for_each(|_| engine.run_lsm_compaction(mode).unwrap());
+    assert!(!engine.needs_lsm_compaction(mode), "LSM compactions end");
 }
 
 /// Random operations on the engine and on a model.
@@ -143,10 +145,10 @@ impl Comparison {
         let (mut spans, mut batch) = (Vec::new(), Vec::new());
         let result = match self.random.below(50) {
             0 => self.engine.shrink(),
-            1..5 => self.engine.merge(Merging::SaveSpace),
-            5..12 => self.engine.merge(Merging::Balanced),
-            12..22 => self.engine.merge(Merging::SaveWork),
-            22..28 => self.engine.merge(Merging::Postpone),
+            1..5 => self.engine.run_lsm_compaction(LsmCompactionMode::SaveSpace),
+            5..12 => self.engine.run_lsm_compaction(LsmCompactionMode::Balanced),
+            12..22 => self.engine.run_lsm_compaction(LsmCompactionMode::SaveWork),
+            22..28 => self.engine.run_lsm_compaction(LsmCompactionMode::Postpone),
             kind => {
                 let source = self.random.chance(2, 3).then(|| self.random.below(3));
                 spans.extend((kind < 33).then(|| Replace {
@@ -218,8 +220,8 @@ impl Comparison {
         );
     }
 
-    /// Without garbage, every byte of every file is read, so all damage must be noticed.
-    fn damage(&mut self) {
+    /// Without garbage, every byte of every file is read, so all corruption must be noticed.
+    fn corrupt(&mut self) {
         let disk = self.engine.disk.fork(0);
         let names = disk.list(Path::new(DIR)).unwrap();
         let path = Path::new(DIR)
@@ -233,9 +235,9 @@ impl Comparison {
         }
         // With a cache, only one copy of each dictionary would be read.
         let read = open_with_cache(&disk, 0).and_then(|engine| {
-            content(&engine).inspect_err(|_| assert!(engine.damage().is_some()))
+            content(&engine).inspect_err(|_| assert!(engine.corruption().is_some()))
         });
-        assert!(matches!(read, Err(EngineError::Corrupted(_))), "damage is not noticed");
+        assert!(matches!(read, Err(EngineError::Corrupted(_))), "corruption is not noticed");
     }
 }
 
@@ -251,12 +253,12 @@ fn compare(seed: u64) -> usize {
             usize::from(!packed::dictionaries(&comparison.engine, Table::Latest).is_empty());
         comparison.check();
     }
-    settle(&comparison.engine, Merging::SaveSpace);
+    settle(&comparison.engine, LsmCompactionMode::SaveSpace);
     comparison.engine.shrink().unwrap();
     comparison.check();
     let (total, used) = comparison.engine.size_bytes().unwrap();
     assert_eq!(total, used, "a shrink leaves no garbage");
-    (0..10).for_each(|_| comparison.damage());
+    (0..10).for_each(|_| comparison.corrupt());
     packed_steps
 }
 
@@ -306,7 +308,7 @@ fn keys_of_any_length_keep_their_order() {
 
 #[test]
 #[ignore = "ci: slow without optimization"]
-fn a_writer_that_never_merges_cannot_pile_up_runs() {
+fn a_writer_without_lsm_compactions_cannot_pile_up_runs() {
     let engine = open(&SimDisk::new(5)).unwrap();
     for batch in 0..500 {
         let put =
@@ -317,10 +319,10 @@ fn a_writer_that_never_merges_cannot_pile_up_runs() {
     assert!(engine.disk_bytes() < engine.size_bytes().unwrap().0 * 3 / 4, "values are compressed");
 }
 
-/// The sizes are a thousandth of those of a saturated node: each checkpoint adds history, and garbage collection removes older history.
+/// The sizes are a thousandth of those of a saturated node: each flush adds history, and garbage collection removes older history.
 #[test]
 #[ignore = "ci: slow without optimization"]
-fn a_writer_that_never_merges_cannot_pile_up_garbage() {
+fn a_writer_without_lsm_compactions_cannot_pile_up_garbage() {
     let options = EngineOptions {
         file_bytes_min: 4 << 10,
         file_bytes_max: 128 << 10,
@@ -347,7 +349,7 @@ fn a_table_with_long_keys_has_few_runs_and_short_bounds() {
     for number in 0..20 {
         let key = [vec![0; 1 << 20], vec![number]].concat();
         engine.write(&[Write::Put(Table::Versions, key.into(), Bytes::new())]).unwrap();
-        settle(&engine, Merging::Postpone);
+        settle(&engine, LsmCompactionMode::Postpone);
         assert!(engine.current().0.tables[Table::Versions as usize].len() < 8);
     }
     let manifest = super::manifest::encode(&engine.current().0.tables, u64::MAX);
@@ -367,7 +369,7 @@ fn a_read_limit_counts_what_a_scan_skips() {
     let limit = mvcc::engine::ReadLimit::new(10_000);
     assert!(matches!(scan(), Err(EngineError::ReadLimit)));
     drop(limit);
-    assert_eq!((scan().unwrap(), engine.damage()), (vec![], None));
+    assert_eq!((scan().unwrap(), engine.corruption()), (vec![], None));
 }
 
 #[test]
@@ -380,25 +382,25 @@ fn a_scan_over_many_tombstones_has_them_removed() {
             &(5000..7000).map(|row| Write::Delete(Table::Latest, key(0, row))).collect::<Vec<_>>(),
         )
         .unwrap();
-    assert!(!engine.needs_merge(Merging::SaveWork));
+    assert!(!engine.needs_lsm_compaction(LsmCompactionMode::SaveWork));
     let before = content(&engine).unwrap();
-    settle(&engine, Merging::SaveWork);
+    settle(&engine, LsmCompactionMode::SaveWork);
     assert_eq!(engine.current().0.tables[0].len(), 1);
     assert!(content(&engine).unwrap() == before);
 }
 
 #[test]
-fn merges_of_history_are_postponed_until_there_are_many_runs() {
+fn lsm_compactions_of_history_are_postponed_until_there_are_many_runs() {
     let engine = open(&SimDisk::new(9)).unwrap();
     let runs = || engine.current().0.tables[Table::Versions as usize].len();
     let write =
         |row| engine.write(&[Write::Put(Table::Versions, key(0, row), "v".into())]).unwrap();
     (0..23).for_each(write);
-    settle(&engine, Merging::Postpone);
+    settle(&engine, LsmCompactionMode::Postpone);
     assert_eq!(runs(), 23);
-    assert!(engine.needs_merge(Merging::SaveWork));
+    assert!(engine.needs_lsm_compaction(LsmCompactionMode::SaveWork));
     write(23);
-    settle(&engine, Merging::Postpone);
+    settle(&engine, LsmCompactionMode::Postpone);
     assert_eq!(runs(), 1);
 }
 
@@ -413,48 +415,50 @@ fn write_noise(engine: &Tested, step: usize) {
 }
 
 #[test]
-fn merges_wait_for_a_slow_reader_only_if_room_is_short() {
-    for room_bytes in [None, Some(80_000)] {
+fn lsm_compactions_wait_for_a_slow_reader_only_if_free_space_is_low() {
+    for free_space_bytes in [None, Some(80_000)] {
         let engine = open(&SimDisk::new(10)).unwrap();
-        engine.set_short_room(room_bytes);
+        engine.set_low_free_space(free_space_bytes);
         write_noise(&engine, 1);
         write_noise(&engine, 2);
         let reader = engine.snapshot().unwrap();
-        settle(&engine, Merging::SaveWork);
+        settle(&engine, LsmCompactionMode::SaveWork);
         let pinned_bytes = super::lock(&engine.pins).bytes();
-        assert_eq!(pinned_bytes < 80_000, room_bytes.is_some(), "{pinned_bytes}");
-        assert!(engine.reclaimable_bytes(Merging::SaveWork) >= pinned_bytes);
+        assert_eq!(pinned_bytes < 80_000, free_space_bytes.is_some(), "{pinned_bytes}");
+        assert!(engine.reclaimable_bytes(LsmCompactionMode::SaveWork) >= pinned_bytes);
 
-        // Newer runs are merged meanwhile.
+        // Newer runs are compacted meanwhile.
         for _ in 0..20 {
             write_noise(&engine, 2000);
-            settle(&engine, Merging::SaveWork);
+            settle(&engine, LsmCompactionMode::SaveWork);
         }
         assert!(engine.runs() < 10);
 
         drop(reader);
-        settle(&engine, Merging::SaveWork);
+        settle(&engine, LsmCompactionMode::SaveWork);
         let (all_bytes, live_bytes) = engine.size_bytes().unwrap();
         assert!(all_bytes < live_bytes + live_bytes / 20);
-        assert_eq!(engine.reclaimable_bytes(Merging::SaveWork), 0);
+        assert_eq!(engine.reclaimable_bytes(LsmCompactionMode::SaveWork), 0);
     }
 }
 
 #[test]
-fn garbage_is_removed_before_it_takes_the_last_room() {
+fn garbage_is_removed_before_it_takes_the_last_free_space() {
     let engine = open(&SimDisk::new(11)).unwrap();
     write_noise(&engine, 1);
     write_noise(&engine, 10);
-    for (room_bytes, is_due) in [(None, false), (Some(1_000_000), false), (Some(80_000), true)] {
-        engine.set_short_room(room_bytes);
-        assert_eq!(engine.needs_merge(Merging::SaveWork), is_due);
-        assert_eq!(engine.reclaimable_bytes(Merging::SaveWork) > 10_000, is_due);
+    for (free_space_bytes, is_due) in
+        [(None, false), (Some(1_000_000), false), (Some(80_000), true)]
+    {
+        engine.set_low_free_space(free_space_bytes);
+        assert_eq!(engine.needs_lsm_compaction(LsmCompactionMode::SaveWork), is_due);
+        assert_eq!(engine.reclaimable_bytes(LsmCompactionMode::SaveWork) > 10_000, is_due);
     }
 }
 
 type Range = State<Partition<Tested>>;
 
-/// Puts the keys at one revision, and writes a checkpoint.
+/// Puts the keys at one revision, and flushes them.
 fn put(state: &mut Range, keys: std::ops::Range<u64>, compact: Option<Revision>) {
     let (index, revision, view) =
         (state.applied().index + 1, state.revision().next(), state.view());
@@ -499,10 +503,10 @@ fn a_split_and_the_move_of_a_snapshot_copy_no_rows() {
     let (middle, _) = parent.view().middle_key(100).unwrap().unwrap();
     assert!((key(0, 330)..key(0, 430)).contains(&middle));
     let applied = AppliedMark { index: parent.applied().index + 1, term: 1 };
-    let heir = mvcc::Heir { partition: 4, applied, meta: Vec::new() };
-    let keys = mvcc::MovedKeys::Out(key(0, 400), Some(heir));
-    let split = mvcc::Resize { applied, span_version: 1, meta: Vec::new(), keys };
-    parent.resizer().unwrap().run(&split).unwrap();
+    let right_hand = mvcc::RightHand { partition: 4, applied, meta: Vec::new() };
+    let keys = mvcc::MovedKeys::Out(key(0, 400), Some(right_hand));
+    let split = mvcc::SplitOrMerge { applied, span_version: 1, meta: Vec::new(), keys };
+    parent.split_merge_writer().unwrap().run(&split).unwrap();
     assert_eq!(newest_file(), before);
     let (mut lower, mut upper) = (range(2), range(4));
     assert_eq!((lower.live_keys(), upper.live_keys()), (400, 600));
@@ -540,11 +544,11 @@ fn compact_all(state: &mut Range, keep_from: Option<Revision>) -> u64 {
     while let Some(job) = state.freeze().or_else(|| state.collect()) {
         drop(state.finish(job.run().unwrap()));
     }
-    state.row_bytes().unwrap() - state.kept_row_bytes().unwrap()
+    state.row_bytes().unwrap() - state.protected_row_bytes().unwrap()
 }
 
 #[test]
-fn kept_history_counts_exactly_like_removed_history() {
+fn protected_history_counts_exactly_like_removed_history() {
     let engine = Arc::new(open(&SimDisk::new(8)).unwrap());
     let partition = |number| Arc::new(Partition::new(Arc::clone(&engine), number));
     let limits = Limits { collect_changes: 7, events_row_bytes: 100, ..Limits::default() };
@@ -569,15 +573,15 @@ fn kept_history_counts_exactly_like_removed_history() {
         import.push(&chunk.unwrap()).unwrap();
     }
     let applied = whole.applied();
-    let heir = mvcc::Heir { partition: 3, applied, meta: Vec::new() };
-    let keys = mvcc::MovedKeys::Out(key(0, 15), Some(heir));
-    let split = mvcc::Resize { applied, span_version: 1, meta: Vec::new(), keys };
-    whole.resizer().unwrap().run(&split).unwrap();
+    let right_hand = mvcc::RightHand { partition: 3, applied, meta: Vec::new() };
+    let keys = mvcc::MovedKeys::Out(key(0, 15), Some(right_hand));
+    let split = mvcc::SplitOrMerge { applied, span_version: 1, meta: Vec::new(), keys };
+    whole.split_merge_writer().unwrap().run(&split).unwrap();
 
     for mut state in [range(1), import.finish().unwrap(), range(3)] {
-        let before_count = state.row_bytes().unwrap() - state.kept_row_bytes().unwrap();
+        let before_count = state.row_bytes().unwrap() - state.protected_row_bytes().unwrap();
         let counted = compact_all(&mut state, Some(Revision(2)));
-        assert!(before_count <= counted && state.view().kept_history_bytes() > 1000);
+        assert!(before_count <= counted && state.view().protected_history_bytes() > 1000);
         assert_eq!(compact_all(&mut state, Some(Revision(6))), counted);
         // Only the five numbers in the mark are missing then.
         assert_eq!(compact_all(&mut state, None), counted - 5 * 8);
@@ -612,7 +616,7 @@ fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
     state.apply(compaction.clone());
     assert!(job.omit_compacted());
     drop(state.finish(job.run().unwrap()));
-    settle(&engine, Merging::SaveSpace);
+    settle(&engine, LsmCompactionMode::SaveSpace);
     assert!(disk.used_bytes() < 10_000);
 
     let mut restarted = State::open(engine).unwrap();

@@ -14,7 +14,7 @@ pub(super) fn dictionaries(engine: &LsmEngine<impl Disk>, table: Table) -> BTree
     files.flat_map(|file| &file.dictionaries).map(|one| one.id).collect()
 }
 
-/// Each write and each merge of these tests creates one file.
+/// Each write and each LSM compaction of these tests creates one file.
 fn open_large<D: Disk>(disk: D, dir: &Path) -> LsmEngine<D> {
     let options =
         EngineOptions { block_bytes: 512, sample_gap_bytes: 0, ..EngineOptions::default() };
@@ -28,7 +28,7 @@ fn objects(kind: u64) -> Vec<Write> {
 }
 
 #[test]
-fn history_stays_packed_until_a_thorough_merge() {
+fn history_stays_packed_until_a_thorough_lsm_compaction() {
     let engine = Arc::new(open_large(SimDisk::new(1), Path::new(DIR)));
     let range = || State::open(Arc::new(Partition::new(Arc::clone(&engine), 2))).unwrap();
     let records = |at: i64| {
@@ -60,14 +60,14 @@ fn history_stays_packed_until_a_thorough_merge() {
     };
     assert!(!dictionaries(&engine, Table::Versions).is_empty());
     check();
-    settle(&engine, Merging::Balanced);
+    settle(&engine, LsmCompactionMode::Balanced);
     assert!(dictionaries(&engine, Table::Versions).is_empty());
     assert!(!dictionaries(&engine, Table::Latest).is_empty());
     check();
 }
 
 #[test]
-fn a_merge_keeps_the_values_whose_dictionaries_do_not_fit() {
+fn an_lsm_compaction_keeps_the_values_whose_dictionaries_do_not_fit() {
     let disk = SimDisk::new(2);
     let model = MemEngine::new();
     for kind in 0..=DICTIONARIES_MAX as u64 {
@@ -76,7 +76,7 @@ fn a_merge_keeps_the_values_whose_dictionaries_do_not_fit() {
     }
     let engine = open_large(disk, Path::new(DIR));
     assert!(dictionaries(&engine, Table::Latest).len() > DICTIONARIES_MAX);
-    settle(&engine, Merging::SaveWork);
+    settle(&engine, LsmCompactionMode::SaveWork);
     assert_eq!(dictionaries(&engine, Table::Latest).len(), DICTIONARIES_MAX);
     assert!(content(&engine).unwrap() == content(&model).unwrap());
 }
@@ -93,7 +93,7 @@ fn a_shrink_replaces_all_dictionaries() {
 }
 
 #[test]
-fn merges_and_inspections_notice_damage_of_packed_values_and_dictionaries() {
+fn lsm_compactions_and_inspections_notice_corruption_of_packed_values_and_dictionaries() {
     let root = tempfile::tempdir().unwrap();
     let engine = open_large(RealDisk, root.path());
     engine.write(&objects(0)).unwrap();
@@ -104,12 +104,12 @@ fn merges_and_inspections_notice_damage_of_packed_values_and_dictionaries() {
     let file = &runs[0].slices[0].file;
     let row = run::find(runs, &key(49, 0)).unwrap().unwrap();
     assert!(row.entry().place() == ValuePlace::Packed(0));
-    let damage = || {
+    let corruption = || {
         let mut verified = Verified::default();
         inspect::verify(root.path(), &mut verified);
-        verified.damage.iter().map(|damage| damage.offset).collect::<Vec<_>>()
+        verified.corruption.iter().map(|corruption| corruption.offset).collect::<Vec<_>>()
     };
-    assert_eq!(damage(), []);
+    assert_eq!(corruption(), []);
 
     let path = root.path().join(file::name(file.number));
     let intact = std::fs::read(&path).unwrap();
@@ -117,8 +117,9 @@ fn merges_and_inspections_notice_damage_of_packed_values_and_dictionaries() {
         let mut bytes = intact.clone();
         bytes[at.offset + at.len / 2] ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        assert_eq!(damage(), [Some(at.offset as u64)]);
-        let merged = open_large(RealDisk, root.path()).merge(Merging::Balanced);
-        assert!(matches!(merged, Err(EngineError::Corrupted(_))), "{merged:?}");
+        assert_eq!(corruption(), [Some(at.offset as u64)]);
+        let compacted =
+            open_large(RealDisk, root.path()).run_lsm_compaction(LsmCompactionMode::Balanced);
+        assert!(matches!(compacted, Err(EngineError::Corrupted(_))), "{compacted:?}");
     }
 }

@@ -8,8 +8,8 @@ use random::SplitMix64;
 use vfs::{Misread, SimDisk};
 
 use super::super::{OpenError, ReadError};
+use super::corruption::{append_after_lost_tail, check_corrupt, files, synced_log};
 use super::crash::{Allowed, crash_twice, reopen, work};
-use super::damage::{append_after_lost_tail, check_damaged, files, synced_log};
 use super::{DIR, Model, observe, open};
 
 /// One write, sync or other change fails. Then the power fails.
@@ -47,7 +47,7 @@ fn rotten_byte(seed: u64) {
     }
     drop(open_log);
     disk.kill();
-    check_damaged(&disk, &model, &what);
+    check_corrupt(&disk, &model, &what);
 }
 
 /// One read fails. The log returns an error instead of fewer entries, and the next attempt succeeds.
@@ -110,7 +110,7 @@ fn misread(seed: u64) {
     }
 }
 
-/// Runs every kind of crash, damage and fault once.
+/// Runs every kind of crash, corruption and fault once.
 pub(super) fn run(seed: u64) {
     let mut random = SplitMix64::new(seed);
     let (cut, second_cut) = (random.below(120), random.below(90));

@@ -1,8 +1,8 @@
 //! Tests of the log. A model that keeps everything in maps computes the expected contents.
 
 mod behaviour;
+mod corruption;
 mod crash;
-mod damage;
 mod faults;
 mod variants;
 

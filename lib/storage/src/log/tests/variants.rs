@@ -1,4 +1,4 @@
-//! Crashes, damage and single faults must reveal every broken variant of the log within a limited number of seeds.
+//! Crashes, corruption and single faults must reveal every broken variant of the log within a limited number of seeds.
 
 use broken::Search;
 

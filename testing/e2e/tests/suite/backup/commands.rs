@@ -242,7 +242,7 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
         let intact = fs::read(victim)?;
         for (content, problem) in [
             (None, "is missing"),
-            (Some(intact[..intact.len() - 1].to_vec()), "is damaged"),
+            (Some(intact[..intact.len() - 1].to_vec()), "is corrupt"),
             (Some(fs::read(last)?), "was written under another name"),
             (Some(b"a holiday photo".to_vec()), "is not an object of a Quorate backup"),
         ] {

@@ -84,7 +84,7 @@ impl World {
         self.wait_current(name)
     }
 
-    /// Repeats a command until its JSON passes a test.
+    /// Retries a command until its JSON passes a test.
     fn until(&self, line: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
         let ask = || {
             std::thread::sleep(Duration::from_millis(200));
@@ -159,7 +159,7 @@ impl Session {
         Ok(response)
     }
 
-    /// Repeats a change of leases or users until it is known to have its effect, so that it has none later.
+    /// Retries a change of leases or users until it is known to have its effect, so that it has none later.
     async fn ensure(&mut self, method: &'static str, request: &impl Message) -> Result<()> {
         let began = Instant::now();
         loop {
@@ -266,7 +266,7 @@ fn disturb(
     rounds: u64,
     progress: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
-    let repeat = |world: &World, line: &str| {
+    let retry = |world: &World, line: &str| {
         let line = format!("range {line} --keyspace=shop");
         wait_for(&line, TIMEOUT, || world.administer(&line).ok())
             .with_context(|| format!("{:?}", world.administer(&line)))
@@ -279,9 +279,9 @@ fn disturb(
             world.store.kill()?;
             progress()?;
         }
-        repeat(world, &format!("split {}{round}", rng.choose(&["a", "f", "k", "p"])))?;
-        repeat(world, "split x")?;
-        let ranges = json(repeat(world, "list -w json"))?["ranges"].take();
+        retry(world, &format!("split {}{round}", rng.choose(&["a", "f", "k", "p"])))?;
+        retry(world, "split x")?;
+        let ranges = json(retry(world, "list -w json"))?["ranges"].take();
         let range = rng.choose(ranges.as_array().context("no ranges")?);
         let nodes = json(world.administer("node list -w json"))?["nodes"].take();
         let nodes = nodes.as_array().context("no nodes")?;
@@ -308,7 +308,7 @@ fn disturb(
             world.store.restart()?;
         }
         progress()?;
-        repeat(world, "merge x")?;
+        retry(world, "merge x")?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use client::{Client, Config, Delete, Get, Put, Safety, Txn};
 use e2e::cluster::Cluster;
 use e2e::rpc::block_on;
 use e2e::server::wait_for;
-use e2e::shell::{TIMEOUT, add_node, check, json, output, run, settled};
+use e2e::shell::{TIMEOUT, add_node, check, converged, json, output, run};
 use e2e::tools::quorate;
 use prost::Message;
 use proto::method::{auth, maintenance};
@@ -156,7 +156,7 @@ fn transfer(
         };
         wait_for("the move", 3 * TIMEOUT, has_moved)
             .with_context(|| cluster.servers[1].log_end())?;
-        settled(&first, |_| true)?;
+        converged(&first, |_| true)?;
         compare(&second, "a").await?;
         cluster.check_alive()
     }));

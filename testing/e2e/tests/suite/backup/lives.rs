@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use e2e::follow::{Connection, FROZEN, Migration, Side, eventually, fails, variable};
-use e2e::lives::Step::{
+use e2e::lives::LifeStep::{
     ChangeKey, CopyDisks, Create, CreateOther, Delete, Follow, Force, Lag, Lose, Move, Promote,
     Rebuild, Recover, Restore, Rewind, RollBack, Split, StepClocks, Undelete,
 };

@@ -162,7 +162,7 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
 
 #[test]
 #[ignore = "ci: needs the server's binary"]
-fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
+fn a_restore_can_be_retried_after_the_loading_node_was_killed() {
     check((|| {
         let files = Files::new()?;
         // The keyspace is only ready when it has all replicas, and they take seconds at this speed.

@@ -306,7 +306,7 @@ fn a_name_cannot_move_out_of_the_allowed_networks() {
 }
 
 #[test]
-#[ignore = "night, alone: needs root and iptables, and a stalled node would miss an appeal"]
+#[ignore = "night, alone: needs root and iptables, and a stalled node would miss an indirect probe"]
 fn a_node_that_is_cut_off_marks_nothing() {
     in_own_network(|| {
         let mut site = Site::start(3, &[])?;
@@ -378,13 +378,13 @@ fn a_failover_reports_missing_privileges_and_removes_no_instance() -> Result<()>
     ensure!(printed.contains(&format!("keyspace update default {SETTINGS}`")), "{printed}");
     standby.run("keyspace promote default")?;
     let endpoint = standby.cluster.servers[0].settings.endpoint();
-    crate::tenants::isolation::status(&endpoint, SETTINGS, true)?;
+    crate::tenants::quarantined_replicas::status(&endpoint, SETTINGS, true)?;
     std::thread::sleep(std::time::Duration::from_secs(15));
     for (name, _, status) in instances {
         expect(&mut standby.client(0), name, status, ADVICE)?;
     }
     standby.run(&format!("keyspace update default {SETTINGS}"))?;
-    crate::tenants::isolation::status(&endpoint, SETTINGS, false)?;
+    crate::tenants::quarantined_replicas::status(&endpoint, SETTINGS, false)?;
     wait_for("the removal after a real failure", TIMEOUT, || {
         standby.client(0).read("health/checks/failing").ok().filter(|found| *found == json!([]))
     })?;

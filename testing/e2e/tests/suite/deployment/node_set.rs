@@ -48,9 +48,9 @@ fn nodes_found_a_cluster_and_replace_a_lost_directory_only_with_the_secret() -> 
     drop(first);
     let identity = fs::read(file("n0/identity"))?;
     fs::remove_dir_all(file("n0"))?;
-    let stranger = start(0, "wrong")?;
+    let unauthenticated = start(0, "wrong")?;
     waits("different secrets")?;
-    drop(stranger);
+    drop(unauthenticated);
     let _first = start(0, "secret")?;
     ensure!(as_root("get k")? == "k\nv");
     ensure!(fs::read(file("n0/identity"))? != identity);

@@ -183,7 +183,7 @@ fn two_lost_volumes_of_three_wait_for_a_recovery() {
         let mut set = cluster()?;
         set.lose_volume(0)?;
         set.lose_volume(1)?;
-        // With --initial-cluster, the two would found the cluster again while the third is down.
+        // With --initial-cluster, the two would bootstrap the cluster again while the third is down.
         set.delete(2)?;
         set.start(&[0, 1])?;
         set.wait_for_reason(0, "No answer from https://quorate-2.")?;
@@ -195,7 +195,7 @@ fn two_lost_volumes_of_three_wait_for_a_recovery() {
         settle(&mut set, 3)?;
         check_keys(&mut set, &[0, 1, 2])?;
 
-        // Now the survivor keeps running, and `default` no longer follows the members.
+        // Now the survivor keeps running, and `default` is no longer replicated on all members.
         set.lose_volume(1)?;
         set.lose_volume(2)?;
         set.start(&[1, 2])?;

@@ -127,9 +127,9 @@ const IMPOSSIBLE: [keyspace::Error; 5] = [
     keyspace::Error::DowngradeInProcess,
 ];
 
-/// The server repeats a call that has failed with this error. A client gets it only if the leader keeps changing for five
+/// The server retries a call that has failed with this error. A client gets it only if the leader keeps changing for five
 /// election timeouts, which these faults cannot arrange.
-const REPEATED_BY_THE_SERVER: keyspace::Error = keyspace::Error::LeaderChanged;
+const RETRIED_BY_THE_SERVER: keyspace::Error = keyspace::Error::LeaderChanged;
 
 /// Runs the faults of `faults.go`. It contains the proxy through which peers reach the last member.
 fn errors_of_faults() -> Result<String> {
@@ -160,7 +160,7 @@ fn faults_cause_the_remaining_errors_of_the_go_client() {
     missing.retain(|text| !with.lines().any(|line| line.strip_prefix("caused: ") == Some(text)));
     missing.sort_unstable();
     let mut expected = IMPOSSIBLE.map(|error| error.to_string()).to_vec();
-    expected.push(REPEATED_BY_THE_SERVER.to_string());
+    expected.push(RETRIED_BY_THE_SERVER.to_string());
     expected.sort();
     assert_eq!(missing, expected);
 }

@@ -300,7 +300,7 @@ impl Store {
             .try_fold(String::new(), |_, line| run(&endpoints, &format!("{line} {tls}")))
     }
 
-    /// In even rounds the leader of the root, and otherwise each node in turn.
+    /// In even rounds the leader of the sequencer, and otherwise each node in turn.
     fn victim(&self, round: usize) -> Result<usize> {
         let leader = || {
             let list = self.administer("range list --keyspace=prod").ok()?;

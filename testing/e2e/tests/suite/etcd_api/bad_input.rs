@@ -256,15 +256,15 @@ fn middle(path: &Path) -> Result<u64> {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Damage {
+enum Corruption {
     Flip,
     Halve,
     Remove,
 }
 
-fn damage(path: &Path, how: Damage) -> Result<()> {
+fn corrupt(path: &Path, how: Corruption) -> Result<()> {
     match how {
-        Damage::Flip => {
+        Corruption::Flip => {
             let at = middle(path)?;
             let mut file = std::fs::File::options().read(true).write(true).open(path)?;
             let mut byte = [0];
@@ -273,21 +273,21 @@ fn damage(path: &Path, how: Damage) -> Result<()> {
             file.seek(SeekFrom::Start(at))?;
             file.write_all(&[byte[0] ^ 0x10])?;
         }
-        Damage::Halve => {
+        Corruption::Halve => {
             let at = middle(path)?;
             std::fs::File::options().write(true).open(path)?.set_len(at)?;
         }
-        Damage::Remove => std::fs::remove_file(path)?,
+        Corruption::Remove => std::fs::remove_file(path)?,
     }
     Ok(())
 }
 
-/// Each file of a stopped member is damaged in three ways. After each restart, the member must either end with an
+/// Each file of a stopped member is corrupted in three ways. After each restart, the member must either end with an
 /// error or serve all data.
 #[test]
 #[ignore = "night: needs the server's binary"]
-fn a_member_with_a_damaged_file_ends_or_has_all_data() {
-    // Some damage makes a real etcd panic or lose data.
+fn a_member_with_a_corrupt_file_ends_or_has_all_data() {
+    // Some corruption makes a real etcd panic or lose data.
     let program = quorate().expect("the server under test");
     let mut cluster = Cluster::start(&program, 1).expect("a member");
     let endpoint = cluster.endpoints();
@@ -309,10 +309,10 @@ fn a_member_with_a_damaged_file_ends_or_has_all_data() {
     assert!(!list.is_empty());
     let (mut detected, mut harmless) = (0, 0);
     for path in &list {
-        for how in [Damage::Flip, Damage::Halve, Damage::Remove] {
+        for how in [Corruption::Flip, Corruption::Halve, Corruption::Remove] {
             std::fs::remove_dir_all(&data).expect("remove");
             copy(&kept, &data).expect("restore");
-            damage(path, how).expect("damage");
+            corrupt(path, how).expect("corruption");
             server.restart().expect("the process starts");
             let what = format!("{how:?} of {}", path.display());
             match server.wait_ready() {
@@ -339,7 +339,7 @@ fn a_member_with_a_damaged_file_ends_or_has_all_data() {
         }
     }
     println!("{} files: detected {detected} times, harmless {harmless} times", list.len());
-    assert!(detected > 0, "the member has never detected the damage");
+    assert!(detected > 0, "the member has never detected the corruption");
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
@@ -359,7 +359,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 #[test]
 #[ignore = "night: needs a server"]
 #[cfg(target_os = "linux")]
-fn idle_connections_leave_enough_descriptors_for_a_checkpoint() -> Result<()> {
+fn idle_connections_leave_enough_descriptors_for_a_memtable_flush() -> Result<()> {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
     let cluster = Cluster::start(&subject()?, 1)?;
     let server = &cluster.servers[0];

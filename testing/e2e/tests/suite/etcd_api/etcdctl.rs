@@ -481,7 +481,7 @@ fn check_perf() {
     // Whether the check passes depends on the speed of the machine. It must complete and delete its keys.
     let outcome = session.ctl_slow("check perf --load=s").expect("check perf");
     assert!(outcome.text().contains("Throughput"), "{outcome:?}");
-    // On a busy machine, the deletion of 9,000 keys can time out. etcdctl says so, and does not repeat it.
+    // On a busy machine, the deletion of 9,000 keys can time out. etcdctl says so, and does not retry it.
     if outcome.text().contains("Cleanup failed") {
         let delete = || session.ctl_slow("del /etcdctl-check-perf/ --prefix").expect("del");
         assert!((0..20).any(|_| delete().code == Some(0)), "{outcome:?}");

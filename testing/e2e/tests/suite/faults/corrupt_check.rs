@@ -1,4 +1,4 @@
-//! A member notices damaged data when it reads it. `--initial-corrupt-check` also detects data that is valid but differs
+//! A member notices corrupt data when it reads it. `--initial-corrupt-check` also detects data that is valid but differs
 //! from that of the other members, even if these have compacted its revisions. So do the checks of a running cluster.
 
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use e2e::cluster::Cluster;
 use e2e::disk::{PATTERN, corrupt, noise};
 use e2e::rpc::{Client, block_on};
 use e2e::server::{http_get, wait_for};
-use e2e::shell::{check, json, run, settled};
+use e2e::shell::{check, converged, json, run};
 use e2e::tools::quorate;
 use prost::Message;
 use proto::etcdserverpb as pb;
@@ -27,7 +27,7 @@ async fn call<Q: Message, A: Message + Default>(
     client.call(path, request).await.map_err(|error| anyhow::anyhow!("{error:?}"))
 }
 
-/// Repeats a put until it succeeds. The killed member may have been the leader.
+/// Retries a put until it succeeds. The killed member may have been the leader.
 async fn put(client: &Client, key: &str, value: &[u8]) -> Result<i64> {
     let (key, value) = (key.to_owned().into(), value.to_vec().into());
     let request = pb::PutRequest { key, value, ..Default::default() };
@@ -61,11 +61,11 @@ async fn store_and_kill(cluster: &mut Cluster) -> Result<Client> {
     Ok(first)
 }
 
-/// A bit flips on the disk of one of three members. The member must never return the damaged value. It ends, and the
+/// A bit flips on the disk of one of three members. The member must never return the corrupt value. It ends, and the
 /// others continue.
 #[test]
 #[ignore = "ci: needs the server's binary"]
-fn a_member_with_a_damaged_disk_ends() {
+fn a_member_with_a_corrupt_disk_ends() {
     let program = quorate().expect("the server under test");
     let mut cluster = Cluster::start(&program, 3).expect("three members");
     let outcome = block_on(async {
@@ -80,7 +80,7 @@ fn a_member_with_a_damaged_disk_ends() {
         let end = Instant::now() + EXIT_TIMEOUT;
         while !cluster.servers[2].log_end().contains("differs from") && Instant::now() < end {
             let answer = call::<_, pb::RangeResponse>(&third, method::kv::RANGE, &read).await;
-            ensure!(answer.is_err(), "the member returned damaged data: {answer:?}");
+            ensure!(answer.is_err(), "the member returned corrupt data: {answer:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let status = cluster.servers[2].wait_exit(EXIT_TIMEOUT)?;
@@ -141,7 +141,7 @@ async fn give_wrong_data(cluster: &mut Cluster) -> Result<Client> {
 
 /// Waits until the log and a job have named the replica of the third member, and a correct one has replaced it.
 fn third_is_repaired(cluster: &mut Cluster, keyspace: &str) -> Result<()> {
-    let named = || cluster.servers[0].log_with("is damaged").pop();
+    let named = || cluster.servers[0].log_with("is corrupt").pop();
     let line = wait_for("a message", CHECK_TIMEOUT, named)?;
     ensure!(line.contains("(m3)"), "{line}");
     let first = cluster.servers[0].settings.endpoint();
@@ -157,7 +157,7 @@ fn third_is_repaired(cluster: &mut Cluster, keyspace: &str) -> Result<()> {
     };
     wait_for("the repair", EXIT_TIMEOUT, done)
         .with_context(|| format!("{:?}", run(&first, "job list --all")))?;
-    settled(&first, |_| true)?;
+    converged(&first, |_| true)?;
     // The new replica must have the correct value, and a vote.
     cluster.servers[0].kill()?;
     let third = cluster.servers[2].settings.endpoint();
@@ -185,7 +185,7 @@ fn a_replica_of_any_keyspace_is_named_and_repaired() {
         // A keyspace is only checked while it is used.
         let named = || {
             run(&cluster.endpoints(), "--keyspace team put other v").ok()?;
-            cluster.servers[0].log_with("is damaged").pop()
+            cluster.servers[0].log_with("is corrupt").pop()
         };
         wait_for("a check", CHECK_TIMEOUT, named)?;
         third_is_repaired(&mut cluster, "team")

@@ -26,7 +26,7 @@ const VALUE_BYTES: usize = 1 << 20;
 const DISK_MIB: u64 = 300;
 /// The current segment and the next one.
 const SMALLEST_LOG_BYTES: u64 = 65 << 20;
-/// A member accepts writes again if its reserve, a third more, and the space for one merge are free.
+/// A member accepts writes again if its reserve, a third more, and the space for one LSM compaction are free.
 const RESUME_BYTES: u64 = (96 + 32 + 4) << 20;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -123,7 +123,7 @@ fn dir_bytes(dir: &std::path::Path) -> Result<u64> {
     Ok(std::fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum())
 }
 
-/// Repeats a put until it succeeds. The only error may be that the disk is full.
+/// Retries a put until it succeeds. The only error may be that the disk is full.
 async fn put_until_success(client: &Client, number: usize) -> Result<()> {
     let end = Instant::now() + TIMEOUT;
     while let Err(error) = put(client, number).await {
@@ -416,7 +416,7 @@ fn a_member_waits_if_its_space_disappears_during_a_write() {
 }
 
 async fn race_for_space(server: &mut Server, disk: &Arc<SmallDisk>) -> Result<()> {
-    // Fewer than a checkpoint needs, so that the member does not begin to write them by itself.
+    // Fewer than a memtable flush needs, so that the member does not begin to write them by itself.
     const KEYS: usize = 28;
     let client = Client::new(&server.settings.endpoint())?;
     // Each round takes the space at another time after the write has begun.
@@ -572,7 +572,7 @@ pub(crate) fn wait_for_free_space_below(server: &Server, bytes: u64) -> Result<(
     })
 }
 
-/// Puts 100 keys of 100 kB with the prefix `k`. Their deletion needs more than 300 MB of room.
+/// Puts 100 keys of 100 kB with the prefix `k`. Their deletion needs more than 300 MB of free space.
 pub(crate) fn put_few_long_keys(endpoint: &str, options: &str) -> Result<()> {
     for number in 0..100 {
         e2e::shell::run(endpoint, &format!("put k{number}{} v{options}", "k".repeat(100_000)))?;
@@ -582,7 +582,7 @@ pub(crate) fn put_few_long_keys(endpoint: &str, options: &str) -> Result<()> {
 
 #[test]
 #[ignore = "night: needs root"]
-fn the_deletion_of_a_source_waits_for_room() -> Result<()> {
+fn the_deletion_of_a_source_waits_for_free_space() -> Result<()> {
     use e2e::shell::{json, run};
     let source = Cluster::start(&e2e::tools::etcd(e2e::tools::Version::V37)?, 1)?;
     let disk = SmallDisk::mount(2048)?;
@@ -608,8 +608,8 @@ fn the_deletion_of_a_source_waits_for_room() -> Result<()> {
             for part in 0..10 {
                 run(&source.endpoints(), &format!("del k{part} --prefix"))?;
             }
-            let problem = "no room for a large deletion in keyspace copy";
-            crate::tenants::isolation::status(&endpoint, problem, true)?;
+            let problem = "no free space for a large deletion in keyspace copy";
+            crate::tenants::quarantined_replicas::status(&endpoint, problem, true)?;
             ensure!(has_keys(0).is_err(), "some deletions wait");
             Ok(())
         },
@@ -621,7 +621,7 @@ fn the_deletion_of_a_source_waits_for_room() -> Result<()> {
 /// A deletion repeats its key twice until it is compacted, and the compaction repeats it again.
 #[test]
 #[ignore = "night: needs root"]
-fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
+fn deleting_long_keys_leaves_free_space_for_other_tenants() -> Result<()> {
     let disk = SmallDisk::mount(800)?;
     let mut cluster = Cluster::spawn_with(&quorate()?, 1, |settings| {
         disk.path().clone_into(&mut settings.data_dir)
@@ -655,10 +655,10 @@ fn deleting_long_keys_leaves_room_for_other_tenants() -> Result<()> {
         // The lease expires while the disk is full for another reason.
         let ballast = disk.path().join("more ballast");
         std::fs::write(&ballast, vec![1; usize::try_from(disk.free_bytes()? - (90 << 20))?])?;
-        let problem = format!("no room for a large deletion in keyspace {name}");
-        crate::tenants::isolation::status(&endpoint, &problem, true)?;
+        let problem = format!("no free space for a large deletion in keyspace {name}");
+        crate::tenants::quarantined_replicas::status(&endpoint, &problem, true)?;
         std::fs::remove_file(ballast)?;
-        e2e::follow::eventually("room", other_put)?;
+        e2e::follow::eventually("free space", other_put)?;
         beside(other_put, || {
             // Neither can a client delete all keys at once.
             for line in ["del k --prefix", "lease revoke 7"] {

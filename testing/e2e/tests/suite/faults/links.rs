@@ -39,7 +39,7 @@ async fn put(member: Client, key: String, bytes: usize) -> Result<()> {
     call.await.map(drop).map_err(|error| anyhow::anyhow!("{error:?}"))
 }
 
-/// Repeats a put at a member until it succeeds. Returns how long this took. Each attempt has a timeout of half a
+/// Retries a put at a member until it succeeds. Returns how long this took. Each attempt has a timeout of half a
 /// second.
 async fn put_until_success(member: &Client, timeout: Duration) -> Result<Duration> {
     let began = Instant::now();

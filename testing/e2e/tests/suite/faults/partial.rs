@@ -13,7 +13,7 @@ use e2e::disk::SlowSyncs;
 use e2e::network::{Cut, in_own_network, mark};
 use e2e::rpc::{Client, block_on};
 use e2e::server::{Server, Settings, http_get, wait_for};
-use e2e::shell::{TIMEOUT, add_node, check, command, json, output, run, settled};
+use e2e::shell::{TIMEOUT, add_node, check, command, converged, json, output, run};
 use e2e::tools::quorate;
 use e2e::traffic::{Traffic, next_response, watch_all};
 use proto::{etcdserverpb as pb, method};
@@ -34,7 +34,7 @@ fn five(files: &Files, mut change: impl FnMut(&mut Settings)) -> Result<Cluster>
     })?;
     cluster.wait_ready()?;
     run(&cluster.endpoints(), "keyspace create a --constraint side=in --prefer-leader node=m2")?;
-    settled(&cluster.endpoints(), |_| true)?;
+    converged(&cluster.endpoints(), |_| true)?;
     Ok(cluster)
 }
 
@@ -261,7 +261,7 @@ fn maintenance_of_other_nodes_fails_no_request() {
         add_node(&mut cluster, "m5", &["--locality=side=out"])?;
         let own = cluster.servers[4].settings.endpoint();
         run(&own, "keyspace create a b c --constraint side=in; keyspace create d e f")?;
-        settled(&own, |_| true)?;
+        converged(&own, |_| true)?;
         let keyspaces = ["default", "a", "b", "c", "d", "e", "f"];
         let traffic = Traffic::start(std::slice::from_ref(&own), &keyspaces)?;
         let lock = |seconds| command(&own, &format!("--keyspace a lock name -- sleep {seconds}"));
@@ -301,7 +301,7 @@ fn maintenance_of_other_nodes_fails_no_request() {
         let endpoint = cluster.join(new)?.settings.endpoint();
         wait_for("the port", TIMEOUT, || std::net::TcpStream::connect(&endpoint).ok())?;
         let early = Traffic::start(&[endpoint], &keyspaces)?;
-        settled(&own, |top| top["nodes"][5]["replicas"].as_u64() > Some(0))?;
+        converged(&own, |top| top["nodes"][5]["replicas"].as_u64() > Some(0))?;
         traffic.check("join").and(early.check("at the new node"))?;
 
         // The replicas of the clients' own nodes move away, too.
@@ -309,7 +309,7 @@ fn maintenance_of_other_nodes_fails_no_request() {
             run(&own, &format!("keyspace update {name} --constraint side=in")).map(drop)
         })?;
         run(&own, "node decommission m1; node decommission m2")?;
-        settled(&own, |top| top["nodes"][2]["replicas"] == 0)?;
+        converged(&own, |top| top["nodes"][2]["replicas"] == 0)?;
         traffic.check("decommission").and(early.check("decommission"))?;
 
         ensure!(

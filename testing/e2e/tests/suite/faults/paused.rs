@@ -72,7 +72,7 @@ async fn put(member: &Client, value: &str) -> bool {
     matches!(tokio::time::timeout(Duration::from_millis(500), call).await, Ok(Ok(_)))
 }
 
-/// Repeats a put at one of `members` after the other until it succeeds.
+/// Retries a put at one of `members` after the other until it succeeds.
 async fn put_until_success(members: &[&Client], value: &str) -> Result<()> {
     let end = Instant::now() + TIMEOUT;
     while Instant::now() < end {

@@ -154,7 +154,7 @@ fn a_crash_of_the_leader_fails_only_requests_in_flight() -> Result<()> {
     })
 }
 
-/// The state on disk is that of the last checkpoint. No client may see it before the member has applied its log.
+/// The state on disk is that of the last memtable flush. No client may see it before the member has applied its log.
 #[test]
 #[ignore = "night: needs the server's binary"]
 fn the_first_response_after_a_restart_contains_all_writes() -> Result<()> {

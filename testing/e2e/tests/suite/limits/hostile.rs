@@ -108,7 +108,7 @@ fn a_whole_quota_is_deleted() {
     let plan = |seed: u64| {
         let (data, call) = plans[(seed % 3) as usize];
         let watches = Watches { count: 2, fragment: true, are_read: true, ..Watches::default() };
-        // The puts fill the memtables while the checkpoint of the deletion runs.
+        // The puts fill the memtables while the flush of the deletion runs.
         let flood = Action { calls: 300, ..Action::once(Call::PutLarge) };
         let [first, hash, compact] = [call, Call::Hash, Call::Compact].map(Action::once);
         let actions = [first, flood, flood, hash, compact];
@@ -120,7 +120,7 @@ fn a_whole_quota_is_deleted() {
 /// Each read keeps the memtables of its beginning in memory. They are only large in a large state.
 #[test]
 #[ignore = "night, alone: takes minutes"]
-fn long_reads_outlast_many_checkpoints() {
+fn long_reads_outlast_many_memtable_flushes() {
     let data = Data { keys: 6_000, value_bytes: 100_000, ..Data::default() };
     let patience = std::time::Duration::from_secs(90);
     let outlast = Action { calls: 24, operations: 30, patience, ..Action::once(Call::Outlast) };
@@ -154,14 +154,14 @@ fn many_ranges_share_the_limit_of_a_response() {
     check(run([("responses".into(), example(data, &[lists]))]));
 }
 
-/// Each lease has keys in every second range. With all their boundaries, the root's entry would have 36 MB.
+/// Each lease has keys in every second range. With all their boundaries, the sequencer's entry would have 36 MB.
 #[test]
 #[ignore = "night, alone: needs the server's binary"]
-fn the_root_decides_a_transaction_with_a_thousand_leases() {
+fn the_sequencer_decides_a_transaction_with_a_thousand_leases() {
     let leases = Leases::Many(1_000);
     let data = Data { keys: 36_000, leases, ranges: 72, boundary_bytes: 512, ..Data::default() };
     let attach = Action { operations: 1_000, is_nested: true, ..Action::once(Call::Attach) };
-    check(run([("holders".into(), example(data, &[attach]))]));
+    check(run([("ranges with leased keys".into(), example(data, &[attach]))]));
 }
 
 /// Each plan fills a keyspace in one way, and then reads it. The seed selects the first plan.
@@ -224,9 +224,9 @@ fn one_revision_deletes_thousands_of_keys_below_thousands_of_prefixes() {
 
 #[test]
 #[ignore = "night, alone: sends gigabytes"]
-fn a_stranger_fills_each_list_of_each_method() {
-    let action = Action { calls: 1_800, ..Action::once(Call::Stranger) };
-    check(run([("strangers".into(), example(Data::default(), &[action]))]));
+fn an_unauthenticated_client_fills_each_list_of_each_method() {
+    let action = Action { calls: 1_800, ..Action::once(Call::Unauthenticated) };
+    check(run([("unauthenticated clients".into(), example(Data::default(), &[action]))]));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use e2e::follow::{Migration, eventually, fails};
 use e2e::shell::{json, run};
 use e2e::tools::{Version, etcd, quorate};
 
-use crate::tenants::isolation::status;
+use crate::tenants::quarantined_replicas::status;
 
 fn memory_kib(pid: Option<u32>, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid.context("no node")?))?;

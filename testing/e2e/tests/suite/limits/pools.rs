@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
 use e2e::server::{Server, http_get, wait_for};
-use e2e::shell::{TIMEOUT, add_node, check, json, refused, run, settled};
+use e2e::shell::{TIMEOUT, add_node, check, converged, json, refused, run};
 use e2e::tools::quorate;
 use prost::Message as _;
 use proto::etcdserverpb::request_op::Request as Op;
@@ -212,16 +212,17 @@ fn idle_clients_lock_out_neither_other_tenants_nor_the_administrator() {
         let snapshot = pb::SnapshotRequest {};
         fill(&other, 12, 12_000).await?;
         let mut unread = other.server_stream(method::maintenance::SNAPSHOT, &snapshot).await?;
-        let (mut tenants, mut strangers) = (Vec::new(), Vec::new());
+        let (mut tenants, mut unauthenticated_clients) = (Vec::new(), Vec::new());
         for _ in 0..400 {
             tenants.push(Client::new(&endpoint)?.with_keyspace("a"));
             list(&tenants[tenants.len() - 1]).await?;
         }
         run(&endpoint, "put k v; put k v --keyspace b")?;
         for _ in 0..400 {
-            strangers.push(TcpStream::connect(("127.0.0.1", server.settings.client_port))?);
+            unauthenticated_clients
+                .push(TcpStream::connect(("127.0.0.1", server.settings.client_port))?);
         }
-        // The node refuses connections until the displaced ones are closed. The client repeats only a read by itself.
+        // The node refuses connections until the displaced ones are closed. The client retries only a read by itself.
         run(&endpoint, "get k; put k v; put k v --keyspace b; defrag")?;
         while unread.message().await?.is_some() {}
         ensure!(metric(server, &["quorate_displaced_connections_total"]) > 0.0);
@@ -234,7 +235,7 @@ fn four_nodes() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::start(&quorate()?, 3)?;
     add_node(&mut cluster, "m4", &["--locality=kind=new"])?;
     run(&cluster.endpoints(), "keyspace create a --constraint kind!=new")?;
-    settled(&cluster.endpoints(), |_| true)?;
+    converged(&cluster.endpoints(), |_| true)?;
     Ok((cluster, 3))
 }
 

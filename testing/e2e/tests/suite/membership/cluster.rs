@@ -113,7 +113,7 @@ fn members(s: &mut Session) -> Result<()> {
 
 /// Runs `member add` and returns the ID of the new member. Records only the first line, because the others depend on
 /// the order of the IDs. A cluster rejects this command for some seconds after the previous member was added, so this
-/// function repeats it.
+/// function retries it.
 fn member_add(s: &mut Session, line: &str) -> Result<String> {
     let mut outcome = s.ctl_unrecorded(line)?;
     let began = std::time::Instant::now();

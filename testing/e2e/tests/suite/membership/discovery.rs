@@ -16,7 +16,11 @@ use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, ResourceRecord};
 
 /// The settings of members that know nothing about each other.
-fn strangers<const N: usize>(near: &Cluster, program: &Program, names: [&str; N]) -> Vec<Settings> {
+fn new_members<const N: usize>(
+    near: &Cluster,
+    program: &Program,
+    names: [&str; N],
+) -> Vec<Settings> {
     let settings = names.map(|name| near.joining(name).expect("ports"));
     let settings = settings.into_iter().map(|settings| Settings {
         program: program.clone(),
@@ -84,7 +88,7 @@ fn members_register_with_a_password() {
     let program = subject().expect("the server under test");
     let program = program.with(&["--discovery-token", "new", "--discovery-endpoints", &endpoint]);
     let known = program.clone().with(&["--discovery-user", "root:secret"]);
-    form_a_cluster(strangers(&registry, &known, ["a", "b"])).expect("a cluster");
+    form_a_cluster(new_members(&registry, &known, ["a", "b"])).expect("a cluster");
 }
 
 #[test]
@@ -96,9 +100,9 @@ fn members_register_in_another_cluster() {
     put_size(&endpoint);
     program.extra.extend(["--discovery-token", "new", "--discovery-endpoints"].map(str::to_owned));
     program.extra.push(endpoint);
-    form_a_cluster(strangers(&registry, &program, ["a", "b"])).expect("a cluster");
+    form_a_cluster(new_members(&registry, &program, ["a", "b"])).expect("a cluster");
     // A third member comes too late.
-    let late = strangers(&registry, &program, ["c"]).remove(0);
+    let late = new_members(&registry, &program, ["c"]).remove(0);
     let mut late = Server::start(late).expect("the process starts");
     let status = late.wait_exit(std::time::Duration::from_secs(30)).expect("it ends");
     assert!(!status.success(), "{}", late.log_end());
@@ -149,7 +153,7 @@ fn a_domain_lists_the_members() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut program = with_name_server(&program, dir.path()).expect("a script");
     program.extra.extend(["--discovery-srv", "example.com"].map(str::to_owned));
-    let members = strangers(&near, &program, ["a", "b"]);
+    let members = new_members(&near, &program, ["a", "b"]);
     let ports: Vec<u16> = members.iter().map(|member| member.peer_port).collect();
     let socket = UdpSocket::bind((NAME_SERVER, 53)).expect("needs root");
     std::thread::spawn(move || serve_names(&socket, &ports));

@@ -9,7 +9,7 @@ use e2e::ports;
 use e2e::server::Server;
 use e2e::shell::{TIMEOUT, run};
 
-use crate::tenants::isolation::status;
+use crate::tenants::quarantined_replicas::status;
 
 const ROLLED_BACK: &str = "node m1 has returned with an older state";
 
@@ -107,7 +107,7 @@ fn start_and_expect_end(node: &mut Server) -> Result<()> {
 
 #[test]
 #[ignore = "ci: starts a cluster"]
-fn a_founder_whose_disk_knows_no_peer_ends() -> Result<()> {
+fn an_initial_member_whose_disk_knows_no_peer_ends() -> Result<()> {
     let mut cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
     let old = cluster.file("old");
     let data_dir = cluster.servers[0].settings.data_dir.clone();

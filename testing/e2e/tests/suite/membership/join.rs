@@ -76,11 +76,11 @@ fn an_initial_member_that_has_lost_its_data_cannot_start_again() {
     assert!(program.is_etcd() || text.contains("member remove"), "{text}");
 }
 
-/// If no other member runs, members without data cannot know that they have served before. They found the cluster again, and their new
+/// If no other member runs, members without data cannot know that they have served before. They bootstrap the cluster again, and their new
 /// log has other entries at the same positions.
 #[test]
 #[ignore = "ci: needs the server's binary"]
-fn a_member_refuses_the_cluster_that_two_others_have_founded_again() {
+fn a_member_refuses_the_cluster_that_two_others_have_bootstrapped_again() {
     check((|| {
         let mut cluster = Cluster::start(&quorate()?, 3)?;
         let [first, third] = [0, 2].map(|at| cluster.servers[at].settings.endpoint());
@@ -98,7 +98,7 @@ fn a_member_refuses_the_cluster_that_two_others_have_founded_again() {
 
         cluster.servers[2].restart()?;
         for endpoint in [&first, &third] {
-            crate::tenants::isolation::status(
+            crate::tenants::quarantined_replicas::status(
                 endpoint,
                 "node m1 has lost its data, and has started again",
                 true,

@@ -11,14 +11,14 @@ use e2e::ports;
 use e2e::rpc::{Client, block_on};
 use e2e::server::wait_for;
 use e2e::shell::{
-    TIMEOUT, add_node, check, command, json, of_serving_nodes, output, refused, run, settled,
+    TIMEOUT, add_node, check, command, converged, json, of_serving_nodes, output, refused, run,
 };
 use e2e::tenants::Tenants;
 use e2e::tools::{Version, etcd_tool, quorate};
 use proto::method;
 use serde_json::Value;
 
-/// Three founders, and nodes that have joined.
+/// Three initial members, and nodes that have joined.
 fn cluster_of(nodes: usize, flags: &[&str]) -> Result<Cluster> {
     let mut cluster = Cluster::start(&quorate()?.with(flags), 3)?;
     for number in 4..=nodes {
@@ -70,7 +70,7 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
             wait_for("even leaders", TIMEOUT, is_even)
                 .with_context(|| format!("{what}: {:?}", run(&main, "top --once")))?;
             let even = began.elapsed();
-            let top = settled(&main, |top| of_serving_nodes(top, "leaders").len() == serving)?;
+            let top = converged(&main, |top| of_serving_nodes(top, "leaders").len() == serving)?;
             let (outages, leaders) = (tenants.outages()?, of_serving_nodes(&top, "leaders"));
             let (p99, max) = (outages[count * 99 / 100], outages[count - 1]);
             println!(
@@ -98,7 +98,7 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
         let errors = cluster.servers[0].log_with("\"level\":\"error\"");
         ensure!(errors.is_empty(), "a decommission is no error: {errors:#?}");
         println!("{} acknowledged puts", tenants.finish()?);
-        let replicas = of_serving_nodes(&settled(&main, |_| true)?, "replicas");
+        let replicas = of_serving_nodes(&converged(&main, |_| true)?, "replicas");
         ensure!(
             replicas.len() == 4 && replicas.iter().all(|&own| own > count as u64 / 3),
             "{replicas:?}"
@@ -171,13 +171,13 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
 
         run(&main, "keyspace update a --constraint= --survive region --prefer-leader region=us")?;
         reaches("two regions", &|leader, voters| leader == "us" && voters.split(',').count() == 3)?;
-        settled(&main, |top| top["troubled"] == 1)?;
+        converged(&main, |top| top["troubled"] == 1)?;
         refused(run(&main, "keyspace show a"), "region")?;
         add_node(&mut cluster, "asia", &["--locality=region=asia"])?;
         reaches("three regions", &|_, voters| {
             voters.starts_with("asia") && voters.ends_with("us")
         })?;
-        settled(&main, |top| top["troubled"] == 0)?;
+        converged(&main, |top| top["troubled"] == 0)?;
 
         cluster.servers[3].kill()?;
         reaches("a new replica", &|_, voters| {
@@ -218,10 +218,10 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
         let mut cluster =
             Cluster::start(&quorate()?.with(&["--bcrypt-cost=4", "--locality=disk=ssd"]), 1)?;
         let home = cluster.endpoints();
-        let stranger = cluster.joining_node("stranger", &["--token=guessed"])?;
-        let stranger = cluster.join(stranger)?;
-        stranger.wait_exit(TIMEOUT)?;
-        refused(Ok(stranger.log_end()), "token")?;
+        let unauthenticated = cluster.joining_node("unauthenticated", &["--token=guessed"])?;
+        let unauthenticated = cluster.join(unauthenticated)?;
+        unauthenticated.wait_exit(TIMEOUT)?;
+        refused(Ok(unauthenticated.log_end()), "token")?;
         add_node(&mut cluster, "other", &["--locality=disk=hdd"])?;
         let other = cluster.servers[2].settings.endpoint();
         run(&other, "keyspace create a --constraint disk=ssd --replicas 1 --root-password secret")?;
@@ -290,11 +290,11 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
         }
         let backup = cluster.file("backup");
         run(&main, &format!("backup save {}", backup.display()))?;
-        settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
+        converged(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
         let all_vote = |top: &Value| {
             top["nodes"].as_array().into_iter().flatten().all(|node| node["is_voter"] == true)
         };
-        settled(&main, all_vote)?;
+        converged(&main, all_vote)?;
         for server in &mut cluster.servers[..3] {
             server.kill()?;
         }
@@ -328,7 +328,9 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
                 format!("OK\nk\n{name}")
             );
         }
-        settled(&main, |top| top["troubled"] == 0 && of_serving_nodes(top, "replicas") == [21; 3])?;
+        converged(&main, |top| {
+            top["troubled"] == 0 && of_serving_nodes(top, "replicas") == [21; 3]
+        })?;
 
         let empty = Cluster::start(&quorate()?, 1)?;
         restore(&backup, &empty.endpoints())?;
@@ -346,8 +348,8 @@ fn recovery_waits_for_all_remaining_nodes_and_uses_the_most_recent_replica() {
         let [outdated, recent] = [3, 4].map(|at| cluster.servers[at].settings.endpoint());
         run(&main, "keyspace update default --replicas 5")?;
         run(&main, "keyspace create a --replicas 5; put k old --keyspace a")?;
-        settled(&main, |top| of_serving_nodes(top, "replicas") == [2; 5])?;
-        settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
+        converged(&main, |top| of_serving_nodes(top, "replicas") == [2; 5])?;
+        converged(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
         cluster.servers[3].kill()?;
         eventually(&recent, "put k new --keyspace a")?;
         // The member has applied the put. Its log has it at the latest after a regular stop.

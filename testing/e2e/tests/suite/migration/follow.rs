@@ -80,9 +80,9 @@ fn check_permissions(target: &Side) -> Result<()> {
         let alice = target.connect(node, ALICE)?;
         alice.put("a")?;
         // Old versions of etcd would serve these to the certificate of the node.
-        let stranger = target.connect(node, None)?;
-        fails(stranger.change_space_alarm(AlarmAction::Activate), ANONYMOUS)?;
-        fails(stranger.call::<()>(lease::LEASES, &()), ANONYMOUS)?;
+        let unauthenticated_client = target.connect(node, None)?;
+        fails(unauthenticated_client.change_space_alarm(AlarmAction::Activate), ANONYMOUS)?;
+        fails(unauthenticated_client.call::<()>(lease::LEASES, &()), ANONYMOUS)?;
         for (client, reason) in [(alice, DENIED), (target.connect(node, None)?, ANONYMOUS)] {
             fails(client.put("z"), reason)?;
             fails(client.read_all(0), reason)?;
@@ -387,7 +387,7 @@ fn the_keyspace_splits_after_the_promotion() -> Result<()> {
         has_ranges(&migration.target, 1)?;
         let expected = direct.contents()?;
         migration.promote("")?;
-        // The root is a range, too.
+        // The sequencer is a range, too.
         eventually("the splits", || has_ranges(&migration.target, 4))?;
         let moved = migration.target.connect(0, None)?;
         ensure_equal(&expected, &moved.contents()?)?;

@@ -151,7 +151,7 @@ fn a_lift_that_arrives_after_the_promotion_changes_nothing() -> Result<()> {
 }
 
 #[test]
-#[ignore = "night: waits for a takeover"]
+#[ignore = "night: waits for a cutover"]
 fn an_alarm_that_arrives_after_the_abort_is_lifted() -> Result<()> {
     Migration::start(1)?.test(|migration| {
         let Attempt { trap, command, node, alarm, direct } = Attempt::begin(migration)?;
@@ -175,7 +175,7 @@ fn an_alarm_that_arrives_after_the_abort_is_lifted() -> Result<()> {
 }
 
 #[test]
-#[ignore = "night: waits for a takeover"]
+#[ignore = "night: waits for a cutover"]
 fn unfollow_lifts_the_freeze_of_a_paused_node() -> Result<()> {
     Migration::start(1)?.test(|migration| {
         let attempt = Attempt::begin(migration)?;
@@ -228,7 +228,7 @@ fn a_user_that_is_added_just_before_the_freeze_is_not_lost() -> Result<()> {
 }
 
 #[test]
-#[ignore = "night: waits for a takeover"]
+#[ignore = "night: waits for a cutover"]
 fn a_node_without_a_replica_lifts_the_freeze() -> Result<()> {
     Migration::start(1)?.test(|migration| {
         let attempt = Attempt::with_options(migration, "--replicas=1")?;

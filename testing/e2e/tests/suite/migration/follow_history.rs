@@ -37,7 +37,7 @@ const DIRECT_CLIENTS: Range<u32> = 100..104;
 enum Kill {
     /// The node of the job, while its request for the freeze is on the way.
     JobInFreeze,
-    /// The node of the job, at a random time around the takeover.
+    /// The node of the job, at a random time around the cutover.
     JobAfterFreeze,
     /// The node of the job, as soon as the promotion has begun.
     JobInComparison,
@@ -248,7 +248,7 @@ fn read_all() -> Call {
     Call::Get(Get { span: Span::all(), ..Get::default() })
 }
 
-/// Repeats a call until the first member of a side has executed it, and records it.
+/// Retries a call until the first member of a side has executed it, and records it.
 fn execute(side: &SharedState, call: &Call) -> Result<()> {
     let mut worker = RUNTIME.block_on(async { Worker::new(side, 200, 0) })?;
     wait_for("a response", TIMEOUT, || {

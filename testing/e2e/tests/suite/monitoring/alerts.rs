@@ -17,7 +17,7 @@ use e2e::network::{Cut, in_own_network, mark};
 use e2e::ports;
 use e2e::rpc::{Client, block_on};
 use e2e::server::{http_get, wait_for};
-use e2e::shell::{run, settled};
+use e2e::shell::{converged, run};
 use e2e::tools::{Program, quorate, subject};
 use e2e::traffic::Traffic;
 use proto::etcdserverpb as pb;
@@ -384,7 +384,7 @@ fn cause_problems_of_nodes() -> Result<()> {
     alerts.fire(&["stuck_move", "violated_rules"])?;
     // The move is cancelled as soon as another node may take it.
     run(&first, "keyspace update b --constraint node!=m1")?;
-    settled(&first, |_| true)?;
+    converged(&first, |_| true)?;
     ensure!(
         run(&first, "events")?
             .contains("keyspace b: a replica moves from m3 to m2 (move without progress)")
@@ -398,8 +398,8 @@ fn cause_problems_of_nodes() -> Result<()> {
     drop(traffic);
     cause_problems_of_space(&first, &cluster.servers[2], &disk, &alerts)?;
 
-    crate::tenants::isolation::crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
-    alerts.fire(&["isolated"])?;
+    crate::tenants::quarantined_replicas::crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
+    alerts.fire(&["quarantined_replicas"])?;
     run(&first, "keyspace retry a").and_then(|_| alerts.fire(&[]))?;
 
     (0..2)

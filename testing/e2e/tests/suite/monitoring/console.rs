@@ -222,7 +222,7 @@ fn a_killed_node_appears_within_five_seconds() {
 
 #[test]
 #[ignore = "ci: needs a browser"]
-fn the_console_shows_one_shard_and_sixteen() {
+fn the_console_shows_one_core_thread_and_sixteen() {
     check((|| {
         let mut cluster = Cluster::spawn_with(&quorate()?, 2, |node| {
             let count = if node.name == "m1" { 1 } else { 16 };
@@ -235,13 +235,13 @@ fn the_console_shows_one_shard_and_sixteen() {
         for width in [390, 1280] {
             visitor.0.resize(width, 900)?;
             visitor.goes_to("cluster")?;
-            visitor.sees("[aria-label=m1]", "Load of its shard")?;
-            visitor.sees("[aria-label=m2]", "Busiest of 16 shards")?;
-            visitor.takes_picture(&format!("shards-cluster-{width}"))?;
+            visitor.sees("[aria-label=m1]", "Load of its core thread")?;
+            visitor.sees("[aria-label=m2]", "Busiest of 16 core threads")?;
+            visitor.takes_picture(&format!("core-threads-cluster-{width}"))?;
             visitor.types("[aria-label=m2] a", "m2", ENTER)?;
-            visitor.sees(".shards", "Shard 15")?;
+            visitor.sees(".core-threads", "Core thread 15")?;
             visitor.waits(&format!("document.documentElement.scrollWidth <= {width}"))?;
-            visitor.takes_picture(&format!("shards-node-{width}"))?;
+            visitor.takes_picture(&format!("core-threads-node-{width}"))?;
         }
         visitor.goes_to("keyspace?keyspace=shop")?;
         visitor.sees(".figures", "0 on m1, 1 on m2")?;
@@ -525,8 +525,8 @@ fn a_tenant_reaches_only_what_it_may_read() {
             );
         }
         let url = |path| format!("{}/v3/{path}", site.url());
-        let stranger = json!({ "key": BASE64_STANDARD.encode("/planted") });
-        refused(post(&url("kv/range"), &["quorate-keyspace: shop"], &stranger), "name is empty")?;
+        let planted = json!({ "key": BASE64_STANDARD.encode("/planted") });
+        refused(post(&url("kv/range"), &["quorate-keyspace: shop"], &planted), "name is empty")?;
         let paths = "monitor/activity monitor/prefixes kv/range client/list client/slow client/renewals client/close \
                      monitor/overview monitor/ranges monitor/bundle monitor/preview \
                      event/list job/list node/list keyspace/get range/list";
@@ -546,7 +546,7 @@ fn a_tenant_reaches_only_what_it_may_read() {
             };
             ensure!(
                 !call("shop", "monitor/activity", "")
-                    .is_ok_and(|all| all.contains(&stranger["key"].to_string()))
+                    .is_ok_and(|all| all.contains(&planted["key"].to_string()))
             );
             for (number, path) in paths.split(' ').enumerate() {
                 ensure!(
@@ -777,7 +777,7 @@ fn the_visitor_of_the_demo_stops_starts_and_adds_nodes() {
         visitor.sees(".figures", "Services3Passing5Warning0Critical1")?;
         visitor.takes_picture("services")?;
         visitor.goes_to("cluster")?;
-        visitor.sees(".tile[title*='of grow, root']", "")?;
+        visitor.sees(".tile[title*='of grow, sequencer']", "")?;
         for action in ["Stop", "Start"] {
             visitor.types("[aria-label=n1] button", action, ENTER)?;
         }

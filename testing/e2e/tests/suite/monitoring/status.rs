@@ -7,7 +7,7 @@ use e2e::cluster::Cluster;
 use e2e::disk::SlowSyncs;
 use e2e::ports;
 use e2e::server::{http_get, wait_for};
-use e2e::shell::{TIMEOUT, add_node, check, command, json, refused, run, settled};
+use e2e::shell::{TIMEOUT, add_node, check, command, converged, json, refused, run};
 use e2e::tools::quorate;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ fn grown(nodes: usize) -> Result<Cluster> {
     let voters = |top: &Value| {
         top["nodes"].as_array().into_iter().flatten().filter(|one| one["is_voter"] == true).count()
     };
-    settled(&cluster.endpoints(), |top| voters(top) == if nodes < 5 { 3 } else { 5 })?;
+    converged(&cluster.endpoints(), |top| voters(top) == if nodes < 5 { 3 } else { 5 })?;
     Ok(cluster)
 }
 
@@ -167,7 +167,7 @@ fn an_operator_pauses_placement_and_cancels_a_decommission() {
         // Without a restart, the cluster waits only for the new time.
         run(&first, "placement resume; placement set --dead-after 3s")?;
         cluster.servers[3].kill()?;
-        settled(&first, |top| {
+        converged(&first, |top| {
             top["nodes"][3]["health"] == "dead" && top["nodes"][3]["replicas"] == 0
         })?;
         wait_for_text(&first, "events --last 200", &["dead-after is 3s", "(node down)"])?;
@@ -211,7 +211,7 @@ fn a_repaired_node_without_a_vote_gets_its_locality_and_replicas_back() {
         let first = cluster.servers[0].settings.endpoint();
         add_node(&mut cluster, "m4", &["--locality=zone=d"])?;
         let has_replicas = |top: &Value| top["nodes"][3]["replicas"].as_u64() > Some(0);
-        let top = settled(&first, has_replicas)?;
+        let top = converged(&first, has_replicas)?;
         let voters = |node: &Value| node["is_voter"] == true;
         let at = top["nodes"].as_array().and_then(|all| all.iter().position(|one| !voters(one)));
         let at = at.context("one of four nodes has no vote")?;
@@ -224,7 +224,7 @@ fn a_repaired_node_without_a_vote_gets_its_locality_and_replicas_back() {
         let list = json(run(&others, "top --once -w json"))?;
         ensure!(list["nodes"][at]["locality"] == top["nodes"][at]["locality"], "{list}");
         cluster.servers[at].restart()?;
-        settled(&others, |top| top["nodes"][at]["replicas"].as_u64() > Some(0)).map(drop)
+        converged(&others, |top| top["nodes"][at]["replicas"].as_u64() > Some(0)).map(drop)
     })());
 }
 

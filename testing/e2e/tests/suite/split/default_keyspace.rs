@@ -12,7 +12,7 @@ const ROOT: &str = "--user=root:admin";
 /// The values of the keys that [`with_users`] writes.
 const VALUES: [&str; 3] = ["1", "2", "3"];
 
-/// Repeats a command until it succeeds.
+/// Retries a command until it succeeds.
 fn eventually<T>(mut command: impl FnMut() -> Result<T>) -> Result<T> {
     wait_for("a command", TIMEOUT, || command().ok()).or_else(|_| command())
 }
@@ -76,7 +76,7 @@ fn replace_first_member(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The catalog gets each change of the administrators from the root.
+/// The catalog gets each change of the administrators from the sequencer.
 fn change_administrators(endpoint: &str) -> Result<()> {
     refused(run(endpoint, "--user=ann:pw node list"), "permission denied")?;
     etcdctl(endpoint, &format!("{ROOT} user grant-role ann root"))?;
@@ -135,8 +135,11 @@ fn members_snapshots_administrators_and_a_forced_cluster_work_after_splits() {
         run(&all, &format!("{ROOT} range split g; {ROOT} keyspace update default --split=always"))?;
         let mut by_rule = e2e::shell::command(&all, &format!("{ROOT} keyspace update default"))?;
         e2e::shell::output(by_rule.arg("--place=x --replicas 3"))?;
-        ensure!(ranges(&all)?.len() == 5, "a root, and the boundaries g, x and y");
-        ensure!(run(&all, &format!("{ROOT} events"))?.contains("no longer follows the members"));
+        ensure!(ranges(&all)?.len() == 5, "a sequencer, and the boundaries g, x and y");
+        ensure!(
+            run(&all, &format!("{ROOT} events"))?
+                .contains("is no longer replicated on all members")
+        );
 
         replace_first_member(&mut cluster)?;
         let fourth = cluster.servers[3].settings.endpoint();
@@ -192,7 +195,7 @@ fn status_metrics_and_health_describe_all_ranges() {
             })?;
         }
 
-        // One data range loses its only replica, while the root keeps its quorum.
+        // One data range loses its only replica, while the sequencer keeps its quorum.
         let mut by_rule = e2e::shell::command(&all, "keyspace update default")?;
         e2e::shell::output(by_rule.arg("--place=x --replicas 1"))?;
         let only = eventually(|| {

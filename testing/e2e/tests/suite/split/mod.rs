@@ -4,4 +4,4 @@ mod default_keyspace;
 mod limits;
 mod ranges;
 mod reads;
-mod resizes;
+mod splits_and_merges;

@@ -50,7 +50,7 @@ impl World {
             "user add root:owner; user grant-role root root; auth enable",
         )?;
         world.run(0, OWNER, "put a 1; put eu/k 2; put p 3; put z 4")?;
-        world.wait_settled()?;
+        world.wait_converged()?;
         Ok(world)
     }
 
@@ -72,7 +72,7 @@ impl World {
         self.run(0, ADMIN, lines)
     }
 
-    /// Repeats a command until it prints a text, whatever its exit code.
+    /// Retries a command until it prints a text, whatever its exit code.
     fn shows(&self, node: usize, user: &str, line: &str, text: &str) -> Result<()> {
         let printed = || self.run(node, user, line).unwrap_or_else(|error| error.to_string());
         self.until(text, || Some(printed().contains(text))).with_context(printed)
@@ -107,8 +107,10 @@ impl World {
         self.rows(&format!("locate {key}"))?.pop().context("no range")
     }
 
-    fn wait_settled(&self) -> Result<()> {
-        self.until("the end of all moves", || Some(self.rows("list --unsettled").ok()?.is_empty()))
+    fn wait_converged(&self) -> Result<()> {
+        self.until("the end of all moves", || {
+            Some(self.rows("list --unconverged").ok()?.is_empty())
+        })
     }
 
     fn place(&self, rules: &str) -> Result<String> {
@@ -152,25 +154,26 @@ fn ranges_follow_their_rules_and_the_operator_and_any_node_serves_them() {
             "violates the constraints",
         )?;
 
-        // The root loses its learners when no data is left in eu.
+        // The sequencer loses its learners when no data is left in eu.
         world.place("eu/")?;
         world.until("no learners", || Some(shown()?["learners"].as_array()?.is_empty()))?;
         world.has_values(5, "1 2 3 4")?;
         world.administer("placement pause; keyspace update big --constraint=")?;
-        let root = world.rows("list")?.remove(0);
-        for (id, leader) in [(&eu.id, "m2"), (&root.id, "m4")] {
+        let sequencer = world.rows("list")?.remove(0);
+        for (id, leader) in [(&eu.id, "m2"), (&sequencer.id, "m4")] {
             let replica = format!("range move {id} --from m1 --to m4");
             world.until("the move", || Some(world.administer(&replica).is_ok()))?;
             ensure!(world.rows(&format!("move {id} --leader {leader}"))?[0].leader == leader);
         }
         world.administer("placement resume")?;
         world.until("other moves", || Some(world.rows("list --node m6").ok()?.len() > 1))?;
-        world.wait_settled()?;
+        world.wait_converged()?;
         ensure!(
             world.locate("eu/k")? == Row { leader: "m2".into(), voters: "m2,m3,m4".into(), ..eu }
         );
         world.administer(&format!("range move {} --auto", world.locate("eu/k")?.id))?;
-        world.until("the root's leader", || Some(world.locate("eu/k").ok()?.leader == "m4"))?;
+        world
+            .until("the sequencer's leader", || Some(world.locate("eu/k").ok()?.leader == "m4"))?;
 
         world.cluster.check_alive()?;
         world.administer("node drain m4; node decommission m4")?;
@@ -293,7 +296,7 @@ fn a_dead_node_is_replaced_in_all_ranges() {
         world.shows(0, ADMIN, "status", "node m3 is down")?;
         world.administer("keyspace update big --constraint=; placement set --dead-after 3s")?;
         world.until("no replica on m3", || Some(world.rows("list --node m3").ok()?.is_empty()))?;
-        world.wait_settled()?;
+        world.wait_converged()?;
         world.cluster.servers[1].kill()?;
         world.shows(5, OWNER, "put z 5", "OK")?;
         world.has_values(4, "1 2 3 5")

@@ -266,8 +266,8 @@ fn a_progress_request_wakes_none_of_a_thousand_ranges() {
             page.lines()
                 .find_map(|line| line.strip_prefix("quorate_ranges_awake ")?.parse::<u64>().ok())
         };
-        // The catalog, `default` and the root stay awake.
-        wait_for("sleeping ranges", 3 * TIMEOUT, || awake().filter(|&count| count == 3))?;
+        // The catalog, `default` and the sequencer stay awake.
+        wait_for("hibernating ranges", 3 * TIMEOUT, || awake().filter(|&count| count == 3))?;
         send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await?;
         let progress = tokio::time::timeout(TIMEOUT, responses.message()).await??;
         let header = pb::WatchResponse::decode(progress.context("no progress")?)?.header;
@@ -276,7 +276,7 @@ fn a_progress_request_wakes_none_of_a_thousand_ranges() {
     }));
 }
 
-/// The regular checkpoint, which also frees the space, is only due after 30 s.
+/// The regular memtable flush, which also frees the space, is only due after 30 s.
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn all_ranges_share_the_quota_and_a_compaction_frees_it() {

@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::server::wait_for;
-use e2e::shell::{TIMEOUT, add_node, check, command, json, refused, run, settled};
+use e2e::shell::{TIMEOUT, add_node, check, command, converged, json, refused, run};
 use e2e::tools::quorate;
 use serde_json::Value;
 
@@ -20,7 +20,7 @@ fn voters(endpoints: &str, keyspace: &str) -> Option<Vec<String>> {
     rows.find(|row| row[1] == keyspace).map(|row| row[3].split(',').map(str::to_owned).collect())
 }
 
-/// Three founders in eu. One node has joined in us, and one in ap.
+/// Three initial members in eu. One node has joined in us, and one in ap.
 fn three_regions() -> Result<Cluster> {
     let mut cluster = Cluster::spawn_with(&quorate()?, 3, |settings| {
         settings.program.extra.push("--locality=region=eu".to_owned());
@@ -67,7 +67,7 @@ fn default_is_an_ordinary_keyspace_after_nodes_have_joined() {
         let is_in_eu = || voters(&all, "default").filter(|names| *names == ["m1", "m2", "m3"]);
         wait_for("three replicas in eu", TIMEOUT, is_in_eu)
             .with_context(|| format!("{:?}", run(&all, "range list")))?;
-        settled(&all, |_| true)?;
+        converged(&all, |_| true)?;
         let us = cluster.servers[3].settings.endpoint();
         ensure!(run(&us, "put b 2; get a --print-value-only")? == "1");
         ensure!(run(&us, "member list")?.lines().count() == 5);
@@ -85,7 +85,7 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
         run(&all, "put a 1; keyspace update default --constraint region=eu")?;
         let is_in_eu = || voters(&all, "default").filter(|names| *names == ["m1", "m2", "m3"]);
         wait_for("three replicas in eu", TIMEOUT, is_in_eu)?;
-        settled(&all, |_| true)?;
+        converged(&all, |_| true)?;
         run(&all, "user add root:admin; user grant-role root root; user add ann:pw; auth enable")?;
         let us = cluster.servers[3].settings.endpoint();
         let root = |line: &str| format!("--user root:admin {line}");
@@ -117,7 +117,7 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
     })());
 }
 
-/// The first login happens after the loss of the quorum, on a node that has had no time for a checkpoint.
+/// The first login happens after the loss of the quorum, on a node that has had no time for a memtable flush.
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn a_node_that_restarts_without_a_quorum_remembers_its_administrators() {

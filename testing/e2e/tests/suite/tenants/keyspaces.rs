@@ -183,7 +183,7 @@ fn a_rate_limit_delays_only_the_users_of_its_own_keyspace() {
             refused(run(&a, &large), "user name is empty")?;
             run(&b, &large)?;
         }
-        assert_eq!(delayed()?, 0, "strangers and neighbours do not count");
+        assert_eq!(delayed()?, 0, "unauthenticated clients and neighbours do not count");
 
         // One response uses the limit of ten seconds.
         let get = "get k --user root:secret --command-timeout 60s";

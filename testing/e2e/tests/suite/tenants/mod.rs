@@ -1,8 +1,8 @@
 //! Many keyspaces in one cluster, and how a node keeps them apart.
 
 mod catalog;
-pub(crate) mod isolation;
 mod keyspaces;
 pub(crate) mod quarantine;
+pub(crate) mod quarantined_replicas;
 mod shards;
 mod slow_range;

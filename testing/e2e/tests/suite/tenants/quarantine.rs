@@ -6,7 +6,7 @@ use e2e::follow::{Migration, eventually, fails};
 use e2e::server::Server;
 use e2e::shell::{json, run};
 
-use crate::tenants::isolation::status;
+use crate::tenants::quarantined_replicas::status;
 use crate::tenants::shards::Frozen;
 
 /// Restarts a node with the record that a failed allocation would leave. `owner` is `job ID` or `mirror ID`.

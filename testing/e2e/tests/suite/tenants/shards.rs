@@ -1,4 +1,4 @@
-//! Nodes with different numbers of shards, and a node with a shard that is stuck.
+//! Nodes with different numbers of shards, and a node with a shard that is stalled.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -17,7 +17,7 @@ fn set_shards(node: &mut Settings, count: u64) {
     node.program.extra.push(format!("--core-threads={count}"));
 }
 
-/// Repeats an attempt until it succeeds. Fails with its last error.
+/// Retries an attempt until it succeeds. Fails with its last error.
 fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     wait_for("a success", TIMEOUT, || attempt().ok()).or_else(|_| attempt())
 }
@@ -82,10 +82,10 @@ impl Site {
         eventually(|| {
             let shown = json(self.administer(&format!("keyspace show {keyspace} -w json")))?;
             ensure!(
-                shown["shards"][node]["node"] == *self.cluster.servers[node].settings.name,
+                shown["core_threads"][node]["node"] == *self.cluster.servers[node].settings.name,
                 "{shown}"
             );
-            shown["shards"][node]["shard"].as_u64().context("no shard")
+            shown["core_threads"][node]["core_thread"].as_u64().context("no shard")
         })
     }
 
@@ -95,12 +95,12 @@ impl Site {
         let list = json(self.administer("keyspace list -w json"))?;
         let keyspaces = list["keyspaces"].as_array().context("no keyspaces")?;
         let ranges = json(self.run(2, "big", "range list -w json"))?;
-        // The root is the first one.
+        // The sequencer is the first one.
         let data_ranges = &ranges["ranges"].as_array().context("no ranges")?[1..];
         for (node, count) in counts.into_iter().enumerate() {
             let url = format!("{}/metrics", self.cluster.servers[node].settings.client_url());
             let metrics = output(Command::new("curl").args(["-sSk", &url]))?;
-            let loads = status["nodes"][node]["shards"].as_array().context("no shards")?;
+            let loads = status["nodes"][node]["core_threads"].as_array().context("no shards")?;
             ensure!(loads.len() as u64 == count, "{status}");
             for (shard, load) in (0..).zip(loads) {
                 // The first shard also has the catalog.
@@ -114,12 +114,12 @@ impl Site {
                     replicas += u64::from(range["range"].as_u64().unwrap() % count == shard);
                 }
                 ensure!(
-                    load["replicas"] == replicas && load["is_stuck"] == false,
+                    load["replicas"] == replicas && load["is_stalled"] == false,
                     "{replicas} replicas: {load}"
                 );
                 for series in [
-                    format!("quorate_shard_ranges{{shard=\"{shard}\"}} {replicas}\n"),
-                    format!("quorate_shard_busy_seconds_total{{shard=\"{shard}\"}} "),
+                    format!("quorate_core_thread_ranges{{core_thread=\"{shard}\"}} {replicas}\n"),
+                    format!("quorate_core_thread_busy_seconds_total{{core_thread=\"{shard}\"}} "),
                 ] {
                     ensure!(metrics.contains(&series), "no {series} in {metrics}");
                 }
@@ -167,7 +167,7 @@ fn change_the_counts() -> Result<()> {
         }
         eventually(|| site.shows_loads(counts))?;
     }
-    println!("{}", wait_for_text("SHARD 0", || site.administer("status"))?);
+    println!("{}", wait_for_text("THREAD 0", || site.administer("status"))?);
     println!(
         "{}",
         wait_for_text("3 on m1, 0 on m2, 1 on m3", || site.administer("keyspace show big"))?
@@ -191,7 +191,7 @@ fn a_node_refuses_an_invalid_number_of_shards() {
 }
 
 /// The key of the tenants is `counter`. Each split gives it to a new range, and so to another shard.
-fn resize_across_shards() -> Result<()> {
+fn split_and_merge_across_shards() -> Result<()> {
     let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| set_shards(node, 4))?;
     cluster.wait_ready()?;
     let endpoints: Vec<_> = cluster.servers.iter().map(|one| one.settings.endpoint()).collect();
@@ -232,7 +232,7 @@ fn resize_across_shards() -> Result<()> {
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn the_ranges_of_a_keyspace_split_and_merge_across_shards() {
-    check(resize_across_shards());
+    check(split_and_merge_across_shards());
 }
 
 const FREEZER: &str = "/sys/fs/cgroup/freezer";
@@ -279,23 +279,23 @@ fn freeze_a_shard() -> Result<()> {
         run(&endpoints[0], &format!("keyspace create {name} --prefer-leader node=m1"))?;
     }
     prints(0, "keyspace show a", "1 on m1")?;
-    page_has("/metrics", "quorate_shard_ranges_led{shard=\"1\"} 1")?;
+    page_has("/metrics", "quorate_core_thread_ranges_led{core_thread=\"1\"} 1")?;
 
     // 2. The other nodes take over. The thread is idle now, so it is unlikely to keep a lock of all shards.
     let frozen = Frozen::new(cluster.servers[0].core_thread(1)?)?;
     let tenants = Tenants::start(&endpoints[1..], &names, Duration::from_millis(100))?;
-    let problem = "shard 1 of node m1 does not answer";
+    let problem = "core thread 1 of node m1 does not answer";
     prints(1, "status", problem)?;
     println!("outages: {:?}", tenants.outages()?);
 
     // 3. The node reports the shard, and still serves all keyspaces.
     prints(1, "events", problem)?;
     prints(0, "status", problem)?;
-    println!("{}", prints(0, "status", "STUCK")?);
+    println!("{}", prints(0, "status", "STALLED")?);
     let url = format!("http://{}/console/api/monitor/overview", endpoints[0]);
     let request = ["-sS", "-H", "quorate-keyspace: system", "-d", "{}", &url];
-    wait_for_text("\"is_stuck\":true", || output(Command::new("curl").args(request)))?;
-    page_has("/metrics", "quorate_problems{kind=\"stuck_shard\"} 1")?;
+    wait_for_text("\"is_stalled\":true", || output(Command::new("curl").args(request)))?;
+    page_has("/metrics", "quorate_problems{kind=\"stalled_core_thread\"} 1")?;
     page_has("/metrics/keyspaces", "quorate_keyspace_keys{keyspace=\"b\"} 1")?;
     page_has("/readyz", "[-]disk failed")?;
     ensure!(!cluster.servers[0].log_with(problem).is_empty());
@@ -303,7 +303,7 @@ fn freeze_a_shard() -> Result<()> {
     eventually(|| run(&endpoints[0], "--keyspace a lease grant 600"))?;
     tenants.outages()?;
 
-    // 4. With the same shard stuck on a second node, only `a` has no quorum.
+    // 4. With the same shard stalled on a second node, only `a` has no quorum.
     let second = Frozen::new(cluster.servers[1].core_thread(1)?)?;
     let status = || {
         let printed = Command::new(&cluster.servers[2].settings.program.path)
@@ -311,7 +311,7 @@ fn freeze_a_shard() -> Result<()> {
             .output()?;
         Ok(String::from_utf8(printed.stdout)?)
     };
-    let status = wait_for_text("stuck shards leave no quorum in keyspace a", status)?;
+    let status = wait_for_text("stalled core threads leave no quorum in keyspace a", status)?;
     ensure!(!status.contains("is down") && !status.contains("quorate recover"), "{status}");
     eventually(|| run(&endpoints[1], "--keyspace b lease grant 600"))?;
     drop(second);
@@ -329,6 +329,6 @@ fn freeze_a_shard() -> Result<()> {
 
 #[test]
 #[ignore = "night: needs root"]
-fn other_nodes_serve_the_keyspaces_of_a_stuck_shard() {
+fn other_nodes_serve_the_keyspaces_of_a_stalled_shard() {
     check(freeze_a_shard());
 }

@@ -405,8 +405,8 @@ impl Store {
     }
 
     /// Steps that change different keys, as etcd requires.
-    fn branch(&mut self, depth: u32) -> Vec<Step> {
-        let mut steps: Vec<Step> = Vec::new();
+    fn branch(&mut self, depth: u32) -> Vec<TxnStep> {
+        let mut steps: Vec<TxnStep> = Vec::new();
         let mut used: Vec<Bytes> = Vec::new();
         for _ in 0..self.rng.random_range(0..4) {
             match self.rng.random_range(0..10) {
@@ -415,7 +415,7 @@ impl Store {
                     let put = Put { ignore_lease: false, ignore_value: false, value, ..self.put() };
                     if !used.contains(&put.key) {
                         used.push(put.key.clone());
-                        steps.push(Step::Put(put));
+                        steps.push(TxnStep::Put(put));
                     }
                 }
                 4..6 => {
@@ -423,21 +423,21 @@ impl Store {
                     if !used.contains(&key) {
                         used.push(key.clone());
                         let prev_kv = self.chance(50);
-                        steps.push(Step::Delete(Delete { span: Span::One(key), prev_kv }));
+                        steps.push(TxnStep::Delete(Delete { span: Span::One(key), prev_kv }));
                     }
                 }
                 6 if depth > 0 => {
                     let inner = self.txn(depth - 1);
-                    let read_only = |step: &Step| matches!(step, Step::Get(_));
+                    let read_only = |step: &TxnStep| matches!(step, TxnStep::Get(_));
                     let steps_inside =
-                        |list: Vec<Step>| list.into_iter().filter(read_only).collect();
-                    steps.push(Step::Txn(Txn {
+                        |list: Vec<TxnStep>| list.into_iter().filter(read_only).collect();
+                    steps.push(TxnStep::Txn(Txn {
                         compares: inner.compares,
                         success: steps_inside(inner.success),
                         failure: steps_inside(inner.failure),
                     }));
                 }
-                _ => steps.push(Step::Get(self.get(false))),
+                _ => steps.push(TxnStep::Get(self.get(false))),
             }
         }
         steps
@@ -463,9 +463,9 @@ impl Tidy for Put {
 }
 
 fn call_leases(call: &Call) -> Vec<LeaseId> {
-    fn of_steps(steps: &[Step], found: &mut Vec<LeaseId>) {
+    fn of_steps(steps: &[TxnStep], found: &mut Vec<LeaseId>) {
         for step in steps {
-            if let Step::Put(put) = step {
+            if let TxnStep::Put(put) = step {
                 found.extend(put.lease);
             }
         }

@@ -13,7 +13,7 @@ use client::Put;
 use e2e::cluster::Cluster;
 use e2e::follow::variable;
 use e2e::rpc::block_on;
-use e2e::shell::{run, settled};
+use e2e::shell::{converged, run};
 use e2e::tools::{Program, Version, etcd, quorate};
 
 use self::load::{Call, Load, Round};
@@ -65,7 +65,7 @@ fn create(cluster: &Cluster, keyspaces: &[&str]) -> Result<()> {
     for arguments in keyspaces {
         run(&cluster.endpoints(), &format!("keyspace create {arguments}"))?;
     }
-    settled(&cluster.endpoints(), |_| true).map(drop)
+    converged(&cluster.endpoints(), |_| true).map(drop)
 }
 
 /// Guards the keys of the loads, and takes the lock.

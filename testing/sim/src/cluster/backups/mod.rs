@@ -103,7 +103,7 @@ impl Backups {
         self.listed.get(&range).is_some_and(|listed| listed.is_deleted)
     }
 
-    fn follow_catalog(&mut self, catalog: &Catalog) -> Result<(), Finding> {
+    fn handle_catalog(&mut self, catalog: &Catalog) -> Result<(), Finding> {
         let applied = catalog.records().applied();
         if !self.catalogs.insert((applied.term, applied.index)) {
             return Ok(());
@@ -169,7 +169,7 @@ impl Cluster {
             clocks.skew_ms = clocks.skew_ms.max(clocks.latest_ms - time_ms);
         }
         let catalog = Catalog::of_shard(flushed);
-        self.backups.follow_catalog(&catalog)?;
+        self.backups.handle_catalog(&catalog)?;
         if self.is_after_disaster {
             return Ok(());
         }

@@ -151,9 +151,9 @@ impl Cluster {
         // A later split has created a range with a version.
         let (Some(all), 0) = (wanted, view.span_version()) else { return Ok(Keys::new()) };
         let mut part = Contents { revision: all.revision + 1, ..all.clone() };
-        if placed.is_root() {
+        if placed.is_sequencer() {
             part.keys.clear();
-        } else if placed.range.root().is_some() {
+        } else if placed.range.sequencer().is_some() {
             self.tally.count("backup: job restores a data range");
             part.keys.retain(|key, _| placed.range.span().keys().contains(key));
             part.rows.clear();

@@ -1,7 +1,7 @@
 //! What each keyspace has had at each moment.
 //!
 //! The keys come from the commits that the judge checks. Leases, users, roles and commit times come from the committed entries of the
-//! first range, which this module decodes itself. So it depends on neither the kept history, the journal nor the table of times.
+//! first range, which this module decodes itself. So it depends on neither the protected history, the journal nor the table of times.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use backup::Moment;
 use bytes::Bytes;
-use keyspace::protection::Protection;
+use keyspace::protected_revision::ProtectedRevision;
 use multiraft::RangeId;
 use mvcc::{Commit, KeySpan, View};
 use prost::Message;
@@ -149,7 +149,8 @@ impl Oracle {
                 if ROW_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
                     set(&mut rows, key, value);
                 } else if key == "kept/protection" {
-                    let row = Protection::decode(value.unwrap_or_default()).map_err(unreadable)?;
+                    let row =
+                        ProtectedRevision::decode(value.unwrap_or_default()).map_err(unreadable)?;
                     self.gaps += usize::from(row.has_gap);
                 }
             }
@@ -185,7 +186,7 @@ impl Oracle {
         if self.lacks_stages {
             return Ok(());
         }
-        // One entry of a root can assign several revisions. It changes rows only with the last one.
+        // One entry of a sequencer can assign several revisions. It changes rows only with the last one.
         let mut end = self.stages.partition_point(|stage| stage.revision <= revision);
         let mut start = self.stages.partition_point(|stage| stage.revision < revision);
         match sample.moment {
@@ -256,8 +257,10 @@ impl Cluster {
                 Moment::Revision(_) | Moment::Newest => "backup: revision restored",
             });
             self.tally.add("backup: restored with rows", (!sample.contents.rows.is_empty()).into());
-            self.tally
-                .add("backup: restored from many ranges", self.roots.contains_key(&range).into());
+            self.tally.add(
+                "backup: restored from many ranges",
+                self.sequencers.contains_key(&range).into(),
+            );
             self.tally.add("backup: restored after a disaster", self.is_after_disaster.into());
         }
         Ok(())

@@ -39,8 +39,8 @@ pub(super) struct Sample {
     time_ms: Option<u64>,
 }
 
-fn damaged(error: BackupError) -> Finding {
-    ("a backup has no damage", error.to_string())
+fn corrupt(error: BackupError) -> Finding {
+    ("a backup has no corruption", error.to_string())
 }
 
 impl Backups {
@@ -51,10 +51,10 @@ impl Backups {
     fn places(&mut self) -> Result<Vec<Place>, Finding> {
         let mut places = Vec::new();
         for (url, store) in &mut self.stores.by_url {
-            for archive in store.run(async |io| Archive::all(&io).await).map_err(damaged)? {
+            for archive in store.run(async |io| Archive::all(&io).await).map_err(corrupt)? {
                 let names = store
                     .run(async move |io| Archive::open(&io, archive).await?.keyspaces(&io).await);
-                for name in names.map_err(damaged)? {
+                for name in names.map_err(corrupt)? {
                     places.push(Place { url: url.clone(), archive, name });
                 }
             }
@@ -69,7 +69,7 @@ impl Backups {
             .store(&url)
             .run(async move |io| Archive::open(&io, archive).await?.chains(&io, &name).await);
         let mut intact = Vec::new();
-        for chain in listed.map_err(damaged)? {
+        for chain in listed.map_err(corrupt)? {
             let verified = self.store(&url).run(async move |io| {
                 let chain = chain?;
                 chain.verify(&io, |_, _| {}).await?.errors.pop().map_or(Ok(chain), Err)
@@ -79,7 +79,7 @@ impl Backups {
                 Ok(chain) => intact.push(chain),
                 Err(BackupError::Object(name, backup::store::StoreError::NotFound))
                     if late.any(|id| name.contains(&id)) => {}
-                Err(error) => return Err(damaged(error)),
+                Err(error) => return Err(corrupt(error)),
             }
         }
         Ok(intact)

@@ -2,15 +2,15 @@
 //!
 //! 1. A long outage of the stores is a problem, and stops no client.
 //! 2. Each backup catches up. Its keyspace then keeps nothing for it, and the index confirms it.
-//! 3. The requests end, and the ranges fall asleep.
+//! 3. The requests end, and the ranges hibernate.
 //!
-//! Steps 2 and 3 send no request to a keyspace, because that would wake a range that sleeps with unfinished work.
+//! Steps 2 and 3 send no request to a keyspace, because that would wake a range that hibernates with unfinished work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use backup::{Archive, Moment};
-use keyspace::protection::Protection;
+use keyspace::protected_revision::ProtectedRevision;
 use multiraft::{RangeId, RangePriority};
 use node_core::ProblemKind;
 
@@ -34,9 +34,9 @@ const POLL_EVERY: Duration = Duration::from_millis(230);
 
 const CATCHES_UP: &str = "a backup catches up";
 
-/// Whether a range still has changes that a compaction has hidden. A data range without any need not follow its root.
-fn has_kept_changes(view: &mvcc::View) -> Result<bool, Finding> {
-    let all = view.with_kept_history();
+/// Whether a range still has changes that a compaction has hidden. A data range without any need not follow its sequencer.
+fn has_protected_changes(view: &mvcc::View) -> Result<bool, Finding> {
+    let all = view.with_protected_history();
     for part in all.events(all.compacted()..=all.revision()).map_err(unreadable)? {
         let commit = part.map_err(unreadable)?.commit;
         if !commit.changes.is_empty() {
@@ -173,20 +173,20 @@ impl Cluster {
     ) -> Result<(), Finding> {
         // 1. Its ranges keep nothing for the backup.
         let keeps = |what| Err(("a keyspace releases what it has kept", what));
-        let root = view_of(self.leading_core(first)?, first)?;
-        let mut current = Contents::of(&root)?;
+        let sequencer = view_of(self.leading_core(first)?, first)?;
+        let mut current = Contents::of(&sequencer)?;
         for range in keyspace.ranges() {
             let view = view_of(self.leading_core(range)?, range)?;
-            if has_kept_changes(&view)? {
-                return keeps(format!("range {} from {}", range.0, view.kept()));
+            if has_protected_changes(&view)? {
+                return keeps(format!("range {} from {}", range.0, view.protected_from()));
             }
             current.keys.extend(Contents::of(&view)?.keys);
         }
-        if root.meta_scan(b"kept/journal/").map_err(unreadable)?.next().is_some() {
+        if sequencer.meta_scan(b"kept/journal/").map_err(unreadable)?.next().is_some() {
             return keeps("the journal".to_owned());
         }
         let is_protected =
-            Protection::of(&root).map_err(unreadable)?.is_some_and(|row| !row.has_gap);
+            ProtectedRevision::of(&sequencer).map_err(unreadable)?.is_some_and(|row| !row.has_gap);
         let Some(place) = place else {
             return if is_protected { keeps("it has no target".to_owned()) } else { Ok(()) };
         };
@@ -203,7 +203,7 @@ impl Cluster {
         }
 
         // 3. The index has reached its last change.
-        let changed_ms = keyspace::times::latest(&root).map_err(unreadable)?;
+        let changed_ms = keyspace::times::latest(&sequencer).map_err(unreadable)?;
         let Place { url, archive, .. } = place;
         let opened =
             self.backups.store(&url).run(async move |io| Archive::open(&io, archive).await);
@@ -238,7 +238,7 @@ impl Cluster {
                     Err(("idle keyspaces cause no request", format!("{:?}", call.request)))
                 }
                 _ if awake.is_empty() => Ok(()),
-                _ => Err(("idle keyspaces sleep despite their backups", format!("{awake:?}"))),
+                _ => Err(("idle keyspaces hibernate despite their backups", format!("{awake:?}"))),
             }
         })
     }

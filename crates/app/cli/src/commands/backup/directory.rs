@@ -180,7 +180,7 @@ pub(crate) fn keyspace_of(file: &Path) -> Option<String> {
 /// The guards of a snapshot. It has none unless it is part of a backup.
 ///
 /// # Errors
-/// If its directory has a damaged manifest.
+/// If its directory has a corrupt manifest.
 pub(crate) fn guards_of(file: &Path) -> Result<Guards> {
     let Some(dir) = file.parent().filter(|dir| dir.join(manifest::FILE).exists()) else {
         return Ok(Guards::default());

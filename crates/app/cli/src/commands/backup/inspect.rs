@@ -56,7 +56,7 @@ impl InspectArgs {
         };
         if verifies {
             print(&report.verified(), *style)?;
-            report.check("could not verify", "If objects are missing or damaged, `quorate backup restart --only NAME` begins an intact chain")
+            report.check("could not verify", "If objects are missing or corrupt, `quorate backup restart --only NAME` begins an intact chain")
         } else {
             print(&report.chains(), *style)?;
             report.check("could not list all of", "The lines above say why")
@@ -104,7 +104,7 @@ impl ForgetArgs {
             inspect_here(Inspection::Forget, vec![open.candidate()], Some(name)).await?
         };
         print(&report.forgotten(), *style)?;
-        report.check("could not erase", "Remove the cause, and repeat this command")
+        report.check("could not erase", "Remove the cause, and retry this command")
     }
 }
 

@@ -17,7 +17,7 @@ use crate::print::print;
 
 /// Restore a keyspace, some of its keys, or a whole cluster
 ///
-/// A keyspace returns with its keys, leases, users, settings, boundaries and rules. You can repeat the command after any failure: it waits
+/// A keyspace returns with its keys, leases, users, settings, boundaries and rules. You can retry the command after any failure: it waits
 /// for the jobs that it has begun, and keeps the keyspaces that it has restored.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
@@ -109,8 +109,8 @@ impl RestoreArgs {
         if let Some(time_ms) = self.moment.time
             && (self.all || !self.others.is_empty())
         {
-            // A duration before now would mean another moment then.
-            eprintln!("If you repeat this command, use --time {}", format_time(time_ms));
+            // A relative time, such as a duration before now, would select another moment in a retry.
+            eprintln!("If you retry this command, use --time {}", format_time(time_ms));
         }
         if self.others.is_empty() {
             return self.run_one(cluster).await;
@@ -264,7 +264,7 @@ impl RestoreArgs {
         }
         report.check(
             "the cluster lacks the data of",
-            "Remove the causes and repeat this command, or name these keyspaces in --except. If default has brought users, add --user",
+            "Remove the causes and retry this command, or name these keyspaces in --except. If default has brought users, add --user",
         )
     }
 }
@@ -272,7 +272,7 @@ impl RestoreArgs {
 fn interrupted(error: client::Error) -> Exit {
     match error {
         client::Error::Unknown(failure) => Exit::failed(format!(
-            "{failure}. Jobs that have begun continue: repeat this command to complete the restore"
+            "{failure}. Jobs that have begun continue: retry this command to complete the restore"
         )),
         other => other.into(),
     }

@@ -121,7 +121,7 @@ impl Host for RemoteHost<'_> {
         self.state.borrow()
     }
 
-    /// Only the upkeep depends on the time, and the nodes run that.
+    /// Only the reconciliation depends on the time, and the nodes run that.
     fn now(&self) -> Duration {
         Duration::ZERO
     }

@@ -6,12 +6,12 @@ mod world;
 use rand::RngExt as _;
 
 use self::world::{DEAD, FAILING, Health, Member, UP, World, host_of};
-use super::survey::SAMPLE_CHECKS;
+use super::connectivity_probe::SAMPLE_CHECKS;
 use super::{Share, Verdict};
 use crate::records::Status;
 use crate::{Limits, layout};
 
-/// A takeover, two failed runs, two surveys with their appeals, and a confirmation.
+/// A takeover, two failed runs, two connectivity probes with their indirect probes, and a confirmation.
 const SETTLE_S: u64 = 45;
 
 fn started(seed: u64, members: usize, hosts: usize, limits: Limits) -> World {
@@ -93,13 +93,13 @@ fn inject_fault(world: &mut World) {
             for offset in 0..world.rng.random_range(1..count) {
                 world.members[(checking + offset) % count].reaches_hosts = false;
             }
-            // No survey finds a single host that returns among more dead ones than its sample has.
+            // No connectivity probe finds a single host that returns among more dead ones than its sample has.
             if world.hosts.len() <= SAMPLE_CHECKS {
                 change_host(world);
             } else {
                 world.set_health(0, DEAD);
             }
-            // If all checks are critical, only a repeated survey finds a host that has returned.
+            // If all checks are critical, only a repeated connectivity probe finds a host that has returned.
             world.run(30);
         }
     }
@@ -153,12 +153,12 @@ fn every_variant_is_caught() {
     for name in [
         "ChecksWithoutRenewal",
         "CountsScatteredFailures",
-        "ForgetsLateSuspects",
+        "ForgetsLateUnreachableChecks",
         "KeepsResultOfOldTarget",
-        "NeverAppeals",
+        "NeverRequestsIndirectProbe",
         "ReplacedCheckerWrites",
         "ResultOverwritesRegistration",
-        "TakesKeyAtEachAppeal",
+        "TakesKeyAtEachIndirectProbe",
         "TrustsClaimWithoutLease",
         "TrustsFirstSilence",
         "WritesEachOutput",
@@ -214,7 +214,7 @@ fn scattered_successes_do_not_end_a_failure() {
     assert_eq!(world.store.revision(), revision);
 }
 
-/// The first failures are written while the next appeal is under way, which changes what a new sample would be.
+/// The first failures are written while the next indirect probe is under way, which changes what a new sample would be.
 #[test]
 fn real_failures_cause_no_takeover() {
     for seed in 0..8 {

@@ -29,7 +29,7 @@ pub(super) const DEAD: Health = Health::Steady(Verdict::Unreachable);
 pub(super) struct Member {
     pub(super) checker: Checker,
     state: State,
-    /// Calls take effect at their time. Runs and surveys have their result from the beginning.
+    /// Calls take effect at their time. Runs and connectivity probes have their result from the beginning.
     calls: Vec<(Duration, Task)>,
     runs: Vec<(Duration, Done)>,
     requests: BTreeMap<usize, usize>,
@@ -189,10 +189,12 @@ impl World {
                     .runs
                     .push((end(&job), Done::Run(job, Outcome { verdict, output, redirects: 0 })));
             }
-            Task::Survey(jobs) => {
+            Task::ConnectivityProbe(jobs) => {
                 let reached = jobs.iter().filter(|job| health(job) != DEAD).count();
                 let time = jobs.iter().map(end).max().unwrap_or(soon);
-                member.runs.push((time, Done::Survey(Reach { tried: jobs.len(), reached })));
+                member
+                    .runs
+                    .push((time, Done::ConnectivityProbe(Reach { tried: jobs.len(), reached })));
             }
             call => member.calls.push((soon, call)),
         }
@@ -223,7 +225,7 @@ impl World {
             }
             Task::Claim(txn) => Done::Claim(response.and(Ok(self.write(number, txn)))),
             Task::Write(txn) => Done::Write(response.and(Ok(self.write(number, txn)))),
-            Task::Run(_) | Task::Survey(_) => unreachable!("they are no calls"),
+            Task::Run(_) | Task::ConnectivityProbe(_) => unreachable!("they are no calls"),
         }
     }
 

@@ -90,7 +90,7 @@ impl Permissions {
     /// # Errors
     /// If the state cannot be read.
     pub fn is_enabled(&mut self, view: &View) -> Result<bool, Error> {
-        Ok(self.follow(view)?.enabled)
+        Ok(self.handle_view(view)?.enabled)
     }
 
     /// The auth revision of `view`.
@@ -98,7 +98,7 @@ impl Permissions {
     /// # Errors
     /// If the state cannot be read.
     pub fn revision(&mut self, view: &View) -> Result<u64, Error> {
-        Ok(self.follow(view)?.revision)
+        Ok(self.handle_view(view)?.revision)
     }
 
     /// The key that signs simple tokens in `view`. There is none before [`Request::SetTokenKey`].
@@ -106,7 +106,7 @@ impl Permissions {
     /// # Errors
     /// If the state cannot be read.
     pub fn token_key(&mut self, view: &View) -> Result<Option<Bytes>, Error> {
-        Ok(Some(self.follow(view)?.token_key.clone()).filter(|key| !key.is_empty()))
+        Ok(Some(self.handle_view(view)?.token_key.clone()).filter(|key| !key.is_empty()))
     }
 
     /// Checks that the caller has what a call needs in `view`.
@@ -115,7 +115,7 @@ impl Permissions {
     /// [`Error::UserEmpty`] without credentials, [`Error::InvalidAuthToken`] or [`Error::AuthOldRevision`] if the client
     /// needs a new token, [`Error::PermissionDenied`], [`Error::UserNotFound`], or an error of the state.
     pub fn check(&mut self, view: &View, caller: &Caller, need: Need<'_>) -> Result<(), Error> {
-        self.follow(view)?;
+        self.handle_view(view)?;
         let state = Draft::new(view, None);
         let Some(rights) = self.rights(&state, caller)? else { return Ok(()) };
         let allowed = match need {
@@ -132,7 +132,7 @@ impl Permissions {
     /// # Errors
     /// [`Error::InvalidAuthToken`], or an error of the state.
     pub fn knows(&mut self, view: &View, caller: &Caller) -> Result<bool, Error> {
-        self.follow(view)?;
+        self.handle_view(view)?;
         let state = Draft::new(view, None);
         let is_known = self.rights(&state, caller)?.is_none_or(|rights| rights.user.is_some());
         self.shrink();
@@ -149,7 +149,7 @@ impl Permissions {
         command: &Command,
         limits: &Limits,
     ) -> Result<(), Error> {
-        if !self.follow(view)?.enabled {
+        if !self.handle_view(view)?.enabled {
             return Ok(());
         }
         let allowed = self.authorize_in(&Draft::new(view, None), command);
@@ -169,7 +169,7 @@ impl Permissions {
     }
 
     /// Empties the cache if `view` has other users or roles.
-    fn follow(&mut self, view: &View) -> Result<&AuthRow, Error> {
+    fn handle_view(&mut self, view: &View) -> Result<&AuthRow, Error> {
         if self.compared != Some(view.applied()) {
             let row = Some(auth_row(&Draft::new(view, None))?);
             if self.row != row {
@@ -280,7 +280,7 @@ impl Rights<'_> {
                 if txn::is_read_only(request) { self.has_seen_all_changes() } else { Ok(()) }
             }
             Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseKeepAlive(_)
-                if self.is_stranger() =>
+                if self.is_unauthenticated() =>
             {
                 Err(Error::PermissionDenied)
             }
@@ -312,7 +312,7 @@ impl Rights<'_> {
 
     /// Whether the caller has a certificate that names no user. etcd lets it change leases, but here it may belong to
     /// another tenant.
-    fn is_stranger(&self) -> bool {
+    fn is_unauthenticated(&self) -> bool {
         self.user.is_none()
             && self.identity.is_some_and(|one| matches!(one.proof, Proof::Certificate))
     }

@@ -1,7 +1,7 @@
 //! Builds the states of new ranges.
 //!
 //! A built state has no rows with the ids of ranges, because a client that restores a keyspace does not know them. The node that loads
-//! the state checks it, and adds these rows. Only the holders of leases are in a built root already.
+//! the state checks it, and adds these rows. Only the rows that list the ranges with leased keys are in a built sequencer already.
 //!
 //! All ranges of a new keyspace begin at the revision of the cut.
 
@@ -21,7 +21,7 @@ use crate::imported::StateError;
 use crate::keyspace::check::{Check, NO_MEMBER};
 use crate::meta;
 use crate::restore::{self, Row};
-use crate::split::{DataSpan, Holders, Layout, RangeRow, Totals, rows};
+use crate::split::{DataSpan, Layout, LeasedRanges, RangeRow, Totals, rows};
 
 /// Writes the state of one range.
 pub struct Builder<E: Engine> {
@@ -52,36 +52,36 @@ impl<E: Engine> Builder<E> {
         self.load.meta(&key, value)
     }
 
-    /// Adds everything that the root of `layout` needs from `source`: another root, or a keyspace with one range.
+    /// Adds everything that the sequencer of `layout` needs from `source`: another sequencer, or a keyspace with one range.
     ///
     /// # Errors
     /// Those of both engines.
-    pub fn root<X: From<Error> + From<ImportError>>(
+    pub fn sequencer<X: From<Error> + From<ImportError>>(
         &mut self,
         source: &View,
         layout: &Layout,
     ) -> Result<(), X> {
         self.copy_rows::<X>(source)?;
-        let mut held = held_spans(source)?.peekable();
+        let mut leased = leased_spans(source)?.peekable();
         // The positions of the ranges that may have keys of the current lease.
         let mut places = BTreeSet::new();
-        while let Some((lease, spans)) = held.next().transpose()? {
+        while let Some((lease, spans)) = leased.next().transpose()? {
             places.extend(
                 spans.iter().map(|span| layout.places_of(span)).map(|all| (all.start, all.end)),
             );
-            // The last row of a lease completes its holders.
-            if !matches!(held.peek(), Some(Ok((next, _))) if *next == lease) {
-                self.holders(layout, lease, std::mem::take(&mut places))?;
+            // The last row of a lease completes the list of the ranges with its keys.
+            if !matches!(leased.peek(), Some(Ok((next, _))) if *next == lease) {
+                self.leased_ranges(layout, lease, std::mem::take(&mut places))?;
             }
         }
         Ok(())
     }
 
-    /// In a root: adds the ranges that may have keys of a lease. Each pair is the start and the end of [places](Layout::places_of).
+    /// In a sequencer: adds the ranges that may have keys of a lease. Each pair is the start and the end of [places](Layout::places_of).
     ///
     /// # Errors
     /// Those of the engine.
-    pub fn holders(
+    pub fn leased_ranges(
         &mut self,
         layout: &Layout,
         lease: LeaseId,
@@ -92,7 +92,7 @@ impl<E: Engine> Builder<E> {
             start: ranges[start].start.clone(),
             end: ranges[end - 1].keys().end,
         };
-        self.row(Holders::default().with(places.into_iter().map(span)).row(lease))
+        self.row(LeasedRanges::default().with(places.into_iter().map(span)).row(lease))
     }
 
     /// Adds the next page of a [`Reader`].
@@ -128,7 +128,7 @@ impl<E: Engine> Builder<E> {
         self.load.finish(AppliedMark { index: 1, term: 1 })
     }
 
-    /// Builds one range of `layout` from a keyspace with one range: the data range with this `span`, or else the root.
+    /// Builds one range of `layout` from a keyspace with one range: the data range with this `span`, or else the sequencer.
     ///
     /// # Errors
     /// Those of both engines.
@@ -140,7 +140,7 @@ impl<E: Engine> Builder<E> {
     ) -> Result<State<E>, X> {
         let mut builder = Self::begin(engine, mvcc::Limits::default(), Cut::of(whole), span)?;
         match span {
-            None => builder.root::<X>(whole, layout)?,
+            None => builder.sequencer::<X>(whole, layout)?,
             Some(span) => {
                 for page in Reader::pages_of(whole, span.clone()) {
                     builder.page(page?)?;
@@ -199,8 +199,8 @@ impl<E: Engine> Builder<E> {
     }
 }
 
-/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision, guards, leases
-/// and the lineage.
+/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision, guards,
+/// leases and the lineage.
 ///
 /// # Errors
 /// If the state cannot be read. The iterator returns such errors, too.
@@ -219,30 +219,32 @@ pub fn keyspace_rows(view: &View) -> Result<impl Iterator<Item = Result<Row, Err
     Ok(scans?.into_iter().flatten().map(|row| Ok(row?)))
 }
 
-type Held = (LeaseId, Vec<KeySpan>);
+type LeasedSpans = (LeaseId, Vec<KeySpan>);
 
 /// The spans that may have keys of each lease, by lease and key.
-fn held_spans(view: &View) -> Result<impl Iterator<Item = Result<Held, Error>>, Error> {
-    Ok(view.meta_scan(meta::ATTACHED)?.chain(view.meta_scan(rows::HOLDERS)?).map(move |row| {
-        let (row, value) = row?;
-        if let Some((lease, key)) = attached::parse(&row) {
-            return Ok((lease, vec![KeySpan::one(key)]));
-        }
-        let lease = rows::lease_of_holders(&row)
-            .ok_or_else(|| Error::Storage("invalid row of a lease".into()))?;
-        Ok((lease, rows::decode::<Holders>(value)?.spans().collect()))
-    }))
+fn leased_spans(view: &View) -> Result<impl Iterator<Item = Result<LeasedSpans, Error>>, Error> {
+    Ok(view.meta_scan(meta::ATTACHED)?.chain(view.meta_scan(rows::LEASED_RANGES)?).map(
+        move |row| {
+            let (row, value) = row?;
+            if let Some((lease, key)) = attached::parse(&row) {
+                return Ok((lease, vec![KeySpan::one(key)]));
+            }
+            let lease = rows::lease_of_leased_ranges(&row)
+                .ok_or_else(|| Error::Storage("invalid row of a lease".into()))?;
+            Ok((lease, rows::decode::<LeasedRanges>(value)?.spans().collect()))
+        },
+    ))
 }
 
-/// The rows that make a built state the root of `layout`.
+/// The rows that make a built state the sequencer of `layout`.
 ///
 /// # Errors
 /// If the state has keys, or cannot be read.
-pub fn root_rows(view: &View, layout: &Layout) -> Result<Vec<Row>, StateError> {
+pub fn sequencer_rows(view: &View, layout: &Layout) -> Result<Vec<Row>, StateError> {
     check_span(view, &KeySpan::new(Bytes::new(), Bytes::new()))?;
     let mut totals = Totals::default();
-    for row in view.meta_scan(rows::HOLDERS)? {
-        totals.holders_bytes += row?.1.len() as u64;
+    for row in view.meta_scan(rows::LEASED_RANGES)? {
+        totals.leased_ranges_bytes += row?.1.len() as u64;
     }
     let Cut { revision, compacted } = Cut::of(view);
     let revision = if revision > Revision::FIRST.0 { revision } else { 0 };
@@ -254,15 +256,15 @@ pub fn root_rows(view: &View, layout: &Layout) -> Result<Vec<Row>, StateError> {
 /// Checks that a built state can be the only range of a keyspace.
 ///
 /// # Errors
-/// If it is a built root, or cannot be read.
+/// If it is a built sequencer, or cannot be read.
 pub fn check_whole(view: &View) -> Result<(), StateError> {
-    match view.meta_scan(rows::HOLDERS)?.next().transpose()? {
-        Some(_) => Err(invalid("it is the root of a split keyspace")),
+    match view.meta_scan(rows::LEASED_RANGES)?.next().transpose()? {
+        Some(_) => Err(invalid("it is the sequencer of a split keyspace")),
         None => Ok(()),
     }
 }
 
-/// Checks that a built state can be the data range with this span, in a keyspace whose root has this cut.
+/// Checks that a built state can be the data range with this span, in a keyspace whose sequencer has this cut.
 ///
 /// # Errors
 /// The first problem.
@@ -278,7 +280,7 @@ pub fn check_data_range(view: &View, cut: Cut, span: &DataSpan) -> Result<(), St
     check_span(view, &span.keys())
 }
 
-/// Checks that a built state can replace the lost data range with this span. The root must not need to know anything about it.
+/// Checks that a built state can replace the lost data range with this span. The sequencer must not need to know anything about it.
 ///
 /// # Errors
 /// The first problem.

@@ -69,7 +69,7 @@ impl Holds {
         holders.filter_map(|holder| if let Holder::Job(job) = holder { Some(*job) } else { None })
     }
 
-    /// A replica with the state `current` has received a query. Returns the view that answers it.
+    /// Handles a query at a replica with the state `current`, and returns the view that must answer it.
     #[must_use]
     pub fn receive(&mut self, now: Duration, range: RangeId, query: &Query, current: View) -> View {
         match &query.kind {
@@ -111,13 +111,13 @@ impl Holds {
         self.retain(|_, hold| hold.until.is_none_or(|until| now < until));
     }
 
-    /// A replica is about to apply an entry to this state.
+    /// Lets the holds of a range keep this view. Call this before the replica applies an entry.
     pub fn offer(&mut self, range: RangeId, view: impl FnOnce() -> View) {
         let Some(holds) = self.ranges.get_mut(&range) else { return };
         let view = view();
         for hold in holds.values_mut() {
             let has_span = hold.span_version.is_none_or(|latest| view.span_version() <= latest);
-            if has_span && view.kept().0 <= hold.cut.compacted {
+            if has_span && view.protected_from().0 <= hold.cut.compacted {
                 hold.view = Some(view.clone());
             }
         }
@@ -140,7 +140,7 @@ impl Holds {
             .flatten()
             .filter_map(|(_, hold)| hold.view.as_ref());
         let has_cut = |view: &&View| {
-            view.kept().0 <= cut.compacted
+            view.protected_from().0 <= cut.compacted
                 && view.span_version() == query.span_version
                 && query.is_answerable_in(view)
         };

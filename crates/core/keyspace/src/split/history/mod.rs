@@ -1,15 +1,15 @@
 //! Reads the history of a keyspace at one revision, independent of its boundaries: for snapshots, copies and restores.
 //!
-//! One state of the root defines a [`Cut`]. A [`Reader`] asks the ranges for pages of this cut, and a [`Builder`] turns the pages
+//! One state of the sequencer defines a [`Cut`]. A [`Reader`] asks the ranges for pages of this cut, and a [`Builder`] turns the pages
 //! into a new state. A keyspace with one range can be read in the same way, so it can be divided.
 //!
-//! For example, the root is at revision 42 and compacted at 40. Range A was last written at 42, and range B at 17:
+//! For example, the sequencer is at revision 42 and compacted at 40. Range A was last written at 42, and range B at 17:
 //!
 //! 1. The reader asks A, and then B, for their versions. A replica of A answers when it has revision 42, one of B at 17.
 //! 2. It asks both for the events from 40 to 42, and merges them by revision and position (T6).
 //!
 //! INVARIANT: A page depends only on its query. So any replica can answer it, also after later writes. A replica that has
-//! compacted beyond the cut answers from its [kept history](mvcc::kept) or from a view that it [holds](Holds), or fails.
+//! compacted beyond the cut answers from its [protected history](mvcc::protected) or from a view that it [holds](Holds), or fails.
 //!
 //! Caveat: events are stored by revision. So dividing a range into n ranges reads its events, without their values, n times.
 
@@ -24,7 +24,9 @@ use bytes::Bytes;
 use mvcc::{Revision, View};
 use prost::Message;
 
-pub use builder::{Builder, check_data_range, check_refill, check_whole, keyspace_rows, root_rows};
+pub use builder::{
+    Builder, check_data_range, check_refill, check_whole, keyspace_rows, sequencer_rows,
+};
 pub use holds::{HOLD_TIME, Holds};
 pub use page::{HistoryEvent, HistoryPage, HistoryQuery, HistoryVersion, HoldQuery};
 pub use reader::{Reader, ReaderStep};
@@ -61,7 +63,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// The sources of the cut of `view`, in key order. The view shows the range `id`: a root, or the only range of a keyspace.
+    /// The sources of the cut of `view`, in key order. The view shows the range `id`: a sequencer, or the only range of a keyspace.
     ///
     /// # Errors
     /// If the state cannot be read.

@@ -143,7 +143,7 @@ impl HistoryQuery {
         if !(0..=revision).contains(&compacted) || !self.after.as_ref().is_none_or(is_inside) {
             return Err(Error::Storage("invalid query for a history".into()));
         }
-        let view = &view.with_kept_history();
+        let view = &view.with_protected_history();
         // broken CopiesCompactedHistory: let compacted = compacted.max(view.compacted().0);
         let first = Revision(compacted);
         let last = Revision(revision);

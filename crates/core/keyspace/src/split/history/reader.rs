@@ -90,7 +90,7 @@ pub struct Reader {
     merged_revision: i64,
     /// The number of merged events with this revision.
     merged_count: usize,
-    /// The number of events that the streams repeat after [`Reader::follow`].
+    /// The number of events that the streams repeat after [`Reader::handle_sources`].
     repeated: usize,
     /// The versions before this key were read from earlier sources.
     unread: Bytes,
@@ -111,7 +111,7 @@ impl Reader {
     }
 
     /// Reads only the events after the revision `after` and up to `last`, with their records. The sources must be from a view
-    /// with at least the revision `last`. It asks no range whose last change is older, so such a range can sleep.
+    /// with at least the revision `last`. It asks no range whose last change is older, so such a range can hibernate.
     #[must_use]
     pub fn changes(after: i64, last: i64, sources: Vec<Source>) -> Self {
         let cut = Cut { revision: last, compacted: after.saturating_add(1) };
@@ -160,7 +160,7 @@ impl Reader {
     ///
     /// # Panics
     /// If the last step was no query.
-    pub fn follow(&mut self, sources: Vec<Source>) {
+    pub fn handle_sources(&mut self, sources: Vec<Source>) {
         let &(kind, at) = self.wanted.front().expect("the reader has asked");
         let mut next = Self::begin(self.selection, self.cut, sources, self.span.clone());
         let Stream { source, after, .. } = &self.streams[at];
@@ -184,7 +184,7 @@ impl Reader {
         *self = next;
     }
 
-    /// The next step. It repeats a query until it has received the answer.
+    /// The next step. It returns the same query until it has received the answer.
     pub fn step(&mut self) -> ReaderStep {
         if let Some(page) = self.versions.take() {
             return ReaderStep::Page(page);
@@ -266,7 +266,7 @@ impl Reader {
         if matches!(result, Err(Error::RangeChanged | Error::KeyspaceNotFound))
             && let Some(sources) = current().filter(is_replaced)
         {
-            self.follow(sources);
+            self.handle_sources(sources);
             return Ok(());
         }
         self.receive(result)

@@ -93,14 +93,14 @@ fn compact(state: &mut State, revision: i64) {
 }
 
 /// Copies a data range, or the whole keyspace. The id of a range is its place in `data`.
-fn copy(root: &View, data: &[View], span: Option<&DataSpan>) -> Result<View, Failure> {
-    let mut builder = Builder::begin(engine(), mvcc::Limits::default(), Cut::of(root), span)?;
-    for row in keyspace_rows(root)?.filter(|_| span.is_none()) {
+fn copy(sequencer: &View, data: &[View], span: Option<&DataSpan>) -> Result<View, Failure> {
+    let mut builder = Builder::begin(engine(), mvcc::Limits::default(), Cut::of(sequencer), span)?;
+    for row in keyspace_rows(sequencer)?.filter(|_| span.is_none()) {
         builder.row(row?)?;
     }
     let reader = Reader::new(
-        Cut::of(root),
-        Source::all(root, RangeId(0))?,
+        Cut::of(sequencer),
+        Source::all(sequencer, RangeId(0))?,
         span.cloned().unwrap_or_default(),
     );
     let mut is_lost = false;
@@ -120,15 +120,19 @@ fn divide_and_join(seed: u64) {
     let mut whole = random.keyspace();
     let original = whole.view();
     random.write(&mut whole);
-    let mut root = original.clone();
+    let mut sequencer = original.clone();
     let mut data = vec![whole.view()];
     for layout in [random.layout(), random.layout(), random.layout()] {
-        data = layout.ranges().iter().map(|span| copy(&root, &data, Some(span)).unwrap()).collect();
-        let mut built = Builder::divide::<Failure>(engine(), &root, &layout, None).unwrap();
-        let added = root_rows(&built.view(), &layout).unwrap();
+        data = layout
+            .ranges()
+            .iter()
+            .map(|span| copy(&sequencer, &data, Some(span)).unwrap())
+            .collect();
+        let mut built = Builder::divide::<Failure>(engine(), &sequencer, &layout, None).unwrap();
+        let added = sequencer_rows(&built.view(), &layout).unwrap();
         let meta = added.into_iter().map(|(key, value)| (key, Some(value))).collect();
         apply(&mut built, Batch { meta, ..Batch::default() });
-        root = built.view();
+        sequencer = built.view();
         for (span, view) in layout.ranges().iter().zip(&data) {
             check_data_range(view, Cut::of(&original), span).unwrap();
             for lease in view
@@ -136,13 +140,13 @@ fn divide_and_join(seed: u64) {
                 .unwrap()
                 .filter_map(|record| record.unwrap().lease)
             {
-                let row = root.meta_get(&rows::holders_key(lease)).unwrap().unwrap();
-                let held = rows::decode::<crate::split::Holders>(row).unwrap();
-                assert!(held.with([span.keys()]) == held, "seed {seed}");
+                let row = sequencer.meta_get(&rows::leased_ranges_key(lease)).unwrap().unwrap();
+                let recorded = rows::decode::<crate::split::LeasedRanges>(row).unwrap();
+                assert!(recorded.with([span.keys()]) == recorded, "seed {seed}");
             }
         }
         assert_eq!(
-            copy(&root, &data, None).unwrap().hash().unwrap(),
+            copy(&sequencer, &data, None).unwrap().hash().unwrap(),
             original.hash().unwrap(),
             "seed {seed}"
         );
@@ -168,19 +172,19 @@ fn split(whole: &View, layout: &Layout) -> Vec<View> {
     for span in &layout.ranges()[1..] {
         let keys = mvcc::MovedKeys::Out(
             span.start.clone(),
-            Some(mvcc::Heir { partition: span.id, applied, meta: Vec::new() }),
+            Some(mvcc::RightHand { partition: span.id, applied, meta: Vec::new() }),
         );
         open(span.id - 1)
-            .resizer()
+            .split_merge_writer()
             .unwrap()
-            .run(&mvcc::Resize { applied, span_version: 1, meta: Vec::new(), keys })
+            .run(&mvcc::SplitOrMerge { applied, span_version: 1, meta: Vec::new(), keys })
             .unwrap();
     }
     layout.ranges().iter().map(|span| open(span.id).view()).collect()
 }
 
 /// The boundaries change between any two pages.
-fn resize_during_snapshot(seed: u64) {
+fn split_or_merge_during_snapshot(seed: u64) {
     let mut random = Random(seed);
     let whole = random.keyspace().view();
     let mut builder =
@@ -194,7 +198,7 @@ fn resize_during_snapshot(seed: u64) {
             ReaderStep::Ask(..) if random.below(8) == 0 => {
                 let layout = random.layout();
                 data = split(&whole, &layout);
-                reader.follow(
+                reader.handle_sources(
                     layout
                         .ranges()
                         .iter()
@@ -219,11 +223,15 @@ fn resize_during_snapshot(seed: u64) {
 #[test]
 #[ignore = "ci: slow without optimization"]
 fn a_snapshot_follows_splits_and_merges() {
-    (0..100).for_each(resize_during_snapshot);
+    (0..100).for_each(split_or_merge_during_snapshot);
 }
 
 /// Reads all pages, while the boundaries change.
-fn read_during_resizes(random: &mut Random, whole: &View, mut reader: Reader) -> HistoryPage {
+fn read_during_splits_and_merges(
+    random: &mut Random,
+    whole: &View,
+    mut reader: Reader,
+) -> HistoryPage {
     let mut all = HistoryPage::default();
     let mut data = vec![whole.clone()];
     loop {
@@ -232,7 +240,7 @@ fn read_during_resizes(random: &mut Random, whole: &View, mut reader: Reader) ->
                 let layout = random.layout();
                 data = split(whole, &layout);
                 let source = |span: &DataSpan| Source { span: span.clone(), needs: i64::MAX };
-                reader.follow(layout.ranges().iter().map(source).collect());
+                reader.handle_sources(layout.ranges().iter().map(source).collect());
             }
             ReaderStep::Ask(source, query) => {
                 assert!(source.needs <= query.cut.revision);
@@ -249,7 +257,7 @@ fn read_during_resizes(random: &mut Random, whole: &View, mut reader: Reader) ->
 }
 
 #[test]
-fn keys_and_changes_come_from_the_kept_history_and_follow_resizes() {
+fn keys_and_changes_come_from_the_protected_history_and_follow_splits_and_merges() {
     for seed in 0..20 {
         let mut random = Random(seed);
         let mut state = random.keyspace();
@@ -262,12 +270,13 @@ fn keys_and_changes_come_from_the_kept_history_and_follow_resizes() {
         let whole = state.view();
         let sources = || Source::all(&whole, RangeId(0)).unwrap();
 
-        let keys = read_during_resizes(&mut random, &whole, Reader::keys(after.0, sources()));
+        let keys =
+            read_during_splits_and_merges(&mut random, &whole, Reader::keys(after.0, sources()));
         let live = original.scan(&KeySpan::all(), after).unwrap().map(|one| one.unwrap().encoded);
         assert!(live.eq(keys.versions.into_iter().map(|one| one.content)), "seed {seed}");
 
         let reader = Reader::changes(after.0, last.0, sources());
-        let changes = read_during_resizes(&mut random, &whole, reader);
+        let changes = read_during_splits_and_merges(&mut random, &whole, reader);
         let mut expected = Vec::new();
         for part in original.events(after.next()..=last).unwrap().map(Result::unwrap) {
             for Change { key, record, .. } in part.changes.clone() {
@@ -292,7 +301,7 @@ fn changes_ask_no_idle_range_and_buffer_no_large_records() {
     let sources = layout.ranges().iter().zip(2..).map(source).collect();
     let sent = std::cell::Cell::new(0);
     let ask = |source: &Source, query: HistoryQuery| {
-        assert!(source.needs > 25, "an idle range sleeps");
+        assert!(source.needs > 25, "an idle range hibernates");
         let revision = Revision(source.needs);
         let key = source.span.start.clone();
         let record = Some(Record::new(&key, revision, revision, 1, &[0; 1000], None));
@@ -314,10 +323,13 @@ fn changes_ask_no_idle_range_and_buffer_no_large_records() {
 
 fn compact_during_snapshot(seed: u64) {
     let mut whole = Random(seed).keyspace();
-    let root = whole.view();
-    compact(&mut whole, root.compacted().0 + 1);
-    let reader =
-        Reader::new(Cut::of(&root), Source::all(&root, RangeId(0)).unwrap(), DataSpan::default());
+    let sequencer = whole.view();
+    compact(&mut whole, sequencer.compacted().0 + 1);
+    let reader = Reader::new(
+        Cut::of(&sequencer),
+        Source::all(&sequencer, RangeId(0)).unwrap(),
+        DataSpan::default(),
+    );
     assert_eq!(
         reader.pages(|_, query| query.answer(&whole.view()), || None).find_map(Result::err),
         Some(Error::Compacted)
@@ -335,7 +347,7 @@ fn every_variant_is_caught() {
     for name in ["DividesWithoutPositions", "CopiesCompactedHistory", "SplitsWithoutPositions"] {
         search.variant(name, None, 0..20, |seed| {
             divide_and_join(seed);
-            resize_during_snapshot(seed);
+            split_or_merge_during_snapshot(seed);
             compact_during_snapshot(seed);
             Ok(())
         });
@@ -358,7 +370,7 @@ fn a_hold_keeps_the_history_until_it_ends() {
     for end in ends {
         let mut whole = Random(1).keyspace();
         let mut holds = Holds::default();
-        let root = whole.view();
+        let sequencer = whole.view();
         let cut = Cut::of(&whole.view());
         let needs = whole.revision();
         let query = HoldQuery { reader: 0, cut: Some(cut) };
@@ -375,7 +387,7 @@ fn a_hold_keeps_the_history_until_it_ends() {
         let readable = |holds: &Holds, needs| {
             let needs = &crate::split::Query::new(0, needs, crate::split::QueryKind::Hold(query));
             [RangeId(5), RangeId(6)].map(|range| {
-                copy(&root, &[holds.view_for(range, cut, needs, whole.view())], None).is_ok()
+                copy(&sequencer, &[holds.view_for(range, cut, needs, whole.view())], None).is_ok()
             })
         };
         assert_eq!(readable(&holds, needs), [true, true]);
@@ -402,8 +414,8 @@ fn a_state_that_does_not_fit_its_range_is_refused() {
             "different revisions",
         ),
         (check_data_range(&part(None), cut, lower), "whole keyspace"),
-        (root_rows(&whole, &layout).map(drop), "keys of another"),
-        (check_whole(&part(None)), "root of a split"),
+        (sequencer_rows(&whole, &layout).map(drop), "keys of another"),
+        (check_whole(&part(None)), "sequencer of a split"),
     ] {
         assert!(result.unwrap_err().to_string().contains(reason), "{reason}");
     }

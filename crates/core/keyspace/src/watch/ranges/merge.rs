@@ -70,21 +70,21 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Leaves out the ranges that have not changed since the first revision. `root` must contain the last revision.
+    /// Leaves out the ranges that have not changed since the first revision. `sequencer` must contain the last revision.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn new(
-        (layout, root): (&Layout, &View),
+        (layout, sequencer): (&Layout, &View),
         interests: &Interests,
         revisions: Range<Revision>,
         cursors: &Cursors,
         bytes_max: usize,
     ) -> Result<Self, ReadError> {
         let last = revisions.end.previous();
-        assert!(last <= root.revision(), "R5: the root knows which ranges have changed");
+        assert!(last <= sequencer.revision(), "R5: the sequencer knows which ranges have changed");
         let mut sources = BTreeMap::new();
         let mut unasked = BTreeSet::new();
         for (place, interest) in interests.iter() {
-            let to = last_change(layout, root, place)?.min(last);
+            let to = last_change(layout, sequencer, place)?.min(last);
             let has_changed = to >= revisions.start;
             // broken TakesChangedRangeForIdle: let has_changed = to > revisions.start;
             if has_changed {

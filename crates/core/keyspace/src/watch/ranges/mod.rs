@@ -1,23 +1,23 @@
 //! Watches in a [split keyspace](crate::split), whose events are in data ranges on any node (R5, R6).
 //!
-//! The hub only has views of the root. It asks the data ranges for pages of events, and [merges](merge) them. A [round] does this
+//! The hub only has views of the sequencer. It asks the data ranges for pages of events, and [merges](merge) them. A [round] does this
 //! for the synced watchers, and a [replay] for one cohort of those that are behind. Everything else works as with one range.
 //!
 //! # Example
 //!
 //! The hub is at revision 40, and has watchers in the ranges A, B and C.
 //!
-//! 1. It sees a root state with revision 44. There, the last change of A is 43, that of B is 42, and that of C is 17.
-//! 2. It asks A for the revisions 41 to 43, and B for 41 to 42. It does not ask C, which stays asleep.
+//! 1. It sees a sequencer state with revision 44. There, the last change of A is 43, that of B is 42, and that of C is 17.
+//! 2. It asks A for the revisions 41 to 43, and B for 41 to 42. It does not ask C, which keeps hibernating.
 //! 3. A answers with events at 41 and 43. The hub waits, because B may have a part of revision 41.
 //! 4. B answers with an event at 42. The hub publishes 41, 42 and 43. Then it is at 44, which belongs to a range without watchers.
 //!
 //! If B does not answer within [`Limits::silence`](super::Limits::silence), the round continues without it. The watchers of B fall
 //! behind at 41, and are *parked* until B answers.
 //!
-//! # The hub is behind the root
+//! # The hub is behind the sequencer
 //!
-//! A client may know a revision that the hub has not reached. So a watch without a start begins after the root's revision, and
+//! A client may know a revision that the hub has not reached. So a watch without a start begins after the sequencer's revision, and
 //! the answer to a progress request waits until the hub has reached that revision.
 //!
 //! Under constant writes, the hub would move on while a cohort waits for its last pages, and the cohort would never be synced. So
@@ -29,7 +29,7 @@
 //!
 //! # Compaction
 //!
-//! Data ranges follow a compaction later than the root. Only a new watch is checked against the root. A running watch continues,
+//! Data ranges follow a compaction later than the sequencer. Only a new watch is checked against the sequencer. A running watch continues,
 //! with previous versions, as long as its ranges have its events.
 
 mod interest;
@@ -65,7 +65,7 @@ const PROGRESS_REQUESTS_MAX: usize = 16;
 /// What the hub of a split keyspace has in addition.
 pub(super) struct Ranges {
     layout: Layout,
-    /// These three are from the newest root state.
+    /// These three are from the newest sequencer state.
     pub(super) revision: Revision,
     pub(super) compacted: Revision,
     /// See [`Totals::bumps`].
@@ -76,7 +76,7 @@ pub(super) struct Ranges {
     replay: Option<Replay>,
     /// Watchers that are behind, but in no cohort, and the silent range that each waits for.
     parked: BTreeMap<WatcherKey, Place>,
-    /// The root's revision at each progress request without an answer.
+    /// The sequencer's revision at each progress request without an answer.
     pub(super) progress_requests: BTreeMap<StreamKey, VecDeque<Revision>>,
     /// Whether the next step can do something.
     pub(super) is_due: bool,
@@ -129,7 +129,7 @@ impl Ranges {
 }
 
 impl Hub {
-    /// Shows the hub the newest state of its range, which may be a root. Call this before each request of a client, and before
+    /// Shows the hub the newest state of its range, which may be a sequencer. Call this before each request of a client, and before
     /// [`Hub::publish`] and [`Hub::jump`], which do nothing in a split keyspace.
     ///
     /// # Errors
@@ -145,7 +145,7 @@ impl Hub {
         let Some(ranges) = &self.ranges else { return Ok(()) };
         if let Some(layout) = ranges.layout.replaced_in(view).map_err(unreadable)? {
             self.ranges_mut().layout = layout;
-            self.follow_layout();
+            self.handle_layout();
         }
         let ranges = self.ranges_mut();
         ranges.is_due |= view.revision() > ranges.revision && ranges.round.is_none();
@@ -163,12 +163,12 @@ impl Hub {
         Ok(())
     }
 
-    fn split(&mut self, layout: Layout, root: &View) -> Result<(), ReadError> {
+    fn split(&mut self, layout: Layout, sequencer: &View) -> Result<(), ReadError> {
         let ranges = Ranges {
             layout,
             revision: self.revision,
-            compacted: root.compacted(),
-            bumps: Totals::of(root).map_err(unreadable)?.bumps(),
+            compacted: sequencer.compacted(),
+            bumps: Totals::of(sequencer).map_err(unreadable)?.bumps(),
             watched: Interests::default(),
             queries: Queries::new(self.config.limits.silence),
             round: None,
@@ -178,12 +178,12 @@ impl Hub {
             is_due: true,
         };
         self.ranges = Some(Box::new(ranges));
-        self.follow_layout();
+        self.handle_layout();
         Ok(())
     }
 
     /// Drops everything that depends on the previous layout.
-    fn follow_layout(&mut self) {
+    fn handle_layout(&mut self) {
         let Some(ranges) = &mut self.ranges else { return };
         ranges.watched = Interests::default();
         ranges.round = None;
@@ -210,12 +210,12 @@ impl Hub {
     }
 
     /// A recovery may have dropped changes that watchers have received. So its compaction also ends the running watches.
-    fn recovered(&mut self, root: &View) {
+    fn recovered(&mut self, sequencer: &View) {
         for key in self.watchers.iter().map(|(key, _)| key).collect::<Vec<_>>() {
-            self.watchers[key].compacted = root.compacted();
+            self.watchers[key].compacted = sequencer.compacted();
         }
         self.ranges_mut().round = None;
-        self.skip_to(root.revision());
+        self.skip_to(sequencer.revision());
         self.unpark(|_| true);
     }
 
@@ -288,7 +288,7 @@ impl Hub {
         starved.map(|(key, _)| self.watchers[*key].stream.into()).collect()
     }
 
-    /// Answers a progress request as soon as all watchers of the stream have reached the root's present revision.
+    /// Answers a progress request as soon as all watchers of the stream have reached the sequencer's present revision.
     pub(super) fn request_progress(&mut self, key: StreamKey) {
         let revision = self.newest();
         if self.streams[key].future.last().is_none_or(|(start, _)| *start <= revision) {
@@ -329,8 +329,8 @@ impl Hub {
 }
 
 /// The last revision that has changed keys of a range.
-fn last_change(layout: &Layout, root: &View, place: Place) -> Result<Revision, ReadError> {
-    Ok(Revision(RangeRow::of(root, layout.ranges()[place].id()).map_err(unreadable)?.revision))
+fn last_change(layout: &Layout, sequencer: &View, place: Place) -> Result<Revision, ReadError> {
+    Ok(Revision(RangeRow::of(sequencer, layout.ranges()[place].id()).map_err(unreadable)?.revision))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]

@@ -1,6 +1,6 @@
 //! The queries of a hub that have no answer yet, and the ranges that are silent (R6).
 //!
-//! A range is *silent* from the failure or the deadline of a query until its next answer. Meanwhile the hub only repeats that
+//! A range is *silent* from the failure or the deadline of a query until its next answer. Meanwhile the hub only retries that
 //! query, to learn when the range is back.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +12,7 @@ use mvcc::{Change, Record, Revision};
 use super::interest::Place;
 use crate::split::{EventCursor, EventPage, EventsQuery, PageEvent};
 
-/// How often a query that fails at once is repeated within [`Limits::silence`](crate::watch::Limits::silence).
+/// How often a query that fails at once is retried within [`Limits::silence`](crate::watch::Limits::silence).
 const RETRIES_PER_SILENCE: u32 = 5;
 
 /// A read of history waits at most this many times as long for a slow range.
@@ -140,7 +140,7 @@ impl Queries {
         self.pending.values().filter_map(|pending| pending.deadline).chain(retries).min()
     }
 
-    /// Repeats the failed queries of watched ranges. Returns the queries whose readers must stop waiting.
+    /// Retries the failed queries of watched ranges. Returns the queries whose readers must stop waiting.
     pub(super) fn tick(
         &mut self,
         now: Duration,

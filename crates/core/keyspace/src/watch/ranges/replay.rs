@@ -79,14 +79,14 @@ impl Replay {
 
 impl Hub {
     /// Continues the current read, or begins one for the next cohort.
-    pub(super) fn step_replay(&mut self, now: Duration, root: &View) -> Result<(), ReadError> {
+    pub(super) fn step_replay(&mut self, now: Duration, sequencer: &View) -> Result<(), ReadError> {
         let mut work = Work::new(self.config.limits.step_work_max);
         let current = match self.current.take() {
             Some(current) => Some(current),
-            None => self.next_cohort(root, usize::MAX, &mut work)?,
+            None => self.next_cohort(sequencer, usize::MAX, &mut work)?,
         };
         if let Some(current) = current {
-            self.replay(now, current, root, &mut work)?;
+            self.replay(now, current, sequencer, &mut work)?;
         }
         self.work += work.done();
         Ok(())
@@ -96,15 +96,15 @@ impl Hub {
         &mut self,
         now: Duration,
         mut current: Current,
-        root: &View,
+        sequencer: &View,
         work: &mut Work,
     ) -> Result<(), ReadError> {
         let mut replay = match self.ranges_mut().replay.take() {
             Some(replay) => replay,
-            None => self.begin_replay(now, &current, root)?,
+            None => self.begin_replay(now, &current, sequencer)?,
         };
         if let Some(&(place, loss)) = replay.merge.take_lost().first() {
-            self.abandon(&current, place, loss, root);
+            self.abandon(&current, place, loss, sequencer);
             return Ok(());
         }
         let stop = match &mut current.reading {
@@ -130,13 +130,13 @@ impl Hub {
         &self,
         now: Duration,
         current: &Current,
-        root: &View,
+        sequencer: &View,
     ) -> Result<Replay, ReadError> {
         let layout = &self.ranges().layout;
         let limits = &self.config.limits;
         let mut spans = SpanSet::default();
         let mut previous = false;
-        let mut compacted = root.compacted();
+        let mut compacted = sequencer.compacted();
         for watcher in current.reading.watchers().iter().filter_map(|key| self.watchers.get(*key)) {
             let topic = &self.topics[watcher.topic];
             spans.insert(&topic.keys.span());
@@ -153,7 +153,7 @@ impl Hub {
         // broken OutrunsWatchersThatCatchUp: let holds = false;
         Ok(Replay {
             merge: Merge::new(
-                (layout, root),
+                (layout, sequencer),
                 &interests,
                 next.revision()..*end,
                 &next.cursors,
@@ -167,13 +167,17 @@ impl Hub {
     }
 
     /// Gives up a read that lacks the events of a range. The watchers of other ranges will read again.
-    fn abandon(&mut self, current: &Current, place: Place, loss: Loss, root: &View) {
+    fn abandon(&mut self, current: &Current, place: Place, loss: Loss, sequencer: &View) {
         self.forget_promises();
         for key in current.reading.watchers() {
             let Some(watcher) = self.watchers.get(key) else { continue };
             match loss {
                 Loss::Compacted(compacted) if self.places(watcher.topic).contains(&place) => {
-                    self.end_compacted(vec![key], current.from, compacted.max(root.compacted()));
+                    self.end_compacted(
+                        vec![key],
+                        current.from,
+                        compacted.max(sequencer.compacted()),
+                    );
                 }
                 _ => self.reschedule(key, current.from),
             }
@@ -185,18 +189,18 @@ impl Hub {
         &mut self,
         mut cohort: Vec<WatcherKey>,
         from: Revision,
-        root: &View,
+        sequencer: &View,
     ) -> Result<Vec<WatcherKey>, ReadError> {
         let mut missing = BTreeSet::new();
         for &place in self.ranges().queries.silent().keys() {
             missing.extend(
-                (last_change(&self.ranges().layout, root, place)? >= from).then_some(place),
+                (last_change(&self.ranges().layout, sequencer, place)? >= from).then_some(place),
             );
         }
         cohort.retain(|&key| {
             let watcher = &self.watchers[key];
             if from < watcher.compacted {
-                self.end_compacted(vec![key], from, root.compacted());
+                self.end_compacted(vec![key], from, sequencer.compacted());
                 return false;
             }
             let Some(&place) = missing.range(self.places(watcher.topic)).next() else {

@@ -1,4 +1,4 @@
-//! A round brings the hub and its synced watchers to the revision of one root state.
+//! A round brings the hub and its synced watchers to the revision of one sequencer state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::watch::encode::Previous;
 use crate::watch::hub::{Hub, TopicKey, WatcherState};
 use crate::watch::work::Work;
 
-/// A revision with the size of more windows is not published. Its watchers read it as history.
+/// A revision that is larger than this many windows is not published. Its watchers read it as history.
 const COMMIT_WINDOWS_MAX: usize = 2;
 
 pub(super) struct Round {
@@ -29,18 +29,18 @@ struct Collected {
 }
 
 impl Hub {
-    /// Begins a round if the root is ahead, and publishes its events for one step of work.
-    pub(super) fn step_round(&mut self, now: Duration, root: &View) -> Result<(), ReadError> {
+    /// Begins a round if the sequencer is ahead, and publishes its events for one step of work.
+    pub(super) fn step_round(&mut self, now: Duration, sequencer: &View) -> Result<(), ReadError> {
         let mut work = Work::new(self.config.limits.step_work_max);
         let from = self.revision.next();
         let bytes_max = self.config.limits.window_bytes_max;
         let ranges = self.ranges_mut();
         let mut round = match ranges.round.take() {
             Some(round) => round,
-            None if from > root.revision() => return Ok(()),
+            None if from > sequencer.revision() => return Ok(()),
             None => {
-                let state = (&ranges.layout, root);
-                let revisions = from..root.revision().next();
+                let state = (&ranges.layout, sequencer);
+                let revisions = from..sequencer.revision().next();
                 let merge =
                     Merge::new(state, &ranges.watched, revisions, &Cursors::default(), bytes_max)?;
                 work.add(ranges.watched.iter().len());
@@ -51,7 +51,7 @@ impl Hub {
         let is_held = self.held_until().is_some();
         let has_ended = !is_held && self.publish_round(&mut round, &mut work)?;
         self.work += work.done();
-        let is_outdated = self.revision < root.revision();
+        let is_outdated = self.revision < sequencer.revision();
         let ranges = self.ranges_mut();
         if has_ended {
             ranges.is_due |= is_outdated;

@@ -49,7 +49,7 @@ fn every_variant_is_caught() {
         "TakesChangedRangeForIdle",
         "SkipsEventsOfSilentRange",
         "TrustsQueriesFromBeforeWatch",
-        "ReportsRootRevisionAsProgress",
+        "ReportsSequencerRevisionAsProgress",
     ] {
         search.variant(name, None, 0..100, |seed| {
             Simulation::split(seed).run(STEPS);

@@ -136,7 +136,7 @@ impl Simulation {
         match self.below(100) {
             0 => _ = split.down.insert(self.below(4)),
             1..=8 => split.down.clear(),
-            9..=12 => split.follow_compaction(self.below(4)),
+            9..=12 => split.handle_compaction(self.below(4)),
             13 => {
                 split = split.with_boundaries(
                     [["ab", "bb", "c"], ["ac", "b", "cb"]][usize::from(self.below(2) == 0)],
@@ -205,7 +205,7 @@ impl Simulation {
         let is_scarce = self.chance(5);
         self.memory.0.set(is_scarce);
         if let Some(split) = &self.split {
-            self.hub.observe(&split.root.view()).expect("memory does not fail");
+            self.hub.observe(&split.sequencer.view()).expect("memory does not fail");
         }
         match self.below(100) {
             0..=29 => self.commit(),

@@ -1,4 +1,4 @@
-//! The root and the data ranges of a split keyspace, and the queries on their way to them.
+//! The sequencer and the data ranges of a split keyspace, and the queries on their way to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::split::{DataSpan, EventPage, EventsQuery, Layout, RangeRow, rows};
 
 pub(super) struct Split {
     pub(super) layout: Layout,
-    pub(super) root: State<MemEngine>,
+    pub(super) sequencer: State<MemEngine>,
     /// The ids of the ranges begin at 0.
     pub(super) data: BTreeMap<u64, State<MemEngine>>,
     /// The ranges whose queries fail.
@@ -41,7 +41,7 @@ impl Split {
         let row = rows::layout_row(&layout);
         let mut split = Self {
             layout,
-            root: open(),
+            sequencer: open(),
             data,
             down: BTreeSet::new(),
             queries: Vec::new(),
@@ -52,10 +52,11 @@ impl Split {
         split
     }
 
-    /// Applies a batch to a data range, or to the root.
+    /// Applies a batch to a data range, or to the sequencer.
     pub(super) fn apply(&mut self, range: Option<u64>, batch: Batch) {
         self.index += 1;
-        let state = range.map_or(&mut self.root, |id| self.data.get_mut(&id).expect("it exists"));
+        let state =
+            range.map_or(&mut self.sequencer, |id| self.data.get_mut(&id).expect("it exists"));
         state.apply(Batch { index: self.index, term: 1, ..batch });
     }
 
@@ -91,22 +92,23 @@ impl Split {
     pub(super) fn with_boundaries(&self, boundaries: [&'static str; 3]) -> Self {
         let mut new = Self::new(boundaries);
         self.commits.iter().for_each(|commit| new.commit(commit));
-        new.apply(None, Batch { compact: Some(self.root.compacted()), ..Batch::default() });
-        let mut totals = crate::split::Totals::of(&self.root.view()).expect("memory does not fail");
+        new.apply(None, Batch { compact: Some(self.sequencer.compacted()), ..Batch::default() });
+        let mut totals =
+            crate::split::Totals::of(&self.sequencer.view()).expect("memory does not fail");
         totals.layout_version += 1;
         new.set_row(rows::layout_row(&new.layout.clone().with_version(totals.layout_version)));
         new.set_row(rows::totals_row(&totals));
         new
     }
 
-    /// Lets a data range follow the compaction of the root.
-    pub(super) fn follow_compaction(&mut self, id: u64) {
-        let compact = Some(self.root.compacted().min(self.data[&id].revision()));
+    /// Lets a data range follow the compaction of the sequencer.
+    pub(super) fn handle_compaction(&mut self, id: u64) {
+        let compact = Some(self.sequencer.compacted().min(self.data[&id].revision()));
         self.apply(Some(id), Batch { compact, ..Batch::default() });
     }
 
     pub(super) fn step(&mut self, hub: &mut Hub, now: Duration) -> bool {
-        let has_worked = hub.step(now, &self.root.view()).expect("memory does not fail");
+        let has_worked = hub.step(now, &self.sequencer.view()).expect("memory does not fail");
         while let Some((id, RangeId(range), query)) = hub.next_query() {
             self.queries.push((id, range, query));
         }

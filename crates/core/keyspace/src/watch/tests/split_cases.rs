@@ -40,7 +40,7 @@ impl Case {
     }
 
     fn put_values(&mut self, keys: &[impl AsRef<[u8]>], value: &[u8]) {
-        let revision = self.split.root.revision().next();
+        let revision = self.split.sequencer.revision().next();
         let change = |key: &[u8]| {
             let view = self.split.data[&self.split.layout.locate(key).id].view();
             let old = view.get(key, view.revision()).expect("memory does not fail");
@@ -53,8 +53,8 @@ impl Case {
         self.split.commit(&Commit::new(revision, changes));
     }
 
-    fn compact_root(&mut self) {
-        let compact = Some(self.split.root.revision());
+    fn compact_sequencer(&mut self) {
+        let compact = Some(self.split.sequencer.revision());
         self.split.apply(None, Batch { compact, ..Batch::default() });
     }
 
@@ -69,13 +69,13 @@ impl Case {
             ..WatchCreateRequest::default()
         };
         let stream = self.hub.open(self.now);
-        self.hub.observe(&self.split.root.view()).expect("memory does not fail");
+        self.hub.observe(&self.split.sequencer.view()).expect("memory does not fail");
         self.hub.create(stream, &request).expect("the stream is empty");
         (stream, self.hub.take(stream).expect("the watch is created").header.revision)
     }
 
     fn request_progress(&mut self, stream: StreamId) {
-        self.hub.observe(&self.split.root.view()).expect("memory does not fail");
+        self.hub.observe(&self.split.sequencer.view()).expect("memory does not fail");
         self.hub.progress(stream).expect("the stream has space");
     }
 
@@ -156,7 +156,7 @@ fn ranges_without_watchers_are_not_asked() {
 }
 
 #[test]
-fn a_new_watch_begins_after_the_root_while_the_hub_lags() {
+fn a_new_watch_begins_after_the_sequencer_while_the_hub_lags() {
     let mut case = Case::new();
     let (old, _) = case.watch("", 0);
     case.put(&["z", "a", "m"]);
@@ -173,7 +173,7 @@ fn a_new_watch_begins_after_the_root_while_the_hub_lags() {
 fn list_then_watch_on_lagging_replica() {
     let mut case = Case::new();
     case.put(&["a", "z"]);
-    let (listed, lagging) = (case.split.root.revision(), case.split.data[&2].view());
+    let (listed, lagging) = (case.split.sequencer.revision(), case.split.data[&2].view());
     case.put(&["z"]);
     case.put(&["a"]);
     let (stream, header) = case.watch("", listed.0 + 1);
@@ -188,9 +188,9 @@ fn list_then_watch_on_lagging_replica() {
     assert_eq!(case.told(stream), ["z3<2", "a4<2", "progress 4"]);
 }
 
-/// The hub sees none of the root's states in between, and the last one has no decisions.
+/// The hub sees none of the sequencer's states in between, and the last one has no decisions.
 #[test]
-fn watch_resumes_after_root_snapshot() {
+fn watch_resumes_after_sequencer_snapshot() {
     let mut case = Case::new();
     let (stream, _) = case.watch("", 0);
     case.put(&["m"]);
@@ -198,12 +198,12 @@ fn watch_resumes_after_root_snapshot() {
     for keys in [&["z"][..], &["a"], &["z", "m"], &["a"]] {
         case.put(keys);
     }
-    case.hub.jump(case.split.root.revision());
+    case.hub.jump(case.split.sequencer.revision());
     case.settle(None);
     assert_eq!(case.told(stream), ["m2", "z3", "a4", "z5<3", "m5<2", "a6<4"]);
 }
 
-/// There is a new write before each answer, so the hub never reaches the root.
+/// There is a new write before each answer, so the hub never reaches the sequencer.
 fn request_progress_during_writes() {
     let mut case = Case::new();
     (0..5).for_each(|_| case.put(&["z"]));
@@ -312,11 +312,11 @@ fn an_invalid_page_is_requested_again() {
 }
 
 #[test]
-fn the_compaction_of_the_root_only_affects_new_watches() {
+fn the_compaction_of_the_sequencer_only_affects_new_watches() {
     let mut case = Case::new();
     let (running, _) = case.watch("z", 0);
     (0..3).for_each(|_| case.put(&["z"]));
-    case.compact_root();
+    case.compact_sequencer();
     let (too_old, _) = case.watch("z", 3);
     case.settle(None);
     let (oldest, _) = case.watch("z", 4);
@@ -331,8 +331,8 @@ fn the_compaction_of_a_data_range_only_ends_its_own_watches() {
     let mut case = Case::new();
     let [(near, _), (far, _)] = ["a", "z"].map(|key| case.watch(key, 0));
     (0..2).for_each(|_| case.put(&["a", "z"]));
-    case.compact_root();
-    case.split.follow_compaction(2);
+    case.compact_sequencer();
+    case.split.handle_compaction(2);
     case.settle(None);
     assert_eq!(case.told(near), ["a2", "a3<2"]);
     assert_eq!(case.told(far), ["compacted 3"]);
@@ -344,7 +344,7 @@ fn a_recovery_ends_running_watches() {
     let (stream, _) = case.watch("z", 0);
     case.split.set_row(rows::totals_row(&Totals { recoveries: 1, ..Totals::default() }));
     case.split.commit_parts(Revision(100), Vec::new());
-    case.compact_root();
+    case.compact_sequencer();
     case.settle(None);
     assert_eq!(case.told(stream), ["compacted 100"]);
 }

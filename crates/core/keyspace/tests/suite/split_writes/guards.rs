@@ -7,7 +7,7 @@ use keyspace::{Caller, Command, Error, Evaluated, Limits, Request, Response};
 use proto::etcdserverpb as pb;
 use proto::quoratepb::{Guard, GuardRemoveRequest};
 
-use super::harness::{A, B, Keyspace, ROOT};
+use super::harness::{A, B, Keyspace, SEQUENCER};
 use super::traps::{grant, leased, put};
 use crate::support::model::{Model, comparable};
 use crate::support::random::{self, Random};
@@ -126,7 +126,7 @@ fn a_new_guard_stops_a_write_in_flight() {
     let write = keyspace.send(put("a", ""));
     keyspace.evaluate(A);
     keyspace.send(guard("a", "c"));
-    keyspace.run(&[ROOT]);
+    keyspace.run(&[SEQUENCER]);
     assert_fenced(keyspace.finish(write), "no fencing token");
 }
 
@@ -136,9 +136,11 @@ fn a_bump_ends_all_tokens_and_frees_their_locks() {
         keyspace.request(guard("d", "e")).unwrap();
         keyspace.request(put("unguarded/1", "")).unwrap();
         if keyspace.ranges.len() == 1 {
-            keyspace.ranges[ROOT].log.push((1, keyspace::timelines::Fork::default().write_batch()));
-            keyspace.commit(ROOT);
-            keyspace.fail_over(ROOT);
+            keyspace.ranges[SEQUENCER]
+                .log
+                .push((1, keyspace::timelines::Fork::default().write_batch()));
+            keyspace.commit(SEQUENCER);
+            keyspace.fail_over(SEQUENCER);
         } else {
             keyspace.reports.announce_recoveries(1, keyspace::timelines::Fork::default());
         }
@@ -147,16 +149,16 @@ fn a_bump_ends_all_tokens_and_frees_their_locks() {
         let new_token = revision(keyspace.request(put("e/1", "")));
 
         // The first attempt is lost with its leader.
-        assert!(keyspace.ranges[ROOT].machine.has_expiries().unwrap());
+        assert!(keyspace.ranges[SEQUENCER].machine.has_expiries().unwrap());
         keyspace.expire();
-        keyspace.fail_over(ROOT);
+        keyspace.fail_over(SEQUENCER);
         for _ in 0..4 {
             keyspace.settle();
             keyspace.lease_time += Duration::from_secs(5);
             keyspace.expire();
         }
-        assert_eq!(keyspace.ranges[ROOT].machine.next_deadline(), None);
-        assert!(!keyspace.ranges[ROOT].machine.has_expiries().unwrap());
+        assert_eq!(keyspace.ranges[SEQUENCER].machine.next_deadline(), None);
+        assert!(!keyspace.ranges[SEQUENCER].machine.has_expiries().unwrap());
         let Ok(Response::Range(all)) = keyspace.request(Request::Range(support::span("b", "z")))
         else {
             panic!()

@@ -1,4 +1,4 @@
-//! A split keyspace whose every step a test chooses: a root, a replica of it that lags, and three data ranges that read this replica.
+//! A split keyspace whose every step a test chooses: a sequencer, a replica of it that lags, and three data ranges that read this replica.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::support::{apply, machine};
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The ranges. `A` has the keys before `b\0`, and `C` those from `d` on.
-pub(crate) const ROOT: usize = 0;
+pub(crate) const SEQUENCER: usize = 0;
 pub(crate) const A: usize = 1;
 pub(crate) const B: usize = 2;
 pub(crate) const C: usize = 3;
@@ -51,20 +51,20 @@ pub(crate) struct Range {
 
 pub(crate) struct Keyspace {
     pub(crate) ranges: Vec<Range>,
-    pub(crate) local_root: Replica,
+    pub(crate) local_sequencer: Replica,
     pub(crate) coordinator: Coordinator<usize>,
     pub(crate) reports: Reports,
     /// The latest split or merge.
     pub(crate) change: LayoutChange,
-    /// Whether the root gives up the running merge.
+    /// Whether the sequencer gives up the running merge.
     pub(crate) refuses_merge: bool,
     pub(crate) network: Vec<Report>,
     pub(crate) answers: Vec<Option<Answer>>,
     /// The time for attempts, and that for leases.
     pub(crate) now: Duration,
     pub(crate) lease_time: Duration,
-    pub(crate) void_writes: usize,
-    pub(crate) parts_sent: usize,
+    pub(crate) aborted_writes: usize,
+    pub(crate) intents_sent: usize,
 }
 
 fn layout() -> Layout {
@@ -94,11 +94,11 @@ fn open(engine: Arc<MemEngine>, range: usize, limits: &Limits) -> Replica {
 }
 
 impl Range {
-    fn new(mut machine: Replica, root: &Replica) -> Self {
+    fn new(mut machine: Replica, sequencer: &Replica) -> Self {
         machine
             .data_range_mut()
             .into_iter()
-            .for_each(|data| data.set_root(Some(root.state().reader())));
+            .for_each(|data| data.set_sequencer(Some(sequencer.state().reader())));
         let (log, exists, (serves, is_busy, waiting, in_flight)) =
             (vec![(1, Bytes::new()); 3], machine.applied().index > 0, Default::default());
         Self { machine, log, committed: 1, term: 1, serves, exists, is_busy, waiting, in_flight }
@@ -106,7 +106,7 @@ impl Range {
 }
 
 pub(crate) fn replica(range: usize, limits: &Limits) -> Replica {
-    let (key, value) = if range == ROOT {
+    let (key, value) = if range == SEQUENCER {
         rows::layout_row(&layout())
     } else {
         rows::span_row(&layout().ranges()[range - 1])
@@ -137,20 +137,20 @@ fn apply_next(
     let undecided = machine.data_range_mut().and_then(|data| data.first_undecided().unwrap());
     undecided.is_none_or(|id| id.index > index as u64).then_some(())?;
     let id = WriteId { term: *term, index: index as u64 };
-    let Some(resize) = machine.resize_in(id, payload).unwrap() else {
+    let Some(split_or_merge) = machine.split_or_merge_in(id, payload).unwrap() else {
         return Some(apply(machine, now, (id.index, id.term), payload));
     };
-    if let Some(checkpoint) = machine.state_mut().freeze() {
-        drop(machine.state_mut().finish(checkpoint.run().unwrap()));
+    if let Some(flush) = machine.state_mut().freeze() {
+        drop(machine.state_mut().finish(flush.run().unwrap()));
     }
     let applied = mvcc::AppliedMark { index: 1, term: 1 };
-    let heir = resize.heir.as_ref().map(|heir| mvcc::Heir {
-        partition: heir.id,
+    let right_hand = split_or_merge.right_hand.as_ref().map(|right_hand| mvcc::RightHand {
+        partition: right_hand.id,
         applied,
         meta: Vec::new(),
     });
-    let done = machine.begin_resize(id, *resize, heir).unwrap()().unwrap();
-    Some(machine.end_resize(now, done).unwrap().unwrap().0)
+    let done = machine.begin_split_or_merge(id, *split_or_merge, right_hand).unwrap()().unwrap();
+    Some(machine.end_split_or_merge(now, done).unwrap().unwrap().0)
 }
 
 impl Keyspace {
@@ -164,7 +164,7 @@ impl Keyspace {
 
     /// A keyspace with one range.
     pub(crate) fn unsplit() -> Self {
-        Self::of(ROOT, &Limits::default(), |range| {
+        Self::of(SEQUENCER, &Limits::default(), |range| {
             let mut new = open(MemEngine::new().into(), range, &Limits::default());
             new.skip(1, 1);
             new
@@ -172,13 +172,14 @@ impl Keyspace {
     }
 
     fn of(last: usize, limits: &Limits, replica: impl Fn(usize) -> Replica) -> Self {
-        let (local_root, reports) = (replica(ROOT), Reports::new(&layout().into()));
-        let ranges = (ROOT..=last).map(|range| Range::new(replica(range), &local_root)).collect();
-        let (network, answers, now, lease_time, void_writes, parts_sent) = Default::default();
+        let (local_sequencer, reports) = (replica(SEQUENCER), Reports::new(&layout().into()));
+        let ranges =
+            (SEQUENCER..=last).map(|range| Range::new(replica(range), &local_sequencer)).collect();
+        let (network, answers, now, lease_time, aborted_writes, intents_sent) = Default::default();
         let coordinator = Coordinator::new(PATIENCE, limits.clone());
         let mut new = Self {
             ranges,
-            local_root,
+            local_sequencer,
             coordinator,
             reports,
             network,
@@ -187,8 +188,8 @@ impl Keyspace {
             answers,
             now,
             lease_time,
-            void_writes,
-            parts_sent,
+            aborted_writes,
+            intents_sent,
         };
         new.settle();
         new
@@ -211,20 +212,21 @@ impl Keyspace {
     }
 
     fn route(&mut self, client: Client, command: Command) {
-        let range = self.local_root.layout().and_then(|layout| layout.only_range(&command.request));
-        self.ranges[range.map_or(ROOT, |id| usize::try_from(id.0).unwrap())]
+        let range =
+            self.local_sequencer.layout().and_then(|layout| layout.only_range(&command.request));
+        self.ranges[range.map_or(SEQUENCER, |id| usize::try_from(id.0).unwrap())]
             .waiting
             .push_back((client, command));
     }
 
     pub(crate) fn layout(&self) -> Arc<Layout> {
-        Arc::clone(self.ranges[ROOT].machine.layout().unwrap())
+        Arc::clone(self.ranges[SEQUENCER].machine.layout().unwrap())
     }
 
     fn reserve(&mut self) -> u64 {
         self.ranges.push(Range::new(
             open(MemEngine::new().into(), 0, &Limits::default()),
-            &self.local_root,
+            &self.local_sequencer,
         ));
         self.ranges.len() as u64 - 1
     }
@@ -248,28 +250,32 @@ impl Keyspace {
 
     pub(crate) fn split_first(&mut self) {
         self.change = LayoutChange { number: 1, right: self.reserve(), ..LayoutChange::default() };
-        let root = &mut self.ranges[ROOT];
-        root.log
-            .push((root.term, root.machine.first_split(1, Some(self.change.right()), 0).unwrap()));
-        root.is_busy = true;
+        let sequencer = &mut self.ranges[SEQUENCER];
+        sequencer.log.push((
+            sequencer.term,
+            sequencer.machine.first_split(1, Some(self.change.right()), 0).unwrap(),
+        ));
+        sequencer.is_busy = true;
     }
 
-    /// Starts the heir of a split, or ends the range that was merged.
-    fn follow_change(&mut self) {
+    /// Starts the right-hand range of a split, or ends the range that was merged.
+    fn handle_change(&mut self) {
         let [left, right] =
             [self.change.left, self.change.right].map(|id| usize::try_from(id).unwrap());
         let (machine, is_merge) = (&self.ranges[left].machine, self.change.is_merge);
         if machine.view().span_version() == self.change.number
             && self.ranges[right].exists == is_merge
         {
-            let heir = Range::new(
+            let right_hand = Range::new(
                 open(Arc::clone(machine.state().engine().inner()), right, &machine.config().limits),
-                &self.local_root,
+                &self.local_sequencer,
             );
             let range = &mut self.ranges[right];
             match is_merge {
                 true => range.exists = false,
-                false => *range = Range { waiting: std::mem::take(&mut range.waiting), ..heir },
+                false => {
+                    *range = Range { waiting: std::mem::take(&mut range.waiting), ..right_hand }
+                }
             }
         }
     }
@@ -316,7 +322,7 @@ impl Keyspace {
             match (evaluated, client) {
                 (Evaluated::Long(_), _) => waiting.push_back((client, command)),
                 (Evaluated::Refused(Error::NeedsCoordinator), _) => {
-                    self.ranges[ROOT].waiting.push_back((client, command))
+                    self.ranges[SEQUENCER].waiting.push_back((client, command))
                 }
                 (Evaluated::Refused(Error::RangeChanged), _) => self.refuse(client, command),
                 (Evaluated::Refused(error), _) => self.answer(client, Err(error)),
@@ -356,7 +362,7 @@ impl Keyspace {
 
     /// Applies one entry, if the leader may.
     pub(crate) fn apply(&mut self, at: usize) -> bool {
-        self.follow_change();
+        self.handle_change();
         let range = &mut self.ranges[at];
         let index = next_index(&range.machine);
         if index == 1 {
@@ -369,7 +375,7 @@ impl Keyspace {
         };
         if range.log[index].0 == range.term && !std::mem::replace(&mut range.serves, true) {
             range.machine.lead(self.lease_time, range.term).unwrap();
-            (at == ROOT).then(|| self.coordinator.lead(range.term, 0));
+            (at == SEQUENCER).then(|| self.coordinator.lead(range.term, 0));
             range.machine.layout().inspect(|layout| self.reports = Reports::new(layout));
         }
         let Some((client, command, answer)) = range.in_flight.remove(&index) else { return true };
@@ -381,18 +387,23 @@ impl Keyspace {
                 });
                 self.answer(client, answer);
             }
-            Some(Decision::Void) => {
-                self.void_writes += 1;
+            Some(Decision::Aborted) => {
+                self.aborted_writes += 1;
                 range.waiting.push_back((client, command));
             }
         }
         true
     }
 
-    /// The root that the data ranges read applies one entry.
+    /// The sequencer that the data ranges read applies one entry.
     pub(crate) fn learn(&mut self) -> bool {
-        let root = &self.ranges[ROOT];
-        apply_next(&mut self.local_root, self.lease_time, &root.log[..=root.committed]).is_some()
+        let sequencer = &self.ranges[SEQUENCER];
+        apply_next(
+            &mut self.local_sequencer,
+            self.lease_time,
+            &sequencer.log[..=sequencer.committed],
+        )
+        .is_some()
     }
 
     fn facts(&self, at: usize) -> LeaderFacts {
@@ -418,9 +429,9 @@ impl Keyspace {
             range.log.extend(
                 range
                     .machine
-                    .note(self.now, Duration::ZERO)
+                    .resolution(self.now, Duration::ZERO)
                     .unwrap()
-                    .map(|note| (range.term, note)),
+                    .map(|resolution| (range.term, resolution)),
             );
         }
         if range.machine.is_unsettled(facts) {
@@ -428,29 +439,29 @@ impl Keyspace {
         }
     }
 
-    /// The root receives all reports, proposes its decisions, and lets the coordinator act.
+    /// The sequencer receives all reports, proposes its decisions, and lets the coordinator act.
     pub(crate) fn decide(&mut self) {
         self.network
             .drain(..)
             .for_each(|report| self.reports.receive(self.now, report, &mut self.coordinator));
-        let root = &mut self.ranges[ROOT];
+        let sequencer = &mut self.ranges[SEQUENCER];
         if !self.coordinator.changes_layout()
-            && let Some(mut work) = root.machine.change_layout(&self.change).unwrap()
+            && let Some(mut work) = sequencer.machine.change_layout(&self.change).unwrap()
         {
             if self.refuses_merge {
                 work.refuse_merge();
             }
             self.coordinator.begin(self.now, work, None, Duration::MAX);
         }
-        while root.serves
-            && !(root.is_busy && root.machine.in_flight() > 0)
-            && self.reports.has_news(&self.coordinator)
+        while sequencer.serves
+            && !(sequencer.is_busy && sequencer.machine.in_flight() > 0)
+            && self.reports.has_updates(&self.coordinator)
         {
-            let entry = root
+            let entry = sequencer
                 .machine
                 .decide(self.lease_time, &mut self.reports, &mut self.coordinator)
                 .unwrap();
-            root.log.extend(entry.map(|entry| (root.term, entry)));
+            sequencer.log.extend(entry.map(|entry| (sequencer.term, entry)));
         }
         for action in self.coordinator.take_actions(self.now) {
             match action {
@@ -458,11 +469,11 @@ impl Keyspace {
                     self.answer(Client::Test(number), answer)
                 }
                 CoordinatorAction::Again(number, command) => {
-                    self.ranges[ROOT].waiting.push_back((Client::Test(number), command))
+                    self.ranges[SEQUENCER].waiting.push_back((Client::Test(number), command))
                 }
                 CoordinatorAction::Send(id, command) => {
-                    self.parts_sent += usize::from(
-                        matches!(&command.request, Request::Subrequest(step) if step.is_part()),
+                    self.intents_sent += usize::from(
+                        matches!(&command.request, Request::Subrequest(step) if step.is_intent()),
                     );
                     self.ranges[usize::try_from(id.range.0).unwrap()]
                         .waiting
@@ -473,10 +484,12 @@ impl Keyspace {
     }
 
     pub(crate) fn expire(&mut self) {
-        let root = &mut self.ranges[ROOT];
-        let expired = root.machine.expire(self.lease_time).unwrap();
-        assert!(expired.write_batches.is_empty() || root.machine.layout().is_none());
-        root.log.extend(expired.write_batches.into_iter().map(|batch| (root.term, batch)));
+        let sequencer = &mut self.ranges[SEQUENCER];
+        let expired = sequencer.machine.expire(self.lease_time).unwrap();
+        assert!(expired.write_batches.is_empty() || sequencer.machine.layout().is_none());
+        sequencer
+            .log
+            .extend(expired.write_batches.into_iter().map(|batch| (sequencer.term, batch)));
         expired
             .coordinated
             .into_iter()
@@ -492,30 +505,30 @@ impl Keyspace {
         range.log.push((range.term, Bytes::new()));
         let lost = range.in_flight.split_off(&(range.committed + 1));
         range.waiting.extend(lost.into_values().map(|(client, command, _)| (client, command)));
-        if at == ROOT {
+        if at == SEQUENCER {
             self.coordinator.follow();
-            if let Some(layout) = self.ranges[ROOT].machine.layout() {
+            if let Some(layout) = self.ranges[SEQUENCER].machine.layout() {
                 self.reports = Reports::new(layout);
             }
         }
     }
 
-    /// A recovery loses all entries of the root. The data ranges keep their leaders.
-    pub(crate) fn recover_root(&mut self) {
-        let (term, new) = (self.ranges[ROOT].term, || replica(ROOT, &Limits::default()));
-        self.local_root = new();
-        self.ranges[ROOT] = Range { term, ..Range::new(new(), &self.local_root) };
+    /// A recovery loses all entries of the sequencer. The data ranges keep their leaders.
+    pub(crate) fn recover_sequencer(&mut self) {
+        let (term, new) = (self.ranges[SEQUENCER].term, || replica(SEQUENCER, &Limits::default()));
+        self.local_sequencer = new();
+        self.ranges[SEQUENCER] = Range { term, ..Range::new(new(), &self.local_sequencer) };
         for data in self.ranges.iter_mut().filter_map(|range| range.machine.data_range_mut()) {
-            data.set_root(Some(self.local_root.state().reader()));
+            data.set_sequencer(Some(self.local_sequencer.state().reader()));
         }
-        self.fail_over(ROOT);
+        self.fail_over(SEQUENCER);
     }
 
     /// Each of these ranges takes all its steps once.
     pub(crate) fn run(&mut self, ranges: &[usize]) {
         for &at in ranges {
             self.evaluate(at);
-            (at == ROOT).then(|| self.decide());
+            (at == SEQUENCER).then(|| self.decide());
             self.commit(at);
             while self.apply(at) {}
             self.report(at);
@@ -533,7 +546,7 @@ impl Keyspace {
             while self.learn() {}
             ranges.iter().for_each(|&at| self.tick(at));
             let progress =
-                self.parts_sent + self.ranges.iter().map(|range| range.log.len()).sum::<usize>();
+                self.intents_sent + self.ranges.iter().map(|range| range.log.len()).sum::<usize>();
             calm = if std::mem::replace(&mut before, progress) == progress { calm + 1 } else { 0 };
             if calm > 4 {
                 return;
@@ -556,15 +569,15 @@ impl Keyspace {
             95..98 => drop(self.network.pop()),
             98 => self.now += PATIENCE / 4,
             _ if random.one_in(3) => {
-                // The root has answered from its proposals in flight, for which a node would wait.
-                (at == ROOT).then(|| self.commit(at));
+                // The sequencer has answered from its proposals in flight, for which a node would wait.
+                (at == SEQUENCER).then(|| self.commit(at));
                 self.fail_over(at);
             }
             _ => {}
         }
     }
 
-    /// A replica without a root applies the rest of the log, and must reach the state of the leader.
+    /// A replica without a sequencer applies the rest of the log, and must reach the state of the leader.
     pub(crate) fn assert_catches_up(&self, at: usize, mut late: Replica) {
         let Range { log, machine, exists: true, .. } = &self.ranges[at] else { return };
         for (index, (term, payload)) in (0..).zip(log).skip(next_index(&late)) {

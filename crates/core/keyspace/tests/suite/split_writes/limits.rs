@@ -1,11 +1,11 @@
-//! The limits of a request hold for all its ranges together (T7), and the entries of the root are bounded.
+//! The limits of a request hold for all its ranges together (T7), and the entries of the sequencer are bounded.
 
 use keyspace::split::Totals;
 use keyspace::{Error, Limits, Request, Response};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 
-use super::harness::{Keyspace, ROOT};
+use super::harness::{Keyspace, SEQUENCER};
 use super::traps::{grant, leased, put};
 use crate::support::{self, op, put_op, then};
 
@@ -31,8 +31,8 @@ fn with_values(lengths: [usize; 3]) -> Keyspace {
 
 /// The revision, and the number of keys.
 fn state(keyspace: &Keyspace) -> (i64, u64) {
-    let root = keyspace.ranges[ROOT].machine.view();
-    (root.revision().0, Totals::of(&root).unwrap().keys)
+    let sequencer = keyspace.ranges[SEQUENCER].machine.view();
+    (sequencer.revision().0, Totals::of(&sequencer).unwrap().keys)
 }
 
 fn delete_all() -> Request {
@@ -94,7 +94,7 @@ fn the_keys_of_a_lease_count_for_all_ranges() {
 }
 
 #[test]
-fn long_boundaries_do_not_enlarge_the_entries_of_the_root() {
+fn long_boundaries_do_not_enlarge_the_entries_of_the_sequencer() {
     const LEASES: i64 = 20;
     let keyspace = &mut Keyspace::new();
     let boundary = |number: usize| format!("x{number:0511}");
@@ -112,19 +112,20 @@ fn long_boundaries_do_not_enlarge_the_entries_of_the_root() {
                 ..support::put(&format!("{}{lease}", boundary(range)), "")
             }))
         };
-        let before = keyspace.ranges[ROOT].log.len();
+        let before = keyspace.ranges[SEQUENCER].log.len();
         keyspace.request(Request::Txn(then((1..=LEASES).map(attach).collect()))).unwrap();
         let longest =
-            keyspace.ranges[ROOT].log[before..].iter().map(|(_, entry)| entry.len()).max();
+            keyspace.ranges[SEQUENCER].log[before..].iter().map(|(_, entry)| entry.len()).max();
         assert!(longest < Some(50_000), "{longest:?}");
     }
-    let holders_bytes =
-        |keyspace: &Keyspace| Totals::of(&keyspace.local_root.view()).unwrap().holders_bytes;
-    assert!(holders_bytes(keyspace) > 20_000, "they count for the quota");
+    let leased_ranges_bytes = |keyspace: &Keyspace| {
+        Totals::of(&keyspace.local_sequencer.view()).unwrap().leased_ranges_bytes
+    };
+    assert!(leased_ranges_bytes(keyspace) > 20_000, "they count for the quota");
     for id in 1..=LEASES {
         keyspace.request(Request::LeaseRevoke(pb::LeaseRevokeRequest { id })).unwrap();
     }
-    assert_eq!((state(keyspace).1, holders_bytes(keyspace)), (0, 0));
+    assert_eq!((state(keyspace).1, leased_ranges_bytes(keyspace)), (0, 0));
 }
 
 #[test]
@@ -133,10 +134,10 @@ fn a_request_visits_the_ranges_of_its_keys_and_leases() {
     for request in [grant(), leased("a"), leased("z")] {
         keyspace.request(request).unwrap();
     }
-    let (layout, root) = (keyspace.layout(), keyspace.local_root.view());
+    let (layout, sequencer) = (keyspace.layout(), keyspace.local_sequencer.view());
     let visits = |request: Request| {
         [false, true].map(|is_restricted| {
-            layout.visits(&root, &Request::clone(&request).into(), is_restricted).unwrap()
+            layout.visits(&sequencer, &Request::clone(&request).into(), is_restricted).unwrap()
         })
     };
     assert_eq!(visits(put("a", "")), [1, 1]);

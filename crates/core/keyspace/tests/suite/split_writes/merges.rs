@@ -3,8 +3,8 @@
 use keyspace::{Evaluated, Limits, Request};
 use proto::etcdserverpb as pb;
 
-use super::harness::{A, B, C, Keyspace, ROOT};
-use super::resizes::{compact, toggle};
+use super::harness::{A, B, C, Keyspace, SEQUENCER};
+use super::splits_and_merges::{compact, toggle};
 use super::traps::{grant, leased, list, put};
 
 /// The broken variants that one of these tests reveals.
@@ -29,10 +29,10 @@ fn staged_keys(keyspace: &Keyspace) -> u64 {
     keyspace.ranges[B].machine.view().staged().map_or(0, |staged| staged.keys)
 }
 
-/// Runs until B has staged this number of keys. The next step has not got its verdict yet.
+/// Runs until B has staged this number of keys. The next step has not got its prepare result yet.
 fn stage(keyspace: &mut Keyspace, keys: u64) {
     for _ in 0..100 {
-        keyspace.run(&[ROOT, C]);
+        keyspace.run(&[SEQUENCER, C]);
         while keyspace.learn() {}
         keyspace.run(&[B]);
         if staged_keys(keyspace) == keys {
@@ -61,7 +61,7 @@ fn no_read_sees_staged_keys() {
     let mut keyspace = after_one_step();
     // The merge stands still.
     keyspace.change = keyspace::split::LayoutChange::default();
-    keyspace.fail_over(ROOT);
+    keyspace.fail_over(SEQUENCER);
     assert_eq!(list(&mut keyspace), "a=@5 x=@2 y=@3 z=@4");
     let left = keyspace.ranges[B].machine.view();
     assert_eq!(left.count(&mvcc::KeySpan::all(), left.revision()).unwrap(), 0);
@@ -78,7 +78,7 @@ fn staged_keys_keep_their_lease() {
 
 #[test]
 fn a_merge_continues_with_new_leaders_and_writes_to_the_left_range() {
-    for range in [ROOT, B, C] {
+    for range in [SEQUENCER, B, C] {
         let mut keyspace = after_one_step();
         keyspace.fail_over(range);
         keyspace.send(put("c", "1"));
@@ -90,13 +90,13 @@ fn a_merge_continues_with_new_leaders_and_writes_to_the_left_range() {
 #[test]
 fn compacted_write_between_steps_survives() {
     let mut keyspace = after_one_step();
-    // Without B, the next step waits for its verdict.
+    // Without B, the next step waits for its prepare result.
     keyspace.send(put("x", "new"));
-    keyspace.settle_only(&[ROOT, A, C]);
+    keyspace.settle_only(&[SEQUENCER, A, C]);
     keyspace.send(put("a", ""));
-    keyspace.settle_only(&[ROOT, A, C]);
+    keyspace.settle_only(&[SEQUENCER, A, C]);
     keyspace.send(Request::Compact(pb::CompactionRequest { revision: 7, physical: false }));
-    keyspace.settle_only(&[ROOT, A, C]);
+    keyspace.settle_only(&[SEQUENCER, A, C]);
     assert_eq!(keyspace.ranges[C].machine.view().compacted().0, 7);
 
     assert_eq!(list(&mut keyspace), "a=@7 x=new@6 y=@3 z=@4");
@@ -112,17 +112,17 @@ fn older_cursor_stages_no_key_twice() {
     keyspace.toggle_boundary("d");
     keyspace.decide();
     let (_, question) = keyspace.ranges[B].waiting[0].clone();
-    let Evaluated::Read(first_verdict) =
+    let Evaluated::Read(first_prepare_result) =
         keyspace.ranges[B].machine.evaluate(keyspace.now, question)
     else {
-        panic!("a verdict is no write");
+        panic!("a prepare result is no write");
     };
     stage(&mut keyspace, 1);
 
     // A former leader answers the question of the next step.
-    keyspace.run(&[ROOT]);
+    keyspace.run(&[SEQUENCER]);
     let (client, _) = keyspace.ranges[B].waiting.pop_front().unwrap();
-    keyspace.answer(client, *first_verdict);
+    keyspace.answer(client, *first_prepare_result);
     assert_is_merged(&mut keyspace, 3);
 }
 
@@ -144,9 +144,9 @@ fn a_record_that_fits_into_no_entry_prevents_the_merge() {
 fn the_left_range_alone_ends_a_merge_with_a_lost_range() {
     let mut keyspace = after_one_step();
     keyspace.refuses_merge = true;
-    keyspace.fail_over(ROOT);
-    keyspace.settle_only(&[ROOT, B]);
-    let totals = keyspace::split::Totals::of(&keyspace.ranges[ROOT].machine.view()).unwrap();
+    keyspace.fail_over(SEQUENCER);
+    keyspace.settle_only(&[SEQUENCER, B]);
+    let totals = keyspace::split::Totals::of(&keyspace.ranges[SEQUENCER].machine.view()).unwrap();
     assert_eq!(totals.last_change, 1);
     assert_eq!(keyspace.layout().ranges().len(), 3);
     assert_eq!(staged_keys(&keyspace), 0);
@@ -161,14 +161,14 @@ fn a_recovery_keeps_the_earlier_steps_of_a_complete_merge() {
         let merged = old.after(&keyspace.change).unwrap();
         let new = if is_merged { merged } else { (*old).clone() };
         keyspace.change = keyspace::split::LayoutChange::default();
-        keyspace.fail_over(ROOT);
+        keyspace.fail_over(SEQUENCER);
         keyspace.ranges[B].waiting.clear();
         keyspace.settle();
         keyspace.reports.restore_layout(&old, new, 1);
         keyspace.settle();
         assert_eq!(staged_keys(&keyspace), 1);
 
-        let txn = keyspace.ranges[ROOT]
+        let txn = keyspace.ranges[SEQUENCER]
             .machine
             .after_recoveries(1, keyspace::timelines::Fork::default())
             .unwrap()
@@ -185,7 +185,7 @@ fn the_keys_of_a_step_do_not_count_for_the_quota() {
     let mut keyspace = keyspace();
     keyspace.toggle_boundary("d");
     for _ in 0..100 {
-        keyspace.run(&[ROOT, C]);
+        keyspace.run(&[SEQUENCER, C]);
         while keyspace.learn() {}
         keyspace.run(&[B]);
         let left = &keyspace.ranges[B].machine;

@@ -4,16 +4,16 @@ mod guards;
 mod harness;
 mod limits;
 mod merges;
-mod protection;
+mod protected_revision;
 mod reads;
-mod resizes;
+mod splits_and_merges;
 mod traps;
 
 use crate::support;
 use crate::support::model::{ApiResponse, Model};
 use crate::support::random::{self, Random};
 use broken::Search;
-use harness::{A, C, Keyspace, PATIENCE, ROOT, replica};
+use harness::{A, C, Keyspace, PATIENCE, SEQUENCER, replica};
 use keyspace::{Command, Error, Limits, Request};
 
 /// The boundaries that random splits and merges add and remove. No request uses the keys from `x` on.
@@ -44,8 +44,8 @@ fn any_command(random: &mut Random, model: &Model) -> Command {
 /// How often some things have happened in runs.
 #[derive(Debug, Default)]
 struct Counts {
-    void_writes: usize,
-    parts: usize,
+    aborted_writes: usize,
+    intents: usize,
     fenced: usize,
     writes_by_holders: usize,
 }
@@ -62,7 +62,7 @@ fn run(seed: u64, draw: fn(&mut Random, &Model) -> Command, counts: &mut Counts)
     }
     let (mut keyspace, mut model, random) =
         (Keyspace::with(&limits), Model::new(), &mut Random::new(seed));
-    let mut backup = (seed % 3 == 2).then(|| protection::Backup::begin(&mut keyspace));
+    let mut backup = (seed % 3 == 2).then(|| protected_revision::Backup::begin(&mut keyspace));
     for _ in 0..25 {
         let mut sent = Vec::new();
         if seed % 2 == 1 && random.one_in(2) {
@@ -94,10 +94,10 @@ fn run(seed: u64, draw: fn(&mut Random, &Model) -> Command, counts: &mut Counts)
         }
     }
     (A..=C).for_each(|range| keyspace.assert_catches_up(range, replica(range, &limits)));
-    let totals = keyspace::split::Totals::of(&keyspace.ranges[ROOT].machine.view()).unwrap();
+    let totals = keyspace::split::Totals::of(&keyspace.ranges[SEQUENCER].machine.view()).unwrap();
     assert_eq!(totals.keys, model.live() as u64);
-    counts.void_writes += keyspace.void_writes;
-    counts.parts += keyspace.parts_sent;
+    counts.aborted_writes += keyspace.aborted_writes;
+    counts.intents += keyspace.intents_sent;
     counts.writes_by_holders += model.writes_by_holders;
 }
 
@@ -114,7 +114,7 @@ fn run_seeds(draw: fn(&mut Random, &Model) -> Command) -> Counts {
 #[ignore = "ci: slow without optimization"]
 fn concurrent_requests_get_the_answers_of_one_etcd() {
     let counts = run_seeds(any_command);
-    assert!(counts.void_writes > 250 && counts.parts > 2500, "{counts:?}");
+    assert!(counts.aborted_writes > 250 && counts.intents > 2500, "{counts:?}");
 }
 
 #[test]
@@ -128,9 +128,12 @@ fn guards_refuse_exactly_the_writes_without_the_current_token() {
 #[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("split writes");
-    for name in
-        ["IgnoresNotes", "SkipsUnreportedWrites", "ForgetsUnnotedDecisions", "GivesRunOneRevision"]
-    {
+    for name in [
+        "IgnoresResolutions",
+        "SkipsUnreportedWrites",
+        "ForgetsUnrecordedDecisions",
+        "GivesWriteRunOneRevision",
+    ] {
         search.variant(name, None, 0..400, |seed| {
             run(seed, any_command, &mut Counts::default());
             Ok(())
@@ -144,10 +147,10 @@ fn every_variant_is_caught() {
     }
     let traps = [
         traps::VARIANTS,
-        resizes::VARIANTS,
+        splits_and_merges::VARIANTS,
         merges::VARIANTS,
         limits::VARIANTS,
-        protection::VARIANTS,
+        protected_revision::VARIANTS,
         guards::VARIANTS,
     ];
     for (name, trap) in traps.concat() {

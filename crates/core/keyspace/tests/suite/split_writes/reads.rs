@@ -3,14 +3,14 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use keyspace::split::{Layout, Read, ReadKind, ReadStep, RootCache};
+use keyspace::split::{Layout, Read, ReadKind, ReadStep, SequencerCache};
 use keyspace::{Error, Limits, RangeStream, Request, Response};
 use multiraft::RangeId;
 use mvcc::View;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 
-use super::harness::{A, C, Keyspace, ROOT};
+use super::harness::{A, C, Keyspace, SEQUENCER};
 use crate::support::random::{self, Random};
 use crate::support::{Leader, del, get, op, put, span};
 
@@ -18,10 +18,10 @@ use crate::support::{Leader, del, get, op, put, span};
 struct Twins {
     split: Keyspace,
     whole: Leader,
-    /// The state of `whole`, and those of the root and the data ranges.
+    /// The state of `whole`, and those of the sequencer and the data ranges.
     states: Vec<(View, Vec<View>)>,
     /// All reads share it, although they use different states.
-    root_cache: RefCell<RootCache>,
+    sequencer_cache: RefCell<SequencerCache>,
     random: Random,
 }
 
@@ -31,7 +31,7 @@ impl Twins {
             split: Keyspace::new(),
             whole: Leader::new(),
             states: Vec::new(),
-            root_cache: RefCell::default(),
+            sequencer_cache: RefCell::default(),
             random: Random::new(seed),
         }
     }
@@ -45,12 +45,16 @@ impl Twins {
     }
 
     fn begin(&self, state: usize, kind: ReadKind<'_>) -> Result<Read, Error> {
-        let root = &self.states[state].1[ROOT];
-        let layout = || Ok(Arc::new(Layout::of(root)?.unwrap()));
-        Read::begin(self.root_cache.borrow_mut().of(root, layout)?, kind, &Limits::default())
+        let sequencer = &self.states[state].1[SEQUENCER];
+        let layout = || Ok(Arc::new(Layout::of(sequencer)?.unwrap()));
+        Read::begin(
+            self.sequencer_cache.borrow_mut().of(sequencer, layout)?,
+            kind,
+            &Limits::default(),
+        )
     }
 
-    /// Reads in a state of the root. Each query finds a replica in any state. The parts of a stream are joined.
+    /// Reads in a state of the sequencer. Each query finds a replica in any state. The parts of a stream are joined.
     fn read(&mut self, state: usize, kind: ReadKind<'_>) -> Result<ReadStep, Error> {
         let (mut read, mut sent) = (self.begin(state, kind)?, Vec::new());
         let limits = Limits {
@@ -83,7 +87,7 @@ impl Twins {
                     return Ok(ReadStep::Done(Response::Range(last)));
                 }
                 Ok(ReadStep::Outdated) if !sent.is_empty() => {
-                    match read.begin_again(&self.split.local_root.view(), kind, &limits) {
+                    match read.begin_again(&self.split.local_sequencer.view(), kind, &limits) {
                         Err(Error::Compacted) => return Ok(ReadStep::Outdated),
                         rest => read = rest?,
                     }
@@ -98,10 +102,11 @@ impl Twins {
     fn compare(&mut self, state: usize, request: &Request, kind: ReadKind<'_>) -> bool {
         let (found, whole) = (self.read(state, kind), &self.states[state].0);
         if found == Ok(ReadStep::Outdated) {
-            let is_resized = Layout::of(&self.states[state].1[ROOT]).unwrap().as_ref()
-                != Some(&self.split.layout());
+            let was_split_or_merged =
+                Layout::of(&self.states[state].1[SEQUENCER]).unwrap().as_ref()
+                    != Some(&self.split.layout());
             assert!(
-                is_resized || self.whole.machine.view().compacted() > whole.compacted(),
+                was_split_or_merged || self.whole.machine.view().compacted() > whole.compacted(),
                 "{kind:?}"
             );
             return false;
@@ -169,7 +174,7 @@ fn reads_do_not_depend_on_boundaries_pages_or_replicas() {
 }
 
 #[test]
-fn old_root_state_gets_no_wrong_answer() {
+fn old_sequencer_state_gets_no_wrong_answer() {
     let (mut twins, limits) = (Twins::new(0), Limits::default());
     let old = twins.write(Request::Put(put("a", "old")));
     let ahead = twins.write(Request::Put(put("a", "new")));
@@ -187,7 +192,8 @@ fn old_root_state_gets_no_wrong_answer() {
 
     let mut read = twins.begin(old, kind).unwrap();
     assert_eq!(step(&mut read, compacted), ReadStep::Outdated);
-    let again = |read: &Read| read.begin_again(&twins.states[compacted].1[ROOT], kind, &limits);
+    let again =
+        |read: &Read| read.begin_again(&twins.states[compacted].1[SEQUENCER], kind, &limits);
     assert_eq!(step(&mut again(&read).unwrap(), compacted), expected(compacted));
     let endless = (0..100).try_fold(read, |read, _| again(&read));
     assert_eq!(endless.err(), Some(Error::TimeoutWaitAppliedIndex));
@@ -208,7 +214,7 @@ fn old_root_state_gets_no_wrong_answer() {
     }
 }
 
-/// The response to the put has waited for the local root, but not for the local replica of its range.
+/// The response to the put has waited for the local sequencer, but not for the local replica of its range.
 #[test]
 fn own_write_is_visible_on_same_node() {
     let (mut twins, limits) = (Twins::new(0), Limits::default());
@@ -275,7 +281,7 @@ fn every_variant_is_caught() {
         "ReadsNewestOfReplica",
         "ReadsPastCompaction",
         "AnswersForOldSpan",
-        "KeepsLookupsOfOldRoot",
+        "KeepsLookupsOfOldSequencer",
     ] {
         search.variant(name, None, 0..30, |seed| {
             run(seed);

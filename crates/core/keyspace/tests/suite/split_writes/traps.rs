@@ -11,29 +11,29 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request as Op;
 
-use super::harness::{A, B, C, Keyspace, PATIENCE, ROOT, replica};
+use super::harness::{A, B, C, Keyspace, PATIENCE, SEQUENCER, replica};
 use crate::support::{self, Leader, get, get_op, op, put_op, then, transcode};
 
 /// The broken variants that one of these tests reveals.
 pub(crate) const VARIANTS: &[(&str, fn())] = &[
-    ("AnswersFailedCompareAlone", grant_then_put_voids_nothing_else),
-    ("BuildsOnVoidWrites", no_write_builds_on_a_void_one),
-    ("KeepsEpochAfterVoidWrite", no_write_builds_on_a_void_one),
-    ("TrustsAssumedLeases", no_write_builds_on_a_void_one),
+    ("AnswersFailedCompareAlone", grant_then_put_aborts_nothing_else),
+    ("BuildsOnAbortedWrites", no_write_builds_on_an_aborted_one),
+    ("KeepsEpochAfterAbortedWrite", no_write_builds_on_an_aborted_one),
+    ("TrustsAssumedLeases", no_write_builds_on_an_aborted_one),
     ("ComparesProvisionalRevision", no_provisional_revision_escapes),
     ("CachesUsersOfDataRange", own_requests_of_a_data_range_do_not_end_authentication),
     ("CreatesKeyAgain", no_provisional_revision_escapes),
     ("EvaluatesBeforeApplying", an_old_revision_contains_decided_writes),
     ("ExpiresRenewedLease", a_keep_alive_in_time_stops_an_expiry),
     ("HoldsNothingBack", hot_compare_needs_two_attempts),
-    ("IgnoresNewHolders", a_revocation_includes_a_range_that_has_just_attached_a_key),
+    ("IgnoresNewLeasedRanges", a_revocation_includes_a_range_that_has_just_attached_a_key),
     ("KeepsEpochAfterChangeOfUsers", a_write_in_flight_loses_its_permission),
-    ("KeepsForgottenEpoch", a_recovered_root_ends_an_epoch_again),
+    ("KeepsForgottenEpoch", a_recovered_sequencer_ends_an_epoch_again),
     ("KeepsProvisionalRevisionInOverlay", no_provisional_revision_escapes),
-    ("LogsPartsInAnyOrder", parts_in_opposite_order),
-    ("NumbersAttemptsWithoutTerm", a_part_for_an_earlier_leader_is_void),
+    ("LogsIntentsInAnyOrder", intents_in_opposite_order),
+    ("NumbersAttemptsWithoutTerm", an_intent_for_an_earlier_leader_is_aborted),
     ("OrdersEventsByRange", changes_keep_their_positions),
-    ("RepeatsDecidedTransaction", root_failover_applies_once),
+    ("RetriesDecidedTransaction", sequencer_failover_applies_once),
     ("ReturnsProvisionalRevision", no_provisional_revision_escapes),
     ("TrustsAssumedFuture", txn_reads_revision_of_other_range),
     ("TrustsAssumedHistory", a_write_cannot_read_a_compacted_revision),
@@ -98,39 +98,42 @@ fn assert_as_unsplit(keyspace: &mut Keyspace, requests: &[Request]) {
     }
 }
 
-/// Runs the waiting transactions until their parts have arrived, but are not evaluated.
-fn send_parts(keyspace: &mut Keyspace) {
-    keyspace.run(&[ROOT, A, B, C, ROOT]);
+/// Runs the waiting transactions until their intents have arrived, but are not evaluated.
+fn send_intents(keyspace: &mut Keyspace) {
+    keyspace.run(&[SEQUENCER, A, B, C, SEQUENCER]);
 }
 
 #[test]
 fn new_epoch_repeats_no_accepted_write() {
     let keyspace = &mut Keyspace::new();
     keyspace.send(put("a", "1"));
-    keyspace.run(&[A, ROOT]);
+    keyspace.run(&[A, SEQUENCER]);
     keyspace.send(put("aa", "2"));
     keyspace.send(Request::RoleAdd(pb::AuthRoleAddRequest { name: "new".into() }));
-    keyspace.run(&[A, ROOT]);
+    keyspace.run(&[A, SEQUENCER]);
     while keyspace.learn() {}
     keyspace.evaluate(A);
     keyspace.settle();
-    assert_eq!((keyspace.void_writes, &*list(keyspace)), (1, "a=1@2 aa=2@3"));
+    assert_eq!((keyspace.aborted_writes, &*list(keyspace)), (1, "a=1@2 aa=2@3"));
 }
 
 #[test]
 fn former_leader_ignores_decision() {
     let keyspace = &mut Keyspace::new();
     let mut former = replica(A, &Limits::default());
-    former.data_range_mut().unwrap().set_root(Some(keyspace.local_root.state().reader()));
+    former.data_range_mut().unwrap().set_sequencer(Some(keyspace.local_sequencer.state().reader()));
     let _ = ["lost", "lost too"].map(|value| keyspace.send(put("a", value)));
     keyspace.evaluate(A);
     let (term, lost) = keyspace.ranges[A].log[4].clone();
     keyspace.fail_over(A);
     keyspace.ranges[A].waiting.clear();
     keyspace.send(put("a", "new"));
-    keyspace.run(&[A, A, ROOT]);
+    keyspace.run(&[A, A, SEQUENCER]);
     while keyspace.learn() {}
-    assert_eq!(RangeRow::of(&keyspace.local_root.view(), RangeId(1)).unwrap().decided.index, 4);
+    assert_eq!(
+        RangeRow::of(&keyspace.local_sequencer.view(), RangeId(1)).unwrap().decided.index,
+        4
+    );
     // Even a replica that took its entry for committed would find no decision.
     let (writes, id) = (former.data_range_mut().unwrap(), WriteId { term, index: 4 });
     writes.commit(id, &lost).unwrap();
@@ -142,7 +145,7 @@ fn former_leader_ignores_decision() {
 fn txn_reads_revision_of_other_range() {
     let (keyspace, requests) = (&mut Keyspace::new(), [put("z", "1"), put_and_read(2)]);
     keyspace.send(requests[0].clone());
-    keyspace.run(&[C, ROOT]);
+    keyspace.run(&[C, SEQUENCER]);
     keyspace.send(requests[1].clone());
     keyspace.run(&[A]);
     assert_as_unsplit(keyspace, &requests);
@@ -152,7 +155,7 @@ fn txn_reads_revision_of_other_range() {
 fn an_old_revision_contains_decided_writes() {
     let (keyspace, requests) = (&mut Keyspace::new(), [put("a", "1"), put_and_read(2)]);
     keyspace.send(requests[0].clone());
-    keyspace.run(&[A, ROOT]);
+    keyspace.run(&[A, SEQUENCER]);
     while keyspace.learn() {}
     keyspace.send(requests[1].clone());
     assert_as_unsplit(keyspace, &requests);
@@ -163,7 +166,7 @@ fn a_write_cannot_read_a_compacted_revision() {
     let keyspace = &mut Keyspace::new();
     keyspace.request(put("z", "1")).unwrap();
     keyspace.send(Request::Compact(pb::CompactionRequest { revision: 2, physical: false }));
-    keyspace.run(&[ROOT]);
+    keyspace.run(&[SEQUENCER]);
     assert_eq!(keyspace.request(put_and_read(1)), Err(Error::Compacted));
     assert_eq!([A, C].map(|at| keyspace.ranges[at].machine.view().compacted().0), [0, 2]);
 }
@@ -183,7 +186,7 @@ fn no_provisional_revision_escapes() {
     for is_first_applied in [false, true] {
         let keyspace = &mut Keyspace::new();
         keyspace.send(requests[0].clone());
-        keyspace.run(&[A, ROOT]);
+        keyspace.run(&[A, SEQUENCER]);
         keyspace.send(requests[1].clone());
         keyspace.evaluate(A);
         while is_first_applied && (keyspace.learn() || keyspace.apply(A)) {}
@@ -194,24 +197,24 @@ fn no_provisional_revision_escapes() {
 }
 
 #[test]
-fn grant_then_put_voids_nothing_else() {
+fn grant_then_put_aborts_nothing_else() {
     let keyspace = &mut Keyspace::new();
     keyspace.send(grant());
-    keyspace.run(&[ROOT]);
+    keyspace.run(&[SEQUENCER]);
     let [early, _] = [leased("a"), put("aa", "")].map(|request| keyspace.send(request));
     keyspace.finish(early).unwrap();
-    assert_eq!((keyspace.void_writes, &*list(keyspace)), (1, "a=@3 aa=@2"));
+    assert_eq!((keyspace.aborted_writes, &*list(keyspace)), (1, "a=@3 aa=@2"));
 }
 
 #[test]
-fn no_write_builds_on_a_void_one() {
+fn no_write_builds_on_an_aborted_one() {
     let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 });
     let (keyspace, requests) =
         (&mut Keyspace::new(), [grant(), revoke, leased("a"), put("a", "1"), put("a", "2")]);
     keyspace.request(grant()).unwrap();
     (1..3).for_each(|at| _ = keyspace.send(requests[at].clone()));
-    keyspace.run(&[A, ROOT]);
-    // The root has made the first put void. The second sees it before the leader knows that, and the third afterwards.
+    keyspace.run(&[A, SEQUENCER]);
+    // The sequencer has aborted the first put. The second sees it before the leader knows that, and the third afterwards.
     keyspace.send(requests[3].clone());
     keyspace.evaluate(A);
     while keyspace.learn() || keyspace.apply(A) {}
@@ -227,21 +230,21 @@ fn no_write_builds_on_a_void_one() {
 }
 
 #[test]
-fn failed_part_changes_nothing() {
+fn failed_intent_changes_nothing() {
     let keyspace = &mut Keyspace::new();
     let keeps = op(Op::RequestPut(pb::PutRequest { ignore_value: true, ..support::put("a", "") }));
     assert_eq!(
         keyspace.request(Request::Txn(then(vec![put_op("z", "1"), keeps]))),
         Err(Error::KeyNotFound)
     );
-    assert_eq!((&*list(keyspace), keyspace.local_root.view().revision().0), ("", 1));
+    assert_eq!((&*list(keyspace), keyspace.local_sequencer.view().revision().0), ("", 1));
 }
 
 #[test]
-fn parts_in_opposite_order() {
+fn intents_in_opposite_order() {
     let keyspace = &mut Keyspace::new();
     let both = ["1", "2"].map(|value| keyspace.send(put_both(value)));
-    send_parts(keyspace);
+    send_intents(keyspace);
     keyspace.ranges[C].waiting.swap(0, 1);
     assert!(both.iter().all(|&number| keyspace.finish(number).is_ok()));
     assert!(["a=1@3 z=1@3", "a=2@3 z=2@3"].contains(&&*list(keyspace)));
@@ -254,14 +257,14 @@ fn hot_compare_needs_two_attempts() {
     let txn =
         keyspace.send(Request::Txn(pb::TxnRequest { compare, ..then(vec![put_op("z", "")]) }));
     for round in 0..30 {
-        keyspace.run(&[ROOT]);
+        keyspace.run(&[SEQUENCER]);
         // The other client's write arrives directly after each step.
         keyspace.send(put("a", ["1", "0"][round % 2]));
         keyspace.run(&[A, C]);
         while keyspace.learn() || keyspace.apply(A) || keyspace.apply(C) {}
     }
     assert!(matches!(keyspace.answers[txn], Some(Ok(_))));
-    assert_eq!(keyspace.parts_sent, 4);
+    assert_eq!(keyspace.intents_sent, 4);
 }
 
 #[test]
@@ -269,28 +272,28 @@ fn long_delete_completes() {
     let keyspace = &mut Keyspace::new();
     keyspace.request(put_both("1")).unwrap();
     let delete = keyspace.send(Request::DeleteRange(support::del("a", "\0")));
-    send_parts(keyspace);
+    send_intents(keyspace);
     keyspace.evaluate(C);
     while keyspace.now < Duration::from_secs(5) {
         keyspace.now += PATIENCE / 3;
         keyspace.tick(C);
-        keyspace.settle_only(&[ROOT, A, B]);
+        keyspace.settle_only(&[SEQUENCER, A, B]);
     }
     assert!(keyspace.answers[delete].is_none());
     keyspace.finish(delete).unwrap();
-    assert_eq!((keyspace.void_writes, &*list(keyspace)), (0, ""));
+    assert_eq!((keyspace.aborted_writes, &*list(keyspace)), (0, ""));
 }
 
 #[test]
 fn a_silent_range_holds_up_others_only_once() {
     let keyspace = &mut Keyspace::new();
     let txn = keyspace.send(put_both("1"));
-    send_parts(keyspace);
+    send_intents(keyspace);
     for waits in [PATIENCE, Duration::ZERO] {
         let other = keyspace.send(put("aa", ""));
         keyspace.run(&[A]);
         keyspace.now += waits;
-        keyspace.settle_only(&[ROOT, A, B]);
+        keyspace.settle_only(&[SEQUENCER, A, B]);
         assert!(matches!(keyspace.answers[other], Some(Ok(_))));
     }
     keyspace.finish(txn).unwrap();
@@ -298,31 +301,31 @@ fn a_silent_range_holds_up_others_only_once() {
 }
 
 #[test]
-fn root_failover_applies_once() {
+fn sequencer_failover_applies_once() {
     for survives in [true, false] {
         let keyspace = &mut Keyspace::new();
         let txn = keyspace.send(put_both("1"));
-        send_parts(keyspace);
+        send_intents(keyspace);
         keyspace.run(&[A, C]);
         keyspace.decide();
-        survives.then(|| keyspace.commit(ROOT));
-        keyspace.fail_over(ROOT);
+        survives.then(|| keyspace.commit(SEQUENCER));
+        keyspace.fail_over(SEQUENCER);
         keyspace.finish(txn).unwrap();
         assert_eq!(list(keyspace), "a=1@2 z=1@2");
     }
 }
 
 #[test]
-fn a_part_for_an_earlier_leader_is_void() {
+fn an_intent_for_an_earlier_leader_is_aborted() {
     let keyspace = &mut Keyspace::new();
     keyspace.send(put_both("old"));
-    send_parts(keyspace);
+    send_intents(keyspace);
     let late = keyspace.ranges[A].waiting.pop_front().unwrap();
-    keyspace.fail_over(ROOT);
-    keyspace.run(&[ROOT]);
+    keyspace.fail_over(SEQUENCER);
+    keyspace.run(&[SEQUENCER]);
     keyspace.ranges.iter_mut().for_each(|range| range.waiting.clear());
     let txn = keyspace.send(put_both("new"));
-    send_parts(keyspace);
+    send_intents(keyspace);
     let own = std::mem::replace(&mut keyspace.ranges[A].waiting[0], late);
     keyspace.settle();
     keyspace.ranges[A].waiting.push_back(own);
@@ -345,12 +348,12 @@ fn expired_lease_stays_expired() {
     keyspace.lease_time = Duration::from_secs(6);
     keyspace.expire();
     let late = keyspace.send(keep_alive());
-    keyspace.settle_only(&[ROOT, A, B]);
+    keyspace.settle_only(&[SEQUENCER, A, B]);
     assert!(keyspace.answers[late].is_none(), "a new leader would renew the lease");
     assert!(is_over(keyspace.finish(late)));
-    keyspace.fail_over(ROOT);
+    keyspace.fail_over(SEQUENCER);
     assert!(is_over(keyspace.request(keep_alive())));
-    assert_eq!((&*list(keyspace), keyspace.local_root.view().revision().0), ("", 4));
+    assert_eq!((&*list(keyspace), keyspace.local_sequencer.view().revision().0), ("", 4));
 }
 
 #[test]
@@ -358,7 +361,7 @@ fn a_keep_alive_in_time_stops_an_expiry() {
     let keyspace = &mut with_lease();
     keyspace.lease_time = Duration::from_secs(6);
     keyspace.expire();
-    let renewed = keyspace.ranges[ROOT].machine.evaluate_received(
+    let renewed = keyspace.ranges[SEQUENCER].machine.evaluate_received(
         keyspace.lease_time,
         Duration::from_secs(4),
         keep_alive().into(),
@@ -374,7 +377,7 @@ fn a_revocation_includes_a_range_that_has_just_attached_a_key() {
     let revoke = keyspace.send(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
     keyspace.send(leased("c"));
     keyspace.finish(revoke).unwrap();
-    assert_eq!((&*list(keyspace), keyspace.local_root.view().revision().0), ("", 5));
+    assert_eq!((&*list(keyspace), keyspace.local_sequencer.view().revision().0), ("", 5));
 }
 
 #[test]
@@ -390,12 +393,15 @@ fn changes_keep_their_positions() {
 }
 
 #[test]
-fn note_beyond_apply_window() {
+fn resolution_beyond_apply_window() {
     let limits = Limits { write_batch_bytes_max: 64 << 20, ..Limits::default() };
     let (keyspace, value) = (&mut Keyspace::with(&limits), "v".repeat(1 << 20));
     (0..33).for_each(|_| _ = keyspace.send(put("a", &value)));
     keyspace.settle();
-    assert_eq!(RangeRow::of(&keyspace.local_root.view(), RangeId(1)).unwrap().unnoted.last(), None);
+    assert_eq!(
+        RangeRow::of(&keyspace.local_sequencer.view(), RangeId(1)).unwrap().unrecorded.last(),
+        None
+    );
     assert_eq!(keyspace.ranges[A].log.len(), 3 + 33 + 1);
     keyspace.assert_catches_up(A, replica(A, &limits));
 }
@@ -470,7 +476,7 @@ fn a_write_in_flight_loses_its_permission() {
     let keyspace = &mut with_alice();
     keyspace
         .send(by("root", Request::RoleDelete(pb::AuthRoleDeleteRequest { role: "alice".into() })));
-    keyspace.run(&[ROOT]);
+    keyspace.run(&[SEQUENCER]);
     assert_eq!(keyspace.request(by("alice", put("a", ""))), Err(Error::PermissionDenied));
 }
 
@@ -501,7 +507,7 @@ fn each_range_checks_the_keys_of_a_lease() {
         keyspace.request(by("alice", request)).unwrap();
     }
     keyspace.send(by("root", leased("z")));
-    keyspace.run(&[C, ROOT]);
+    keyspace.run(&[C, SEQUENCER]);
     for request in requests {
         assert_eq!(keyspace.request(by("alice", request)), Err(Error::PermissionDenied));
     }
@@ -514,21 +520,21 @@ fn transactions_that_wait_for_a_silent_range_leave_room_for_others() {
     keyspace.request(by("alice", leased("a"))).unwrap();
     let finish = |keyspace: &mut Keyspace, command| {
         let number = keyspace.send(command);
-        keyspace.settle_only(&[ROOT, A, B]);
+        keyspace.settle_only(&[SEQUENCER, A, B]);
         keyspace.answers[number].clone().expect("it does not wait for C").map(drop)
     };
     let flood = |keyspace: &mut Keyspace| {
         for _ in 0..Limits::default().max_proposals_in_flight / 2 {
             keyspace.send(by("root", put_both("")));
         }
-        keyspace.settle_only(&[ROOT, A, B]);
+        keyspace.settle_only(&[SEQUENCER, A, B]);
     };
     let healthy = by("root", Request::Txn(then(vec![put_op("a", ""), put_op("c", "")])));
     flood(keyspace);
     assert_eq!(finish(keyspace, healthy.clone()), Err(Error::TooManyRequests));
     assert_eq!(finish(keyspace, by("alice", keep_alive())), Ok(()));
     keyspace.now += 4 * PATIENCE;
-    keyspace.settle_only(&[ROOT, A, B]);
+    keyspace.settle_only(&[SEQUENCER, A, B]);
     flood(keyspace);
     assert_eq!(finish(keyspace, healthy), Ok(()));
 }
@@ -548,16 +554,16 @@ fn the_copies_of_operations_for_further_ranges_are_limited() {
 }
 
 #[test]
-fn a_recovered_root_ends_an_epoch_again() {
+fn a_recovered_sequencer_ends_an_epoch_again() {
     let mut keyspace = Keyspace::new();
     keyspace.request(grant()).unwrap();
     let write = keyspace.send(leased("z"));
     keyspace.evaluate(C);
     keyspace.send(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
-    keyspace.settle_only(&[ROOT]);
+    keyspace.settle_only(&[SEQUENCER]);
     keyspace.finish(write).unwrap_err();
-    assert_eq!(keyspace.void_writes, 1);
+    assert_eq!(keyspace.aborted_writes, 1);
 
-    keyspace.recover_root();
+    keyspace.recover_sequencer();
     keyspace.request(put("z", "1")).unwrap();
 }

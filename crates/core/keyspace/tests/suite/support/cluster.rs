@@ -46,7 +46,7 @@ pub struct Counts {
     pub retracted: usize,
     pub lost: usize,
     pub compacted: usize,
-    pub checkpoints: usize,
+    pub flushes: usize,
     pub collections: usize,
     pub restarts: usize,
 }
@@ -134,22 +134,22 @@ impl Cluster {
         self.log.push((term, write_batch));
     }
 
-    /// One member writes a checkpoint and removes obsolete rows.
-    fn checkpoint_and_collect(&mut self, random: &mut Random) {
+    /// One member flushes its memtable and removes obsolete rows.
+    fn flush_and_collect(&mut self, random: &mut Random) {
         let member = random.below(3);
         let state = self.all().nth(member).unwrap().state_mut();
-        let (mut checkpoints, mut collections) = (0, 0);
+        let (mut flushes, mut collections) = (0, 0);
         if let Some(job) = state.freeze() {
             let done = job.run().unwrap();
             drop(state.finish(done));
-            checkpoints += 1;
+            flushes += 1;
         }
         while let Some(job) = state.collect() {
             let done = job.run().unwrap();
             drop(state.finish(done));
             collections += 1;
         }
-        self.counts.checkpoints += checkpoints;
+        self.counts.flushes += flushes;
         self.counts.collections += collections;
     }
 
@@ -215,7 +215,7 @@ impl Cluster {
                 self.lose_leadership();
             }
             if random.one_in(20) {
-                self.checkpoint_and_collect(&mut random);
+                self.flush_and_collect(&mut random);
             }
             if profile.failures && random.one_in(50) {
                 self.restart(&mut random);

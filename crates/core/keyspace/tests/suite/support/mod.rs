@@ -190,7 +190,7 @@ impl Leader {
         let Some(long) = due.long else { return count };
         assert_eq!(count, 0, "a long-running revocation is returned alone");
         match self.outcome(Evaluated::Long(long)) {
-            Err(Error::Unsafe(_no_room)) => 0,
+            Err(Error::Unsafe(_no_free_space)) => 0,
             outcome => outcome.map(|_| 1).unwrap(),
         }
     }

@@ -1,6 +1,6 @@
 //! Finds the data ranges that hold up the watches of this node (R6).
 //!
-//! A watch hub repeats a failed query for as long as it has watchers of the range. So a range holds up watches from the first
+//! A watch hub retries a failed query for as long as it has watchers of the range. So a range holds up watches from the first
 //! query for events that it leaves unanswered, until it answers one or none has been asked for a while.
 
 use std::collections::BTreeMap;

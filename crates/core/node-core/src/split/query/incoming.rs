@@ -21,7 +21,7 @@ const RUNNING_MAX: usize = 32;
 
 #[derive(Default)]
 struct Waiting {
-    /// With the times of their arrival.
+    /// The waiting queries, each with its time of arrival and its sender.
     queries: Vec<(Duration, NodeId, RangeQuery)>,
     bytes: usize,
 }
@@ -62,7 +62,7 @@ impl IncomingQueries {
         has_room
     }
 
-    /// Returns the queries that need not wait any longer. `view` is `None` for a replica that has ended or sleeps.
+    /// Returns the queries that need not wait any longer. `view` is `None` for a replica that has ended or hibernates.
     pub(super) fn release(
         &mut self,
         now: Duration,
@@ -91,7 +91,7 @@ impl IncomingQueries {
         self.running.contains_key(&(from, id))
     }
 
-    /// Notes that a worker thread receives a query. Returns false if its keyspace has too many.
+    /// Records that a worker thread receives a query. Returns false if its keyspace has too many.
     pub(super) fn begin(
         &mut self,
         now: Duration,

@@ -78,7 +78,7 @@ impl<E: Engine> Shard<E> {
         let replicas = |range| match &self.query_routes.get(&catalog, range)?.placement {
             Some(placement) => Ok(self.shared.replicas_to_ask(placement)),
             None if catalog.was_deleted(range)? => Err(Error::KeyspaceNotFound),
-            // The local root can know a new range before the local catalog does. The query then tries again.
+            // The local sequencer can know a new range before the local catalog does. The query then tries again.
             None => Ok(Vec::new()),
         };
         for (node, asked) in self.outgoing_queries.poll(now, replicas) {
@@ -136,14 +136,14 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// The state of the local replica of a range, if it is awake, and neither blank nor damaged.
+    /// The state of the local replica of a range, if it is awake, and neither uninitialized nor corrupt.
     #[must_use]
     pub fn sound_view(&self, range: RangeId) -> Option<View> {
         if self.erasures.is_running(range) {
             return None;
         }
         let group = self.groups.get(range)?;
-        (!group.is_damaged && group.machine.applied().index > 0).then(|| group.machine.view())
+        (!group.is_corrupt && group.machine.applied().index > 0).then(|| group.machine.view())
     }
 
     /// Whether the catalog wants the clients of this node to use a local replica of a range, in any shard.
@@ -175,7 +175,7 @@ impl<E: Engine> Shard<E> {
             self.shared.output.queried.insert(range);
         }
         match view {
-            // A blank replica is about to inherit its keys.
+            // An uninitialized replica is about to inherit its keys.
             None if self.is_inheriting(range) => self.postpone_query(now, from, asked),
             None => self.reply_to_query(now, from, id, Reply::Refused),
             Some(view) if !asked.query.is_answerable_in(&view) => {
@@ -194,10 +194,10 @@ impl<E: Engine> Shard<E> {
     /// Keeps a query until its replica has caught up, or refuses it.
     fn postpone_query(&mut self, now: Duration, from: NodeId, asked: RangeQuery) {
         let id = asked.id;
-        // A data range applies a write only when its root has the decision.
-        if let Some(root) = self.groups.get(asked.range).map(|group| group.first_range()) {
+        // A data range applies a write only when its sequencer has the decision.
+        if let Some(sequencer) = self.groups.get(asked.range).map(|group| group.first_range()) {
             self.subscribe(now, asked.range);
-            self.shared.writes.await_root(root, self.shared.config.node);
+            self.shared.writes.await_sequencer(sequencer, self.shared.config.node);
         }
         if !self.incoming_queries.hold(now, from, asked) {
             self.reply_to_query(now, from, id, Reply::Refused);
@@ -258,7 +258,7 @@ impl<E: Engine> ShardState<E> {
         let mut replicas: Vec<_> = states
             .into_iter()
             .flat_map(|state| placement.with(state))
-            .filter(|one| !one.is_damaged && !one.is_isolated)
+            .filter(|one| !one.is_corrupt && !one.is_quarantined)
             .collect();
         replicas.sort_by_key(|replica| {
             let id = NodeId(replica.node);

@@ -1,11 +1,11 @@
 //! Decides which replica receives a query of this node, and when (R2).
 //!
-//! Queries change nothing, so they are simply repeated until any replica answers. For example, node a has no replica of a range:
+//! Queries change nothing, so they are simply retried until any replica answers. For example, node a has no replica of a range:
 //!
 //! 1. It asks b, the nearest replica. That one lags, and stays silent.
 //! 2. After [`QueryTimeouts::silence`] it asks c. The answer is not small, so c replies [`Reply::Large`].
 //! 3. The query waits for a free place among the large queries to c, and is sent again.
-//! 4. A worker thread of c reads. Meanwhile c repeats [`Reply::Working`], so that a does not give up.
+//! 4. A worker thread of c reads. Meanwhile c resends [`Reply::Working`], so that a does not give up.
 //!
 //! The two [`Window`]s for each node limit the bytes that are on their way, and the work that waits there. One keyspace gets at
 //! most half of a window.
@@ -34,7 +34,7 @@ pub(super) const PENDING_BYTES: usize = 512;
 /// A query fails after this many timeouts, even if a replica still works on it.
 const WORK_TIMEOUTS: u32 = 16;
 
-/// A large query waits this many times longer for a replica, and longer with each repeat. Its answer may be on a slow link, which
+/// A large query waits this many times longer for a replica, and longer with each retry. Its answer may be on a slow link, which
 /// copies of it would block.
 const LARGE_SILENCES: u32 = 4;
 
@@ -172,7 +172,7 @@ impl OutgoingQueries {
         }
     }
 
-    /// Adds a query with a new id. `keyspace` is the root of its range.
+    /// Adds a query with a new id. `keyspace` is the sequencer of its range.
     pub(super) fn add(
         &mut self,
         now: Duration,
@@ -215,7 +215,7 @@ impl OutgoingQueries {
         Some(self.pending.get(&id)?.asked.range)
     }
 
-    /// Processes a reply. An answer is also welcome from a replica that was given up.
+    /// Processes a reply. An answer also counts if it comes from a replica for which the query no longer waits.
     pub(super) fn replied(&mut self, now: Duration, from: NodeId, id: u64, reply: Reply) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         let QueryTimeouts { silence, timeout } = self.timeouts;
@@ -234,7 +234,7 @@ impl OutgoingQueries {
             }
             Reply::Working => {
                 pending.fails_at = (now + timeout).min(pending.began + WORK_TIMEOUTS * timeout);
-                // A replica whose disk hangs works for ever.
+                // A replica whose disk hangs would reply `Working` for ever.
                 if since.is_some_and(|since| now < since + timeout / 2) {
                     let due = pending.due.max(now + LARGE_SILENCES * silence);
                     self.set_due(id, due);

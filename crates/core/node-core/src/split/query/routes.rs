@@ -29,7 +29,7 @@ impl Route {
     fn read(catalog: &View, range: RangeId) -> Result<Self, Error> {
         Ok(match catalog.descriptor(range)? {
             Some(descriptor) => Self {
-                first_range: descriptor.root().unwrap_or(range),
+                first_range: descriptor.sequencer().unwrap_or(range),
                 address: Address::of_descriptor(&descriptor),
                 placement: Some(descriptor.placement),
             },

@@ -1,7 +1,7 @@
 //! Passes the writes of clients and the subrequests of coordinators to the router, and sends its calls.
 //!
-//! The shard of a root can route any write. But it would then limit the whole keyspace, so a frontend sends a write to the shard of
-//! its data range. That shard *redirects* to the root whatever it cannot complete. The shard of the root never redirects.
+//! The shard of a sequencer can route any write. But it would then limit the whole keyspace, so a frontend sends a write to the shard of
+//! its data range. That shard *redirects* to the sequencer whatever it cannot complete. The shard of the sequencer never redirects.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use mvcc::View;
 use mvcc::engine::Engine;
 use placement::ReplicaState;
 
-use super::news::Followed;
 use super::router::{Call, CallId};
+use super::sequencer_update::Followed;
 use super::{Recipient, Writes};
 use crate::peers::forwarder::{Destination, Forward};
 use crate::peers::subscriptions::Waiter;
@@ -23,26 +23,26 @@ use crate::range::{ShardState, Turn};
 use crate::split::SplitMessage;
 use crate::{Address, Fatal, Origin, Shard, Token};
 
-/// The request of a client that has had no effect, and continues in the shard of its root.
+/// The request of a client that has had no effect, and continues in the shard of its sequencer.
 #[derive(Debug)]
 pub struct Redirect {
-    root: RangeRef,
+    sequencer: RangeRef,
     command: Command,
-    /// Whether it goes to the root's leader, although its own keys are in one range.
+    /// Whether it goes to the sequencer's leader, although its own keys are in one range.
     needs_coordinator: bool,
 }
 
 impl Followed {
-    /// The data range for a write, unless the root may have to refuse it.
+    /// The data range for a write, unless the sequencer may have to refuse it.
     fn range_for(
         &self,
         now: Duration,
         node: &NodeView,
-        root: RangeRef,
+        sequencer: RangeRef,
         request: &Request,
     ) -> Option<RangeId> {
         let replica = self.replica?;
-        if replica.is_stopped || replica.is_damaged || root.is_older_than(replica.generation) {
+        if replica.is_stopped || replica.is_corrupt || sequencer.is_older_than(replica.generation) {
             return None;
         }
         let state = self.state.as_ref()?;
@@ -58,8 +58,14 @@ impl Followed {
 
 impl Writes {
     /// Tells the router the leader of a data range. It keeps only the ranges of known layouts, with which it forgets them again.
-    pub(in crate::split) fn suggest_leader(&mut self, root: RangeId, range: RangeId, node: NodeId) {
-        if self.root_state(root).is_some_and(|state| state.layout.range(range).is_some()) {
+    pub(in crate::split) fn suggest_leader(
+        &mut self,
+        sequencer: RangeId,
+        range: RangeId,
+        node: NodeId,
+    ) {
+        if self.sequencer_state(sequencer).is_some_and(|state| state.layout.range(range).is_some())
+        {
             self.router.suggest(range, node);
         }
     }
@@ -71,27 +77,33 @@ impl<E: Engine> Shard<E> {
         &mut self,
         now: Duration,
         keyspace: KeyspaceId,
-        root: RangeRef,
+        sequencer: RangeRef,
         token: Token,
         command: Command,
     ) -> Result<(), Fatal> {
-        let followed = self.shared.writes.follow(now, root.id, keyspace);
+        let followed = self.shared.writes.follow(now, sequencer.id, keyspace);
         if let Some(early) = &mut followed.early_writes {
-            early.push((root, token, command));
+            early.push((sequencer, token, command));
             return Ok(());
         }
-        let Some(range) = followed.range_for(now, &self.shared.node, root, &command.request) else {
-            return self.redirect(now, token, Redirect { root, command, needs_coordinator: false });
+        let Some(range) = followed.range_for(now, &self.shared.node, sequencer, &command.request)
+        else {
+            return self.redirect(
+                now,
+                token,
+                Redirect { sequencer, command, needs_coordinator: false },
+            );
         };
         // The response will wait for the decision (R3).
-        self.shared.writes.await_root(root.id, self.shared.config.node);
-        let call = Call { client: Recipient::Client(token), root: root.id, range, command };
+        self.shared.writes.await_sequencer(sequencer.id, self.shared.config.node);
+        let call =
+            Call { client: Recipient::Client(token), sequencer: sequencer.id, range, command };
         self.shared.begin_call(now, keyspace, call);
         Ok(())
     }
 
     fn redirect(&mut self, now: Duration, token: Token, redirect: Redirect) -> Result<(), Fatal> {
-        let shard = self.shared.writes.roots[&redirect.root.id].shard;
+        let shard = self.shared.writes.sequencers[&redirect.sequencer.id].shard;
         if shard == self.shared.shard {
             return self.redirected(now, token, redirect);
         }
@@ -105,29 +117,29 @@ impl<E: Engine> Shard<E> {
         token: Token,
         redirect: Redirect,
     ) -> Result<(), Fatal> {
-        let Redirect { root, command, needs_coordinator } = redirect;
+        let Redirect { sequencer, command, needs_coordinator } = redirect;
         let origin = Origin::Local(token);
         if !needs_coordinator {
-            return self.request(now, root, origin, command);
+            return self.request(now, sequencer, origin, command);
         }
-        match self.admit(now, root, origin)? {
+        match self.admit(now, sequencer, origin)? {
             Ok(mut turn) => turn.request(now, origin, command),
-            Err(error) => self.shared.answer(root.id, 0, origin, Err(error)),
+            Err(error) => self.shared.answer(sequencer.id, 0, origin, Err(error)),
         }
         Ok(())
     }
 
     /// Passes the answers of data ranges through the router, to clients and coordinators.
     pub(super) fn take_answers(&mut self, now: Duration) -> Result<(), Fatal> {
-        let Writes { router, roots, .. } = &mut self.shared.writes;
-        for root in router.take_roots_to_check() {
-            match roots.get(&root) {
+        let Writes { router, sequencers, .. } = &mut self.shared.writes;
+        for sequencer in router.take_sequencers_to_check() {
+            match sequencers.get(&sequencer) {
                 Some(Followed { replica: Some(replica), state: Some(state), .. })
                     if !replica.is_stopped =>
                 {
-                    router.root_reached(root, state.mirror.view().revision())
+                    router.sequencer_reached(sequencer, state.mirror.view().revision())
                 }
-                _ => router.root_stopped(root),
+                _ => router.sequencer_stopped(sequencer),
             }
         }
         for (call, answer) in router.take_ended() {
@@ -142,15 +154,15 @@ impl<E: Engine> Shard<E> {
         call: Call<Recipient>,
         answer: Result<Response, Error>,
     ) -> Result<(), Fatal> {
-        let Call { client, root, command, .. } = call;
+        let Call { client, sequencer, command, .. } = call;
         let token = match client {
             Recipient::Client(token) => token,
             Recipient::Coordinator(id) => {
-                if let Some(group) = self.groups.get_mut(root)
-                    && let Some(replica) = group.range_role.root_mut()
+                if let Some(group) = self.groups.get_mut(sequencer)
+                    && let Some(replica) = group.range_role.sequencer_mut()
                 {
                     replica.coordinator.answered(now, id, answer);
-                    self.shared.writes.due_roots.insert(root);
+                    self.shared.writes.due_sequencers.insert(sequencer);
                 }
                 return Ok(());
             }
@@ -158,24 +170,26 @@ impl<E: Engine> Shard<E> {
         let needs_coordinator = match answer {
             // Other ranges have keys of its lease.
             Err(Error::NeedsCoordinator) => true,
-            // The local root has a new layout, in which the request begins again.
+            // The local sequencer has a new layout, in which the request begins again.
             Err(Error::RangeChanged) => false,
             answer => {
-                self.shared.answer(root, 0, Origin::Local(token), answer);
+                self.shared.answer(sequencer, 0, Origin::Local(token), answer);
                 return Ok(());
             }
         };
         self.redirect(
             now,
             token,
-            Redirect { root: RangeRef::current(root), command, needs_coordinator },
+            Redirect { sequencer: RangeRef::current(sequencer), command, needs_coordinator },
         )
     }
 
-    /// Why a call that has had no effect must not be sent: its keys have another range now, or its root has ended.
-    fn outdated(&self, Call { root, range, command, .. }: &Call<Recipient>) -> Option<Error> {
-        let Some(layout) = self.shared.writes.root_state(*root).map(|state| &state.layout) else {
-            return Some(self.absent(*root, Origin::None));
+    /// Why a call that has had no effect must not be sent: its keys have another range now, or its sequencer has ended.
+    fn outdated(&self, Call { sequencer, range, command, .. }: &Call<Recipient>) -> Option<Error> {
+        let Some(layout) =
+            self.shared.writes.sequencer_state(*sequencer).map(|state| &state.layout)
+        else {
+            return Some(self.absent(*sequencer, Origin::None));
         };
         layout
             .range(*range)
@@ -206,25 +220,33 @@ impl<E: Engine> Shard<E> {
         let catalog = self.catalog();
         let ShardState { writes, store, config, contacts, forwarder, node: view, .. } =
             &mut self.shared;
-        let Call { root, range, .. } = *writes.router.call(call);
+        let Call { sequencer, range, .. } = *writes.router.call(call);
         let address = Address::of_data_range(range);
-        let Followed { keyspace, replica, .. } = writes.roots[&root];
-        let has_commit_wait = replica.is_some_and(|root| root.has_commit_wait);
-        let at = |peer| Destination { peer, range, root: Some(root), address, has_commit_wait };
+        let Followed { keyspace, replica, .. } = writes.sequencers[&sequencer];
+        let has_commit_wait = replica.is_some_and(|sequencer| sequencer.has_commit_wait);
+        let at = |peer| Destination {
+            peer,
+            range,
+            sequencer: Some(sequencer),
+            address,
+            has_commit_wait,
+        };
         let leader =
             store.replica(range).and_then(|replica| replica.node_of(replica.raft().leader()?));
         let silent = writes.router.silent_node(range);
         // Most calls go to a known leader, so the iterator reads the catalog only when it gets that far.
         let replicas = std::iter::once_with(|| placed_on(&catalog, range, silent)).flatten();
-        // A stuck shard refuses nothing, so without a local replica the router would not learn of its successor.
-        let is_stuck = |node| {
-            [address, Address::of(keyspace)].iter().any(|one| view.nodes.is_stuck_for(node, one.0))
+        // A stalled shard refuses nothing, so without a local replica the router would not learn of its successor.
+        let is_stalled = |node| {
+            [address, Address::of(keyspace)]
+                .iter()
+                .any(|one| view.nodes.is_stalled_for(node, one.0))
         };
         let is_usable = |node| {
             if node == config.node {
                 return !writes.exchange.is_silent(writes.shards.at(address));
             }
-            !(contacts.is_unreachable(node) || view.links.is_cut_off(node) || is_stuck(node))
+            !(contacts.is_unreachable(node) || view.links.is_cut_off(node) || is_stalled(node))
         };
         let has_room = |peer, command: &Command| forwarder.has_room(at(peer), &command.request);
         writes
@@ -264,7 +286,7 @@ impl<E: Engine> ShardState<E> {
         keyspace: KeyspaceId,
         call: Call<Recipient>,
     ) {
-        self.writes.follow(now, call.root, keyspace);
+        self.writes.follow(now, call.sequencer, keyspace);
         self.writes.router.begin(
             now,
             call,
@@ -274,7 +296,7 @@ impl<E: Engine> ShardState<E> {
 }
 
 impl<E: Engine> Turn<'_, E> {
-    /// Takes the request of a local client if this is a root, and one data range can execute it. Otherwise returns it.
+    /// Takes the request of a local client if this is a sequencer, and one data range can execute it. Otherwise returns it.
     pub(crate) fn route_to_data_range(
         &mut self,
         now: Duration,
@@ -294,7 +316,7 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.begin_call(
             now,
             self.group.keyspace_id,
-            Call { client: Recipient::Client(token), root: self.group.range, range, command },
+            Call { client: Recipient::Client(token), sequencer: self.group.range, range, command },
         );
         None
     }
@@ -302,7 +324,7 @@ impl<E: Engine> Turn<'_, E> {
 
 /// The nodes of a range, beginning with its planned leader, or after a `silent` node.
 ///
-/// A node whose first shard is stuck cannot report that, and the frames of its other shards make it seem reachable.
+/// A node whose first shard is stalled cannot report that, and the frames of its other shards make it seem reachable.
 fn placed_on(catalog: &View, range: RangeId, silent: Option<NodeId>) -> Vec<NodeId> {
     let Ok(Some(RangeDescriptor { placement, .. })) = catalog.descriptor(range) else {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Drives a replica of a data range: its leader reports writes to the root, and notes the decisions.
+//! Drives a replica of a data range: its leader reports writes to the sequencer, and records the decisions.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use mvcc::engine::Engine;
 use raft::multi::Hosted as _;
 use raft::{LogIndex, LogPosition, Payload, RoleKind, Term};
 
-use super::news::{LocalRoot, RootLeader};
 use super::patience;
+use super::sequencer_update::{LocalSequencer, SequencerLeader};
 use crate::Fatal;
 use crate::range::table::state_error;
 use crate::range::{Group, Turn};
@@ -23,34 +23,34 @@ const STUCK_AFTER_TIMEOUTS: u32 = 2;
 
 /// What the core keeps for a replica of a data range.
 pub(crate) struct DataReplica {
-    pub(crate) root: RangeId,
+    pub(crate) sequencer: RangeId,
     /// When the leader sends its next regular report. `None` while it has nothing to say.
     pub(crate) report_at: Option<Duration>,
     /// The term in which this leader has last reported, and the receiver.
-    reported_for: Option<(Term, RootLeader)>,
-    /// Whether requests wait for a change of the range or its root.
+    reported_for: Option<(Term, SequencerLeader)>,
+    /// Whether requests wait for a change of the range or its sequencer.
     pub(crate) has_waiting: bool,
-    /// An index at which the root had forgotten a decision whose note is lost.
+    /// An index at which the sequencer had forgotten a decision whose resolution record is lost.
     forgotten_at: Option<LogIndex>,
-    /// The term and index of the entry that makes such writes void. The leader serves when it has applied it.
-    pub(crate) voiding: Option<(Term, LogIndex)>,
+    /// The term and index of the entry that aborts such writes. The leader serves when it has applied it.
+    pub(crate) aborting: Option<(Term, LogIndex)>,
 }
 
 impl DataReplica {
-    pub(super) fn new(root: RangeId) -> Self {
+    pub(super) fn new(sequencer: RangeId) -> Self {
         Self {
-            root,
+            sequencer,
             report_at: None,
             reported_for: None,
             has_waiting: false,
             forgotten_at: None,
-            voiding: None,
+            aborting: None,
         }
     }
 }
 
 impl<E: Engine> Group<E> {
-    /// Whether the leader of a data range needs regular reports.
+    /// Whether the leader of a data range must send regular reports.
     fn has_to_report(&self, facts: LeaderFacts) -> bool {
         self.busy.is_some() || self.machine.is_unsettled(facts)
     }
@@ -62,7 +62,7 @@ impl<E: Engine> Group<E> {
 
 impl<E: Engine> Turn<'_, E> {
     /// Whether the leader of a data range must evaluate this request later.
-    pub(crate) fn waits_for_root(&mut self, now: Duration, request: &Request) -> bool {
+    pub(crate) fn waits_for_sequencer(&mut self, now: Duration, request: &Request) -> bool {
         let waits = self.group.waits_for_span(request);
         if !self.group.is_data_range() {
             return waits;
@@ -84,12 +84,12 @@ impl<E: Engine> Turn<'_, E> {
         now >= proposed_at + STUCK_AFTER_TIMEOUTS * config.replica.election_timeout
     }
 
-    /// Applies the writes that the root has decided. On the leader, continues the waiting requests, and returns the reports
-    /// for the root's leader.
+    /// Applies the writes that the sequencer has decided. On the leader, continues the waiting requests, and returns the reports
+    /// for the sequencer's leader.
     pub(super) fn advance_data(
         &mut self,
         now: Duration,
-        root: Option<LocalRoot>,
+        sequencer: Option<LocalSequencer>,
     ) -> Result<Vec<Report>, Fatal> {
         // 1. Each replica applies the decided writes. Requests may have waited for that (W1).
         self.continue_applying(now)?;
@@ -101,7 +101,7 @@ impl<E: Engine> Turn<'_, E> {
         if self.group.role != RoleKind::Leader {
             return Ok(Vec::new());
         }
-        // With the writes in flight, the root knows the new size as soon as it has decided them.
+        // With the writes in flight, the sequencer knows the new size as soon as it has decided them.
         let size_bytes =
             self.group.size_bytes().map_err(state_error)? + self.group.machine.in_flight_bytes();
         let facts = LeaderFacts {
@@ -110,16 +110,18 @@ impl<E: Engine> Turn<'_, E> {
             is_unclear: self.group.check.is_unclear,
         };
 
-        // 2. At regular times, the leader notes the decisions that no write has carried (W7), and reports its state (W8, T4).
+        // 2. At regular times, the leader records the decisions that no write has carried (W7), and reports its state (W8, T4).
         let mut reports = Vec::new();
         let is_due = report_at.is_some_and(|at| at <= now);
         if is_due {
-            self.propose_note(now)?;
+            self.propose_resolution(now)?;
             reports.extend(self.regular_report(now, facts));
         }
 
         // 3. It reports each committed write at once, and all undecided ones again when either side has a new leadership.
-        let receiver = root.and_then(|root| root.leader).map(|leader| (self.group.term, leader));
+        let receiver = sequencer
+            .and_then(|sequencer| sequencer.leader)
+            .map(|leader| (self.group.term, leader));
         let is_new_receiver = self.group.data_mut().reported_for != receiver;
         self.group.data_mut().reported_for = receiver;
         let view = self.group.machine.view();
@@ -132,7 +134,7 @@ impl<E: Engine> Turn<'_, E> {
             }
         }
 
-        // 4. The timer runs only while there is something to report, so that an idle range can sleep.
+        // 4. The timer runs only while there is something to report, so that an idle range can hibernate.
         if report_at.is_some() && !is_due {
             self.group.data_mut().report_at = report_at;
         } else if self.group.has_to_report(facts) {
@@ -142,7 +144,7 @@ impl<E: Engine> Turn<'_, E> {
         Ok(reports)
     }
 
-    /// The root decides only committed writes (W8). So a follower need not wait for the commit notice of its leader.
+    /// The sequencer decides only committed writes (W8). So a follower need not wait for the commit notice of its leader.
     fn commit_decided(&mut self, now: Duration) {
         let Some(writes) = self.group.machine.data_range() else { return };
         let WriteId { term, index } = writes.last_decided();
@@ -152,13 +154,13 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    fn propose_note(&mut self, now: Duration) -> Result<(), Fatal> {
+    fn propose_resolution(&mut self, now: Duration) -> Result<(), Fatal> {
         let compaction_delay = self.shared.config.replica.election_timeout;
         if self.group.may_propose()
-            && let Some(note) =
-                self.group.machine.note(now, compaction_delay).map_err(state_error)?
+            && let Some(resolution) =
+                self.group.machine.resolution(now, compaction_delay).map_err(state_error)?
         {
-            self.propose(now, vec![Payload::Data(note)], None);
+            self.propose(now, vec![Payload::Data(resolution)], None);
         }
         Ok(())
     }
@@ -172,26 +174,27 @@ impl<E: Engine> Turn<'_, E> {
         if self.is_stuck(now) { None } else { report }
     }
 
-    /// After a recovery, makes the writes void whose decisions are lost. Returns whether this waits for a checkpoint of the
-    /// root. Without one, a restart would replay the root's log, find the decisions, and apply the writes after all.
-    pub(super) fn void_lost_writes(&mut self, now: Duration, root: LocalRoot) -> bool {
+    /// After a recovery, aborts the writes whose decisions are lost. Returns whether this waits for a memtable flush of the
+    /// sequencer. Without one, a restart would replay the sequencer's log, find the decisions, and apply the writes after all.
+    pub(super) fn abort_lost_writes(&mut self, now: Duration, sequencer: LocalSequencer) -> bool {
         let term = self.group.term;
-        let has_proposed = self.group.data_mut().voiding.is_some_and(|(of, _)| of == term);
-        let note = match self.group.machine.data_range() {
+        let has_proposed = self.group.data_mut().aborting.is_some_and(|(of, _)| of == term);
+        let resolution = match self.group.machine.data_range() {
             Some(writes) if self.group.role == RoleKind::Leader && !has_proposed => {
-                writes.void_lost_writes(term.0)
+                writes.abort_lost_writes(term.0)
             }
             _ => None,
         };
-        let Some(note) = note else {
+        let Some(resolution) = resolution else {
             self.group.data_mut().forgotten_at = None;
             return false;
         };
-        if root.durable < *self.group.data_mut().forgotten_at.get_or_insert(root.applied) {
+        if sequencer.durable < *self.group.data_mut().forgotten_at.get_or_insert(sequencer.applied)
+        {
             return true;
         }
-        if let Ok(proposed) = self.raft_mut().propose(now, vec![Payload::Data(note)]) {
-            self.group.data_mut().voiding = Some((term, proposed.first_index));
+        if let Ok(proposed) = self.raft_mut().propose(now, vec![Payload::Data(resolution)]) {
+            self.group.data_mut().aborting = Some((term, proposed.first_index));
         }
         false
     }

@@ -1,25 +1,25 @@
 //! Writes to split keyspaces. The protocol is in [`keyspace::split`]; this module connects its parts with the ranges of a node.
 //!
 //! ```text
-//!     client --> root on this node --one range--> router --> leader of the data range --report--> leader of the root
-//!                     |                             ^                                                    |
-//!                     `--several--> coordinator ----'          each replica applies <-- its local root <-'
+//!     client --> sequencer on this node --one range--> router --> leader of the data range --report--> leader of the sequencer
+//!                     |                                  ^                                                    |
+//!                     `--several--> coordinator ---------'     each replica applies <-- its local sequencer <-'
 //! ```
 //!
 //! | part | work |
 //! |---|---|
 //! | `calls`, `router` | take the writes of clients, and find the leader of their data range |
-//! | `news` | shows a root to the shards with its data ranges |
-//! | `data` | applies decided writes; on the leader, sends reports and proposes notes |
-//! | `root` | on the leader, proposes decisions and coordinates transactions |
+//! | `sequencer_update` | shows a sequencer to the shards with its data ranges |
+//! | `data` | applies decided writes; on the leader, sends reports and proposes resolution records |
+//! | `sequencer` | on the leader, proposes decisions and coordinates transactions |
 //!
-//! A root and its data ranges never call each other, because they can be in different shards. They exchange [`SplitMessage`]s.
+//! A sequencer and its data ranges never call each other, because they can be in different shards. They exchange [`SplitMessage`]s.
 
 mod calls;
 mod data;
-mod news;
-mod root;
 mod router;
+mod sequencer;
+mod sequencer_update;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,11 +34,11 @@ use prost::Message as _;
 
 pub use self::calls::Redirect;
 pub(crate) use self::data::DataReplica;
-pub(crate) use self::news::RootNews;
-use self::news::{Audiences, Followed};
-pub(crate) use self::root::RootReplica;
 pub(crate) use self::router::CallId;
 use self::router::{Call, Router};
+pub(crate) use self::sequencer::SequencerReplica;
+pub(crate) use self::sequencer_update::SequencerUpdate;
+use self::sequencer_update::{Audiences, Followed};
 use super::{RangeRole, SplitMessage};
 use crate::peers::subscriptions::Waiter;
 use crate::range::table::state_error;
@@ -77,16 +77,16 @@ pub(crate) struct Writes {
     pub(crate) router: Router<Recipient>,
     pub(crate) exchange: Exchange<SplitMessage>,
     pub(crate) audiences: Audiences,
-    /// The roots that this shard follows.
-    roots: BTreeMap<RangeId, Followed>,
+    /// The sequencers that this shard follows.
+    sequencers: BTreeMap<RangeId, Followed>,
     /// Their old views, for another thread to free.
     retired: Vec<View>,
-    /// The ranges of split keyspaces that are awake, each after its root.
+    /// The ranges of split keyspaces that are awake, each after its sequencer.
     awake: BTreeSet<(RangeId, RangeId)>,
-    /// The data ranges and the roots that had an event.
+    /// The data ranges and the sequencers that had an event.
     due_data: BTreeSet<RangeId>,
-    due_roots: BTreeSet<RangeId>,
-    /// By root.
+    due_sequencers: BTreeSet<RangeId>,
+    /// By sequencer.
     pub(crate) shares: BTreeMap<RangeId, TurnUsage>,
 }
 
@@ -99,31 +99,31 @@ impl Writes {
             exchange: Exchange::new(shard, config.settings.shards, config.replica.election_timeout),
             audiences: Audiences::default(),
             retired: Vec::new(),
-            roots: BTreeMap::new(),
+            sequencers: BTreeMap::new(),
             awake: BTreeSet::new(),
             due_data: BTreeSet::new(),
-            due_roots: BTreeSet::new(),
+            due_sequencers: BTreeSet::new(),
             shares: BTreeMap::new(),
         }
     }
 
     pub(crate) fn has_work(&self) -> bool {
         self.exchange.has_arrived()
-            || !(self.due_data.is_empty() && self.due_roots.is_empty())
+            || !(self.due_data.is_empty() && self.due_sequencers.is_empty())
             || self.router.has_work()
             || self.must_free_views()
     }
 
-    /// A view pins files of all ranges, so it cannot wait for the next write.
+    /// Whether old views wait to be freed. A view pins files of all ranges, so freeing it cannot wait for the next write.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn must_free_views(&self) -> bool {
-        // broken KeepsViewOfIdleRoot: return false;
+        // broken KeepsViewOfIdleSequencer: return false;
         !self.retired.is_empty()
     }
 
     #[cfg(test)]
     pub(crate) fn has_views(&self) -> bool {
-        !(self.retired.is_empty() && self.roots.is_empty())
+        !(self.retired.is_empty() && self.sequencers.is_empty())
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
@@ -133,53 +133,53 @@ impl Writes {
         self.router.next_deadline().into_iter().chain(self.exchange.next_deadline()).min()
     }
 
-    fn data_ranges_of(&self, root: RangeId) -> impl Iterator<Item = RangeId> {
-        let all = self.awake.range((root, RangeId(0))..=(root, RangeId(u64::MAX)));
-        all.map(|&(_, range)| range).filter(move |&range| range != root)
+    fn data_ranges_of(&self, sequencer: RangeId) -> impl Iterator<Item = RangeId> {
+        let all = self.awake.range((sequencer, RangeId(0))..=(sequencer, RangeId(u64::MAX)));
+        all.map(|&(_, range)| range).filter(move |&range| range != sequencer)
     }
 
-    /// Whether the protocol needs nothing more from a range, so that it may sleep.
+    /// Whether the protocol needs nothing more from a range, so that it may hibernate.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn is_settled<E: Engine>(&self, group: &Group<E>) -> bool {
         let is_settled = match &group.range_role {
             RangeRole::Whole => true,
-            RangeRole::Root(root) => !root.is_unsettled,
-            // The root keeps a decision until the range reports its note (W8).
+            RangeRole::Sequencer(sequencer) => !sequencer.is_unsettled,
+            // The sequencer keeps a decision until the range reports its resolution record (W8).
             RangeRole::Data(data) => {
                 data.report_at.is_none()
-                    && group.machine.data_range().is_none_or(DataRange::is_noted)
+                    && group.machine.data_range().is_none_or(DataRange::is_recorded)
             }
         };
-        // broken FollowedRootSleeps: return is_settled;
+        // broken FollowedSequencerHibernates: return is_settled;
         is_settled && !self.audiences.contains(group.range)
     }
 }
 
 impl<E: Engine> Shard<E> {
-    /// Connects a state that was just opened or installed with the other ranges of its keyspace. A data range has a `root`.
+    /// Connects a state that was just opened or installed with the other ranges of its keyspace. A data range has a `sequencer`.
     pub(crate) fn connect_range(
         &mut self,
         now: Duration,
         range: RangeId,
-        root: Option<RangeId>,
+        sequencer: Option<RangeId>,
     ) -> Result<(), Fatal> {
         let group = self.groups.get_mut(range).expect("the range is awake");
         group.machine.read_role().map_err(state_error)?;
-        if let Some(root) = root {
+        if let Some(sequencer) = sequencer {
             // A snapshot replaces the state, but the replica keeps its role.
             if !group.is_data_range() {
-                group.range_role = RangeRole::Data(Box::new(DataReplica::new(root)));
+                group.range_role = RangeRole::Data(Box::new(DataReplica::new(sequencer)));
             }
-            self.shared.writes.awake.insert((root, range));
-            self.shared.writes.follow(now, root, group.keyspace_id);
-            self.show_root(root, range);
+            self.shared.writes.awake.insert((sequencer, range));
+            self.shared.writes.follow(now, sequencer, group.keyspace_id);
+            self.show_sequencer(sequencer, range);
         } else if group.machine.layout().is_some() {
-            match group.range_role.root_mut() {
+            match group.range_role.sequencer_mut() {
                 // The snapshot may contain a compaction.
-                Some(root) => root.is_unsettled = true,
+                Some(sequencer) => sequencer.is_unsettled = true,
                 None => {
                     group.range_role =
-                        RangeRole::Root(Box::new(RootReplica::new(&self.shared.config)))
+                        RangeRole::Sequencer(Box::new(SequencerReplica::new(&self.shared.config)))
                 }
             }
             self.shared.writes.awake.insert((range, range));
@@ -200,22 +200,28 @@ impl<E: Engine> Shard<E> {
         if !self.shared.writes.has_work() {
             return Ok(());
         }
-        // Each step produces the input of the next one. So a report reaches a local root in the turn in which its write is committed.
+        // Each step produces the input of the next one. So a report reaches a local sequencer in the turn in which its write is committed.
         //
         // 1. Data ranges apply decided writes, answer them, and report new ones.
         self.deliver_split_messages(now)?;
         while let Some(range) = self.shared.writes.due_data.pop_first() {
             self.advance_data(now, range)?;
         }
-        // 2. Their reports reach the roots, and their answers reach clients and coordinators.
+        // 2. Their reports reach the sequencers, and their answers reach clients and coordinators.
         self.deliver_split_messages(now)?;
         self.take_answers(now)?;
-        // 3. Roots decide, and their coordinators begin the next rounds.
-        while let Some(root) = self.shared.writes.due_roots.pop_first() {
-            for (id, command) in self.complete_turn(now, root, |turn| turn.advance_root(now))? {
-                let call =
-                    Call { client: Recipient::Coordinator(id), root, range: id.range, command };
-                self.shared.begin_call(now, self.groups[root].keyspace_id, call);
+        // 3. Sequencers decide, and their coordinators begin the next rounds.
+        while let Some(sequencer) = self.shared.writes.due_sequencers.pop_first() {
+            for (id, command) in
+                self.complete_turn(now, sequencer, |turn| turn.advance_sequencer(now))?
+            {
+                let call = Call {
+                    client: Recipient::Coordinator(id),
+                    sequencer,
+                    range: id.range,
+                    command,
+                };
+                self.shared.begin_call(now, self.groups[sequencer].keyspace_id, call);
             }
         }
         // 4. The router sends the new calls, and those that a node has refused. It needs the latest layouts.
@@ -247,31 +253,33 @@ impl<E: Engine> Shard<E> {
     }
 
     fn advance_data(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
-        let Some(root) = self.groups.get(range).map(Group::first_range) else { return Ok(()) };
+        let Some(sequencer) = self.groups.get(range).map(Group::first_range) else { return Ok(()) };
         let own = self.shared.config.node;
-        let local = self.shared.writes.roots[&root].replica;
-        let (reports, needs_checkpoint) = self.complete_turn(now, range, |turn| {
+        let local = self.shared.writes.sequencers[&sequencer].replica;
+        let (reports, needs_memtable_flush) = self.complete_turn(now, range, |turn| {
             let reports = turn.advance_data(now, local)?;
-            let needs_checkpoint = match local {
-                Some(local) => turn.void_lost_writes(now, local),
+            let needs_memtable_flush = match local {
+                Some(local) => turn.abort_lost_writes(now, local),
                 None => false,
             };
-            Ok((reports, needs_checkpoint))
+            Ok((reports, needs_memtable_flush))
         })?;
         let waits = |group: &Group<E>| group.range_role.data().is_some_and(|data| data.has_waiting);
         if self.groups.get(range).is_some_and(waits) {
-            self.shared.writes.await_root(root, own);
+            self.shared.writes.await_sequencer(sequencer, own);
         }
-        if needs_checkpoint {
-            self.shared.writes.tell_root(root, SplitMessage::Checkpoint(root));
+        if needs_memtable_flush {
+            self.shared.writes.tell_sequencer(sequencer, SplitMessage::MemtableFlush(sequencer));
         }
-        // Without a leader the reports are lost. The range repeats them for the next one.
+        // Without a leader the reports are lost. The range resends them for the next one.
         let Some(leader) = local.and_then(|local| Some(local.leader?.node)) else { return Ok(()) };
         for report in reports {
             if leader == own {
-                self.shared.writes.tell_root(root, SplitMessage::Report(root, own, report));
+                self.shared
+                    .writes
+                    .tell_sequencer(sequencer, SplitMessage::Report(sequencer, own, report));
             } else {
-                let report = pb::WriteReport { root: root.0, report };
+                let report = pb::WriteReport { sequencer: sequencer.0, report };
                 let address = Address::of(self.groups[range].keyspace_id);
                 self.shared
                     .frames
@@ -290,21 +298,21 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    /// Takes the report of a data range, if this node leads its root.
+    /// Takes the report of a data range, if this node leads its sequencer.
     pub(super) fn receive_report(
         &mut self,
         now: Duration,
-        root: RangeId,
+        sequencer: RangeId,
         from: NodeId,
         report: Report,
     ) -> Result<(), Fatal> {
-        self.wake(now, root)?;
-        let Some(Group { range_role, machine, .. }) = self.groups.get_mut(root) else {
+        self.wake(now, sequencer)?;
+        let Some(Group { range_role, machine, .. }) = self.groups.get_mut(sequencer) else {
             return Ok(());
         };
         let Some(layout) = machine.layout() else { return Ok(()) };
-        let Some(RootReplica { reports: Some(reports), reporters, coordinator, .. }) =
-            range_role.root_mut()
+        let Some(SequencerReplica { reports: Some(reports), reporters, coordinator, .. }) =
+            range_role.sequencer_mut()
         else {
             return Ok(());
         };
@@ -316,40 +324,44 @@ impl<E: Engine> Shard<E> {
             self.shared.outbox.hurry(from);
         }
         reports.receive(now, report, coordinator);
-        self.shared.writes.due_roots.insert(root);
+        self.shared.writes.due_sequencers.insert(sequencer);
         Ok(())
     }
 
-    /// Lets leaders report new sizes, and follow compactions. The core calls this regularly.
+    /// Lets leaders report new sizes, and apply the compactions of their sequencers. The core calls this regularly.
     pub(crate) fn settle_writes(&mut self, now: Duration) -> Result<(), Fatal> {
-        for (root, range) in self.shared.writes.awake.clone() {
-            if range == root {
-                self.wake_uncompacted(root)?;
+        for (sequencer, range) in self.shared.writes.awake.clone() {
+            if range == sequencer {
+                self.wake_uncompacted(sequencer)?;
             } else if self.ranges.led.contains(&range) {
                 self.shared.writes.due_data.insert(range);
-                self.yield_if_stuck(now, range, self.shared.writes.roots[&root].shard)?;
+                self.yield_if_stalled(now, range, self.shared.writes.sequencers[&sequencer].shard)?;
             }
         }
-        for range in self.shared.resizing.applying.clone() {
-            if let Some(heir) = self.heir_of(range) {
-                self.yield_if_stuck(now, range, self.shared.writes.shards.of_data_range(heir))?;
+        for range in self.shared.split_merge.applying.clone() {
+            if let Some(right_hand) = self.right_hand_of(range) {
+                self.yield_if_stalled(
+                    now,
+                    range,
+                    self.shared.writes.shards.of_data_range(right_hand),
+                )?;
             }
         }
         self.shared
             .writes
-            .unfollow_idle(now.saturating_sub(self.shared.config.settings.range_sleep_after));
+            .unfollow_idle(now.saturating_sub(self.shared.config.settings.range_hibernate_after));
         Ok(())
     }
 
     /// Transfers the leadership of a range that needs a silent shard. It could serve no write, but its followers still hear from it.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn yield_if_stuck(
+    fn yield_if_stalled(
         &mut self,
         now: Duration,
         range: RangeId,
         needed: ShardId,
     ) -> Result<(), Fatal> {
-        // broken LeadsBesideStuckRoot: return Ok(());
+        // broken LeadsBesideStalledSequencer: return Ok(());
         self.shared.writes.exchange.watch(needed);
         if self.shared.writes.exchange.is_silent(needed)
             && let Some(mut turn) = self.turn(range).filter(|turn| turn.group.transfers.is_empty())
@@ -361,14 +373,15 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Wakes the data ranges that this node leads, and that have not followed the compaction of their root.
-    fn wake_uncompacted(&mut self, root: RangeId) -> Result<(), Fatal> {
-        let group = self.groups.get_mut(root).expect("the root is awake");
-        if group.range_role.root().is_none_or(|root| !root.is_unsettled) {
+    /// Wakes the data ranges that this node leads, and that have not applied the compaction of their sequencer.
+    fn wake_uncompacted(&mut self, sequencer: RangeId) -> Result<(), Fatal> {
+        let group = self.groups.get_mut(sequencer).expect("the sequencer is awake");
+        if group.range_role.sequencer().is_none_or(|sequencer| !sequencer.is_unsettled) {
             return Ok(());
         }
         let ranges = group.uncompacted().map_err(state_error)?;
-        group.range_role.root_mut().expect("this is a root").is_unsettled = !ranges.is_empty();
+        group.range_role.sequencer_mut().expect("this is a sequencer").is_unsettled =
+            !ranges.is_empty();
         let Writes { exchange, shards, .. } = &mut self.shared.writes;
         for range in ranges {
             exchange.offer(shards.of_data_range(range), SplitMessage::Uncompacted(range));
@@ -386,29 +399,34 @@ impl<E: Engine> Shard<E> {
         Ok(found)
     }
 
-    /// One problem for each keyspace whose data ranges hold up `what`. There is none if the root has no leader, which stops
+    /// One problem for each keyspace whose data ranges hold up `what`. There is none if the sequencer has no leader, which stops
     /// all its ranges, or for a range that was lost.
     fn describe_stalled(&self, ranges: Vec<RangeId>, what: &str) -> Result<Vec<Problem>, Fatal> {
-        let has_leader = |root| match self.shared.store.replica(root) {
+        let has_leader = |sequencer| match self.shared.store.replica(sequencer) {
             Some(own) => own.raft().leader().is_some(),
-            None => {
-                self.shared.writes.roots.get(&root).and_then(|root| root.replica?.leader).is_some()
-            }
+            None => self
+                .shared
+                .writes
+                .sequencers
+                .get(&sequencer)
+                .and_then(|sequencer| sequencer.replica?.leader)
+                .is_some(),
         };
         let catalog = self.catalog();
-        let mut by_root = BTreeMap::<_, Vec<_>>::new();
+        let mut by_sequencer = BTreeMap::<_, Vec<_>>::new();
         for range in ranges {
             if let Some(range) = catalog.descriptor(range).map_err(state_error)?
-                && let Some(root) = range.root().filter(|&root| has_leader(root))
+                && let Some(sequencer) =
+                    range.sequencer().filter(|&sequencer| has_leader(sequencer))
                 && !range.placement.is_lost(&self.shared.node.nodes.all)
             {
-                by_root.entry(root).or_default().push(range);
+                by_sequencer.entry(sequencer).or_default().push(range);
             }
         }
         let bound = |key: &Bytes| if key.is_empty() { String::new() } else { mvcc::shown_key(key) };
         let mut found = Vec::new();
-        for (root, ranges) in by_root {
-            let Some(Placed { keyspace, .. }) = self.placed(root)? else { continue };
+        for (sequencer, ranges) in by_sequencer {
+            let Some(Placed { keyspace, .. }) = self.placed(sequencer)? else { continue };
             let name = &keyspace.name;
             let first = &ranges[0];
             let id = first.id().0;
@@ -436,8 +454,8 @@ impl<E: Engine> ShardState<E> {
     pub(crate) fn mark_split(&mut self, group: &Group<E>) {
         if group.is_data_range() {
             self.writes.due_data.insert(group.range);
-        } else if group.is_root() {
-            self.writes.due_roots.insert(group.range);
+        } else if group.is_sequencer() {
+            self.writes.due_sequencers.insert(group.range);
         }
         self.announce(group);
     }

@@ -2,7 +2,7 @@
 //!
 //! For example, node d receives a put for a range on a, b and c. The router tries a, which has answered last time. Node a no
 //! longer leads and refuses, so the router tries b, which answers with revision 41. The router keeps the response until the
-//! root on d has reached 41, so that the headers of d never go back (R3). If all nodes refuse, it pauses and begins again.
+//! sequencer on d has reached 41, so that the headers of d never go back (R3). If all nodes refuse, it pauses and begins again.
 //!
 //! INVARIANT: The router sends a write again only with a [proof](crate::peers::forwarder) that it has had no effect (W9).
 
@@ -37,7 +37,7 @@ impl CallId {
 /// A request for a data range. `C` identifies its client.
 pub(super) struct Call<C> {
     pub(super) client: C,
-    pub(super) root: RangeId,
+    pub(super) sequencer: RangeId,
     pub(super) range: RangeId,
     pub(super) command: Command,
 }
@@ -60,7 +60,7 @@ enum Place {
     Unsent,
     /// A peer has it, or the replica on this node. A peer may be limited to a term.
     Node(NodeId, Option<Term>),
-    /// The response waits until the root has this revision.
+    /// The response waits until the sequencer has this revision.
     Answered(Revision, Box<Response>),
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Router<C> {
     counts: BTreeMap<RangeId, usize>,
     timers: BTreeSet<(Duration, CallId)>,
 
-    /// The answered calls, by root and revision.
+    /// The answered calls, by sequencer and revision.
     answered: BTreeSet<(RangeId, Revision, CallId)>,
     /// The node that has last answered for each range.
     leaders: BTreeMap<RangeId, NodeId>,
@@ -82,7 +82,7 @@ pub(crate) struct Router<C> {
     /// The ranges whose last call was late, and when that was last seen.
     stalled: BTreeMap<RangeId, Duration>,
     unsent: Vec<CallId>,
-    roots_to_check: BTreeSet<RangeId>,
+    sequencers_to_check: BTreeSet<RangeId>,
     ended: Vec<(Call<C>, Result<Response, Error>)>,
 }
 
@@ -101,7 +101,7 @@ impl<C> Router<C> {
             silent: BTreeMap::new(),
             stalled: BTreeMap::new(),
             unsent: Vec::new(),
-            roots_to_check: BTreeSet::new(),
+            sequencers_to_check: BTreeSet::new(),
             ended: Vec::new(),
         }
     }
@@ -111,13 +111,13 @@ impl<C> Router<C> {
         std::mem::take(&mut self.unsent)
     }
 
-    /// The roots whose [revision](Self::root_reached) the router needs, even if it has not changed.
-    pub(super) fn take_roots_to_check(&mut self) -> BTreeSet<RangeId> {
-        std::mem::take(&mut self.roots_to_check)
+    /// The sequencers whose [revision](Self::sequencer_reached) the router needs, even if it has not changed.
+    pub(super) fn take_sequencers_to_check(&mut self) -> BTreeSet<RangeId> {
+        std::mem::take(&mut self.sequencers_to_check)
     }
 
-    pub(super) fn check_root(&mut self, root: RangeId) {
-        self.roots_to_check.insert(root);
+    pub(super) fn check_sequencer(&mut self, sequencer: RangeId) {
+        self.sequencers_to_check.insert(sequencer);
     }
 
     /// The calls that have ended, with their answers. Each call ends once.
@@ -199,7 +199,7 @@ impl<C> Router<C> {
         (pending.call.command.clone(), pending.began + self.timeout)
     }
 
-    /// A call is in another shard of this node, which would never answer if it became stuck.
+    /// Sets a timeout for a call that is in another shard of this node. That shard would never answer if it stalled.
     pub(super) fn limit_wait(&mut self, now: Duration, id: CallId, own: NodeId) {
         self.set_place(id, Place::Node(own, None), Some(now + self.timeout));
     }
@@ -216,7 +216,7 @@ impl<C> Router<C> {
         pending.timer = timer;
         let before = std::mem::replace(&mut pending.place, place);
         if let Place::Answered(revision, _) = before {
-            self.answered.remove(&(pending.call.root, revision, id));
+            self.answered.remove(&(pending.call.sequencer, revision, id));
         }
         before
     }
@@ -236,7 +236,7 @@ impl<C> Router<C> {
         match outcome {
             Outcome::Answered(answer, _) => self.answered(now, id, answer),
             Outcome::Unknown(error) => self.answered(now, id, Err(error)),
-            Outcome::MayRepeat => self.try_next_node(now, id),
+            Outcome::MayRetry => self.try_next_node(now, id),
         }
     }
 
@@ -263,7 +263,7 @@ impl<C> Router<C> {
         // Another shard may answer after the timeout.
         let Some(pending) = self.calls.get(&id) else { return };
         let Place::Node(node, _) = pending.place else { unreachable!("W9: a node answers once") };
-        let Call { root, range, .. } = pending.call;
+        let Call { sequencer, range, .. } = pending.call;
         // Only a leader gives a definite answer.
         if answer.as_ref().is_err_and(|error| error.effect() == keyspace::Effect::Unknown) {
             self.leaders.remove(&range);
@@ -286,7 +286,7 @@ impl<C> Router<C> {
             Err(error) => self.end(id, Err(error)),
             Ok(mut response) => {
                 let revision = response.header_mut().map_or(0, |header| header.revision);
-                // broken AnswersAheadOfRoot: let revision = 0;
+                // broken AnswersAheadOfSequencer: let revision = 0;
                 let revision = Revision(revision);
                 self.stalled.remove(&range);
                 self.silent.remove(&range);
@@ -295,8 +295,8 @@ impl<C> Router<C> {
                     Place::Answered(revision, Box::new(response)),
                     Some(now + self.timeout),
                 );
-                self.answered.insert((root, revision, id));
-                self.check_root(root);
+                self.answered.insert((sequencer, revision, id));
+                self.check_sequencer(sequencer);
             }
         }
     }
@@ -316,34 +316,34 @@ impl<C> Router<C> {
         self.leaders.insert(range, leader);
     }
 
-    /// Removes the roots from a set that have calls.
-    pub(super) fn remove_busy_roots(&self, roots: &mut BTreeSet<RangeId>) {
+    /// Removes each sequencer that has calls from the set.
+    pub(super) fn remove_busy_sequencers(&self, sequencers: &mut BTreeSet<RangeId>) {
         let ended = self.ended.iter().map(|(call, _)| call);
         for call in self.calls.values().map(|pending| &pending.call).chain(ended) {
-            roots.remove(&call.root);
+            sequencers.remove(&call.sequencer);
         }
     }
 
-    /// Ends the calls whose responses have waited for this revision of a root.
-    pub(super) fn root_reached(&mut self, root: RangeId, reached: Revision) {
-        let ready = (root, Revision(i64::MIN), CallId(0))..=(root, reached, self.last_id);
+    /// Ends the calls whose responses have waited for this revision of a sequencer.
+    pub(super) fn sequencer_reached(&mut self, sequencer: RangeId, reached: Revision) {
+        let ready = (sequencer, Revision(i64::MIN), CallId(0))..=(sequencer, reached, self.last_id);
         while let Some(&(.., id)) = self.answered.range(ready.clone()).next() {
             let Place::Answered(revision, response) = self.set_place(id, Place::Unsent, None)
             else {
                 unreachable!("the index has only answered calls")
             };
-            assert!(revision <= reached, "R3: no response is ahead of the local root");
+            assert!(revision <= reached, "R3: no response is ahead of the local sequencer");
             self.end(id, Ok(*response));
         }
     }
 
-    /// Ends the answered calls of a root that receives no more entries. Their clients would wait in vain.
-    pub(super) fn root_stopped(&mut self, root: RangeId) {
-        self.root_reached(root, Revision(i64::MAX));
+    /// Ends the answered calls of a sequencer that receives no more entries. Their clients would wait in vain.
+    pub(super) fn sequencer_stopped(&mut self, sequencer: RangeId) {
+        self.sequencer_reached(sequencer, Revision(i64::MAX));
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.unsent.is_empty() || !self.ended.is_empty() || !self.roots_to_check.is_empty()
+        !self.unsent.is_empty() || !self.ended.is_empty() || !self.sequencers_to_check.is_empty()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -402,7 +402,7 @@ mod tests {
 
     use super::*;
 
-    const ROOT: RangeId = RangeId(3);
+    const SEQUENCER: RangeId = RangeId(3);
     const RANGE: RangeId = RangeId(4);
     const TIMEOUT: Duration = Duration::from_secs(7);
     const NOW: Duration = Duration::ZERO;
@@ -410,7 +410,7 @@ mod tests {
 
     fn begin(router: &mut Router<()>) {
         let command = Request::Put(PutRequest::default()).into();
-        router.begin(NOW, Call { client: (), root: ROOT, range: RANGE, command }, 2);
+        router.begin(NOW, Call { client: (), sequencer: SEQUENCER, range: RANGE, command }, 2);
     }
 
     /// Sends the only unsent call to node 1 or 2.
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_finds_the_leader_and_its_response_waits_for_the_root() {
+    fn a_write_finds_the_leader_and_its_response_waits_for_the_sequencer() {
         let mut router = Router::new(ShardId::FIRST, TIMEOUT);
         begin(&mut router);
         assert_eq!(send(&mut router), Some(1));
@@ -432,9 +432,9 @@ mod tests {
         assert_eq!(send(&mut router), Some(2));
         let header = Some(ResponseHeader { revision: 41, ..ResponseHeader::default() });
         router.answered(NOW, CALL, Ok(Response::Put(PutResponse { header, prev_kv: None })));
-        router.root_reached(ROOT, Revision(40));
+        router.sequencer_reached(SEQUENCER, Revision(40));
         assert!(router.ended.is_empty());
-        router.root_reached(ROOT, Revision(41));
+        router.sequencer_reached(SEQUENCER, Revision(41));
         assert!(router.ended[0].1.is_ok() && router.next_deadline().is_none());
         begin(&mut router);
         assert_eq!(send(&mut router), Some(2));
@@ -443,8 +443,8 @@ mod tests {
     #[test]
     fn every_variant_is_caught() {
         let mut search = broken::Search::new("router");
-        search.variant("AnswersAheadOfRoot", None, [0], |_| {
-            a_write_finds_the_leader_and_its_response_waits_for_the_root();
+        search.variant("AnswersAheadOfSequencer", None, [0], |_| {
+            a_write_finds_the_leader_and_its_response_waits_for_the_sequencer();
             Ok(())
         });
         search.end();
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_in_a_stuck_shard_times_out_and_is_not_sent_again() {
+    fn a_call_in_a_stalled_shard_times_out_and_is_not_sent_again() {
         let mut router = Router::new(ShardId::FIRST, TIMEOUT);
         begin(&mut router);
         send(&mut router);
@@ -483,7 +483,7 @@ mod tests {
         assert_eq!(router.ended.pop().unwrap().1, Err(Error::TooManyRequests));
         assert_eq!(router.stalled(TIMEOUT, TIMEOUT), [RANGE]);
         router.tick(TIMEOUT);
-        router.forward_ended(TIMEOUT, CALL, Outcome::MayRepeat);
+        router.forward_ended(TIMEOUT, CALL, Outcome::MayRetry);
         assert!(
             router.ended.len() == 2
                 && router.ended.iter().all(|(_, end)| *end == Err(Error::Timeout))

@@ -8,7 +8,7 @@ use keyspace::{Error, Limits, RangeStream, Request, Response};
 use mvcc::View;
 use node::Handle;
 
-/// What a read has done so far. It can move to another thread.
+/// The state of a read between two steps. It can be sent to another thread.
 pub(super) enum Cursor {
     /// A request that the first range answers in one step.
     Response(Request),
@@ -21,7 +21,8 @@ pub(super) enum Cursor {
 }
 
 impl Cursor {
-    /// Takes the next step. `view` shows the first range: the only one, or the root. Its monitors also apply to data ranges.
+    /// Executes the next step of the read. `view` shows the first range of the keyspace: its only range, or its sequencer. The monitors of
+    /// that view, which count rows and cancel reads, also apply to the data ranges.
     pub(super) fn advance(
         &mut self,
         node: &Handle,
@@ -42,18 +43,19 @@ impl Cursor {
         };
         match step {
             Err(Error::Canceled) => Ok(ReadStep::Interrupted),
-            // The first split has taken the keys meanwhile.
+            // The first split of the keyspace has moved the keys to a data range meanwhile.
             Err(Error::RangeChanged) => Ok(ReadStep::Outdated),
             step => step,
         }
     }
 
-    /// Whether the client sees the state of the next step. Streams and reads of data ranges choose their state when they begin.
+    /// Whether the response comes from the view of the next step. Streams and reads of data ranges instead fix their revision when they
+    /// begin.
     pub(super) fn shows_newest(&self) -> bool {
         matches!(self, Self::Response(_))
     }
 
-    /// Frees the records so far. Only a read of data ranges keeps any between its steps.
+    /// Frees the records that were read so far. Only a read of data ranges keeps any between its steps.
     pub(super) fn drop_records(&mut self) {
         if let Self::Split(read) = self {
             read.drop_records();
@@ -61,7 +63,7 @@ impl Cursor {
     }
 }
 
-/// After an error the stream is unchanged, so that it can continue in the data ranges.
+/// Reads the next part of a stream. After an error the stream is unchanged, so that it can continue in the data ranges after a split.
 fn next_part(stream: &mut RangeStream, view: &View, keep: Keep<'_>) -> Result<ReadStep, Error> {
     let mut advanced = stream.clone();
     let part = advanced.next_within(view, keep)?.and_then(|part| part.range_response);

@@ -1,8 +1,8 @@
 //! Drives a read within the limits for clients: a list, a stream, a transaction that only reads, a hash or a preview.
 //!
-//! A hundred thousand keys take tens of milliseconds, and encoding them takes as long again. This must not block the other clients
-//! of the frontend thread. So a read has a small allowance there, and then continues in the [pool](crate::pool). It asks other
-//! nodes for the data ranges that have no local replica. Their rows count for the rate limit, too.
+//! Reading a hundred thousand keys takes tens of milliseconds, and encoding them takes as long again. This must not block the other clients
+//! of the frontend thread. So a read may do only a little work on that thread, and then continues in the [pool](crate::pool). It queries
+//! other nodes for the data ranges that have no local replica. Their rows count for the rate limit, too.
 //!
 //! A keyspace with one range is the case in which no step asks another node: see [`cursor`].
 //!
@@ -29,12 +29,13 @@ use crate::failure::Failure;
 use crate::pool::Allowance;
 use crate::read_index::linearizable_view;
 
-/// The rows for deriving a count from an earlier one: up to a thousand commits, and the previous version of each key.
+/// The additional rows that a read may visit to derive its count from a cached one: up to a thousand commits, and the previous version of
+/// each key.
 const KNOWN_COUNT_ROWS: usize = 2000;
 
 /// How a response becomes the result of a call.
 pub(super) struct Finish<T> {
-    /// It also receives the memory that a read has reserved.
+    /// Converts the response. It also receives the meter with the memory that the read has reserved.
     pub(super) convert: fn(Response, Meter) -> Result<T, Failure>,
     /// Whether the conversion after a large read should run in the pool.
     pub(super) takes_long: fn(&Response) -> bool,
@@ -55,7 +56,7 @@ pub(super) struct Reading<'a> {
     kind: ReadKind<'a>,
     /// Checks the permissions in a state of the first range.
     authorize: &'a dyn Fn(&View) -> Result<(), Error>,
-    /// A stream between two parts.
+    /// The cursor of a stream between two parts.
     paused: Option<Cursor>,
     has_used_pool: bool,
     turn: Option<ReadTurn>,
@@ -89,15 +90,19 @@ impl<'a> Reading<'a> {
         };
         let keyspace = &self.context.keyspace;
         let response = with_header(&keyspace.node, response);
-        // A response can be large although its last step was short, for example with the records of other nodes.
+        // Convert a large response in the pool. It can be large even if its last step ran on this thread, for example with records from
+        // other nodes.
         if meter.is_large() && (finish.takes_long)(&response) {
             let work = move || (finish.convert)(response, meter);
-            return Box::pin(keyspace.pools.run(keyspace.party(), work)).await?;
+            return Box::pin(keyspace.pools.run(keyspace.tenant_id(), work)).await?;
         }
         (finish.convert)(response, meter)
     }
 
-    /// Reads up to the next step that has something for the client.
+    /// Runs the read until it has a result for the client: a response, a preview or a part of a stream.
+    ///
+    /// Each step begins on the frontend thread, and moves to the pool if it takes too long. Between two steps, the read may query other
+    /// nodes, restart because the ranges have changed, or restart after waiting for memory.
     async fn drive<T: Send + 'static>(
         &mut self,
         finish: Option<&'static Finish<T>>,
@@ -150,7 +155,7 @@ impl<'a> Reading<'a> {
         let limits = &self.context.keyspace.config.limits;
         let view = node.view();
         let is_whole = !node.is_split(&view);
-        // A root has the users and the leases, so it answers the requests without keys alone.
+        // The sequencer has the users and the leases, so it answers requests without keys on its own.
         match kind {
             ReadKind::Response(request) if is_whole || !request.reads_keys() => {
                 Ok(Cursor::Response(request.clone()))
@@ -164,21 +169,21 @@ impl<'a> Reading<'a> {
                 (self.authorize)(&view)?;
                 RangeStream::begin(&view, request.clone(), limits).map(Cursor::Stream)
             }
-            _ => self.begin_split(|root| {
-                let mut cache = self.context.keyspace.root_cache.borrow_mut();
-                Read::begin(cache.of(root, || node.layout(root))?, kind, limits)
+            _ => self.begin_split(|sequencer| {
+                let mut cache = self.context.keyspace.sequencer_cache.borrow_mut();
+                Read::begin(cache.of(sequencer, || node.layout(sequencer))?, kind, limits)
             }),
         }
     }
 
-    /// Begins a read of data ranges in the newest state of the root. An earlier view may precede the first split.
+    /// Begins a read of data ranges. It takes a new view of the sequencer, because an earlier view may precede the first split.
     fn begin_split(
         &self,
         begin: impl FnOnce(&View) -> Result<Read, Error>,
     ) -> Result<Cursor, Error> {
-        let root = self.context.keyspace.node.view();
-        (self.authorize)(&root)?;
-        let read = begin(&cost::metered(self.context, root))?;
+        let sequencer = self.context.keyspace.node.view();
+        (self.authorize)(&sequencer)?;
+        let read = begin(&cost::metered(self.context, sequencer))?;
         self.context.charge_rate(|| Cost::of_ranges(read.ranges()));
         Ok(Cursor::Split(Box::new(read)))
     }
@@ -187,13 +192,15 @@ impl<'a> Reading<'a> {
     async fn begin_again(&self, outdated: &Cursor) -> Result<Cursor, Failure> {
         let keyspace = &self.context.keyspace;
         let cursor = match outdated {
-            // The local replica has reported the first split itself, so it is new enough.
+            // No read index is needed: the local replica has detected the first split itself, so it has applied that split.
             Cursor::Response(_) | Cursor::Preview(_) => self.begin(self.kind),
             Cursor::Stream(stream) => self.begin(ReadKind::Rest(stream)),
             Cursor::Split(read) => {
                 self.context.enter(Phase::ReadIndex);
                 linearizable_view(keyspace).await?;
-                self.begin_split(|root| read.begin_again(root, self.kind, &keyspace.config.limits))
+                self.begin_split(|sequencer| {
+                    read.begin_again(sequencer, self.kind, &keyspace.config.limits)
+                })
             }
         };
         Ok(cursor?)
@@ -216,7 +223,7 @@ impl<'a> Reading<'a> {
     /// Takes a step on the frontend thread. Returns [`ReadStep::Interrupted`] if the read must continue in the pool.
     fn advance_here(&self, cursor: &mut Cursor, meter: &mut Meter) -> Result<ReadStep, Error> {
         let keyspace = &self.context.keyspace;
-        // This comes first, so that a caller without permission takes no place in the queue of the pool.
+        // Taking the view checks the permissions. Do that first, so that a caller without permission never enters the queue of the pool.
         let mut view = self.view(cursor.shows_newest())?;
         if self.is_large(cursor) {
             return Ok(ReadStep::Interrupted);
@@ -237,7 +244,7 @@ impl<'a> Reading<'a> {
         Ok(step)
     }
 
-    /// Whether the next step is not worth an attempt on the frontend thread.
+    /// Whether the next step is known to be large, so that it goes to the pool without an attempt on the frontend thread.
     fn is_large(&self, cursor: &Cursor) -> bool {
         match cursor {
             Cursor::Stream(_) | Cursor::Response(Request::Hash(_) | Request::HashKv(_)) => true,
@@ -248,8 +255,10 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// The number of rows that a step may visit on the frontend thread. A read of few keys gets more, to derive its count: API servers of
-    /// Kubernetes read one key of many to learn the current revision, and must not wait for large lists.
+    /// Returns the number of rows that a step may visit on the frontend thread.
+    ///
+    /// A read that returns few keys gets extra rows, with which it can derive its count from a cached one. API servers of Kubernetes read
+    /// one key of a large prefix to learn the current revision, and must not wait behind large lists in the pool.
     fn rows_max(&self, cursor: &Cursor, view: &View) -> usize {
         let rows_max = self.context.keyspace.config.inline_range_keys;
         if let ReadKind::Response(Request::Range(range)) = self.kind
@@ -291,7 +300,7 @@ impl<'a> Reading<'a> {
             Ok((cursor, progress))
         };
         self.context.enter(Phase::Read);
-        keyspace.pools.read(keyspace.party(), || Ok(self.view(shows_newest)?), work).await?
+        keyspace.pools.read(keyspace.tenant_id(), || Ok(self.view(shows_newest)?), work).await?
     }
 
     async fn ask(
@@ -315,14 +324,14 @@ impl<'a> Reading<'a> {
         for result in results {
             let rows =
                 result.as_ref().map_or(0, |answer| usize::try_from(answer.rows).unwrap_or(0));
-            // The first row is part of the call.
+            // The base cost of the call covers the first row.
             self.context.charge_rate(|| Cost::of_rows(rows.saturating_sub(1)));
             read.receive(result, &mut |bytes| meter.keep(&self.context.client().account, bytes));
         }
         Ok(())
     }
 
-    /// With a rate limit, a read of unknown cost needs its turn.
+    /// Under a rate limit, waits for the keyspace's permit for reads of unknown cost, if this read needs it.
     async fn wait_for_turn(&mut self) -> Result<(), Failure> {
         let needs_turn = match self.kind {
             ReadKind::Response(_) => !self.is_one_key(),
@@ -342,7 +351,7 @@ pub(super) fn is_get(request: &Request) -> bool {
     matches!(request, Request::Range(get) if get.range_end.is_empty())
 }
 
-/// Whether the number of keys in a range follows from an earlier one.
+/// Whether the number of keys in the requested span can be derived cheaply from a cached count.
 fn has_known_count(view: &View, range: &pb::RangeRequest) -> bool {
     let end = Some(range.range_end.clone()).filter(|end| end[..] != [0]);
     let at = if range.revision > 0 { Revision(range.revision) } else { view.revision() };

@@ -2,8 +2,8 @@
 //!
 //! | file in the data directory | content |
 //! |---|---|
-//! | `applicant` | the id of a node that has never run as a member |
-//! | `founders` | the ids of the first members, which a member tells to applicants |
+//! | `new-id` | the id of a node that has never run as a member |
+//! | `initial-members` | the ids of the first members, which a member tells to joining nodes |
 //! | `joining` | the id of this member, while it [awaits its replicas](crate::Handle::awaits_replicas) |
 //! | `removed` | the id of this member, after the cluster has removed it. The next start moves its data to `removed-ID` |
 
@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catalog::FoundingMember;
-use control::bootstrap::{Answer, Applicant, Cluster, Decision, awaits_replicas};
+use catalog::InitialMember;
+use control::bootstrap::{Answer, Cluster, Decision, JoiningNode, awaits_replicas};
 use storage::{DataDir, DataDirError, Identity};
 use tokio::sync::watch;
 use vfs::{Disk as _, RealDisk};
@@ -28,8 +28,8 @@ use crate::transport::hello::DescribedMember;
 use crate::transport::{self, Links};
 use crate::{Config, NodeSet};
 
-const APPLICANT: &str = "applicant";
-const FOUNDERS: &str = "founders";
+const JOINING_NODE: &str = "new-id";
+const INITIAL_MEMBERS: &str = "initial-members";
 const JOINING: &str = "joining";
 const REMOVED: &str = "removed";
 
@@ -54,28 +54,32 @@ impl Node {
         refuse_etcd(&data)?;
         refuse_ownerless(config, &data)?;
         let (id, cluster) = loop {
-            let id = applicant_id(data.path())?;
+            let id = joining_node_id(data.path())?;
             match decide(config, set, id, &waits).await? {
                 Some(cluster) => break (id, cluster),
-                None => forget_applicant(data.path())?,
+                None => forget_joining_node(data.path())?,
             }
         };
-        let founders = founding_members(set, &cluster, id)?;
-        let what = if founders.is_some() { "founding the cluster" } else { "joining the cluster" };
+        let initial_members = initial_members(set, &cluster, id)?;
+        let what = if initial_members.is_some() {
+            "bootstrapping the cluster"
+        } else {
+            "joining the cluster"
+        };
         tracing::info!(
             member = format_args!("{id:x}"),
             cluster = format_args!("{:x}", cluster.id),
             "{what}"
         );
-        write_ids(data.path(), FOUNDERS, &cluster.founders)?;
-        if founders.is_none() {
+        write_ids(data.path(), INITIAL_MEMBERS, &cluster.initial_members)?;
+        if initial_members.is_none() {
             write_ids(data.path(), JOINING, &[id])?;
         }
         create(
             config,
             &mut data,
             Identity { cluster_id: cluster.id, member_id: id },
-            founders.as_deref(),
+            initial_members.as_deref(),
         )
     }
 
@@ -88,7 +92,7 @@ impl Node {
     }
 }
 
-/// Runs the rounds of an applicant. Returns `None` if it needs another id.
+/// Runs the rounds of a joining node. Returns `None` if it needs another id.
 async fn decide(
     config: &Config,
     set: &NodeSet,
@@ -98,18 +102,18 @@ async fn decide(
     let links =
         Arc::new(Links::new(config).map_err(|error| StartError::Config(error.to_string()))?);
     let ports = transport::bind(&config.listen_peer_urls)?;
-    let mut applicant = Applicant::new(id, set.own_url(), set.urls());
-    let (answer, latest) = watch::channel(applicant.answer());
+    let mut joining_node = JoiningNode::new(id, set.own_url(), set.urls());
+    let (answer, latest) = watch::channel(joining_node.answer());
     let mut listeners = listen(&links, ports, &latest)?;
     let cluster = loop {
         let question =
-            Question { id, url: set.own_url(), joins: applicant.joins(), nonce: random()? };
-        let results = round(&links, &applicant, &question).await;
-        match applicant.round_ended(results) {
+            Question { id, url: set.own_url(), joins: joining_node.joins(), nonce: random()? };
+        let results = round(&links, &joining_node, &question).await;
+        match joining_node.round_ended(results) {
             Decision::Start(cluster) => break Some(cluster),
             Decision::DrawNewId => break None,
             Decision::Wait { pause, reason } => {
-                answer.send_replace(applicant.answer());
+                answer.send_replace(joining_node.answer());
                 waits(&reason);
                 tokio::time::sleep(pause).await;
             }
@@ -121,11 +125,11 @@ async fn decide(
 
 async fn round(
     links: &Arc<Links>,
-    applicant: &Applicant,
+    joining_node: &JoiningNode,
     question: &Question,
 ) -> Vec<Result<Answer, QuestionError>> {
     let mut requests = Vec::new();
-    for url in applicant.peers() {
+    for url in joining_node.peers() {
         let url = url.clone();
         let links = Arc::clone(links);
         let question = question.clone();
@@ -138,30 +142,31 @@ async fn round(
     results
 }
 
-/// The first members, if the node with this id is one of them.
-fn founding_members(
+/// The initial members, if the node with this id is one of them.
+fn initial_members(
     set: &NodeSet,
     cluster: &Cluster,
     own: u64,
-) -> Result<Option<Vec<FoundingMember>>, StartError> {
-    let ids: BTreeSet<u64> = cluster.founders.iter().copied().collect();
+) -> Result<Option<Vec<InitialMember>>, StartError> {
+    let ids: BTreeSet<u64> = cluster.initial_members.iter().copied().collect();
     if !ids.contains(&own) {
         return Ok(None);
     }
-    if ids.len() != cluster.founders.len() || catalog::cluster_id(&ids) != cluster.id {
+    if ids.len() != cluster.initial_members.len() || catalog::cluster_id(&ids) != cluster.id {
         return Err(StartError::Join(format!(
-            "the file `{FOUNDERS}` of a member is damaged: delete the volume of this node"
+            "the file `{INITIAL_MEMBERS}` of a member is corrupt: delete the volume of this node"
         )));
     }
-    let member = |(number, &id)| FoundingMember {
+    let member = |(number, &id)| InitialMember {
         id,
         name: set.name(number),
         peer_urls: vec![set.url(number)],
     };
-    Ok(Some(cluster.founders.iter().enumerate().map(member).collect()))
+    Ok(Some(cluster.initial_members.iter().enumerate().map(member).collect()))
 }
 
-/// The members, for a node that has joined and has no catalog yet. Other nodes may lack it, too, or have an old one.
+/// Requests the member list for a node that has joined and has no catalog yet. Other nodes may lack the catalog, too, or have an old one.
+/// So a list that contains this node is preferred.
 pub(super) fn ask_members(
     set: &NodeSet,
     links: &Links,
@@ -220,28 +225,29 @@ pub(super) fn random() -> io::Result<u64> {
     Ok(u64::from_le_bytes(bytes.expose()).max(1))
 }
 
-/// An applicant keeps its id across restarts, because node 0 may have founded the cluster with it.
-fn applicant_id(dir: &Path) -> Result<u64, StartError> {
-    if let [id @ (1..)] = read_ids(dir, APPLICANT)?[..] {
+/// Returns the id of this joining node. The id is kept across restarts, because node 0 may have bootstrapped the cluster with it.
+fn joining_node_id(dir: &Path) -> Result<u64, StartError> {
+    if let [id @ (1..)] = read_ids(dir, JOINING_NODE)?[..] {
         return Ok(id);
     }
     let id = random()?;
-    write_ids(dir, APPLICANT, &[id])?;
+    write_ids(dir, JOINING_NODE, &[id])?;
     Ok(id)
 }
 
-/// A member calls this before it can vote. So it does not get its id again if it loses its other files.
-pub(super) fn forget_applicant(dir: &Path) -> Result<(), DataDirError> {
-    remove(dir, APPLICANT)
+/// Deletes the id that this node had while joining. A member calls this before it can vote, so that it does not reuse the id if it loses
+/// its other files.
+pub(super) fn forget_joining_node(dir: &Path) -> Result<(), DataDirError> {
+    remove(dir, JOINING_NODE)
 }
 
-/// See [`Cluster::founders`].
-pub(super) fn founders(dir: &Path) -> Result<Vec<u64>, DataDirError> {
-    read_ids(dir, FOUNDERS)
+/// See [`Cluster::initial_members`].
+pub(super) fn initial_member_ids(dir: &Path) -> Result<Vec<u64>, DataDirError> {
+    read_ids(dir, INITIAL_MEMBERS)
 }
 
-/// Keeps the data, because a node that a recovery has removed may have the only copy of some writes. After a crash, the next start
-/// moves the rest.
+/// Moves the data of a removed node aside. The data is kept, because a node that a recovery has removed may have the only copy of some
+/// writes. After a crash, the next start moves the rest.
 fn set_aside_if_removed(data: &DataDir<RealDisk>) -> Result<(), DataDirError> {
     let dir = data.path();
     let [id] = read_ids(dir, REMOVED)?[..] else { return Ok(()) };
@@ -255,7 +261,7 @@ fn set_aside_if_removed(data: &DataDir<RealDisk>) -> Result<(), DataDirError> {
         transport::ROLLED_BACK_FILE,
         super::relocation::FILE,
         crate::runtime::crash_file::FILE,
-        FOUNDERS,
+        INITIAL_MEMBERS,
         JOINING,
     ];
     for name in storage::data_dir::CONTENT.into_iter().chain(of_node) {

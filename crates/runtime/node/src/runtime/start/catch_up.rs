@@ -30,7 +30,7 @@ impl Node {
         }
     }
 
-    /// Waits until this member is ready for clients. After a start, its state is that of the last checkpoint. Serializable
+    /// Waits until this member is ready for clients. After a start, its state is that of the last memtable flush. Serializable
     /// reads would miss acknowledged writes, and new watches would receive old events.
     ///
     /// The node first applies the committed parts of the logs of the catalog and of `default`. Only a leader knows whether the
@@ -51,8 +51,9 @@ impl Node {
             // The replica of a new member is on its way.
             let serves = handle.wait_for_catalog(|catalog| {
                 let default = catalog.placed_keyspace(KeyspaceId::DEFAULT)?;
-                let following = default.filter(|default| default.keyspace.rules.follows_members);
-                let own = following
+                let on_all_members =
+                    default.filter(|default| default.keyspace.rules.replicated_on_all_members);
+                let own = on_all_members
                     .and_then(|default| default.range.placement.on(handle.member_id()).copied());
                 Ok(own
                     .is_none_or(|own| own.state() != placement::ReplicaState::Joining)

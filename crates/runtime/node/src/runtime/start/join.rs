@@ -21,7 +21,7 @@ const JOIN_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(500));
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const KNOWN_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(100));
 
-/// How long each of the other founding members may take to answer whether this member has already served.
+/// How long each of the other initial members may take to answer whether this member has already served.
 const SECOND_LIFE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The URLs of the other members in `--join` or `--initial-cluster`.
@@ -41,11 +41,11 @@ fn others(config: &Config) -> Vec<Url> {
 ///
 /// If the data directory is empty although the member has already served, its votes, acknowledged entries and promises
 /// of support are lost. It could vote twice, or a quorum could lose an acknowledged write. So this function asks every
-/// reachable member, because a single one may not have the latest member list. A founding member that is no longer in
+/// reachable member, because a single one may not have the latest member list. An initial member that is no longer in
 /// the list was removed, and must not return either.
 ///
-/// If no member that has seen this one is running, it starts. These members refuse its connections later, because it has a
-/// new incarnation.
+/// If no member that has seen this member is running, the start succeeds. Those members refuse its connections later, because it has a new
+/// incarnation.
 pub(super) async fn refuse_second_life(
     config: &Config,
     links: &Links,
@@ -55,7 +55,7 @@ pub(super) async fn refuse_second_life(
     if others.is_empty() {
         return Ok(());
     }
-    let founds = config.founds_cluster();
+    let bootstraps = config.bootstraps_cluster();
     for url in others {
         let Some((cluster_id, members)) = ask_member(links, &url).await else { continue };
         if cluster_id != identity.cluster_id {
@@ -65,7 +65,7 @@ pub(super) async fn refuse_second_life(
         let what = match known {
             Some(member) if member.started => "has already been bootstrapped",
             // A joining member may not be in every member list yet.
-            None if founds => "was removed",
+            None if bootstraps => "was removed",
             _ => continue,
         };
         return Err(second_life(config, identity.member_id, what, &url.to_string()));
@@ -125,7 +125,7 @@ pub(super) async fn ask_members(
     })
 }
 
-/// Commands find nodes by their names.
+/// Fails if a member already has this node's name, because commands find nodes by their names.
 async fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
     let (_, members) = ask_members(config, links).await?;
     let is_other = |member: &&DescribedMember| member.peer_urls != config.advertise_peer_urls;

@@ -1,6 +1,7 @@
 //! Gives a stopped node the new addresses of its cluster (N3).
 //!
-//! The log and the state remain as they are, because the other replicas must have the same. A file has the [`Relocation`] instead.
+//! The log and the state remain unchanged, because they must equal those of the other replicas. The [`Relocation`] is stored in a separate
+//! file instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
@@ -29,7 +30,7 @@ pub struct Relocated {
 
 /// Stores new peer URLs in the data directory of a stopped node. Their keys are names, or ids in hexadecimal.
 ///
-/// With a `copy_token`, the directory becomes part of a new cluster, in which the other members have no URLs. The call can be repeated.
+/// With a `copy_token`, the directory becomes part of a new cluster, in which the other members have no URLs. The call can be retried.
 ///
 /// # Errors
 /// If the node runs, its data cannot be read, a name is unknown, two members would share a URL, or the token was used before.
@@ -56,19 +57,19 @@ pub fn relocate(
     let mut new = by_id(&members, urls)?;
     if let Some(token) = copy_token {
         let cluster_id = catalog::member_id(&[], token, None);
-        let is_repeated = relocation.copy.replace(cluster_id) == Some(cluster_id);
+        let is_retry = relocation.copy.replace(cluster_id) == Some(cluster_id);
         if !relocation.is_of_original(&catalog).map_err(unreadable)? {
             return Err(StartError::Config(
                 "this cluster has already run with that token. For another copy choose a new one, and to move this one omit --copy".to_owned(),
             ));
         }
-        if !is_repeated && !new.contains_key(&identity.member_id) {
+        if !is_retry && !new.contains_key(&identity.member_id) {
             return Err(StartError::Config(format!(
                 "a copy needs a new peer URL for its own node, {:x}",
                 identity.member_id
             )));
         }
-        if !is_repeated {
+        if !is_retry {
             for member in &members {
                 new.entry(member.id).or_default();
             }
@@ -133,7 +134,7 @@ fn by_id(
     Ok(found)
 }
 
-/// Applies the whole log of the catalog, only in memory. The last checkpoint may lack members.
+/// Applies the whole log of the catalog, only in memory. The flushed state may lack members.
 fn latest_catalog(
     config: &Config,
     data: &DataDir<RealDisk>,
@@ -166,7 +167,7 @@ pub(super) fn at_start(
 ) -> Result<Relocation, StartError> {
     let relocation = read(data)?;
     if relocation.copy.is_some_and(|cluster_id| cluster_id != identity.cluster_id) {
-        return Err(StartError::Config("`quorate relocate` was interrupted: repeat it".to_owned()));
+        return Err(StartError::Config("`quorate relocate` was interrupted: retry it".to_owned()));
     }
     Ok(Relocation { nonce: super::bootstrap::random()?, ..relocation })
 }
@@ -180,8 +181,8 @@ fn read(data: &DataDir<RealDisk>) -> Result<Relocation, StartError> {
     let intact =
         bytes.split_last_chunk().filter(|(body, sum)| crc32c::crc32c(body).to_le_bytes() == **sum);
     intact.and_then(|(body, _)| Relocation::decode(body).ok()).ok_or_else(|| {
-        StartError::Damaged(format!(
-            "{} cannot be read: delete it, and repeat `quorate relocate`",
+        StartError::Corrupt(format!(
+            "{} cannot be read: delete it, and retry `quorate relocate`",
             path.display()
         ))
     })

@@ -28,7 +28,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use self::step::{Sample, Step};
+use self::step::{Sample, ThreadStep};
 use super::CrashFile;
 use crate::{Handle, Problem, ProblemKind};
 
@@ -104,7 +104,7 @@ impl Drop for Working<'_> {
 pub struct Watchdog {
     crash_file: Arc<CrashFile>,
     memory_bytes: i64,
-    threads: Mutex<Vec<(Weak<Probe>, Step)>>,
+    threads: Mutex<Vec<(Weak<Probe>, ThreadStep)>>,
     longest_steps: Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>,
 }
 
@@ -140,7 +140,7 @@ impl Watchdog {
             });
             let mut threads = lock(&self.threads);
             threads.retain(|(probe, _)| probe.strong_count() > 0);
-            threads.push((Arc::downgrade(&probe), Step::default()));
+            threads.push((Arc::downgrade(&probe), ThreadStep::default()));
             probe
         };
         OF_THREAD.with(|probe| Arc::clone(probe.get_or_init(new)))
@@ -168,9 +168,10 @@ impl Watchdog {
         work()
     }
 
-    /// The same for a future.
+    /// Like `work_for`, for a future.
     pub async fn run_for<T>(&self, owner: Owner, work: impl Future<Output = T>) -> T {
-        // Otherwise the owner could crash each process before that has reported the last crash.
+        // Wait until the catalog has the owner's last incident. Otherwise the owner could crash each process before it reports the previous
+        // crash.
         while self.crash_file.incidents().iter().any(|one| one.owner == Some(owner)) {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }

@@ -22,7 +22,7 @@ pub(super) struct Sample {
 
 /// The current step of a thread.
 #[derive(Default)]
-pub(super) struct Step {
+pub(super) struct ThreadStep {
     number: u64,
     samples: u32,
     /// The clock of the thread at the last sample.
@@ -35,8 +35,9 @@ pub(super) struct Step {
     pub(super) owner_growth_bytes: i64,
 }
 
-impl Step {
-    /// Returns the owner that has stalled the thread, once. It calls `clock` for the processor time only during a long step.
+impl ThreadStep {
+    /// Processes a sample. Returns the owner that has stalled the thread, once. Calls `clock` for the processor time only during a long
+    /// step.
     pub(super) fn observe(
         &mut self,
         sample: Sample,
@@ -77,7 +78,7 @@ mod tests {
 
     /// Passes 100 samples of the step, the mirror and the processor time in seconds. Returns the stalls, and whether the thread is stuck.
     fn judge(thread: impl Fn(u64) -> (u64, u64, u64)) -> (usize, bool) {
-        let mut step = Step::default();
+        let mut step = ThreadStep::default();
         let observe = |(steps, mirror, cpu_s)| {
             let sample = Sample { steps, owner: Some(Owner::Mirror(mirror)), growth_bytes: 0 };
             step.observe(sample, || Some(Duration::from_secs(cpu_s)))

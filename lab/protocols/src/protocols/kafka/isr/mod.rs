@@ -238,7 +238,7 @@ impl Protocol for Isr {
     }
 
     fn disk(&self, _node: NodeId) -> Disk {
-        let partition = Partition::founding(self.settings.n);
+        let partition = Partition::bootstrap(self.settings.n);
         Disk { broker_epoch: 0, log: Log::default(), high_watermark: 0, partition }
     }
 

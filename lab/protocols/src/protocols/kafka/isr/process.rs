@@ -27,7 +27,7 @@ pub struct Partition {
 impl Partition {
     /// The initial state: all `n` replicas are in sync, and the first one leads.
     #[must_use]
-    pub fn founding(n: usize) -> Self {
+    pub fn bootstrap(n: usize) -> Self {
         let isr = NodeId::all(n).collect();
         Self { leader: Some(NodeId(0)), leader_epoch: Epoch(1), isr, partition_epoch: 1 }
     }

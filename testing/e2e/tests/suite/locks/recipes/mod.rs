@@ -101,7 +101,7 @@ fn all_advance(trials: &[Trial], after: &str) -> Result<()> {
     Ok(())
 }
 
-/// Repeats a command in the keyspace of the recipes until it succeeds.
+/// Retries a command in the keyspace of the recipes until it succeeds.
 fn administer(cluster: &Cluster, line: &str) -> Result<String> {
     let mut last = Err(anyhow!("no attempt"));
     let _in_last = wait_for(line, TIMEOUT, || {

@@ -155,7 +155,7 @@ fn each_update_counts_once(trial: &Trial) -> Verdict<()> {
     })?;
     let balance = trial.block_on(lock::balance(&trial.client(0), "/account"))?;
     assert_eq!(balance, trial.progress.load(SeqCst), "the balance is not the number of updates");
-    assert!(pauses.load(SeqCst) >= 2, "the paused worker has not repeated its update");
+    assert!(pauses.load(SeqCst) >= 2, "the paused worker has not retried its update");
     Ok(())
 }
 

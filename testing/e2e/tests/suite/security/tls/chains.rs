@@ -1,4 +1,4 @@
-//! Which chains of certificates, keys and trust files are accepted, compared with a real etcd.
+//! Which chains of certificates, keys and trust bundles are accepted, compared with a real etcd.
 
 use std::process::Command;
 

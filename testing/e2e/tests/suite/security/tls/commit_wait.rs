@@ -121,7 +121,7 @@ impl Site {
     }
 }
 
-/// Repeats a put until it succeeds, and returns the time of the attempt that has created the key.
+/// Retries a put until it succeeds, and returns the time of the attempt that has created the key.
 async fn create_key(client: &Client, number: u64) -> Result<u64> {
     let attempt = async || {
         let response = client.put(Put::new(format!("id{number}"), "").prev_kv()).await?;
@@ -209,9 +209,9 @@ fn reads_and_restores_at_one_time_are_a_consistent_cut() -> Result<()> {
 
 #[test]
 #[ignore = "ci: needs the server's binary and a C compiler"]
-fn the_option_needs_a_bound_that_no_peer_refutes() -> Result<()> {
+fn the_option_needs_a_bound_that_no_peer_contradicts() -> Result<()> {
     let mut site = Site::start("--clock-error=none")?;
-    let declared = json!({"error_us": 100_000, "is_declared": true, "is_refuted": false});
+    let declared = json!({"error_us": 100_000, "is_declared": true, "exceeds_clock_offset": false});
     site.wait_for_clocks(|clocks| clocks[0] == declared && clocks[2]["is_declared"] == false)?;
     let create =
         "keyspace create orders payments --root-password=pw --prefer-leader=host=m1 --commit-wait";
@@ -225,8 +225,10 @@ fn the_option_needs_a_bound_that_no_peer_refutes() -> Result<()> {
     site.run(create)?;
 
     site.clock.set_clock_ahead(Duration::from_secs(1))?;
-    site.wait_for_clocks(|clocks| clocks[0]["is_refuted"] == true && clocks[1] == declared)?;
-    ensure!(site.eventually("status")?.contains("100ms (declared), REFUTED"));
+    site.wait_for_clocks(|clocks| {
+        clocks[0]["exceeds_clock_offset"] == true && clocks[1] == declared
+    })?;
+    ensure!(site.eventually("status")?.contains("100ms (declared), OFFSET EXCEEDED"));
     refused(site.run("keyspace copy orders copy"), "node m1 contradicts")?;
     site.buy(0)?;
     site.clock.set_clock_ahead(Duration::ZERO)?;

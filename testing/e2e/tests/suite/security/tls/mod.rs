@@ -58,7 +58,7 @@ const CLIENTS: [(&str, &str); 8] = [
     ("without certificate", "--cacert=@ca.crt"),
     ("revoked", "--cacert=@ca.crt --cert=@bob.crt --key=@bob.key"),
     ("expired", "--cacert=@ca.crt --cert=@expired.crt --key=@expired.key"),
-    ("other authority", "--cacert=@ca.crt --cert=@stranger.crt --key=@stranger.key"),
+    ("other authority", "--cacert=@ca.crt --cert=@untrusted.crt --key=@untrusted.key"),
     ("does not trust the server", "--cert=@alice.crt --key=@alice.key"),
     ("trusts any server", "--insecure-skip-tls-verify --cert=@alice.crt --key=@alice.key"),
     ("without TLS", ""),
@@ -141,7 +141,7 @@ fn every_port_refuses_invalid_certificates() {
     wait_for("alice can write", SOON, || put(&files, &urls[0], CLIENTS[0].1).ok()?.then_some(()))
         .unwrap_or_else(|error| panic!("{error:#}\n{}", cluster.servers[0].log_end()));
     for url in urls {
-        let clients = [Some("alice"), None, Some("bob"), Some("expired"), Some("stranger")];
+        let clients = [Some("alice"), None, Some("bob"), Some("expired"), Some("untrusted")];
         let accepted =
             clients.map(|name| block_on(accepts(&files, &url, name)).expect("an answer"));
         assert_eq!(accepted, [true, false, false, false, false], "{url}: {clients:?}");

@@ -156,14 +156,18 @@ fn all_nodes_treat_the_common_name_alike() {
 
             let lease = json(tenants.run(&url, "bob", "lease grant 600 --keyspace a -w json"))?;
             let lease = lease["ID"].as_i64().context("an id")?;
-            for stranger in ["of-a", ""] {
+            for unauthenticated_client in ["of-a", ""] {
                 for line in [
                     "grant 600",
                     &format!("revoke {lease:x}"),
                     &format!("keep-alive --once {lease:x}"),
                 ] {
                     refused(
-                        tenants.run(&url, stranger, &format!("lease {line} --keyspace a")),
+                        tenants.run(
+                            &url,
+                            unauthenticated_client,
+                            &format!("lease {line} --keyspace a"),
+                        ),
                         "permission denied",
                     )?;
                 }

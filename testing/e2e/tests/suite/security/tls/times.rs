@@ -48,15 +48,16 @@ impl Node<'_> {
 
     async fn check_metadata(&self) -> Result<()> {
         let tls = Arc::new(Connector::new(&self.files.client(None))?);
-        let stranger = Client::with_tls(&self.url, tls)?.with_keyspace("shop");
-        let token = stranger.authenticate("ann", "pw").await?;
-        let ann = stranger.with_token(Some(&token));
+        let unauthenticated_client = Client::with_tls(&self.url, tls)?.with_keyspace("shop");
+        let token = unauthenticated_client.authenticate("ann", "pw").await?;
+        let ann = unauthenticated_client.with_token(Some(&token));
         let times = async |client: &Client, revisions| {
             let request = CommitTimesRequest { revisions, serializable: false };
             client.call::<_, CommitTimesResponse>(method::times::COMMIT_TIMES, &request).await
         };
         ensure!(
-            times(&stranger, vec![2]).await.is_err() && times(&ann, vec![2; 129]).await.is_err()
+            times(&unauthenticated_client, vec![2]).await.is_err()
+                && times(&ann, vec![2; 129]).await.is_err()
         );
         let times_ms = times(&ann, vec![99, 2, 3, 4]).await?.times_ms;
         ensure!(times_ms[0] == 0 && times_ms.is_sorted_by(|a, b| a < b), "{times_ms:?}");

@@ -101,7 +101,13 @@ impl From<pb::Rules> for Rules {
 
 impl From<Rules> for pb::Rules {
     fn from(Rules { replicas, constraints, leader_preferences, survive }: Rules) -> Self {
-        Self { replicas, constraints, leader_preferences, survive, follows_members: false }
+        Self {
+            replicas,
+            constraints,
+            leader_preferences,
+            survive,
+            replicated_on_all_members: false,
+        }
     }
 }
 
@@ -237,7 +243,8 @@ impl Entry {
         };
         update.settings = changed(Some(settings), Some(pb::KeyspaceSettings::default()));
         let rules = keyspace.rules.clone().unwrap_or_default();
-        update.rules = changed(saved.rules, Some(pb::Rules { follows_members: false, ..rules }));
+        update.rules =
+            changed(saved.rules, Some(pb::Rules { replicated_on_all_members: false, ..rules }));
         update.prefix_rules = saved.prefix_rules;
         update.prefix_rules.retain(|rules| !keyspace.prefix_rules.contains(rules));
 

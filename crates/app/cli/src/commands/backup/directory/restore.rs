@@ -1,6 +1,6 @@
 //! `quorate backup restore --from DIR`: creates the keyspaces of a backup that a cluster lacks.
 //!
-//! The command keeps no record of its progress. It compares each keyspace with the backup, so it can be repeated after any
+//! The command keeps no record of its progress. It compares each keyspace with the backup, so it can be retried after any
 //! failure. [`catalog::restore`] has the decisions. The command keeps a keyspace that this table refuses, and counts it as missing.
 //! If an incomplete keyspace has become ready meanwhile, the cluster refuses its replacement.
 
@@ -69,9 +69,9 @@ impl DirectoryRestore<'_> {
                     return Err(Exit::failed(format!("{}: {error}", entry.name)));
                 }
                 Err(error) => {
-                    // A cluster that does not respond may have all the others.
+                    // Stop if the cluster does not respond. The remaining keyspaces would be reported as failed, although they may exist.
                     client.keyspace(DEFAULT_KEYSPACE).await.inspect_err(|_| {
-                        eprintln!("Stopped at {}. Repeat this command later", entry.name);
+                        eprintln!("Stopped at {}. Retry this command later", entry.name);
                     })?;
                     report.add(failure(&entry, &error));
                     continue;
@@ -91,7 +91,7 @@ impl DirectoryRestore<'_> {
         )?;
         report.check(
             "the cluster lacks the data of",
-            "Remove the causes and repeat this command, or name these keyspaces in --except",
+            "Remove the causes and retry this command, or name these keyspaces in --except",
         )
     }
 
@@ -185,7 +185,7 @@ impl DirectoryRestore<'_> {
         }
         if !self.args.configure_default {
             eprintln!(
-                "Warning: default differs from the backup in its {kinds}. To take over those of the backup, repeat this command with \
+                "Warning: default differs from the backup in its {kinds}. To take over those of the backup, retry this command with \
                  --configure-default"
             );
             return Ok(());
@@ -270,9 +270,9 @@ async fn is_present(client: &Client, entry: &Entry, is_named: bool) -> Result<bo
 
 fn condition(keyspace: &pb::Keyspace, saved: i64) -> Condition {
     match keyspace.state() {
-        KeyspaceState::Isolated => Condition::Isolated,
+        KeyspaceState::Quarantined => Condition::Quarantined,
         KeyspaceState::Lost if keyspace.failing_ranges.is_empty() => Condition::Lost,
-        // The revision is that of the root, which may have survived a data range.
+        // The revision is that of the sequencer, which may have survived a data range.
         KeyspaceState::Lost => Condition::LostDataRange,
         _ if keyspace.revision < saved => Condition::Behind,
         _ => Condition::Sound,
@@ -292,8 +292,8 @@ fn explain(obstacle: Obstacle, name: &str, keyspace: &pb::Keyspace, saved: i64) 
             "it has another history than the backup. To keep it, add --except default".to_owned()
         }
         Obstacle::OtherHistory => format!("another keyspace has this name. {REPLACE}"),
-        Obstacle::Isolated => {
-            "its replicas are isolated: see \"A keyspace is isolated\" in docs/guides/runbooks.md"
+        Obstacle::Quarantined => {
+            "its replicas are quarantined: see \"A keyspace is quarantined\" in docs/guides/runbooks.md"
                 .to_owned()
         }
         Obstacle::Lost => match keyspace.failing_ranges.first() {
