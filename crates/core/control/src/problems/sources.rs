@@ -2,7 +2,7 @@
 
 use catalog::{Catalog as _, Job, Keyspace, KeyspaceId};
 use keyspace::Error;
-use migration::Stage;
+use migration::{Follow, Stage};
 use mvcc::View;
 
 use super::{Problem, ProblemKind};
@@ -35,14 +35,23 @@ pub(super) fn find(catalog: &View) -> Result<Vec<Problem>, Error> {
 }
 
 fn problem(job: &Job) -> Option<Problem> {
-    let record = &job.follow()?.record;
-    // A pause has its own problem. But only this one tells that the source may be frozen.
-    if record.trouble.is_empty() || job.pause().is_some() {
+    problem_of_record(&job.keyspace, &job.follow()?.record, job.pause().is_some())
+}
+
+fn problem_of_record(name: &str, record: &Follow, is_paused: bool) -> Option<Problem> {
+    // A pause has its own problem, and overwrites `trouble`. But that problem does not explain why the keyspace refuses reads (M10).
+    // A job that must still lift its own freeze never counts as paused.
+    let trouble = if !is_paused {
+        record.trouble.as_str()
+    } else if record.position.is_superseded && record.stage() < Stage::Promoted {
+        "the source may be frozen, so another keyspace may have taken over. Reads fail, and the paused job does not check the source"
+    } else {
+        return None;
+    };
+    if trouble.is_empty() {
         return None;
     }
-    let name = &job.keyspace;
     let source = record.shown_source();
-    let trouble = &record.trouble;
     let (text, remedy) = if record.stage() == Stage::Retiring {
         let stop = "stop the members of an etcd, or delete the keyspace in the other cluster";
         (
@@ -55,4 +64,33 @@ fn problem(job: &Job) -> Option<Problem> {
         (format!("keyspace {name} follows {source}: {trouble}"), format!("see {RUNBOOK}"))
     };
     Some(Problem::new(ProblemKind::Source, name, text, remedy).of([name]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_does_not_hide_that_the_source_may_be_frozen() {
+        let text = |record: &Follow, is_paused| {
+            problem_of_record("shop", record, is_paused).map(|problem| problem.text)
+        };
+        let mut record = Follow::default();
+        record.position.stage = Stage::Following.into();
+        assert_eq!(text(&record, false), None);
+
+        "the job is paused".clone_into(&mut record.trouble);
+        assert_eq!(text(&record, true), None, "the pause has its own problem");
+
+        record.position.is_superseded = true;
+        assert!(text(&record, true).unwrap().contains("the source may be frozen"));
+
+        record.position.stage = Stage::Retiring.into();
+        assert_eq!(text(&record, true), None, "the keyspace serves its reads itself");
+
+        record.position.stage = Stage::Comparing.into();
+        record.position.is_superseded = false;
+        record.position.may_be_frozen = true;
+        assert!(text(&record, false).unwrap().contains("may have frozen"));
+    }
 }
