@@ -138,14 +138,14 @@ groups:
         annotations:
           summary: "A thread of {{ $labels.instance }} is stuck, so its clients or jobs wait. See `quorate status`."
           runbook: runbooks.md#a-thread-is-stuck
-      - alert: QuorateQuarantined
+      - alert: QuorateJobPaused
         expr: >-
-          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="quarantined"})
-          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="quarantined"}) > 0
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="job_paused"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="job_paused"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "A job or the service discovery of keyspace {{ $labels.keyspace }} is paused. See `quorate status`."
-          runbook: runbooks.md#a-job-or-a-mirror-is-paused
+          runbook: runbooks.md#a-job-or-service-discovery-is-paused
       - alert: QuorateRefusedDeletion
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="refused_deletion"})
@@ -241,7 +241,7 @@ groups:
           summary: "{{ $labels.instance }} cannot keep the services of a keyspace current. See `quorate status`."
           runbook: runbooks.md#service-discovery-is-impaired
       - alert: QuoratePlacementPaused
-        expr: max by (kind) (quorate_problems{job="quorate",kind="paused"}) > 0
+        expr: max by (kind) (quorate_problems{job="quorate",kind="placement_paused"}) > 0
         for: 2h
         labels: {severity: warning}
         annotations:

@@ -14,7 +14,7 @@ use crate::{
     AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, Incident, JobChange,
     KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, Relocation,
     SettingsChange, administrators, backups, events, jobs, keyspaces, manual, members, nodes,
-    quarantine, ranges, settings,
+    incidents, ranges, settings,
 };
 
 /// A change that etcd's API does not have.
@@ -278,7 +278,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Settings(change) => settings::change(editor, change)?,
         Change::Backup(change) => backups::change(editor, *change)?,
         Change::Relocation(relocation) => relocation.store(editor)?,
-        Change::Incident(incident) => quarantine::report(editor, incident)?,
+        Change::Incident(incident) => incidents::report(editor, incident)?,
         Change::Events(report) => events::report(editor, report)?,
         Change::Administrators(change) => administrators::change(editor.txn, &change)?,
     }

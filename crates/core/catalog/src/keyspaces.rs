@@ -97,14 +97,14 @@ pub struct Keyspace {
     pub copy_nonce: Option<u64>,
     /// The incidents of its [mirrors](crate::Owner::Mirror).
     #[prost(message, optional, boxed, tag = "20")]
-    pub mirror_quarantine: Option<Box<crate::Quarantine>>,
+    pub mirror_incidents: Option<Box<crate::IncidentRecord>>,
 }
 
 impl Keyspace {
     /// Returns why the mirrors of its services are paused on all nodes, if they are.
     #[must_use]
     pub fn mirror_pause(&self) -> Option<&str> {
-        self.mirror_quarantine.as_ref()?.pause()
+        self.mirror_incidents.as_ref()?.pause()
     }
 
     /// Its id.
@@ -371,7 +371,7 @@ pub(crate) fn change(
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
         KeyspaceAction::Retry => {
             let had_quarantined = ranges::retry(editor, &keyspace)?;
-            if !crate::quarantine::release(editor, &keyspace)? && !had_quarantined {
+            if !crate::incidents::release(editor, &keyspace)? && !had_quarantined {
                 let text = format!(
                     "keyspace {} has no quarantined replica, and nothing of it is paused",
                     keyspace.name

@@ -42,6 +42,7 @@ mod bootstrap;
 mod bumps;
 mod change;
 mod events;
+mod incidents;
 mod inheritance;
 mod jobs;
 mod keys;
@@ -51,7 +52,6 @@ mod manual;
 mod members;
 mod networks;
 mod nodes;
-mod quarantine;
 mod ranges;
 mod read;
 mod recovery_epochs;
@@ -74,6 +74,7 @@ pub use bootstrap::{InitialMember, bootstrap_cluster, bootstrap_keyspace, contin
 pub use bumps::OWES_BUMP;
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
+pub use incidents::{Incident, IncidentRecord, Owner};
 pub use inheritance::{ConsentNeeded, Inheritance};
 pub use jobs::{
     FollowJob, ImportQuota, Job, JobAction, JobChange, JobState, Load, LoadedState, OverQuota,
@@ -90,7 +91,6 @@ pub use members::{cluster_id, member_id};
 pub use networks::{Networks, NetworksError};
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
 pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
-pub use quarantine::{Incident, Owner, Quarantine};
 pub use ranges::{
     Converged, FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor,
     RangeRecovery, RangeRef, RangeStep, SYSTEM_RANGE,

@@ -449,7 +449,7 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         JobAction::Retry => step = retry(editor, keyspace, &mut load, error)?,
         _ if load.process != Some(change.process) => {}
         JobAction::Pause if !load.is_streamed => {
-            job.quarantine = Some(crate::Quarantine::because(format!(
+            job.incidents = Some(crate::IncidentRecord::because(format!(
                 "{error}: run `quorate keyspace update {0} --quota SIZE`, and then `quorate keyspace retry {0}`",
                 job.keyspace
             )));

@@ -26,7 +26,7 @@ pub use separation::Separation;
 
 use crate::change::Editor;
 use crate::read::{count, records, store};
-use crate::{Catalog as _, KeyspaceId, Quarantine, RangeDescriptor, events, keys, keyspaces};
+use crate::{Catalog as _, KeyspaceId, IncidentRecord, RangeDescriptor, events, keys, keyspaces};
 
 /// The record of a job.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -60,7 +60,7 @@ pub struct Job {
     pub work: Option<Work>,
     /// Its incidents.
     #[prost(message, optional, boxed, tag = "15")]
-    pub quarantine: Option<Box<Quarantine>>,
+    pub incidents: Option<Box<IncidentRecord>>,
 }
 
 /// Whether a job has ended, and how.
@@ -125,7 +125,7 @@ impl Job {
         if is_urgent || self.state() != JobState::Running {
             None
         } else {
-            self.quarantine.as_ref()?.pause()
+            self.incidents.as_ref()?.pause()
         }
     }
 
@@ -343,14 +343,14 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
 }
 
 /// Stores the new incident record of a running job, which may pause the job. `None` releases the job.
-pub(crate) fn set_quarantine(
+pub(crate) fn set_incidents(
     editor: &mut Editor<'_, '_>,
     job: Job,
-    quarantine: Option<Box<Quarantine>>,
+    incidents: Option<Box<IncidentRecord>>,
 ) -> Result<(), Error> {
-    let job = Job { quarantine, ..job };
+    let job = Job { incidents, ..job };
     let follow = job.follow().filter(|follow| follow.record.stage() != Stage::Promoted);
-    let Some((reason, follow)) = job.quarantine.as_deref().and_then(Quarantine::pause).zip(follow)
+    let Some((reason, follow)) = job.incidents.as_deref().and_then(IncidentRecord::pause).zip(follow)
     else {
         return advance(editor, job, &editor.nodes()?);
     };

@@ -15,7 +15,7 @@ use crate::reports::StalledShards;
 
 /// The kinds that [`find`] returns.
 pub(super) const KINDS: [ProblemKind; 12] = [
-    ProblemKind::Quarantined,
+    ProblemKind::JobPaused,
     ProblemKind::LostRange,
     ProblemKind::NoQuorum,
     ProblemKind::Corruption,
@@ -297,20 +297,20 @@ fn no_commit_time(Placed { keyspace, range }: &Placed) -> Problem {
 }
 
 fn paused_job(job: &catalog::Job) -> Option<Problem> {
-    Some(quarantined(&job.keyspace, &format!("job {} ({})", job.id, job.kind()), job.pause()?))
+    Some(paused_work(&job.keyspace, &format!("job {} ({})", job.id, job.kind()), job.pause()?))
 }
 
 fn paused_mirror(Placed { keyspace, range }: &Placed) -> Option<Problem> {
     let reason = keyspace.mirror_pause()?;
-    range.sequencer().is_none().then(|| quarantined(&keyspace.name, "service discovery", reason))
+    range.sequencer().is_none().then(|| paused_work(&keyspace.name, "service discovery", reason))
 }
 
-fn quarantined(name: &str, owner: &str, reason: &str) -> Problem {
+fn paused_work(name: &str, owner: &str, reason: &str) -> Problem {
     let text = format!("{owner} of keyspace {name} is paused: {reason}");
     let remedy = format!(
-        "remove the cause, and run `quorate keyspace retry {name}`. See \"A job or a mirror is paused\" in docs/guides/runbooks.md"
+        "remove the cause, and run `quorate keyspace retry {name}`. See \"A job or service discovery is paused\" in docs/guides/runbooks.md"
     );
-    Problem::new(ProblemKind::Quarantined, &format!("{name}/{owner}"), text, remedy).of([name])
+    Problem::new(ProblemKind::JobPaused, &format!("{name}/{owner}"), text, remedy).of([name])
 }
 
 fn over_quota(name: &str) -> Problem {

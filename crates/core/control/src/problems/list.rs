@@ -54,7 +54,7 @@ kinds! {
     /// A thread of this node that serves clients does not answer.
     StuckThread = "stuck_thread",
     /// A job or the service discovery of a keyspace is paused, until an administrator lets it continue.
-    Quarantined = "quarantined",
+    JobPaused = "job_paused",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
     /// The disk of this node is full or almost, or refuses some keyspaces.
@@ -92,7 +92,7 @@ kinds! {
     /// This node cannot load or maintain the services, checks or sessions of a keyspace.
     Discovery = "discovery",
     /// An operator has paused the moves of replicas.
-    Paused = "paused",
+    PlacementPaused = "placement_paused",
 }
 
 impl ProblemKind {
@@ -100,19 +100,19 @@ impl ProblemKind {
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{
-            NodeDown, Paused, Quarantined, QuarantinedReplicas, Source, TooFewReplicas,
+            JobPaused, NodeDown, PlacementPaused, QuarantinedReplicas, Source, TooFewReplicas,
             ViolatedRules,
         };
         self.is_critical()
             || matches!(
                 self,
                 QuarantinedReplicas
-                    | Quarantined
+                    | JobPaused
                     | NodeDown
                     | TooFewReplicas
                     | Source
                     | ViolatedRules
-                    | Paused
+                    | PlacementPaused
             )
     }
 

@@ -108,7 +108,7 @@ impl Problems {
             (ProblemKind::BrokenLink, link_problems(context, own)),
             (ProblemKind::WrongClock, Vec::from_iter(of_clock)),
             (ProblemKind::Corruption, self.corruptions()),
-            (ProblemKind::Paused, Vec::from_iter(pause_problem(view))),
+            (ProblemKind::PlacementPaused, Vec::from_iter(pause_problem(view))),
         ];
         for (kind, found) in of_node {
             self.list.set(view.unix_time_s, kind, found);
@@ -270,6 +270,6 @@ Problem::new(ProblemKind::WrongClock, &name, text, CLOCK_REMEDY)
 fn pause_problem(view: &NodeView) -> Option<Problem> {
     view.nodes.settings.is_paused.then(|| {
         let text = "placement is paused: lost replicas are not replaced".to_owned();
-        Problem::new(ProblemKind::Paused, "", text, "run `quorate placement resume`")
+        Problem::new(ProblemKind::PlacementPaused, "", text, "run `quorate placement resume`")
     })
 }

@@ -360,7 +360,7 @@ fn cause_problems_of_nodes() -> Result<()> {
     let port = format!("keyspace update b --port {}", occupied.local_addr()?.port());
     let fill = format!("--keyspace a put k {}", "v".repeat(92_000));
     for (kind, cause, remedy) in [
-        ("paused", "placement pause", "placement resume"),
+        ("placement_paused", "placement pause", "placement resume"),
         ("port", &port, "keyspace update b --port 0"),
         ("quota", &fill, "keyspace update a --quota 1000000"),
         ("violated_rules", "keyspace update a --survive region", "keyspace update a --survive="),
@@ -403,8 +403,8 @@ fn cause_problems_of_nodes() -> Result<()> {
     run(&first, "keyspace retry a").and_then(|_| alerts.fire(&[]))?;
 
     (0..2)
-        .try_for_each(|_| crate::tenants::quarantine::crash(&mut cluster.servers[1], "mirror 1"))?;
-    alerts.fire(&["quarantined"])?;
+        .try_for_each(|_| crate::tenants::paused_jobs::crash(&mut cluster.servers[1], "mirror 1"))?;
+    alerts.fire(&["job_paused"])?;
     run(&first, "keyspace retry default").and_then(|_| alerts.fire(&[]))?;
 
     cluster.servers[2].kill()?;

@@ -2,7 +2,7 @@
 
 mod catalog;
 mod keyspaces;
-pub(crate) mod quarantine;
+pub(crate) mod paused_jobs;
 pub(crate) mod quarantined_replicas;
 mod shards;
 mod slow_range;

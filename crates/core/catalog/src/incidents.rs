@@ -52,7 +52,7 @@ pub struct Incident {
 
 /// What the catalog knows of the incidents of one owner.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Quarantine {
+pub struct IncidentRecord {
     /// The last incident.
     #[prost(fixed64, tag = "1")]
     id: u64,
@@ -65,7 +65,7 @@ pub struct Quarantine {
     is_paused: bool,
 }
 
-impl Quarantine {
+impl IncidentRecord {
     /// Pauses an owner at once.
     pub(crate) fn because(text: String) -> Box<Self> {
         Box::new(Self { text, is_paused: true, ..Self::default() })
@@ -92,23 +92,23 @@ pub(crate) fn report(editor: &mut Editor<'_, '_>, incident: Incident) -> Result<
     let verb = if incident.is_stall { "stalled" } else { "crashed" };
     let what = format!("{verb} node {}", jobs::name_of(&editor.nodes()?, incident.node));
     let time_s = editor.facts.unix_time_s;
-    let after = |old: Option<&Quarantine>| Quarantine::after(old, incident.id, time_s, &what);
+    let after = |old: Option<&IncidentRecord>| IncidentRecord::after(old, incident.id, time_s, &what);
     match incident.owner.ok_or(Error::NotCapable)? {
         Owner::Job(id) => {
             if let Some(job) = editor.txn.job(id)?.filter(|job| job.state() == JobState::Running)
-                && let Some(new) = after(job.quarantine.as_deref())
+                && let Some(new) = after(job.incidents.as_deref())
             {
                 jobs::record(editor, &job, &format!("has {what}"))?;
-                jobs::set_quarantine(editor, job, Some(new))?;
+                jobs::set_incidents(editor, job, Some(new))?;
             }
         }
         Owner::Mirror(id) => {
             if let Some(keyspace) = editor.txn.keyspace(KeyspaceId(id))?
-                && let Some(new) = after(keyspace.mirror_quarantine.as_deref())
+                && let Some(new) = after(keyspace.mirror_incidents.as_deref())
             {
                 let text = format!("service discovery for keyspace {} has {what}", keyspace.name);
                 events::record(editor, "keyspace", text)?;
-                keyspaces::put(editor.txn, &Keyspace { mirror_quarantine: Some(new), ..keyspace })?;
+                keyspaces::put(editor.txn, &Keyspace { mirror_incidents: Some(new), ..keyspace })?;
             }
         }
     }
@@ -119,12 +119,12 @@ pub(crate) fn report(editor: &mut Editor<'_, '_>, incident: Incident) -> Result<
 pub(crate) fn release(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<bool, Error> {
     let mut had_any = keyspace.mirror_pause().is_some();
     if had_any {
-        keyspaces::put(editor.txn, &Keyspace { mirror_quarantine: None, ..keyspace.clone() })?;
+        keyspaces::put(editor.txn, &Keyspace { mirror_incidents: None, ..keyspace.clone() })?;
     }
     for job in editor.txn.running_jobs()? {
         if job.keyspace == keyspace.name && job.pause().is_some() {
             had_any = true;
-            jobs::set_quarantine(editor, job, None)?;
+            jobs::set_incidents(editor, job, None)?;
         }
     }
     if had_any {
@@ -143,13 +143,13 @@ mod tests {
 
     #[test]
     fn only_another_incident_within_a_day_pauses() {
-        let first = Quarantine::after(None, 1, 100, "crashed node a").unwrap();
+        let first = IncidentRecord::after(None, 1, 100, "crashed node a").unwrap();
         assert_eq!(first.pause(), None);
-        let next = |id, time_s| Quarantine::after(Some(&first), id, time_s, "stalled node b");
+        let next = |id, time_s| IncidentRecord::after(Some(&first), id, time_s, "stalled node b");
         assert_eq!(next(1, 101), None);
         assert_eq!(next(2, 100 + WINDOW_S).unwrap().pause(), None);
         let paused = next(2, 101).unwrap();
         assert_eq!(paused.pause(), Some("it has crashed node a, and then stalled node b"));
-        assert_eq!(Quarantine::after(Some(&paused), 3, 9 * WINDOW_S, ""), None);
+        assert_eq!(IncidentRecord::after(Some(&paused), 3, 9 * WINDOW_S, ""), None);
     }
 }
