@@ -23,7 +23,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has the alarm CORRUPT, and refuses writes. See `quorate status`."
-          runbook: runbooks.md#the-correct-copy-is-unclear
+          runbook: runbooks.md#the-correct-replica-is-unclear
       - alert: QuorateLostRange
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="lost_range"})

@@ -146,7 +146,7 @@ flags! {
             backup_encryption_key: "backup-encryption-key" "QUORATE_BACKUP_ENCRYPTION_KEY" "FILE";
             /// File with the credentials for --backup-url [default: the environment, or the identity of the machine]
             backup_credentials: "backup-credentials" "QUORATE_BACKUP_CREDENTIALS" "FILE";
-            /// Time between two uploads of a busy keyspace to --backup-url [default: the present one, or 3s]
+            /// Time between two uploads of a keyspace that has writes to --backup-url [default: the present one, or 3s]
             backup_interval: "backup-interval" "QUORATE_BACKUP_INTERVAL" "TIME";
             /// For how long a moment can be restored from --backup-url [default: the present one, or 7d]
             backup_retention: "backup-retention" "QUORATE_BACKUP_RETENTION" "TIME";
@@ -334,8 +334,8 @@ flags! {
             /// Number of writes and linearizable reads that may wait on this node. The last quarter is for keyspaces with
             /// few of them [default: 65536]
             max_pending_requests: "max-pending-requests" "QUORATE_MAX_PENDING_REQUESTS" u64;
-            /// Number of rows that a write may read on the thread that all keyspaces share. A larger write runs on another
-            /// thread, and the other writes of its keyspace wait for it [default: 256]
+            /// Number of rows (stored records, such as versions of keys) that a write may read on the thread that all keyspaces
+            /// share. A larger write runs on another thread, and the other writes of its keyspace wait for it [default: 256]
             short_write_rows: "short-write-rows" "QUORATE_SHORT_WRITE_ROWS" u64;
             /// The same limit in bytes [default: 8388608]
             short_write_bytes: "short-write-bytes" "QUORATE_SHORT_WRITE_BYTES" u64;
@@ -361,12 +361,12 @@ flags! {
             /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 33554432]
             move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" u64;
             /// Number of keyspaces whose changes each core thread uploads to one backup target at a time. It writes a quarter
-            /// as many bases [default: 16]
+            /// as many full backups [default: 16]
             backup_uploads: "backup-uploads" "QUORATE_BACKUP_UPLOADS" u64;
-            /// Memory in which a restore sorts the changes after its base. With more changes, it reads them several times.
+            /// Memory in which a restore sorts the changes after its full backup. With more changes, it reads them several times.
             /// A node runs up to four restores at a time [default: 1/8 of --memory-bytes, at most 134217728]
             restore_sort_bytes: "restore-sort-bytes" "QUORATE_RESTORE_SORT_BYTES" u64;
-            /// Maximum number of keyspaces, without default [default: 100000]
+            /// Maximum number of keyspaces, not counting the keyspace default [default: 100000]
             max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
             /// Maximum number of running jobs, and of ended ones that `quorate job list --all` shows [default: 1000]
             max_jobs: "max-jobs" "QUORATE_MAX_JOBS" u64;

@@ -97,7 +97,7 @@ fn format(rows: &[Row]) -> String {
     }
     registry.register(
         "backup_checked_timestamp_seconds",
-        "On the leader, when it has last found the newest state in the store",
+        "On the leader, when it last confirmed that the object store has the newest backed-up state",
         checks,
     );
     registry.register(

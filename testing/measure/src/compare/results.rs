@@ -256,7 +256,7 @@ impl Results {
             ["etcd", "Quorate"],
             &[
                 Panel {
-                    title: "Updates of a control plane, for minutes (more is better)",
+                    title: "Sustained updates of a control plane (more is better)",
                     rows: SETUPS.into_iter().filter_map(updates).collect(),
                 },
                 Panel {

@@ -47,7 +47,7 @@ Move all clients first, and stop the source afterwards: it refuses writes, but a
         /// The source is lost: continue with what has arrived. A new timeline begins at a much higher revision, so that clients list again
         #[arg(long)]
         force: bool,
-        /// With --force: add this number to the revision [default: the clock gives a revision above those of all other forks]
+        /// With --force: add this number to the revision [default: the clock gives a revision above those of all earlier timelines]
         #[arg(long, value_name = "N", requires = "force")]
         bump_revision: Option<u64>,
     },

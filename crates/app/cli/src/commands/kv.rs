@@ -88,10 +88,10 @@ impl PutArgs {
 /// The arguments that select a key or a range of keys.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Span {
-    /// The key, or the first key of a range
+    /// The key, or the first key of a key range
     #[arg(allow_hyphen_values = false)]
     key: String,
-    /// The end of the range; the range excludes it
+    /// The end of the key range, which excludes it
     range_end: Option<String>,
     /// Select all keys that start with KEY; an empty KEY selects all keys
     #[arg(long)]

@@ -21,7 +21,7 @@ Examples:
 pub(crate) enum PlacementCommand {
     /// Show the settings
     Show,
-    /// Begin no further moves of replicas, not even for dead nodes. Running moves end, and leaders still move
+    /// Begin no further moves of replicas, not even for dead nodes. Running moves finish, and leaders still move
     Pause,
     /// Move replicas again
     Resume,

@@ -56,7 +56,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     skip_hash_check: bool,
     /// Increase the revision by this number, so that the new cluster does not reuse revisions that clients have seen
-    /// after the snapshot; requires --mark-compacted [default: 0, or 1000000000 for a backup with guards]
+    /// after the snapshot; requires --mark-compacted [default: 0, or 1000000000 for a snapshot in a single backup that has guards for it]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
     /// Compact the whole history, so that clients discard their caches and restart their watches; requires

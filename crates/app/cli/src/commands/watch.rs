@@ -33,10 +33,10 @@ Examples:
                                               run a command for each event
   quorate watch -i                            read lines like: watch a --prefix, or: progress")]
 pub(crate) struct WatchArgs {
-    /// The key, or the first key of a range
+    /// The key, or the first key of a key range
     #[arg(required_unless_present = "interactive")]
     key: Option<String>,
-    /// The end of the range; the range excludes it
+    /// The end of the key range, which excludes it
     range_end: Option<String>,
     /// Command to run for each event. Its environment contains ETCD_WATCH_{REVISION,EVENT_TYPE,KEY,VALUE}
     #[arg(last = true, value_name = "COMMAND")]

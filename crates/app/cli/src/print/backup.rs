@@ -154,7 +154,7 @@ impl Report {
             // Until the first base, the store has only an earlier chain, which may be of another timeline.
             let (wanted, what) = match backup.revision {
                 0 if backup.coverage() == pb::BackupCoverage::BackupOn => {
-                    (*revision, "has no base yet, and is at")
+                    (*revision, "has no full backup yet, and is at")
                 }
                 uploaded => (uploaded, "has uploaded"),
             };

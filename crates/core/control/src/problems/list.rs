@@ -159,7 +159,7 @@ impl Problem {
     pub fn corruption(name: &str) -> Self {
         let text = format!("keyspace {name} has the alarm CORRUPT, so it refuses writes");
         let remedy = "if a standby has taken over from it, keep the alarm. Otherwise start its other replicas, or see \
-                      \"The correct copy is unclear\" in docs/guides/runbooks.md";
+                      \"The correct replica is unclear\" in docs/guides/runbooks.md";
         Self::new(ProblemKind::Corruption, name, text, remedy).of([name])
     }
 

@@ -5,7 +5,7 @@
 //!    [`HashReport`].
 //! 3. The leader evaluates each report. A hash that a majority of the voters has reported is correct, and each replica with
 //!    another hash is *corrupt*. It must serve no more clients, and the others continue.
-//! 4. While hashes differ and none has a majority, the correct copy is *unclear*. The alarm CORRUPT then stops all writes,
+//! 4. While hashes differ and none has a majority, the correct replica is *unclear*. The alarm CORRUPT then stops all writes,
 //!    because the leader may be the corrupt replica. The alarm ends as soon as a hash has a majority.
 //!
 //! A replica that is down or slow only delays the result. A corrupt replica remains so until it is removed.

@@ -71,7 +71,7 @@ pub(super) fn of_streams<'a>(
         let reason = error.as_deref().unwrap_or("the upload takes long");
         let what = match trouble {
             Trouble::Behind => format!("is behind: {reason}"),
-            Trouble::NoBase => format!("has no current base yet: {reason}"),
+            Trouble::NoBase => format!("has no current full backup yet: {reason}"),
             Trouble::FutureTimes => {
                 "has times in the future, so it can be restored only by revision".to_owned()
             }

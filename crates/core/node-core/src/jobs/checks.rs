@@ -111,7 +111,7 @@ impl Checks {
         self.unclear.remove(&range);
     }
 
-    /// The ranges that refuse writes, because their correct copy is unclear.
+    /// The ranges that refuse writes, because their correct replica is unclear.
     pub(crate) fn unclear(&self) -> impl ExactSizeIterator<Item = RangeId> {
         self.unclear.iter().copied()
     }

@@ -50,7 +50,7 @@ export function backupAge({ backup = {} }) {
   if (!backup.coverage) return 'none';
   if (backup.coverage === 'BACKUP_CONSTRAINED') return html`<${Badge} kind="warn">none: constraints<//>`;
   if (backup.age_ms === undefined) return 'unknown';
-  if (!backup.revision) return html`<${Badge} kind="warn">no base yet<//>`;
+  if (!backup.revision) return html`<${Badge} kind="warn">no full backup yet<//>`;
   return number(backup.age_ms) ? `${duration(Math.ceil(number(backup.age_ms) / 1000))} behind` : 'current';
 }
 

@@ -24,7 +24,7 @@ const LAST_UPLOAD_MAX: Duration = Duration::from_secs(10);
 
 /// Back up all present and future keyspaces continuously, or change how
 ///
-/// A node first tests the store. The command then waits until each keyspace can be restored. The nodes continue without it.
+/// A node first tests the object store. The command then waits until each keyspace can be restored. The nodes continue without it.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Keep a copy of the key outside of the cluster: a restore needs the URL, the key, and nothing else.
@@ -42,18 +42,18 @@ pub(crate) struct EnableArgs {
     /// Only this keyspace. Keyspaces with the same URL and key share the other options
     #[arg(long, value_name = "KEYSPACE")]
     only: Option<String>,
-    /// The time between two uploads of a busy keyspace, and so about the most that can be lost [default: the present one, or 3s]
+    /// The time between two uploads of a keyspace that has writes, and so about the most that can be lost [default: the present one, or 3s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     interval: Option<Duration>,
     /// For how long a moment can be restored, such as 12h or 30d [default: the present one, or 7d]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     retention: Option<Duration>,
-    /// How much compacted history a keyspace keeps while the store is down. Beyond it, the backup has a gap [default: the present one, or 1GiB]
+    /// How much compacted history a keyspace keeps while the object store is down. Beyond it, the backup has a gap [default: the present one, or 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     wait_bytes: Option<u64>,
     #[command(flatten)]
     secrets: SecretArgs,
-    /// Also back up the keyspaces whose rules keep them in certain places, although the store may be elsewhere. =false ends that
+    /// Also back up the keyspaces whose rules keep them in certain places, although the object store may be elsewhere. =false ends that
     #[arg(long, value_name = "BOOL", conflicts_with = "only", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_constrained: Option<bool>,
     /// Return before the first upload is complete
@@ -84,7 +84,7 @@ impl EnableArgs {
                 allows_constrained: self.allow_constrained,
             }),
         };
-        let mut targets = waiting("testing the store", client.backup_configure(&request)).await?;
+        let mut targets = waiting("testing the object store", client.backup_configure(&request)).await?;
         targets.retain(|target| target.is_of_cluster || self.only.is_some());
         print(&covered(client, self.only.as_deref(), &targets, self.no_wait).await?, *style)
     }
@@ -125,7 +125,7 @@ pub(super) async fn disable(
         (None, None) => "No keyspace is backed up".to_owned(),
     };
     let status = backup::status(&targets, &keyspaces(client, only.as_deref()).await?);
-    print(&Summary { text: format!("{what}. The objects remain in the store\n"), ..status }, *style)
+    print(&Summary { text: format!("{what}. The objects remain in the object store\n"), ..status }, *style)
 }
 
 pub(super) async fn status(Cluster { client, style }: &Cluster) -> Result<()> {

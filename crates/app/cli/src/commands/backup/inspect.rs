@@ -110,7 +110,7 @@ impl ForgetArgs {
 
 /// Write a moment of a continuous backup as a snapshot of etcd
 ///
-/// The snapshot has the keys, leases, users and roles, but no history. This command reads the store itself. With --from it needs no cluster,
+/// The snapshot has the keys, leases, users and roles, but no history. This command reads the object store itself. With --from it needs no cluster,
 /// and otherwise it only asks the cluster for the URL and the paths of the files.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\

@@ -81,7 +81,7 @@ pub(crate) struct RestoreArgs {
     /// are used again, and such watches can miss writes [default: the clock gives a revision above those of all earlier restores]
     #[arg(long, value_name = "N")]
     pub(super) bump_revision: Option<u64>,
-    /// Grant what the backup names: a quota above the default, a port, published DNS, networks for checks, and the source of a standby
+    /// Grant what the backup names: a quota above the default, a port, published DNS, --check-networks, and the source of a standby
     /// [default: true for an encrypted backup; otherwise the command shows the values, and fails]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) accept_privileges: Option<bool>,

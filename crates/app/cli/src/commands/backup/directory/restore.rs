@@ -185,7 +185,7 @@ impl DirectoryRestore<'_> {
         }
         if !self.args.configure_default {
             eprintln!(
-                "Warning: default differs from the backup in its {kinds}. To take over those of the backup, retry this command with \
+                "Warning: default differs from the backup in its {kinds}. To use those of the backup, retry this command with \
                  --configure-default"
             );
             return Ok(());
