@@ -13,8 +13,8 @@ use crate::splits_and_merges::{self, SplitMergeRequest};
 use crate::{
     AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, Incident, JobChange,
     KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, Relocation,
-    SettingsChange, administrators, backups, events, jobs, keyspaces, manual, members, nodes,
-    incidents, ranges, settings,
+    SettingsChange, administrators, backups, events, incidents, jobs, keyspaces, manual, members,
+    nodes, ranges, settings,
 };
 
 /// A change that etcd's API does not have.

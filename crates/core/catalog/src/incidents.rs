@@ -92,7 +92,8 @@ pub(crate) fn report(editor: &mut Editor<'_, '_>, incident: Incident) -> Result<
     let verb = if incident.is_stall { "stalled" } else { "crashed" };
     let what = format!("{verb} node {}", jobs::name_of(&editor.nodes()?, incident.node));
     let time_s = editor.facts.unix_time_s;
-    let after = |old: Option<&IncidentRecord>| IncidentRecord::after(old, incident.id, time_s, &what);
+    let after =
+        |old: Option<&IncidentRecord>| IncidentRecord::after(old, incident.id, time_s, &what);
     match incident.owner.ok_or(Error::NotCapable)? {
         Owner::Job(id) => {
             if let Some(job) = editor.txn.job(id)?.filter(|job| job.state() == JobState::Running)

@@ -26,7 +26,7 @@ pub use separation::Separation;
 
 use crate::change::Editor;
 use crate::read::{count, records, store};
-use crate::{Catalog as _, KeyspaceId, IncidentRecord, RangeDescriptor, events, keys, keyspaces};
+use crate::{Catalog as _, IncidentRecord, KeyspaceId, RangeDescriptor, events, keys, keyspaces};
 
 /// The record of a job.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -350,7 +350,8 @@ pub(crate) fn set_incidents(
 ) -> Result<(), Error> {
     let job = Job { incidents, ..job };
     let follow = job.follow().filter(|follow| follow.record.stage() != Stage::Promoted);
-    let Some((reason, follow)) = job.incidents.as_deref().and_then(IncidentRecord::pause).zip(follow)
+    let Some((reason, follow)) =
+        job.incidents.as_deref().and_then(IncidentRecord::pause).zip(follow)
     else {
         return advance(editor, job, &editor.nodes()?);
     };

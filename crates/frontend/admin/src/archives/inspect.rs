@@ -133,7 +133,8 @@ impl Visit {
     async fn chains(&mut self, io: &Io) -> Result<Vec<ChainInfo>, BackupError> {
         let all = self.open.archive.chains(io, &self.name).await?;
         if all.is_empty() {
-            let text = format!("keyspace {} has no full backup, so it cannot be restored", self.name);
+            let text =
+                format!("keyspace {} has no full backup, so it cannot be restored", self.name);
             if self.is_expected {
                 return Err(BackupError::Absent(text));
             }

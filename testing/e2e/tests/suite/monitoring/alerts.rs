@@ -402,8 +402,9 @@ fn cause_problems_of_nodes() -> Result<()> {
     alerts.fire(&["quarantined_replicas"])?;
     run(&first, "keyspace retry a").and_then(|_| alerts.fire(&[]))?;
 
-    (0..2)
-        .try_for_each(|_| crate::tenants::paused_jobs::crash(&mut cluster.servers[1], "mirror 1"))?;
+    (0..2).try_for_each(|_| {
+        crate::tenants::paused_jobs::crash(&mut cluster.servers[1], "mirror 1")
+    })?;
     alerts.fire(&["job_paused"])?;
     run(&first, "keyspace retry default").and_then(|_| alerts.fire(&[]))?;
 

@@ -84,7 +84,8 @@ impl EnableArgs {
                 allows_constrained: self.allow_constrained,
             }),
         };
-        let mut targets = waiting("testing the object store", client.backup_configure(&request)).await?;
+        let mut targets =
+            waiting("testing the object store", client.backup_configure(&request)).await?;
         targets.retain(|target| target.is_of_cluster || self.only.is_some());
         print(&covered(client, self.only.as_deref(), &targets, self.no_wait).await?, *style)
     }
@@ -125,7 +126,10 @@ pub(super) async fn disable(
         (None, None) => "No keyspace is backed up".to_owned(),
     };
     let status = backup::status(&targets, &keyspaces(client, only.as_deref()).await?);
-    print(&Summary { text: format!("{what}. The objects remain in the object store\n"), ..status }, *style)
+    print(
+        &Summary { text: format!("{what}. The objects remain in the object store\n"), ..status },
+        *style,
+    )
 }
 
 pub(super) async fn status(Cluster { client, style }: &Cluster) -> Result<()> {
