@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use net::Url;
 use storage::Identity;
-use tokio::time::Instant;
 
 use super::StartError;
 use crate::config::Config;
@@ -76,17 +75,24 @@ pub(super) async fn refuse_second_life(
 /// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
 /// just started may have to apply its log before it can answer.
 async fn ask_member(links: &Links, url: &Url) -> Option<(u64, Vec<DescribedMember>)> {
-    let deadline = Instant::now() + KNOWN_TIMEOUT;
-    while Instant::now() < deadline {
-        let described = transport::describe(links, std::slice::from_ref(url));
-        let (cluster_id, members) =
-            tokio::time::timeout(SECOND_LIFE_TIMEOUT, described).await.ok()?.ok()?;
-        if !members.is_empty() {
-            return Some((cluster_id, members));
-        }
+    enum NoList {
+        Unreachable,
+        Starting,
     }
-    tracing::warn!(%url, "this member has just started and cannot return the member list yet");
-    None
+    let ask = || async {
+        let described = transport::describe(links, std::slice::from_ref(url));
+        match tokio::time::timeout(SECOND_LIFE_TIMEOUT, described).await {
+            Ok(Ok((_, members))) if members.is_empty() => Err(NoList::Starting),
+            Ok(Ok(described)) => Ok(described),
+            Ok(Err(_)) | Err(_) => Err(NoList::Unreachable),
+        }
+    };
+    let is_starting = |reason: &NoList| matches!(reason, NoList::Starting);
+    let answer = retry::within(KNOWN_BACKOFF, KNOWN_TIMEOUT, ask, is_starting).await;
+    if answer.as_ref().is_err_and(is_starting) {
+        tracing::warn!(%url, "this member has just started and cannot return the member list yet");
+    }
+    answer.ok()
 }
 
 fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartError {
@@ -246,6 +252,8 @@ fn unknown_member(config: &Config) -> StartError {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     /// A node that joins through a socket which does not exist.
