@@ -15,6 +15,9 @@ use crate::print::{print, print_text, text};
 const POLL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long a command looks for a name that the list of nodes lacks, unless a running node has no name yet.
+const NEW_NAME_DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// A command that waits gives up if it has seen no progress, or no response, for this time.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
@@ -137,8 +140,23 @@ pub(super) fn find_in<'a>(nodes: &'a [pb::Node], name: &str) -> Result<&'a pb::N
     }
 }
 
+/// Looks up a node. A node that has just joined is healthy before the catalog has its name, and the list comes from a replica
+/// that may be behind. So a script that has waited for `/health` must not fail at the first list without the name.
 async fn find(client: &Client, name: &str) -> Result<pb::Node> {
-    find_in(&list(client).await?.nodes, name).cloned()
+    let began = Instant::now();
+    loop {
+        let nodes = list(client).await?.nodes;
+        let is_starting = |node: &pb::Node| node.name.is_empty() && node.health == "up";
+        let wait_max = if nodes.iter().any(is_starting) {
+            NEW_NAME_DELAY_MAX + client.config().request_timeout
+        } else {
+            NEW_NAME_DELAY_MAX
+        };
+        match find_in(&nodes, name) {
+            Err(_) if began.elapsed() < wait_max => tokio::time::sleep(POLL).await,
+            found => return found.cloned(),
+        }
+    }
 }
 
 /// Waits until `left` returns 0, and prints its progress. `what` names the things that it counts.
