@@ -42,7 +42,7 @@ pub(crate) enum RangeCommand {
         /// Only those with a replica on the node with this name or id
         #[arg(long)]
         node: Option<String>,
-        /// Only those that are moving, have no leader, or violate a rule
+        /// Only those that are moving, are not ready, have no leader, or have a problem
         #[arg(long)]
         unconverged: bool,
     },

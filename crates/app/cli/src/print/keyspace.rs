@@ -275,7 +275,7 @@ impl Show for KeyspaceDetails {
             .chain(problems)
             .filter(|(_, text)| !text.is_empty())
         {
-            let _ = writeln!(out, "{heading:10}{text}");
+            let _ = writeln!(out, "{heading:9} {text}");
         }
         let voter = |&id| (id, if id == keyspace.leader { "leader" } else { "voter" });
         let learners = keyspace.learners.iter().map(|&id| (id, "learner"));
@@ -357,5 +357,24 @@ fn queued(keyspace: &Keyspace) -> String {
         all
     } else {
         format!("{all}; waiting for {}", keyspace.queue_waits_for)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_heading_is_separated_from_its_text() {
+        let node = Node {
+            id: 1,
+            name: "a".to_owned(),
+            core_threads: vec![proto::quoratepb::CoreThreadLoad::default()],
+            ..Node::default()
+        };
+        let keyspace = Keyspace { voters: vec![1], leader: 1, ..Keyspace::default() };
+        let mut out = String::new();
+        KeyspaceDetails { keyspace, nodes: vec![node] }.simple(Style::default(), &mut out);
+        assert!(out.contains("\ncore thread 0 on a\nleader    1 a\n"), "{out}");
     }
 }

@@ -78,11 +78,17 @@ pub(super) fn backup_age(age_ms: u64) -> String {
     }
 }
 
-fn backups(
-    NodeListResponse { keyspaces, backed_up, oldest_backups, .. }: &NodeListResponse,
-) -> String {
+fn backups(cluster: &NodeListResponse) -> String {
+    let NodeListResponse { keyspaces, backed_up, oldest_backups, observer, .. } = cluster;
     if *backed_up == 0 {
-        return "No keyspace reports a backup: see `quorate backup --help`.\n\n".to_owned();
+        // Only leaders report backups. An operator who has lost the quorum must not conclude that there are none.
+        let has_no_quorum = observer.as_ref().is_some_and(|one| one.catalog_age_s.is_some());
+        let sentence = if has_no_quorum {
+            "Without a quorum, the backups are unknown: `quorate backup list --from URL` needs no cluster."
+        } else {
+            "No keyspace reports a backup: see `quorate backup --help`."
+        };
+        return format!("{sentence}\n\n");
     }
     let ages: Vec<_> = oldest_backups
         .iter()
@@ -206,5 +212,20 @@ impl Show for PlacementSettings {
 
     fn json(&self, _: Style) -> Json {
         placement_object(self).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_quorum_does_not_deny_the_backups() {
+        let cluster = |catalog_age_s| NodeListResponse {
+            observer: Some(Observer { catalog_age_s, ..Observer::default() }),
+            ..NodeListResponse::default()
+        };
+        assert!(backups(&cluster(None)).starts_with("No keyspace reports a backup"));
+        assert!(backups(&cluster(Some(5))).contains("the backups are unknown"));
     }
 }

@@ -120,7 +120,7 @@ Example:
 pub(crate) struct ExportArgs {
     /// The name of the keyspace
     name: String,
-    /// The snapshot to write. Its directory needs three times its size
+    /// The snapshot to write, first as FILE.part, which is overwritten. Its directory needs three times its size
     file: PathBuf,
     #[command(flatten)]
     moment: MomentArgs,
