@@ -6,7 +6,8 @@
 //! 1. no node stops, holds much more memory than it counts, or computes for seconds on a shared thread (`auditor`);
 //! 2. each call of a second tenant and of the administrator succeeds within [`CALL_TIMEOUT`], and that tenant keeps its lock (`bystanders`);
 //! 3. the keyspace stays within its quota, and no write bypasses a guard;
-//! 4. all nodes start again after they were killed, and then serve reads and writes of the hostile tenant's keyspace.
+//! 4. all nodes start again after they were killed, and then serve writes of the second tenant. They serve the hostile tenant's keyspace,
+//!    too, at the latest when they have repeated its memtable flush.
 //!
 //! The tenant may also call without a password, run a source, or forge a backup (`imports`).
 //!
@@ -53,6 +54,10 @@ use tenant::Tenant;
 
 /// The time for each call of a second tenant and of the administrator, with all its attempts.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time for the hostile tenant's own calls after a restart. Its writes wait for its memtable flush, which begins anew. If the tenant has
+/// deleted a whole quota of long keys, each of the three nodes writes several GB, and that takes more than a minute on two idle cores.
+const MEMTABLE_FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// What a node is told about its memory, and what the kernel allows.
 const MEMORY_BYTES: u64 = 1 << 30;
@@ -246,11 +251,11 @@ impl Testbed {
         let (served, outcomes) = (served?, attacked?);
         let peak_mib = self.peak_mib()?;
         let restarted = self.restart(&name);
-        self.cluster.check_alive().and(restarted).context("after a restart")?;
+        let restarted = self.cluster.check_alive().and(restarted).context("after a restart")?;
         let peak_mib = peak_mib.max(self.peak_mib()?);
         let seconds = began.elapsed().as_secs();
         println!(
-            "{seconds} s, up to {peak_mib} MiB in a node, {audited}; others: {served}; the tenant: {outcomes}"
+            "{seconds} s, up to {peak_mib} MiB in a node, {audited}; others: {served}; the tenant: {outcomes}; {restarted}"
         );
         self.administer(&format!("keyspace delete {name} --yes"), true)
     }
@@ -273,7 +278,7 @@ impl Testbed {
         if plan.is_near_quota {
             // Long keys need more space in the files than in memory, so a memtable flush would enlarge the keyspace without a write.
             self.administer("defrag", true)?;
-            quota_bytes = self.size_bytes(name)? + 20_000;
+            quota_bytes = self.size_bytes(name, TIMEOUT)? + 20_000;
             self.administer(&format!("keyspace update {name} --quota={quota_bytes}"), true)?;
         }
         self.administer(&format!("keyspace update {name} --rate-limit={}", plan.rate_limit), true)?;
@@ -282,7 +287,7 @@ impl Testbed {
         self.administer(&format!("keyspace update {name} --rate-limit=0"), true)?;
         // A deletion needs space for its history until it is compacted.
         if !plan.actions.iter().any(|action| action.call.deletes()) {
-            let size_bytes = self.size_bytes(name)?;
+            let size_bytes = self.size_bytes(name, TIMEOUT)?;
             let bytes_max = quota_bytes + quota_bytes / 4 + (4 << 20);
             ensure!(size_bytes <= bytes_max, "{size_bytes} bytes in a quota of {quota_bytes}");
         }
@@ -338,7 +343,7 @@ impl Testbed {
     }
 
     /// Waits until the keyspace has decided a write. It may refuse it for its quota.
-    fn write(&self, name: &str) -> Result<()> {
+    fn write(&self, name: &str, timeout: Duration) -> Result<()> {
         self.runtime.block_on(async {
             let token = self.nodes.login(name, "root").await?;
             let put = async |node| {
@@ -348,12 +353,12 @@ impl Testbed {
                     result => Ok(result?),
                 }
             };
-            retry(TIMEOUT, put).await.context("a write to the keyspace")
+            retry(timeout, put).await.with_context(|| format!("a write to {name}"))
         })
     }
 
     /// The largest size that a replica reports.
-    fn size_bytes(&self, name: &str) -> Result<i64> {
+    fn size_bytes(&self, name: &str, timeout: Duration) -> Result<i64> {
         self.runtime.block_on(async {
             let token = self.nodes.login(name, "root").await?;
             let mut largest = 0;
@@ -367,18 +372,25 @@ impl Testbed {
                     Ok(status.db_size_in_use)
                 };
                 largest =
-                    largest.max(retry(TIMEOUT, size).await.context("the size of the keyspace")?);
+                    largest.max(retry(timeout, size).await.context("the size of the keyspace")?);
             }
             Ok(largest)
         })
     }
 
-    /// Kills all nodes, starts them, and waits until each has applied the whole log of the keyspace.
-    fn restart(&mut self, name: &str) -> Result<()> {
+    /// Kills all nodes, starts them, and waits until each has applied the whole log of the keyspace. Returns how long the tenants have waited.
+    fn restart(&mut self, name: &str) -> Result<String> {
         self.cluster.servers.iter_mut().try_for_each(|server| server.kill())?;
+        let began = Instant::now();
         self.cluster.servers.iter_mut().try_for_each(|server| server.restart())?;
-        self.write(name)?;
-        self.size_bytes(name).map(|_| self.wait_for_background_work())
+        // The memtable flush of the hostile tenant must not hold up the second one.
+        self.write(bystanders::KEYSPACE, TIMEOUT)?;
+        let others = began.elapsed().as_secs();
+        self.write(name, MEMTABLE_FLUSH_TIMEOUT)?;
+        let own = began.elapsed().as_secs();
+        self.size_bytes(name, MEMTABLE_FLUSH_TIMEOUT)?;
+        self.wait_for_background_work();
+        Ok(format!("after a restart, others wrote in {others} s and the tenant in {own} s"))
     }
 
     /// Waits until the files of the states have hardly changed for some time, because a memtable flush or an LSM compaction can need more

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_boundaries_and_ranges_with_events_remain_and_let_the_sequencer_sleep() {
+    fn fixed_boundaries_and_ranges_with_events_remain_and_let_the_sequencer_hibernate() {
         let mut fixed = Keyspace::new(Boundary::Fixed, &[1, 0]);
         let mut uncompacted = Keyspace::new(Boundary::Size, &[1, 0]);
         uncompacted.ranges[1].has_events = true;
