@@ -65,7 +65,11 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "long keys",
-        limits: &["size of a request", "work for a write after its timeout"],
+        limits: &[
+            "size of a request",
+            "work for a write after its timeout",
+            "written memtables that long writes",
+        ],
         raise: |plan, rng| {
             plan.data.key_bytes = rng.choose(&[30_000, 700_000, 700_000, LARGE_BYTES]);
             (plan.data.keys, plan.data.value_bytes) = (usize::MAX, 0);

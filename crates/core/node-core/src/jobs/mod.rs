@@ -43,6 +43,7 @@ use super::{Fatal, Shard, Task, TaskKind, Token};
 use crate::ShardId;
 use crate::boot::partitions_of;
 use crate::disk::backlog::RANGES_AT_ONCE;
+use crate::range::long::Busy;
 use crate::range::table::state_error;
 use crate::shards::{Body, slots::Slot};
 use compactor::Compactor;
@@ -62,6 +63,8 @@ pub(super) struct Jobs {
     administrators: Reconciliation<CopiedAdministrators>,
     /// The last range of the previous regular visit, if more follow.
     visited: Option<RangeId>,
+    /// The size of the flushed memtables that the long evaluations of the ranges up to `visited` keep in memory.
+    evaluations_pinned_bytes: usize,
 }
 
 /// Keeps the history that the `changed` jobs need, or all jobs.
@@ -323,6 +326,23 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
+    /// Restarts the long evaluations that would let those of all ranges pin more than `bytes_max` of flushed memtables.
+    fn limit_pinned_by_evaluations(&mut self, now: Duration, next: &[RangeId], bytes_max: usize) {
+        if self.jobs.visited.is_none() {
+            self.jobs.evaluations_pinned_bytes = 0;
+        }
+        for &range in next {
+            let busy = self.groups.get(range).and_then(|group| group.busy.as_ref());
+            let bytes = self.jobs.evaluations_pinned_bytes + busy.map_or(0, Busy::pinned_bytes);
+            if bytes <= bytes_max {
+                self.jobs.evaluations_pinned_bytes = bytes;
+            } else if let Some(mut turn) = self.turn(range) {
+                tracing::info!(range = range.0, "restarting a long request to free its memtables");
+                turn.restart_long(now);
+            }
+        }
+    }
+
     /// The work that is not urgent. It visits only ranges that are awake.
     pub(super) fn visit_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
         let super::CoreSettings { auto_compaction, checks, .. } = self.shared.config.settings;
@@ -364,10 +384,11 @@ impl<E: Engine> Shard<E> {
             self.limit_protected_history(now, range).map_err(state_error)?;
         }
         self.change_placements(now, reports);
-        self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         let config = &self.shared.config;
         let pinned_bytes_max =
             config.memtable_flushes.memtable_bytes_max / 4 / config.settings.shards.get();
+        self.limit_pinned_by_evaluations(now, &visited, pinned_bytes_max);
+        self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         let given_up = self.shared.checks.limit_pinned(pinned_bytes_max);
         if !given_up.is_empty() {
             tracing::info!(

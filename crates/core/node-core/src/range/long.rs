@@ -11,6 +11,10 @@
 //!   entries wait. The core applies entries with few changes itself, up to
 //!   [`CoreSettings::apply_at_once`](crate::CoreSettings) in one turn.
 //!
+//! The view of an evaluation keeps its memtables in memory after their flush, when the limit for memtables no longer counts them. So
+//! the core restarts evaluations that pin too much. The new view has the same content, but reads it from the
+//! engine. The range evaluates no other write meanwhile, so an evaluation is restarted at most once for each memtable of its first view.
+//!
 //! INVARIANT: A range waits for at most one evaluation and one insertion. If it no longer waits for the result of a
 //! worker thread, it ignores the result.
 
@@ -23,7 +27,8 @@ use raft::{Entry, LogPosition, Membership};
 
 use crate::range::Turn;
 use crate::range::commit_wait::HeldEntries;
-use crate::{Fatal, Origin, TaskKind};
+use crate::range::evaluation::Evaluation;
+use crate::{Fatal, Origin, Task, TaskKind};
 
 /// The long evaluation in progress in a range.
 pub(crate) struct Busy {
@@ -32,6 +37,8 @@ pub(crate) struct Busy {
     /// The request, or `None` if a lease is being revoked or the result was proposed.
     command: Option<Box<Command>>,
     deadline: Option<Duration>,
+    /// Whether the request has timed out during its evaluation.
+    is_abandoned: bool,
     stage: Stage,
 }
 
@@ -39,7 +46,7 @@ enum Stage {
     /// Waits until no proposal is in flight.
     Waits(Long),
     /// A worker thread evaluates it as the task with this id.
-    Out(u64),
+    Out(u64, Long, Evaluation<LongDone>),
     /// Its proposal is in flight.
     Proposed,
 }
@@ -56,7 +63,15 @@ impl Busy {
 
     /// Whether it continues as soon as no proposal is in flight.
     pub(crate) fn waits_for_proposals(&self) -> bool {
-        !matches!(self.stage, Stage::Out(_))
+        !matches!(self.stage, Stage::Out(..))
+    }
+
+    /// The size of the flushed memtables that the evaluation keeps in memory.
+    pub(crate) fn pinned_bytes(&self) -> usize {
+        match &self.stage {
+            Stage::Out(.., evaluation) => evaluation.pinned_bytes(),
+            Stage::Waits(_) | Stage::Proposed => 0,
+        }
     }
 }
 
@@ -149,7 +164,7 @@ impl<E: Engine> Turn<'_, E> {
         };
         assert!(self.group.busy.is_none(), "a range has one long evaluation at a time");
         let stage = Stage::Waits(long);
-        self.group.busy = Some(Busy { origin, command, deadline, stage });
+        self.group.busy = Some(Busy { origin, command, deadline, is_abandoned: false, stage });
         self.continue_long(now);
     }
 
@@ -162,6 +177,7 @@ impl<E: Engine> Turn<'_, E> {
             origin: Origin::None,
             command: None,
             deadline: None,
+            is_abandoned: false,
             stage: Stage::Proposed,
         });
     }
@@ -180,17 +196,37 @@ impl<E: Engine> Turn<'_, E> {
                     self.answer(origin, Err(error));
                     return self.end_long(now);
                 }
-                let work = self.group.machine.begin_long(now, long);
+                let work = self.group.machine.begin_long(now, long.clone());
+                let (evaluation, work) = Evaluation::new(&self.group.machine.view(), work);
                 let id = self.shared.id();
                 self.spawn(TaskKind::Evaluate, Origin::None, work, move |turn, now, done| {
-                    turn.long_evaluated(now, id, done)
+                    done.map_or(Ok(()), |done| turn.long_evaluated(now, id, done))
                 });
                 if let Some(busy) = &mut self.group.busy {
-                    busy.stage = Stage::Out(id);
+                    busy.stage = Stage::Out(id, long, evaluation);
                 }
+                self.limit_abandoned();
             }
             Some(Stage::Proposed) => self.end_long(now),
-            Some(Stage::Out(_)) | None => {}
+            Some(Stage::Out(..)) | None => {}
+        }
+    }
+
+    /// Begins the long evaluation again with a new view, and frees the old one. The core ignores the result of the old evaluation.
+    pub(crate) fn restart_long(&mut self, now: Duration) {
+        let Some(busy) = &mut self.group.busy else { return };
+        let Stage::Out(_, long, evaluation) = &busy.stage else { return };
+        self.shared.output.tasks.extend(evaluation.withdraw().map(Task::free));
+        busy.stage = Stage::Waits(long.clone());
+        // If the old evaluation is running, the beginning of the new one interrupts it.
+        self.continue_long(now);
+    }
+
+    /// Limits how much the evaluation may read, if its client no longer waits.
+    fn limit_abandoned(&mut self) {
+        if self.group.busy.as_ref().is_some_and(|busy| busy.is_abandoned) {
+            let state_bytes = self.group.size_bytes().unwrap_or_default();
+            self.group.machine.abandon_long(state_bytes);
         }
     }
 
@@ -218,18 +254,18 @@ impl<E: Engine> Turn<'_, E> {
             return;
         }
         busy.deadline = None;
+        busy.is_abandoned = true;
         let origin = std::mem::replace(&mut busy.origin, Origin::None);
         let waits = matches!(busy.stage, Stage::Waits(_));
         self.answer(origin, Err(Error::Timeout));
         if waits {
             return self.end_long(now);
         }
-        let state_bytes = self.group.size_bytes().unwrap_or_default();
-        self.group.machine.abandon_long(state_bytes);
+        self.limit_abandoned();
     }
 
     fn long_evaluated(&mut self, now: Duration, id: u64, done: LongDone) -> Result<(), Fatal> {
-        let is_it = |busy: &&mut Busy| matches!(busy.stage, Stage::Out(out) if out == id);
+        let is_it = |busy: &&mut Busy| matches!(busy.stage, Stage::Out(out, ..) if out == id);
         let is_short = self.is_short_of_space();
         let Some(busy) = self.group.busy.as_mut().filter(is_it) else { return Ok(()) };
         let ends_lease = done.ends_lease();

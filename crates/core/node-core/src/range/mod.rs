@@ -8,6 +8,7 @@
 pub(super) mod apply;
 pub(super) mod catalog_leader;
 pub(super) mod commit_wait;
+mod evaluation;
 pub(super) mod flight;
 
 pub(super) mod long;

@@ -162,6 +162,70 @@ fn a_long_request_takes_effect_after_its_timeout() {
     assert_eq!(NODES.map(|node| cluster.live_keys(node)), [1; 3]);
 }
 
+/// Begins a deletion on the leader, flushes the memtable that it reads, and waits. Returns the first task of the evaluation.
+fn deletion_during_a_flush(cluster: &mut Cluster, wait: Duration) -> Task<MemEngine> {
+    let put = ep::PutRequest { key: key(0), value: vec![0; 100_000].into(), ..Default::default() };
+    cluster.handle(1, ask(99, Request::Put(put)));
+    cluster.deliver_all(&NODES);
+    cluster.handle(1, ask(100, delete_all()));
+    let (_, first) = cluster.work.remove(0);
+    // The regular visits of the ranges begin after the first measurement of the disks.
+    cluster.handle(1, disk_with(u64::MAX));
+    let end = cluster.now + wait;
+    let tick = |cluster: &mut Cluster| {
+        cluster.now += Duration::from_millis(100);
+        cluster.handle(1, Input::Tick);
+        cluster.deliver_all(&NODES);
+    };
+    while cluster.now < end {
+        tick(cluster);
+    }
+    assert!(cluster.work.is_empty(), "the limit for memtables counts one that is not flushed");
+    cluster.persist(1);
+    (0..20).for_each(|_| tick(cluster));
+    first
+}
+
+/// With this limit, evaluations may pin less than the memtable of [`deletion_during_a_flush`].
+fn with_little_memory() -> Cluster {
+    let mut cluster = Cluster::with_keys();
+    cluster.cores.get_mut(&1).unwrap().shared.config.memtable_flushes.memtable_bytes_max = 300_000;
+    cluster
+}
+
+#[test]
+fn an_evaluation_that_pins_much_memory_is_restarted_once() {
+    let mut cluster = with_little_memory();
+    let first = deletion_during_a_flush(&mut cluster, Duration::ZERO);
+    assert_eq!(cluster.work.len(), 1);
+    assert_eq!(cluster.cores[&1].groups[DEFAULT].busy.as_ref().unwrap().pinned_bytes(), 0);
+    cluster.handle(1, run(first));
+    assert!(!cluster.replies.contains_key(&100), "the first evaluation has no result");
+    cluster.finish_work();
+    assert_eq!(deleted(cluster.replies.get(&100)), KEYS.cast_signed());
+    assert_eq!(NODES.map(|node| cluster.live_keys(node)), [0; 3]);
+}
+
+#[test]
+fn an_evaluation_that_pins_little_memory_continues() {
+    let mut cluster = Cluster::with_keys();
+    let first = deletion_during_a_flush(&mut cluster, Duration::ZERO);
+    assert!(cluster.work.is_empty());
+    assert!(cluster.cores[&1].groups[DEFAULT].busy.as_ref().unwrap().pinned_bytes() >= 100_000);
+    cluster.handle(1, run(first));
+    cluster.finish_work();
+    assert_eq!(deleted(cluster.replies.get(&100)), KEYS.cast_signed());
+}
+
+#[test]
+fn a_restarted_evaluation_takes_effect_after_its_timeout() {
+    let mut cluster = with_little_memory();
+    let _never_runs = deletion_during_a_flush(&mut cluster, Duration::from_secs(8));
+    assert_eq!(cluster.replies.get(&100), Some(&Err(Error::Timeout)));
+    cluster.finish_work();
+    assert_eq!(NODES.map(|node| cluster.live_keys(node)), [0; 3]);
+}
+
 /// A snapshot replaces a state while an entry is being inserted into it. The insertion is dropped.
 #[test]
 fn a_snapshot_replaces_a_long_entry() {
