@@ -153,6 +153,13 @@ impl<E: Engine> Machine<E> {
         }
     }
 
+    /// Makes the long-running operation fail at the next row that it reads. The caller must ignore its result.
+    pub fn interrupt_long(&mut self) {
+        if let Some(leading) = &mut self.leading {
+            leading.long = None;
+        }
+    }
+
     /// Completes a long-running operation. Returns [`Evaluated::Long`] if this member is no longer the leader of the
     /// same term; then nothing has changed.
     ///

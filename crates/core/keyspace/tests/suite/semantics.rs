@@ -492,6 +492,22 @@ fn an_abandoned_request_reads_the_state_at_most_twice() {
 }
 
 #[test]
+fn an_interrupted_request_reads_no_further_row() {
+    let mut leader = Leader::with(Limits { rows_at_once: 10, ..Limits::default() });
+    for key in 0..100 {
+        leader.put(put(&format!("k{key}"), "v")).unwrap();
+    }
+    let request = Request::Txn(then(vec![del_op("k", "l")]));
+    let Evaluated::Long(long) = leader.machine.evaluate(leader.now, request) else {
+        panic!("it is short")
+    };
+    let work = leader.machine.begin_long(leader.now, long);
+    leader.machine.interrupt_long();
+    let evaluated = leader.machine.end_long(leader.now, work());
+    assert_eq!(evaluated, Evaluated::Read(Box::new(Err(Error::Canceled))));
+}
+
+#[test]
 fn the_quota_counts_proposals_in_flight() {
     let mut leader = Leader::with(Limits { quota_bytes: Some(15_000), ..Limits::default() });
     let request = || Request::Put(put("k", &"v".repeat(10_000)));

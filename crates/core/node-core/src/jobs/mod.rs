@@ -327,7 +327,12 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Restarts the long evaluations that would let those of all ranges pin more than `bytes_max` of flushed memtables.
-    fn limit_pinned_by_evaluations(&mut self, now: Duration, next: &[RangeId], bytes_max: usize) {
+    fn limit_pinned_by_evaluations(
+        &mut self,
+        now: Duration,
+        next: &[RangeId],
+        bytes_max: usize,
+    ) -> Result<(), Fatal> {
         if self.jobs.visited.is_none() {
             self.jobs.evaluations_pinned_bytes = 0;
         }
@@ -336,11 +341,19 @@ impl<E: Engine> Shard<E> {
             let bytes = self.jobs.evaluations_pinned_bytes + busy.map_or(0, Busy::pinned_bytes);
             if bytes <= bytes_max {
                 self.jobs.evaluations_pinned_bytes = bytes;
-            } else if let Some(mut turn) = self.turn(range) {
-                tracing::info!(range = range.0, "restarting a long request to free its memtables");
+                continue;
+            }
+            let keyspace = self.placed(range)?.map(|placed| placed.keyspace.name);
+            tracing::info!(
+                keyspace,
+                range = range.0,
+                "restarting a long request to free its memtables"
+            );
+            if let Some(mut turn) = self.turn(range) {
                 turn.restart_long(now);
             }
         }
+        Ok(())
     }
 
     /// The work that is not urgent. It visits only ranges that are awake.
@@ -387,7 +400,7 @@ impl<E: Engine> Shard<E> {
         let config = &self.shared.config;
         let pinned_bytes_max =
             config.memtable_flushes.memtable_bytes_max / 4 / config.settings.shards.get();
-        self.limit_pinned_by_evaluations(now, &visited, pinned_bytes_max);
+        self.limit_pinned_by_evaluations(now, &visited, pinned_bytes_max)?;
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         let given_up = self.shared.checks.limit_pinned(pinned_bytes_max);
         if !given_up.is_empty() {

@@ -16,7 +16,7 @@
 //! engine. The range evaluates no other write meanwhile, so an evaluation is restarted at most once for each memtable of its first view.
 //!
 //! INVARIANT: A range waits for at most one evaluation and one insertion. If it no longer waits for the result of a
-//! worker thread, it ignores the result.
+//! worker thread, it ignores the result. It also cancels such an evaluation, because no limit would count its view.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,8 +34,6 @@ use crate::{Fatal, Origin, Task, TaskKind};
 pub(crate) struct Busy {
     /// The client that waits for the response, or `Origin::None` after its request has timed out.
     origin: Origin,
-    /// The request, or `None` if a lease is being revoked or the result was proposed.
-    command: Option<Box<Command>>,
     deadline: Option<Duration>,
     /// Whether the request has timed out during its evaluation.
     is_abandoned: bool,
@@ -49,6 +47,18 @@ enum Stage {
     Out(u64, Long, Evaluation<LongDone>),
     /// Its proposal is in flight.
     Proposed,
+}
+
+impl Stage {
+    /// The request, or `None` if a lease is being revoked or the result was proposed.
+    fn command(&self) -> Option<&Command> {
+        match self {
+            Self::Waits(Long::Request(command)) | Self::Out(_, Long::Request(command), _) => {
+                Some(command)
+            }
+            Self::Waits(Long::End(_)) | Self::Out(_, Long::End(_), _) | Self::Proposed => None,
+        }
+    }
 }
 
 impl Busy {
@@ -158,13 +168,9 @@ impl<E: Engine> Turn<'_, E> {
         long: Long,
         deadline: Option<Duration>,
     ) {
-        let command = match &long {
-            Long::Request(command) => Some(command.clone()),
-            Long::End(_) => None,
-        };
         assert!(self.group.busy.is_none(), "a range has one long evaluation at a time");
         let stage = Stage::Waits(long);
-        self.group.busy = Some(Busy { origin, command, deadline, is_abandoned: false, stage });
+        self.group.busy = Some(Busy { origin, deadline, is_abandoned: false, stage });
         self.continue_long(now);
     }
 
@@ -175,7 +181,6 @@ impl<E: Engine> Turn<'_, E> {
         // broken WritesDuringFirstSplit: return;
         self.group.busy = Some(Busy {
             origin: Origin::None,
-            command: None,
             deadline: None,
             is_abandoned: false,
             stage: Stage::Proposed,
@@ -214,12 +219,23 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Begins the long evaluation again with a new view, and frees the old one. The core ignores the result of the old evaluation.
     pub(crate) fn restart_long(&mut self, now: Duration) {
+        self.cancel_evaluation();
+        self.continue_long(now);
+    }
+
+    /// Makes the evaluation release its view, whether it runs or still waits for a thread. The request then waits for a new one.
+    fn cancel_evaluation(&mut self) {
         let Some(busy) = &mut self.group.busy else { return };
         let Stage::Out(_, long, evaluation) = &busy.stage else { return };
         self.shared.output.tasks.extend(evaluation.withdraw().map(Task::free));
+        self.group.machine.interrupt_long();
         busy.stage = Stage::Waits(long.clone());
-        // If the old evaluation is running, the beginning of the new one interrupts it.
-        self.continue_long(now);
+    }
+
+    /// Stops the long evaluation, and returns it. The caller must answer its client.
+    pub(crate) fn cancel_long(&mut self) -> Option<Busy> {
+        self.cancel_evaluation();
+        self.group.busy.take()
     }
 
     /// Limits how much the evaluation may read, if its client no longer waits.
@@ -240,8 +256,9 @@ impl<E: Engine> Turn<'_, E> {
     /// Stops the long evaluation because leadership ends. Unless the result was already proposed, the request is sent
     /// to the next leader.
     pub(crate) fn postpone_long(&mut self) {
-        let Some(busy) = self.group.busy.take() else { return };
-        if let (Some(command), Some(deadline)) = (busy.command, busy.deadline) {
+        let Some(busy) = self.cancel_long() else { return };
+        if let (Stage::Waits(Long::Request(command)), Some(deadline)) = (busy.stage, busy.deadline)
+        {
             self.request_waits(busy.origin, *command, deadline);
         }
     }
@@ -275,7 +292,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         let origin = busy.origin;
         if is_short
-            && busy.command.as_ref().is_some_and(|command| {
+            && busy.stage.command().is_some_and(|command| {
                 command.request.growth_bytes(&self.group.machine.config().limits) > 0
             })
         {
@@ -285,10 +302,10 @@ impl<E: Engine> Turn<'_, E> {
         }
         match self.group.machine.end_long(now, done) {
             Evaluated::Propose { write_batch, outcome } => {
+                let again = busy.deadline.take().zip(busy.stage.command().cloned());
                 busy.stage = Stage::Proposed;
                 // From now on the proposal answers. If the replica ends, the outcome is unknown, and the request must not be refused.
                 busy.origin = Origin::None;
-                let again = busy.deadline.take().zip(busy.command.take().map(|command| *command));
                 let payload = raft::Payload::Data(write_batch);
                 self.propose_request(now, payload, (origin, outcome), again);
             }

@@ -442,7 +442,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Answers all pending requests and reads with an error. Running scans are answered when they end.
     pub(super) fn fail_all(&mut self, error: &Error) {
-        let busy = self.group.busy.take().map(|busy| busy.origin());
+        let busy = self.cancel_long().map(|busy| busy.origin());
         let transfers = std::mem::take(&mut self.group.transfers).into_iter();
         for origin in transfers.map(|(origin, _)| origin).chain(busy) {
             self.answer(origin, Err(error.clone()));

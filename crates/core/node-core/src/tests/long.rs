@@ -63,6 +63,16 @@ impl Cluster {
         }
     }
 
+    /// Lets time pass on one node, in steps of 100 ms.
+    fn tick_for(&mut self, node: u64, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += Duration::from_millis(100);
+            self.handle(node, Input::Tick);
+            self.deliver_all(&NODES);
+        }
+    }
+
     fn live_keys(&self, node: u64) -> u64 {
         self.cores[&node].data().state().live_keys()
     }
@@ -148,11 +158,7 @@ fn a_long_request_takes_effect_after_its_timeout() {
     let mut cluster = Cluster::with_keys();
     cluster.handle(1, ask(100, delete_all()));
     cluster.handle(1, ask(101, put_request(key(60))));
-    for _ in 0..80 {
-        cluster.now += Duration::from_millis(100);
-        cluster.handle(1, Input::Tick);
-        cluster.deliver_all(&NODES);
-    }
+    cluster.tick_for(1, Duration::from_secs(8));
     assert_eq!(cluster.replies.get(&100), Some(&Err(Error::Timeout)));
     assert_eq!(cluster.replies.get(&101), Some(&Err(Error::Timeout)));
     cluster.handle(1, ask(102, put_request(key(61))));
@@ -162,28 +168,25 @@ fn a_long_request_takes_effect_after_its_timeout() {
     assert_eq!(NODES.map(|node| cluster.live_keys(node)), [1; 3]);
 }
 
-/// Begins a deletion on the leader, flushes the memtable that it reads, and waits. Returns the first task of the evaluation.
-fn deletion_during_a_flush(cluster: &mut Cluster, wait: Duration) -> Task<MemEngine> {
+/// Begins a deletion on the leader, flushes the memtable that it reads, and waits. Returns the first task of the evaluation,
+/// and its view.
+fn deletion_during_a_flush(
+    cluster: &mut Cluster,
+    wait: Duration,
+) -> (Task<MemEngine>, mvcc::WeakView) {
     let put = ep::PutRequest { key: key(0), value: vec![0; 100_000].into(), ..Default::default() };
     cluster.handle(1, ask(99, Request::Put(put)));
     cluster.deliver_all(&NODES);
     cluster.handle(1, ask(100, delete_all()));
     let (_, first) = cluster.work.remove(0);
+    let view = cluster.cores[&1].data().view().downgrade();
     // The regular visits of the ranges begin after the first measurement of the disks.
     cluster.handle(1, disk_with(u64::MAX));
-    let end = cluster.now + wait;
-    let tick = |cluster: &mut Cluster| {
-        cluster.now += Duration::from_millis(100);
-        cluster.handle(1, Input::Tick);
-        cluster.deliver_all(&NODES);
-    };
-    while cluster.now < end {
-        tick(cluster);
-    }
+    cluster.tick_for(1, wait);
     assert!(cluster.work.is_empty(), "the limit for memtables counts one that is not flushed");
     cluster.persist(1);
-    (0..20).for_each(|_| tick(cluster));
-    first
+    cluster.tick_for(1, Duration::from_secs(2));
+    (first, view)
 }
 
 /// With this limit, evaluations may pin less than the memtable of [`deletion_during_a_flush`].
@@ -196,8 +199,9 @@ fn with_little_memory() -> Cluster {
 #[test]
 fn an_evaluation_that_pins_much_memory_is_restarted_once() {
     let mut cluster = with_little_memory();
-    let first = deletion_during_a_flush(&mut cluster, Duration::ZERO);
+    let (first, view) = deletion_during_a_flush(&mut cluster, Duration::ZERO);
     assert_eq!(cluster.work.len(), 1);
+    assert_eq!(view.flushed_memtables(), []);
     assert_eq!(cluster.cores[&1].groups[DEFAULT].busy.as_ref().unwrap().pinned_bytes(), 0);
     cluster.handle(1, run(first));
     assert!(!cluster.replies.contains_key(&100), "the first evaluation has no result");
@@ -209,7 +213,7 @@ fn an_evaluation_that_pins_much_memory_is_restarted_once() {
 #[test]
 fn an_evaluation_that_pins_little_memory_continues() {
     let mut cluster = Cluster::with_keys();
-    let first = deletion_during_a_flush(&mut cluster, Duration::ZERO);
+    let (first, _) = deletion_during_a_flush(&mut cluster, Duration::ZERO);
     assert!(cluster.work.is_empty());
     assert!(cluster.cores[&1].groups[DEFAULT].busy.as_ref().unwrap().pinned_bytes() >= 100_000);
     cluster.handle(1, run(first));
@@ -224,6 +228,18 @@ fn a_restarted_evaluation_takes_effect_after_its_timeout() {
     assert_eq!(cluster.replies.get(&100), Some(&Err(Error::Timeout)));
     cluster.finish_work();
     assert_eq!(NODES.map(|node| cluster.live_keys(node)), [0; 3]);
+}
+
+/// The evaluation may wait for a thread for a long time, and no limit counts its memtables any more.
+#[test]
+fn a_former_leader_frees_the_view_of_an_evaluation_that_has_not_begun() {
+    let mut cluster = Cluster::with_keys();
+    let (_never_runs, view) = deletion_during_a_flush(&mut cluster, Duration::ZERO);
+    assert_eq!(view.flushed_memtables().len(), 1);
+    cluster.elect(2, &NODES);
+    assert_eq!(view.flushed_memtables(), []);
+    cluster.finish_work();
+    assert_eq!(deleted(cluster.replies.get(&100)), KEYS.cast_signed());
 }
 
 /// A snapshot replaces a state while an entry is being inserted into it. The insertion is dropped.
@@ -333,19 +349,12 @@ fn a_keep_alive_may_wait_for_a_long_request() {
     let grant = ep::LeaseGrantRequest { ttl: 2, id: 7 };
     cluster.handle(1, ask(50, Request::LeaseGrant(grant)));
     cluster.deliver_all(&NODES);
-    let beat = |cluster: &mut Cluster, times: u32| {
-        for _ in 0..times {
-            cluster.now += Duration::from_millis(100);
-            cluster.handle(1, Input::Tick);
-            cluster.deliver_all(&NODES);
-        }
-    };
-    beat(&mut cluster, 10);
+    cluster.tick_for(1, Duration::from_secs(1));
     cluster.handle(1, ask(100, delete_all()));
-    beat(&mut cluster, 5);
+    cluster.tick_for(1, Duration::from_millis(500));
     let alive = || Request::LeaseKeepAlive(ep::LeaseKeepAliveRequest { id: 7 });
     cluster.handle(1, ask(101, alive()));
-    beat(&mut cluster, 10);
+    cluster.tick_for(1, Duration::from_secs(1));
     cluster.handle(1, ask(102, alive()));
     assert!(!cluster.replies.contains_key(&101), "the range is busy");
     cluster.finish_work();
@@ -371,11 +380,7 @@ fn a_lease_expires_under_the_next_leader() {
     let leases =
         |cluster: &Cluster| keyspace::leases(&cluster.cores[&2].data().view()).unwrap().len();
     assert_eq!(leases(&cluster), 1);
-    for _ in 0..60 {
-        cluster.now += Duration::from_millis(100);
-        cluster.handle(2, Input::Tick);
-        cluster.deliver_all(&NODES);
-    }
+    cluster.tick_for(2, Duration::from_secs(6));
     assert_eq!(leases(&cluster), 0);
 }
 
