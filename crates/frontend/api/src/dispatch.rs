@@ -50,27 +50,36 @@ impl PendingCall {
     ///
     /// # Errors
     /// The failure that the client must receive. Afterwards, [`Client::must_reconnect`] may be true.
-    pub async fn run(
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an `async fn` stores its arguments twice, and futures above 2 KiB are slower to allocate"
+    )]
+    pub fn run(
         mut self,
         mut requests: impl Requests,
         responder: &impl Responder,
-    ) -> Result<Reply, Failure> {
-        let prepared = match self.to_open {
-            Ok(name) => {
-                Rc::get_mut(&mut self.context).expect("no handler has started").prepare(name).await
-            }
-            Err(failure) => Err(failure),
-        };
-        let context = &self.context;
-        let outcome = match (prepared, self.handler.0) {
-            (Err(failure), _) => Err(failure),
-            (Ok(()), Form::Unary(form)) if !context.may_wait() => {
-                run_unary(context, form, &mut requests).await.map(Some)
-            }
-            (Ok(()), form) => Box::pin(run_waiting(context, form, requests, responder)).await,
-        };
-        context.finish(outcome.as_ref().err());
-        outcome.map(|message| Reply { message, staleness: context.staleness.get() })
+    ) -> impl Future<Output = Result<Reply, Failure>> {
+        async move {
+            let prepared = match self.to_open {
+                Ok(name) => {
+                    Rc::get_mut(&mut self.context)
+                        .expect("no handler has started")
+                        .prepare(name)
+                        .await
+                }
+                Err(failure) => Err(failure),
+            };
+            let context = &self.context;
+            let outcome = match (prepared, self.handler.0) {
+                (Err(failure), _) => Err(failure),
+                (Ok(()), Form::Unary(form)) if !context.may_wait() => {
+                    run_unary(context, form, &mut requests).await.map(Some)
+                }
+                (Ok(()), form) => Box::pin(run_waiting(context, form, requests, responder)).await,
+            };
+            context.finish(outcome.as_ref().err());
+            outcome.map(|message| Reply { message, staleness: context.staleness.get() })
+        }
     }
 }
 

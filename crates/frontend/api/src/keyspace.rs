@@ -96,7 +96,8 @@ impl Drop for Open {
 pub struct Keyspaces {
     api: Weak<Api>,
     catalog: Open,
-    others: RefCell<HashMap<String, Open>>,
+    /// Each call looks up its keyspace. Only administrators choose the names in this map, so the hash need not resist attacks.
+    others: RefCell<HashMap<String, Open, foldhash::fast::FixedState>>,
     resources: ApiResources,
     seed: u64,
 }
