@@ -58,6 +58,12 @@ pub fn json(outcome: Result<String>) -> Result<Value> {
     Ok(serde_json::from_str(&outcome?)?)
 }
 
+/// Parses the id of a node in the JSON of our own commands.
+#[must_use]
+pub fn id(value: &Value) -> Option<u64> {
+    u64::from_str_radix(value.as_str()?, 16).ok()
+}
+
 /// Fails unless the outcome contains this reason.
 pub fn refused(outcome: Result<String>, reason: &str) -> Result<()> {
     let error = outcome.map_or_else(|error| error.to_string(), |text| format!("success: {text}"));
@@ -69,7 +75,7 @@ pub fn refused(outcome: Result<String>, reason: &str) -> Result<()> {
 pub fn add_node(cluster: &mut Cluster, name: &str, flags: &[&str]) -> Result<()> {
     let token = wait_for("a token", TIMEOUT, || run(&cluster.endpoints(), "node token").ok())?;
     let settings =
-        cluster.joining_node(name, &[&[&*format!("--token={token}")], flags].concat())?;
+        cluster.joining_node(name, &[&[&*format!("--join-token={token}")], flags].concat())?;
     cluster.join(settings)?.wait_ready()
 }
 

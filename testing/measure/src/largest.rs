@@ -272,7 +272,7 @@ impl Site {
         let mut new = self.settings(4);
         if !new.data_dir.exists() {
             new.program.extra.push(format!("--join={}", self.settings(1).peer_url()));
-            new.program.extra.push(format!("--token={}", self.call("node token")?.trim()));
+            new.program.extra.push(format!("--join-token={}", self.call("node token")?.trim()));
             let mut new = Server::start(new)?;
             new.wait_ready()?;
             self.nodes.push(new);

@@ -48,7 +48,7 @@ Examples:
   quorate demo --for 10s | cat  print plain text for ten seconds")]
 pub(crate) struct DemoArgs {
     /// Number of members, from 1 to 9
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
     /// Number of clients that write; 0 for none
     #[arg(long, value_name = "N", default_value_t = 4)]

@@ -1,4 +1,4 @@
-//! Errors and exit codes of commands. The exit codes are those of etcdctl, so scripts work without changes.
+//! Errors and exit codes of commands. Where etcdctl has an exit code, it is the same, so scripts work without changes.
 
 use std::fmt::Display;
 
@@ -17,9 +17,13 @@ pub(crate) struct Exit {
 }
 
 macro_rules! exits {
-    ($($(#[$doc:meta])* $name:ident = $code:literal),*) => {
+    ($($(#[doc = $doc:literal])* $name:ident = $code:literal),*) => {
         impl Exit {
-            $($(#[$doc])*
+            /// Each exit code but 0, with its meaning.
+            #[cfg(test)]
+            pub(crate) const CODES: &[(u8, &str)] = &[$(($code, concat!($($doc),*))),*];
+
+            $($(#[doc = $doc])*
             pub(crate) fn $name(error: impl Display) -> Self {
                 Self { code: $code, error: anyhow::anyhow!("{error}"), is_printed: false }
             })*
@@ -27,21 +31,24 @@ macro_rules! exits {
     };
 }
 exits! {
-    /// The server rejected the request, or the client could not reach it.
+    /// The command has failed: the cluster has refused a request, or no node has answered.
     failed = 1,
-    /// The lease or connection does not exist.
+    /// A lease or a connection has ended.
     bad_connection = 2,
     /// The input on stdin is invalid.
     invalid_input = 3,
-    /// The combination of options is not supported.
+    /// The command does not support this output format or combination of options.
     bad_feature = 4,
-    /// The server ended a running operation.
+    /// A running operation has ended early: a watch was cancelled, or a lock was lost.
     interrupted = 5,
-    /// Reading or writing a file or pipe failed.
+    /// Reading or writing a file or pipe has failed.
     io = 6,
-    /// The data of this member is corrupt, so another start would not help (`EX_DATAERR`).
+    /// The command has its answer, and that is no: `status` has found a critical problem, `node can-stop` a keyspace that needs the node,
+    /// or `guard check` a stale fencing token.
+    answer_is_no = 7,
+    /// The data of this node is corrupt, so another start would not help.
     corrupt = 65,
-    /// The arguments are invalid.
+    /// The arguments are invalid, or a change that cannot be undone lacks `--yes`.
     bad_args = 128
 }
 
@@ -56,15 +63,9 @@ impl Exit {
         Self { code, error: anyhow::anyhow!("exit status {code}"), is_printed: false }
     }
 
-    /// The command succeeded, but its result is negative: for example, a rule is broken. The output already states it,
-    /// so this only sets the exit code for scripts.
+    /// The output of the command already states a negative answer, so this only sets the exit code for scripts.
     pub(crate) fn negative_result() -> Self {
-        Self { is_printed: true, ..Self::failed("negative result") }
-    }
-
-    /// A fencing token is not current, which the output already states. A script can tell this from a failed request.
-    pub(crate) fn stale_fencing_token() -> Self {
-        Self { code: 7, ..Self::negative_result() }
+        Self { is_printed: true, ..Self::answer_is_no("negative result") }
     }
 
     /// Whether an error message must be printed.

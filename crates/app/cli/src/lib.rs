@@ -13,13 +13,16 @@ mod exit;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod help;
 mod print;
+#[cfg(test)]
+mod tests;
 
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use daemon::{Defaults, Settings, ignore_variables, is_empty_variable};
+use daemon::{Defaults, Settings, select_variables};
 
 use commands::Global;
 use commands::auth::{AuthCommand, RoleCommand, UserCommand};
@@ -27,9 +30,9 @@ use commands::backup::BackupCommand;
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
 use commands::clients::ClientCommand;
+use commands::cluster::ClusterCommand;
 use commands::endpoint::EndpointArgs;
 use commands::guard::GuardCommand;
-use commands::inspect::InspectArgs;
 use commands::job::JobCommand;
 use commands::keyspace::KeyspaceCommand;
 use commands::kv::{CompactArgs, DelArgs, GetArgs, PutArgs};
@@ -38,11 +41,8 @@ use commands::lock::{ElectArgs, LockArgs};
 use commands::maintenance::{AlarmCommand, DefragArgs, MoveLeaderArgs};
 use commands::member::MemberCommand;
 use commands::node::NodeCommand;
-use commands::placement::PlacementCommand;
 use commands::range::RangeCommand;
-use commands::recover::{RecoverArgs, UpgradeCommand};
-use commands::relocate::RelocateArgs;
-use commands::replace::RepairArgs;
+use commands::recover::UpgradeCommand;
 use commands::service::ServiceCommand;
 use commands::snapshot::SnapshotCommand;
 use commands::status::{DebugCommand, EventsArgs, StatusArgs};
@@ -51,6 +51,7 @@ use commands::txn::TxnArgs;
 use commands::watch::WatchArgs;
 use demo::DemoArgs;
 use exit::{Exit, Result};
+use print::json::Object;
 
 /// A distributed, strictly serializable key-value store, compatible with etcd's v3 API
 #[derive(Debug, Parser)]
@@ -67,7 +68,9 @@ First steps:
   quorate get colour               read the key
   quorate status                   see whether anything is wrong
   quorate demo                     run five members, and stop one in their console
-  quorate COMMAND --help           explain a command, with examples"
+  quorate COMMAND --help           explain a command, with examples and all options
+
+Each variable of etcdctl also exists with the prefix QUORATE_, such as QUORATE_ENDPOINTS."
 )]
 struct Cli {
     #[command(flatten)]
@@ -78,12 +81,12 @@ struct Cli {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Run a member: a store on its own, or a part of a cluster
+    /// Run a node: a store on its own, or a member of a cluster
     #[command(
         args_override_self = true,
         after_help = "\
-Every option can also be set by an environment variable, such as ETCD_DATA_DIR for --data-dir.
-If the binary is run with the name etcd (through a link), it accepts the command line of etcd.
+--help lists all options. Each also has an environment variable, such as QUORATE_DATA_DIR for --data-dir.
+etcd's variables work, too. If the binary is run with the name etcd (through a link), it accepts the command line of etcd.
 
 Examples:
   quorate start
@@ -95,7 +98,8 @@ Example for a cluster of three. Run this on each host, with the name and address
     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380
 
 Example for a further node, with a token from `quorate node token`:
-  quorate start --name d --listen-peer-urls http://10.0.0.4:2380 --join 10.0.0.1:2380 --token TOKEN"
+  quorate start --name d --listen-peer-urls http://10.0.0.4:2380 \\
+    --join 10.0.0.1:2380 --join-token TOKEN"
     )]
     Start(Box<Settings>),
     Demo(DemoArgs),
@@ -121,7 +125,7 @@ Example for a further node, with a token from `quorate node token`:
     #[command(subcommand)]
     Job(JobCommand),
     #[command(subcommand)]
-    Placement(PlacementCommand),
+    Cluster(ClusterCommand),
     Status(StatusArgs),
     Events(EventsArgs),
     Top(TopArgs),
@@ -138,10 +142,6 @@ Example for a further node, with a token from `quorate node token`:
     MoveLeader(MoveLeaderArgs),
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    Inspect(InspectArgs),
-    Repair(RepairArgs),
-    Relocate(RelocateArgs),
-    Recover(RecoverArgs),
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
     #[command(subcommand)]
@@ -176,40 +176,9 @@ fn version() -> &'static str {
     TEXT.get_or_init(|| format!("{}\netcd API: {}", server::version(), server::API_VERSION))
 }
 
-/// Builds the command line. The help of `inspect` hides the options that concern a cluster, because it needs none.
+/// Builds the command line, with its help.
 fn command_line() -> clap::Command {
-    let command = commands::inherited::with_fallbacks(Cli::command());
-    let global: Vec<clap::Arg> =
-        command.get_arguments().filter(|arg| arg.is_global_set()).cloned().collect();
-    let without_cluster = |command: clap::Command| {
-        command.args(global.iter().cloned().map(|arg| {
-            match arg.get_id().as_str() {
-                "write_out" => arg
-                    .help("Output format: simple is text, json is for programs")
-                    .hide_possible_values(true),
-                _ => arg.hide(true),
-            }
-        }))
-    };
-    let command = join_paragraphs(command);
-    command.mut_subcommand("inspect", without_cluster)
-}
-
-/// Joins the lines of each paragraph after the options, so that they wrap only at the width of the terminal. Indented lines
-/// stay as they are.
-fn join_paragraphs(command: clap::Command) -> clap::Command {
-    let command = command.mut_subcommands(join_paragraphs);
-    let Some(text) = command.get_after_help().map(ToString::to_string) else { return command };
-    let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
-    let (mut joined, mut continues) = (String::new(), false);
-    for line in text.lines() {
-        if !joined.is_empty() {
-            joined.push(if continues && is_prose(line) { ' ' } else { '\n' });
-        }
-        joined += line;
-        continues = is_prose(line);
-    }
-    command.after_help(joined)
+    help::arrange(Cli::command())
 }
 
 /// Runs the command line of this process and returns its exit code.
@@ -221,7 +190,8 @@ pub fn main() -> ExitCode {
             Err(error) => print_usage(&error),
         };
     }
-    let parsed = ignore_variables(command_line(), is_empty_variable).try_get_matches();
+    let parsed =
+        select_variables(commands::inherited::with_fallbacks(command_line())).try_get_matches();
     let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return print_usage(&error),
@@ -259,11 +229,17 @@ fn run(cli: Cli) -> Result<()> {
     match command {
         Command::Start(settings) => Ok(daemon::run(&settings.check(Defaults::Quorate)?)?),
         Command::Bench(bench) => bench.run(&global),
-        Command::Inspect(inspect) => inspect.run(global.style()),
-        Command::Repair(repair) => repair.run(&global),
-        Command::Relocate(relocate) => relocate.run(),
-        Command::Cert(cert) => cert.run(),
-        Command::Version => print::print_text(&format!("quorate {}\n", version())),
+        Command::Debug(DebugCommand::Inspect(inspect)) => inspect.run(global.style()),
+        Command::Node(NodeCommand::Repair(repair)) => repair.run(&global),
+        Command::Node(NodeCommand::Relocate(relocate)) => relocate.run(global.style()),
+        Command::Cert(cert) => cert.run(global.style()),
+        Command::Version => {
+            let object = Object::default()
+                .with("version", server::VERSION)
+                .with("build", server::version().to_string())
+                .with("etcd_api_version", server::API_VERSION);
+            print::print_outcome(format!("quorate {}\n", version()), object, global.style())
+        }
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command_line(), "quorate", &mut script);
@@ -301,13 +277,12 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Job(job) => job.run(&cluster).await,
         Command::Node(node) => node.run(&cluster).await,
         Command::Range(range) => range.run(&cluster).await,
-        Command::Placement(placement) => placement.run(&cluster).await,
+        Command::Cluster(command) => command.run(&cluster).await,
         Command::Status(status) => status.run(&cluster).await,
         Command::Events(events) => events.run(&cluster).await,
         Command::Debug(debug) => debug.run(&cluster).await,
         Command::Top(top) => top.run(&cluster).await,
         Command::Client(clients) => clients.run(&cluster).await,
-        Command::Recover(recover) => recover.run(&cluster).await,
         Command::Upgrade(upgrade) => upgrade.run(&cluster).await,
         Command::Member(member) => member.run(cluster).await,
         Command::Endpoint(endpoint) => endpoint.run(cluster).await,
@@ -322,43 +297,10 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Elect(elect) => elect.run(cluster, global).await,
         Command::Guard(guard) => guard.run(&cluster, global).await,
         Command::Start(_)
-        | Command::Inspect(_)
-        | Command::Repair(_)
-        | Command::Relocate(_)
         | Command::Demo(_)
         | Command::Bench(_)
         | Command::Cert(_)
         | Command::Version
-        | Command::Completion { .. } => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_command_line_has_no_conflicts() {
-        command_line().debug_assert();
-    }
-
-    #[test]
-    fn the_version_names_quorate_and_the_api() {
-        let text = command_line().render_version();
-        assert!(text.starts_with(&format!("quorate {}", server::VERSION)), "{text}");
-        assert!(text.contains(&format!("\netcd API: {}", server::API_VERSION)), "{text}");
-    }
-
-    /// A wrapped example could not be pasted.
-    #[test]
-    fn examples_fit_into_the_width_of_the_help() {
-        let (mut commands, mut long) = (vec![command_line()], Vec::new());
-        while let Some(command) = commands.pop() {
-            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-            let is_long = |line: &&str| line.starts_with(' ') && line.chars().count() > 100;
-            long.extend(text.lines().filter(is_long).map(str::to_owned));
-            commands.extend(command.get_subcommands().cloned());
-        }
-        assert!(long.is_empty(), "{long:#?}");
+        | Command::Completion { .. } => unreachable!("`run` handles the commands without a client"),
     }
 }

@@ -11,7 +11,8 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use server::API_VERSION;
 
 use super::config::{Defaults, StartConfig};
-use super::settings::{Settings, ignore_variables, is_empty_variable};
+use super::settings::Settings;
+use super::variables::select_variables;
 use crate::error::Result;
 
 /// The command line of etcd.
@@ -51,7 +52,7 @@ pub enum Request {
 pub fn read(
     args: impl IntoIterator<Item = OsString>,
 ) -> std::result::Result<Result<Request>, clap::Error> {
-    let command = ignore_variables(Etcd::command(), is_empty_variable);
+    let command = select_variables(Etcd::command());
     let etcd = Etcd::from_arg_matches(&command.try_get_matches_from(two_dashes(args))?)?;
     if etcd.version == Some(true) {
         let own = server::version();

@@ -39,7 +39,6 @@ pub(crate) fn read(
         None => flags.auth_token_ttl.filter(|seconds| *seconds > 0).map(Duration::from_secs),
     };
     set(&mut auth.token_ttl, token_ttl);
-    set(&mut auth.token_cache_bytes, flags.token_cache_bytes.map(u64::from));
     set(&mut auth.trusts_common_names, flags.client_cert_auth);
     match flags.bcrypt_cost {
         Some(cost) if !BCRYPT_COSTS.contains(&cost) => {

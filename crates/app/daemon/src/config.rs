@@ -12,21 +12,23 @@ mod consul_options;
 mod limits;
 mod node_options;
 mod server_options;
+pub(crate) mod tuning;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use keyspace::parse_duration;
 use net::Url;
 use server::ServerConfig;
 
+use self::tuning::Tuning;
 use super::auth::{self, JwtFiles};
 use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
 use super::tls::Security;
 use super::unattended::{self, BackupOptions};
+use super::units::parse_duration;
 use super::{advertise, console, feature_gates, ignored, log};
 use crate::error::{DaemonError, Result};
 
@@ -178,6 +180,7 @@ impl StartConfig {
             Defaults::Etcd => format!("{}.etcd", flags.name.as_deref().unwrap_or("default")),
         });
         let mut warnings = ignored::warnings(flags)?;
+        let tuning = &Tuning::read(&flags.limit)?;
         let listen_peer_urls = urls("listen-peer-urls", &flags.listen_peer_urls, DEFAULT_PEER_URL)?;
         let node_set = unattended::node_set(flags)?;
         let advertise_peer_urls = match &node_set {
@@ -185,11 +188,17 @@ impl StartConfig {
             None => advertised_peer_urls(flags, &listen_peer_urls, defaults, &mut warnings)?,
         };
 
-        let mut node =
-            node_options::read(flags, data_dir.into(), &advertise_peer_urls, &mut warnings)?;
+        let mut node = node_options::read(
+            flags,
+            tuning,
+            data_dir.into(),
+            &advertise_peer_urls,
+            &mut warnings,
+        )?;
         node.set = node_set;
-        let mut server = server_options::read(flags, &node.data_dir, &mut warnings)?;
-        server.consul = consul_options::read(flags, node.memory.client_bytes, &mut warnings)?;
+        let mut server = server_options::read(flags, tuning, &node.data_dir, &mut warnings)?;
+        server.consul =
+            consul_options::read(flags, tuning, node.memory.client_bytes, &mut warnings)?;
         let advertise_client_urls =
             advertised_client_urls(flags, &server.listen_client_urls, defaults, &mut warnings)?;
         console::read(flags, &advertise_client_urls, &mut server)?;
@@ -226,7 +235,7 @@ impl StartConfig {
             backups: BackupOptions::read(flags)?,
             audit_log: super::tls::file(&flags.audit_log),
             checks_data_at_start: checks.at_start,
-            logging: logging(flags)?,
+            logging: logging(flags, tuning)?,
             warnings,
         })
     }
@@ -361,7 +370,7 @@ pub(crate) fn time_or_default(
     Ok(if time.is_zero() { default } else { time })
 }
 
-fn logging(flags: &Flags) -> std::result::Result<Logging, String> {
+fn logging(flags: &Flags, tuning: &Tuning) -> std::result::Result<Logging, String> {
     let level = flags.log_level.as_deref().unwrap_or("info");
     let level = match level.to_lowercase().as_str() {
         "debug" => LogLevel::Debug,
@@ -387,7 +396,7 @@ fn logging(flags: &Flags) -> std::result::Result<Logging, String> {
         "console" => false,
         other => return Err(format!("unknown log format {other:?}: use json or console")),
     };
-    let repeats_max = flags.log_repeats_max.unwrap_or(log::REPEATS_MAX);
+    let repeats_max = tuning.log_repeats_max.unwrap_or(log::REPEATS_MAX);
     let rotation = rotation(flags, &outputs)?;
     Ok(Logging { level, outputs, json, repeats_max, rotation })
 }

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use keyspace::parse_duration;
 use net::{Host, Url};
 use server::ServerConfig;
 
 use crate::config::StartConfig;
 use crate::flags::Flags;
+use crate::units::parse_duration;
 
 const HISTORY_MAX: Duration = Duration::from_secs(24 * 3600);
 

@@ -11,7 +11,7 @@ use yaml_rust2::yaml::Hash;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::flags::Flags;
-use super::settings::ignore_variables;
+use super::variables::without_variables;
 
 /// Options whose numbers are nanoseconds in the file.
 const TIMES: [&str; 15] = [
@@ -110,7 +110,7 @@ pub(crate) fn read(text: &str) -> Result<(Flags, Vec<String>), String> {
         Some(Yaml::Hash(settings)) => settings,
         Some(_) => return Err("expected lines of the form `key: value`".to_owned()),
     };
-    let command = ignore_variables(File::command(), |_| true);
+    let command = without_variables(File::command());
     let option = |name: &str| command.get_arguments().find(|arg| arg.get_long() == Some(name));
     let (mut args, mut warnings) = (vec![OsString::from("etcd")], Vec::new());
     for (key, name, value) in flatten("", settings) {
@@ -136,7 +136,7 @@ fn normalize(option: &clap::Arg, text: String) -> String {
     match (kind, text.to_lowercase().as_str()) {
         (Some("BOOL"), "y" | "yes" | "on") => true.to_string(),
         (Some("BOOL"), "n" | "no" | "off") => false.to_string(),
-        (Some("N"), number) if number.contains(['.', 'e']) => {
+        (Some("N" | "SIZE" | "TIME"), number) if number.contains(['.', 'e']) => {
             number.parse::<f64>().map_or(text, |number| number.to_string())
         }
         _ => text,

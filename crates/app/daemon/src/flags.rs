@@ -2,6 +2,8 @@
 
 use clap::builder::ValueParser;
 
+use crate::units::{parse_milliseconds, parse_seconds, parse_signed_size, parse_size};
+
 /// Parses a boolean like Go.
 pub fn go_bool(text: &str) -> Result<bool, String> {
     match text {
@@ -45,6 +47,7 @@ macro_rules! flags {
     ($(#[$struct_doc:meta])* $name:ident {
         texts { $($(#[$text_doc:meta])* $text:ident: $text_flag:literal $text_env:literal $value:literal;)* }
         numbers { $($(#[$number_doc:meta])* $number:ident: $number_flag:literal $number_env:literal $kind:ty;)* }
+        amounts { $($(#[$amount_doc:meta])* $amount:ident: $amount_flag:literal $amount_env:literal $unit:literal $amount_kind:ty = $parse:path;)* }
         switches { $($(#[$switch_doc:meta])* $switch:ident: $switch_flag:literal $switch_env:literal;)* }
         unused { $($unused:ident: $unused_flag:literal $unused_env:literal;)* }
     }) => {
@@ -57,6 +60,12 @@ macro_rules! flags {
             $($(#[$number_doc])*
             #[arg(number($number_flag, $number_env))]
             pub $number: Option<$kind>,)*
+            $($(#[$amount_doc])*
+            #[arg(text($amount_flag, $amount_env, $unit), allow_negative_numbers = true, value_parser = ValueParser::new($parse))]
+            pub $amount: Option<$amount_kind>,)*
+            /// Internal limits, such as jobs_max=100,consul.checks_max=8. `--limit help` lists them. Can be repeated
+            #[arg(text("limit", "QUORATE_LIMIT", "NAME=VALUE,..."), value_delimiter = ',')]
+            pub limit: Vec<String>,
             $($(#[$switch_doc])*
             #[arg(switch($switch_flag, $switch_env), value_parser = ValueParser::new(go_bool))]
             pub $switch: Option<bool>,)*
@@ -77,7 +86,7 @@ macro_rules! flags {
 
             /// The environment variables of all options.
             pub(crate) const VARIABLES: &[&str] = &[
-                $($text_env,)* $($number_env,)* $($switch_env,)* $($unused_env,)*
+                $($text_env,)* $($number_env,)* $($amount_env,)* $($switch_env,)* $($unused_env,)*
             ];
         }
     };
@@ -96,8 +105,6 @@ flags! {
             /// Directory for snapshots while they are sent to clients; needs as much space as the data [default: in the
             /// data directory]
             snapshot_dir: "snapshot-dir" "QUORATE_SNAPSHOT_DIR" "DIR";
-            /// Time after which a snapshot ends if its client has read less than 256 KiB of it meanwhile [default: 30s]
-            snapshot_stall_timeout: "snapshot-stall-timeout" "QUORATE_SNAPSHOT_STALL_TIMEOUT" "TIME";
             /// URLs at which to serve clients [default: http://localhost:2379]
             listen_client_urls: "listen-client-urls" "ETCD_LISTEN_CLIENT_URLS" "URL,...";
             /// URLs at which clients reach this member [default: the value of --listen-client-urls, with this machine's
@@ -125,14 +132,12 @@ flags! {
             listen_dns: "listen-dns" "QUORATE_LISTEN_DNS" "ADDRESS:PORT,...";
             /// Keyspace for clients of Consul and names in DNS that select no datacenter [default: default]
             consul_keyspace: "consul-keyspace" "QUORATE_CONSUL_KEYSPACE" "NAME";
-            /// Limits of service discovery, in one list such as checks_max=8,wait_s_max=60. `--consul-limit help` lists them
-            consul_limit: "consul-limit" "QUORATE_CONSUL_LIMIT" "NAME=NUMBER,...";
             /// All initial members with their peer URLs, such as a=http://host:2380,b=... [default: only this member]
             initial_cluster: "initial-cluster" "ETCD_INITIAL_CLUSTER" "NAME=URL,...";
             /// Peer address of a member of a running cluster, such as 10.0.0.1:2380. The first start joins that cluster
             join: "join" "QUORATE_JOIN" "ADDRESS,...";
-            /// Secret that permits joining, from `quorate node token`. Prefer QUORATE_TOKEN, which other users cannot see
-            token: "token" "QUORATE_TOKEN" "TEXT";
+            /// Secret that permits joining, from `quorate node token`. Prefer QUORATE_JOIN_TOKEN, which other users cannot see
+            join_token: "join-token" "QUORATE_JOIN_TOKEN" "TOKEN";
             /// Peer URL of all nodes, with {} for the number at the end of their names, such as https://quorate-{}.example:2380.
             /// These nodes bootstrap a cluster, join it and replace lost volumes by themselves
             peers: "peers" "QUORATE_PEER_PATTERN" "URL";
@@ -155,7 +160,7 @@ flags! {
             /// For how long this node keeps the data of the console's charts in memory, at most 24h [default: 1h]
             console_history: "console-history" "QUORATE_CONSOLE_HISTORY" "TIME";
             /// Time after which the cluster replaces the replicas of an unreachable node. Use the same value on all
-            /// nodes, or `quorate placement set` [default: 5m]
+            /// nodes, or `quorate cluster update` [default: 5m]
             dead_after: "dead-after" "QUORATE_DEAD_AFTER" "TIME";
             /// How far the clock of this node can be from the true time, below 500ms. A write with commit-wait takes twice
             /// as long as this. kernel uses the bound of a synchronized clock; none uses no bound [default: kernel]
@@ -234,8 +239,6 @@ flags! {
             compact_hash_check_time: "compact-hash-check-time" "ETCD_COMPACT_HASH_CHECK_TIME" "TIME";
             /// File that receives a line of JSON for each login and each administrative call [default: none]
             audit_log: "audit-log" "QUORATE_AUDIT_LOG" "FILE";
-            /// Time that a large request or response may wait for memory: see --client-memory-bytes [default: 30s]
-            client_memory_wait: "client-memory-wait" "QUORATE_CLIENT_MEMORY_WAIT" "TIME";
             /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE, optionally with ,pub-key=FILE and ,ttl=5m.
             /// All members need the same setting [default: simple]
             auth_token: "auth-token" "ETCD_AUTH_TOKEN" "KIND";
@@ -269,7 +272,7 @@ flags! {
             peer_cert_allowed_cn: "peer-cert-allowed-cn" "ETCD_PEER_CERT_ALLOWED_CN" "NAME,...";
             /// Accept only members whose certificate is valid for one of these hosts
             peer_cert_allowed_hostname: "peer-cert-allowed-hostname" "ETCD_PEER_CERT_ALLOWED_HOSTNAME" "HOST,...";
-            /// Time before the expiry of a certificate from which the log warns about it every day [default: 720h]
+            /// Time before the expiry of a certificate from which the log warns about it every day [default: 30d]
             cert_expiry_warning: "cert-expiry-warning" "QUORATE_CERT_EXPIRY_WARNING" "TIME";
             /// Cipher suites for TLS 1.2 [default: all secure ones]
             cipher_suites: "cipher-suites" "ETCD_CIPHER_SUITES" "NAME,...";
@@ -279,104 +282,72 @@ flags! {
             tls_max_version: "tls-max-version" "ETCD_TLS_MAX_VERSION" "VERSION";
         }
         numbers {
-            /// Number of messages of the same kind to log, before only one per minute is written and the others are
-            /// counted; 0 for no limit [default: 50]
-            log_repeats_max: "log-repeats-max" "QUORATE_LOG_REPEATS_MAX" u32;
             /// Ignored: Quorate flushes its memtables after a number of bytes or seconds
             snapshot_count: "snapshot-count" "ETCD_SNAPSHOT_COUNT" u64;
             /// Years for which the certificates of --auto-tls and --peer-auto-tls are valid [default: 1]
             self_signed_cert_validity: "self-signed-cert-validity" "ETCD_SELF_SIGNED_CERT_VALIDITY" u32;
             /// Number of log entries to keep for slow followers after a snapshot [default: 5000]
             snapshot_catchup_entries: "snapshot-catchup-entries" "ETCD_SNAPSHOT_CATCHUP_ENTRIES" u64;
-            /// Milliseconds between two heartbeats of the leader [default: 100]
-            heartbeat_interval: "heartbeat-interval" "ETCD_HEARTBEAT_INTERVAL" u64;
-            /// Milliseconds without a leader until a member starts an election; at least 5 heartbeat intervals
-            /// [default: 1000]
-            election_timeout: "election-timeout" "ETCD_ELECTION_TIMEOUT" u64;
-            /// Size of the database in bytes from which writes are rejected; 0 or less for no limit [default: 0]
-            quota_backend_bytes: "quota-backend-bytes" "ETCD_QUOTA_BACKEND_BYTES" i64;
             /// With --force-new-cluster: add this number to the revisions, so that running watches end [default: 0]
             force_new_cluster_bump_amount: "force-new-cluster-bump-amount" "ETCD_FORCE_NEW_CLUSTER_BUMP_AMOUNT" u64;
             /// Maximum number of operations in a transaction [default: 128]
             max_txn_ops: "max-txn-ops" "ETCD_MAX_TXN_OPS" u64;
-            /// Maximum size of a request in bytes, up to 15728640 [default: 1572864]
-            max_request_bytes: "max-request-bytes" "ETCD_MAX_REQUEST_BYTES" u64;
             /// Maximum number of concurrent calls on a client connection [default: 4294967295]
             max_concurrent_streams: "max-concurrent-streams" "ETCD_MAX_CONCURRENT_STREAMS" u32;
             /// Maximum number of learners in the cluster [default: 1]
             max_learners: "max-learners" "ETCD_MAX_LEARNERS" u32;
             /// Number of changes per step of a compaction [default: 8192]
             compaction_batch_limit: "compaction-batch-limit" "ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT" u64;
-            /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). Under load they use up to
-            /// half of it [default: the memory of the machine, or the limit of the cgroup]
-            memory_bytes: "memory-bytes" "QUORATE_MEMORY_BYTES" u64;
-            /// Memory for all client connections with their requests, watches and unread responses, in bytes, at least
-            /// 16777216 (16 MiB). One response may have 3/8 of it [default: a quarter of --memory-bytes]
-            client_memory_bytes: "client-memory-bytes" "QUORATE_CLIENT_MEMORY_BYTES" u64;
             /// Maximum number of watches of one keyspace on this node [default: 1000000]
             max_keyspace_watches: "max-keyspace-watches" "QUORATE_MAX_KEYSPACE_WATCHES" u64;
             /// Maximum number of streams of one keyspace on this node, such as watch and keep-alive streams, including the calls
             /// that wait for a lock or an election [default: 250000]
             max_keyspace_streams: "max-keyspace-streams" "QUORATE_MAX_KEYSPACE_STREAMS" u64;
-            /// Bytes per second at which a client must move large messages while others wait for memory. Otherwise its
-            /// connection is closed [default: 524288]
-            client_read_rate_min: "client-read-rate-min" "QUORATE_CLIENT_READ_RATE_MIN" u64;
-            /// Seconds after which an unused simple token expires [default: 300]
-            auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL" u64;
             /// Cost of the hashes of new passwords, from 4 to 31. Each step doubles the time of a login [default: 10]
             bcrypt_cost: "bcrypt-cost" "ETCD_BCRYPT_COST" u32;
             /// Highest cost of a password's hash that this node stores, imports or checks. Use the same value on all nodes
             /// [default: 14, or --bcrypt-cost if that is higher]
             bcrypt_cost_max: "bcrypt-cost-max" "QUORATE_BCRYPT_COST_MAX" u32;
-            /// Number of passwords of one keyspace that are hashed at the same time. Other keyspaces together get one more
-            /// thread, and so does default [default: half of the cores]
-            bcrypt_threads: "bcrypt-threads" "QUORATE_BCRYPT_THREADS" u16;
-            /// Number of writes and linearizable reads that may wait on this node. The last quarter is for keyspaces with
-            /// few of them [default: 65536]
-            max_pending_requests: "max-pending-requests" "QUORATE_MAX_PENDING_REQUESTS" u64;
-            /// Number of rows (stored records, such as versions of keys) that a write may read on the thread that all keyspaces
-            /// share. A larger write runs on another thread, and the other writes of its keyspace wait for it [default: 256]
-            short_write_rows: "short-write-rows" "QUORATE_SHORT_WRITE_ROWS" u64;
-            /// The same limit in bytes [default: 8388608]
-            short_write_bytes: "short-write-bytes" "QUORATE_SHORT_WRITE_BYTES" u64;
-            /// Memory for tokens that were verified, in bytes [default: 33554432]
-            token_cache_bytes: "token-cache-bytes" "QUORATE_TOKEN_CACHE_BYTES" u32;
-            /// Number of large reads that run at the same time; one keyspace gets at most half. Others wait [default: 128]
-            large_reads_max: "large-reads-max" "QUORATE_LARGE_READS_MAX" u16;
-            /// Number of snapshots that tenants receive at the same time; one keyspace gets at most half. Others wait, but
-            /// backups do not [default: 8]
-            client_snapshots_max: "client-snapshots-max" "QUORATE_CLIENT_SNAPSHOTS_MAX" u16;
             /// Number of --peers. They bootstrap a cluster only if all of them answer, and none has data
             expected_nodes: "expected-nodes" "QUORATE_EXPECTED_NODES" u16;
-            /// Number of connections to the peer URLs that are not identified yet, at most 1/16 of `ulimit -n` [default: 256]
-            peer_handshakes_max: "peer-handshakes-max" "QUORATE_PEER_HANDSHAKES_MAX" u16;
-            /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]
-            max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" u16;
             /// Number of threads that evaluate and apply writes, from 1 to 16. Each range runs on one of these core threads.
             /// It may differ between nodes, and after a restart [default: 1 below 4 cores, else a quarter of them, from 2 to 8]
             core_threads: "core-threads" "QUORATE_CORE_THREADS" u16;
             /// Share of the time that memtable flushes, compaction and snapshots together may take while clients are active, from 1
             /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
             background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
-            /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 33554432]
-            move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" u64;
-            /// Number of keyspaces whose changes each core thread uploads to one backup target at a time. It writes a quarter
-            /// as many full backups [default: 16]
-            backup_uploads: "backup-uploads" "QUORATE_BACKUP_UPLOADS" u64;
-            /// Memory in which a restore sorts the changes after its full backup. With more changes, it reads them several times.
-            /// A node runs up to four restores at a time [default: 1/8 of --memory-bytes, at most 134217728]
-            restore_sort_bytes: "restore-sort-bytes" "QUORATE_RESTORE_SORT_BYTES" u64;
             /// Maximum number of keyspaces, not counting the keyspace default [default: 100000]
             max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
-            /// Maximum number of running jobs, and of ended ones that `quorate job list --all` shows [default: 1000]
-            max_jobs: "max-jobs" "QUORATE_MAX_JOBS" u64;
             /// Maximum number of leases in each keyspace [default: 250000]
             max_leases: "max-leases" "QUORATE_MAX_LEASES" u64;
             /// Maximum number of guarded prefixes in each keyspace, at most 1024 [default: 128]
             max_guards: "max-guards" "QUORATE_MAX_GUARDS" u64;
+        }
+        amounts {
+            /// Time between two heartbeats of the leader. A number means milliseconds [default: 100ms]
+            heartbeat_interval: "heartbeat-interval" "ETCD_HEARTBEAT_INTERVAL" "TIME" u64 = parse_milliseconds;
+            /// Time without a leader until a member starts an election; at least 5 heartbeat intervals. A number means
+            /// milliseconds [default: 1s]
+            election_timeout: "election-timeout" "ETCD_ELECTION_TIMEOUT" "TIME" u64 = parse_milliseconds;
+            /// Time after which an unused simple token expires. A number means seconds [default: 5m]
+            auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL" "TIME" u64 = parse_seconds;
+            /// Size of the keyspace default from which writes are rejected; 0 or less for no limit [default: 0]
+            quota_backend_bytes: "quota-backend-bytes" "ETCD_QUOTA_BACKEND_BYTES" "SIZE" i64 = parse_signed_size;
+            /// Maximum size of a request, up to 15MiB [default: 1.5MiB]
+            max_request_bytes: "max-request-bytes" "ETCD_MAX_REQUEST_BYTES" "SIZE" u64 = parse_size;
+            /// Memory for which caches and memtables are sized, at least 64MiB. Under load they use up to half of it
+            /// [default: the memory of the machine, or the limit of the cgroup]
+            memory_bytes: "memory-bytes" "QUORATE_MEMORY_BYTES" "SIZE" u64 = parse_size;
+            /// Memory for all client connections with their requests, watches and unread responses, at least 16MiB. One
+            /// response may have 3/8 of it [default: a quarter of --memory-bytes]
+            client_memory_bytes: "client-memory-bytes" "QUORATE_CLIENT_MEMORY_BYTES" "SIZE" u64 = parse_size;
+            /// Maximum length of the name of a user or a role, up to 32KiB [default: 4KiB]
+            max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" "SIZE" u64 = parse_size;
+            /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 32MiB]
+            move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" "SIZE" u64 = parse_size;
             /// Maximum size of the users, roles and permissions of each keyspace. Each counts with its names and keys, and 32
-            /// bytes more [default: 4194304]
-            max_user_bytes: "max-user-bytes" "QUORATE_MAX_USER_BYTES" u64;
+            /// bytes more [default: 4MiB]
+            max_user_bytes: "max-user-bytes" "QUORATE_MAX_USER_BYTES" "SIZE" u64 = parse_size;
         }
         switches {
             /// Reject membership changes that would lose the quorum [default: true]

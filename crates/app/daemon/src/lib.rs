@@ -28,15 +28,19 @@ mod signals;
 mod systemd;
 mod tls;
 mod unattended;
+pub mod units;
+mod variables;
 
 use rustix::process::{Signal, getpid, kill_process};
 
+pub use config::tuning::{LimitName, limit_names};
 pub use config::{Defaults, StartConfig};
 pub use error::{DaemonError, Result};
 pub use files::create_secret;
 pub use flags::{Flags, go_bool};
 pub use run::{full_node_config, node_config};
-pub use settings::{Settings, ignore_variables, is_empty_variable};
+pub use settings::Settings;
+pub use variables::{own_variable, select_variables};
 
 /// The warning after the start of a new timeline. That changes the key for simple tokens, but not a JWT key, whose files belong to the
 /// operator.

@@ -24,7 +24,7 @@ use self::rotation::Rotation;
 use super::config::{LogLevel, LogOutput, Logging};
 use crate::error::{DaemonError, Result};
 
-/// How many messages of one log call are written before the limit applies: the default of `--log-repeats-max`.
+/// How many messages of one log call are written before the limit applies: the default of `--limit log_repeats_max`.
 pub(crate) const REPEATS_MAX: u32 = 50;
 /// The interval in which a repeated message is written once.
 const REPEATS_INTERVAL: Duration = Duration::from_secs(60);

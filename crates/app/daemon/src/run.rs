@@ -53,7 +53,7 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
         }
         if !config.node.join_urls.is_empty() && config.node.join_token.is_empty() {
             return Err(DaemonError::failed(
-                "--join needs --token: create one with `quorate node token`",
+                "--join needs --join-token: create one with `quorate node token`",
             ));
         }
         if let Some(discovery) = config.discovery.take() {

@@ -54,22 +54,3 @@ fn unknown_variables() -> Vec<String> {
         .map(|name| format!("unrecognized environment variable {name}"))
         .collect()
 }
-
-/// Changes a command so that it ignores the environment variables for which `is_ignored` returns true.
-pub fn ignore_variables(
-    command: clap::Command,
-    is_ignored: fn(&std::ffi::OsStr) -> bool,
-) -> clap::Command {
-    let without = |arg: clap::Arg| match arg.get_env() {
-        Some(name) if is_ignored(name) => arg.env(clap::builder::Resettable::Reset),
-        _ => arg,
-    };
-    let command = command.mut_args(without);
-    command.mut_subcommands(|subcommand| ignore_variables(subcommand, is_ignored))
-}
-
-/// Whether the variable is set to an empty text. Like etcd, Quorate then uses the default, because templates for
-/// containers often set all variables.
-pub fn is_empty_variable(variable: &std::ffi::OsStr) -> bool {
-    std::env::var_os(variable).is_some_and(|value| value.is_empty())
-}

@@ -13,7 +13,7 @@ pub enum BackupError {
     Absent(String),
     /// The commit times around the moment come from a wrong clock. The keyspace had at least this revision.
     #[error(
-        "a clock was wrong around this time, so the backup cannot prove the state. Restore the newest one, or a --revision: the keyspace \
+        "a clock was wrong around this time, so the backup cannot prove the state. Restore the newest one, or a --rev: the keyspace \
          had reached at least {0}"
     )]
     WrongClock(i64),

@@ -61,7 +61,7 @@ impl Error {
     /// `what` exceeds the [limit](crate::Limits) with this name.
     #[must_use]
     pub fn over_limit(what: &str, limit: &str, max: usize) -> Self {
-        let message = format!("{what} exceeds the limit of {max}: see --consul-limit {limit}");
+        let message = format!("{what} exceeds the limit of {max}: see --limit consul.{limit}");
         ErrorKind::TooLarge.because(message)
     }
 

@@ -1,4 +1,4 @@
-//! The limits of service discovery. `--consul-limit NAME=VALUE` sets each.
+//! The limits of service discovery. `--limit consul.NAME=VALUE` sets each.
 
 macro_rules! limits {
     ($(#[doc = $doc:literal] $name:ident = $default:expr;)*) => {

@@ -284,7 +284,7 @@ errors! {
     /// The cluster has the maximum number of keyspaces.
     TooManyKeyspaces: ResourceExhausted, Never, NotApplied, "quorate: too many keyspaces: see --max-keyspaces";
     /// The cluster has the maximum number of running jobs.
-    TooManyJobs: ResourceExhausted, Later, NotApplied, "quorate: too many jobs are running: see `quorate job list`, and --max-jobs";
+    TooManyJobs: ResourceExhausted, Later, NotApplied, "quorate: too many jobs are running: see `quorate job list`, and --limit jobs_max";
     /// No job has this id, or the catalog no longer remembers it.
     JobNotFound: NotFound, Never, NotApplied, "quorate: the job does not exist: see `quorate job list`";
     /// Only a running job can be cancelled.
@@ -322,7 +322,7 @@ errors! {
     /// A cluster with authentication creates a keyspace without it only on request.
     KeyspaceUnprotected: FailedPrecondition, Never, NotApplied, "quorate: anyone could use this keyspace, although the cluster has authentication: give it a root password (--root-password), or allow that (--anonymous)";
     /// A removal would never end, because the replicas of a keyspace cannot change.
-    KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its nodes, run `quorate recover` if they are lost, or delete it if it is incomplete (see `quorate keyspace list`)";
+    KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its nodes, run `quorate cluster recover` if they are lost, or delete it if it is incomplete (see `quorate keyspace list`)";
     /// A removal would never end, because a keyspace has no other place.
     NodeIsIndispensable: FailedPrecondition, Never, NotApplied, "quorate: no other node passes the constraints of a keyspace on this member: add such a node, or change the constraints (see `quorate range list --node`)";
     /// Clients have activated too many alarms.

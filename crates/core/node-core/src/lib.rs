@@ -149,12 +149,12 @@ pub enum Fatal {
     /// A corruption check has found that this node's replica of the catalog has wrong data.
     #[error(
         "found data inconsistency with peers: the catalog on this node differs from that of a majority. Restore it from \
-         the others with `quorate repair`"
+         the others with `quorate node repair`"
     )]
     Corrupt,
     /// A peer has found that this node has lost what it had synced (N2). Even its keyspaces with one replica must not continue.
     #[error(
-        "the disk of this node has returned to an older state, so it lacks votes and acknowledged writes. Run `quorate repair`. Without \
+        "the disk of this node has returned to an older state, so it lacks votes and acknowledged writes. Run `quorate node repair`. Without \
          a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
     )]
     RolledBack,

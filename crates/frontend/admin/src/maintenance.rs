@@ -186,7 +186,7 @@ fn stalled(context: &Context, after: std::time::Duration) -> Failure {
     tracing::warn!(keyspace, %peer, "ended a snapshot, because its client does not read it");
     let text = format!(
         "quorate: the client has hardly read the snapshot for {after:?}: read it without pauses, or \
-         raise --snapshot-stall-timeout"
+         raise --limit snapshot_stall_timeout"
     );
     Failure::new(keyspace::Code::DeadlineExceeded, text)
 }

@@ -222,7 +222,9 @@ impl Preview<'_> {
             ));
         }
         if after.settings()?.is_paused {
-            self.warn("Moves are paused, and begin after `quorate placement resume`.");
+            self.warn(
+                "Moves are paused, and begin after `quorate cluster update --placement running`.",
+            );
         }
         self.check_rules(first);
         Ok(())

@@ -504,7 +504,7 @@ impl Metrics {
             ("quorate_peer_sent_bytes", "Bytes sent to peers, without snapshots", &self.sent.bytes),
             (
                 "quorate_peer_handshakes_dropped",
-                "Connections to a peer port that were closed because of --peer-handshakes-max",
+                "Connections to a peer port that were closed because of --limit peer_handshakes_max",
                 &self.handshakes_dropped,
             ),
             ("etcd_network_snapshot_send_success", "Snapshots sent to peers", &self.snapshots_sent),

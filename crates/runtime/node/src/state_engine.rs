@@ -41,7 +41,7 @@ pub enum StateEngineError {
 }
 
 /// What an operator should do if the state on disk is corrupt.
-pub(crate) const WHAT_TO_DO: &str = "The disk may be failing. The other members have the data: run `quorate repair` \
+pub(crate) const WHAT_TO_DO: &str = "The disk may be failing. The other members have the data: run `quorate node repair` \
     on this host, or remove this member from the cluster and add it again with an empty data directory";
 
 /// Opens the engine in this directory, or creates an empty one.

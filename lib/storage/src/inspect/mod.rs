@@ -1,4 +1,4 @@
-//! Reads the data directory of a stopped node without changing it, for `quorate inspect`.
+//! Reads the data directory of a stopped node without changing it, for `quorate debug inspect`.
 //!
 //! An [`Inspector`] reads through a [`ReadOnlyDisk`], so it cannot write. It holds a shared lock on the directory: it
 //! refuses the directory of a running node, and no node starts meanwhile. It runs the same code as a starting node, up to

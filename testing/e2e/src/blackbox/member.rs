@@ -93,7 +93,7 @@ impl Member {
             .filter(|&&slot| slot != self.slot)
             .map(|&slot| net::peer_url(slot))
             .collect();
-        let flags = [format!("--join={}", urls.join(",")), format!("--token={token}")];
+        let flags = [format!("--join={}", urls.join(",")), format!("--join-token={token}")];
         self.server.settings.initial_cluster.clear();
         self.server.settings.program = self.program.clone().with(&[&flags[0], &flags[1]]);
     }

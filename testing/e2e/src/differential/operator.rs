@@ -27,7 +27,8 @@ impl Operator {
         seed: u64,
     ) -> Result<Self> {
         let nodes = json(run(&endpoint, "node list -w json"))?;
-        let nodes: Vec<_> = (0..2).filter_map(|at| nodes["nodes"][at]["id"].as_u64()).collect();
+        let nodes: Vec<_> =
+            (0..2).filter_map(|at| crate::shell::id(&nodes["nodes"][at]["id"])).collect();
         let boundaries = Vec::from_iter(boundaries.split(','));
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {

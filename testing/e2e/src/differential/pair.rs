@@ -91,7 +91,7 @@ impl Side {
             Ranges::One => None,
             Ranges::Many if plan.splits_default => {
                 for key in BOUNDARIES.split(',') {
-                    crate::shell::run(&endpoint, &format!("range split {key}"))?;
+                    crate::shell::run(&endpoint, &format!("range split --yes {key}"))?;
                 }
                 None
             }
@@ -107,7 +107,7 @@ impl Side {
                     ("split", "keyspace create split --replicas=1; range move 3 --leader=m1")
                 };
                 crate::shell::run(&endpoint, commands)?;
-                let token = format!("--token={}", crate::shell::run(&endpoint, "node token")?);
+                let token = format!("--join-token={}", crate::shell::run(&endpoint, "node token")?);
                 let mut second = cluster.joining_node("m2", &[&token])?;
                 second
                     .program

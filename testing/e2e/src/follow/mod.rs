@@ -115,13 +115,13 @@ impl Migration {
 
     /// Runs `keyspace follow`. In the options, `@` is the directory of the source's certificates.
     pub fn follow(&self, options: &str) -> Result<String> {
-        self.begin("follow", &format!("--from={} {options}", self.source.urls()))?.wait()
+        self.begin("follow", &format!("--source={} {options}", self.source.urls()))?.wait()
     }
 
     /// Runs `keyspace follow` with a new trap before the source.
     pub fn follow_through_trap(&self, options: &str) -> Result<Trap> {
         let trap = Trap::start(&self.source.endpoints)?;
-        self.begin("follow", &format!("--from={} {options}", trap.urls()))?.wait()?;
+        self.begin("follow", &format!("--source={} {options}", trap.urls()))?.wait()?;
         Ok(trap)
     }
 
@@ -129,7 +129,7 @@ impl Migration {
     pub fn as_root(&self) -> Result<String> {
         let file = self.source.cluster.file("password");
         std::fs::write(&file, "root\n")?;
-        Ok(format!("--from-user=root --from-password-file={}", file.display()))
+        Ok(format!("--source-user=root --source-password-file={}", file.display()))
     }
 
     /// Runs `keyspace promote`.
@@ -139,7 +139,7 @@ impl Migration {
 
     /// Runs `keyspace unfollow`.
     pub fn unfollow(&self, options: &str) -> Result<String> {
-        self.begin("unfollow", options)?.wait()
+        self.begin("unfollow", format!("--yes {options}").trim_end())?.wait()
     }
 
     /// Promotes the keyspace and kills the source. Checks that a user then sees what it has seen at the source.
@@ -164,7 +164,7 @@ impl Migration {
     pub fn node_of_job(&self) -> Result<usize> {
         eventually("the node of the job", || {
             let job = self.job()?;
-            self.target.index_of(job["node"].as_u64().context("no node")?)
+            self.target.index_of(crate::shell::id(&job["node"]).context("no node")?)
         })
     }
 

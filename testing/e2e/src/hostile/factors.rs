@@ -13,7 +13,7 @@ use crate::random::Rng;
 pub struct Factor {
     /// Its name in the output.
     pub name: &'static str,
-    /// The limits that it approaches or exceeds. Each is the beginning of a row in a table of limits, or a name for `--consul-limit`.
+    /// The limits that it approaches or exceeds. Each is the beginning of a row in a table of limits, or a name for `--limit consul.NAME`.
     pub limits: &'static [&'static str],
     pub(super) raise: fn(&mut Plan, &mut Rng),
 }

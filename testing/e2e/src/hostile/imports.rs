@@ -37,8 +37,9 @@ impl Testbed {
             (1..if flood.is_unfinished() { FOLLOWERS } else { 1 }).map(|n| format!("{name}-{n}"));
         let names: Vec<_> = others.chain([name.clone()]).collect();
         for some in names.chunks(COMMANDS_AT_ONCE) {
-            let lines =
-                some.iter().map(|name| format!("keyspace follow {name} --from={url} --anonymous"));
+            let lines = some
+                .iter()
+                .map(|name| format!("keyspace follow {name} --source={url} --anonymous"));
             self.administer_at_once(lines)?;
         }
         self.administer(&format!("endpoint status --keyspace={name}"), true)?;
@@ -64,7 +65,7 @@ impl Testbed {
             !source.knows_password.load(SeqCst),
             "the source has the password of the administrator"
         );
-        let unfollow = |name| format!("keyspace unfollow {name} --force");
+        let unfollow = |name| format!("keyspace unfollow --yes {name} --force");
         names
             .chunks(COMMANDS_AT_ONCE)
             .try_for_each(|some| self.administer_at_once(some.iter().map(unfollow)))
@@ -76,7 +77,10 @@ impl Testbed {
             ["real", "forged"].map(|kind| self.cluster.file(&format!("{name}.{kind}")));
         std::fs::create_dir(&real)?;
         self.create(&name, "")?;
-        self.administer(&format!("backup enable file://{} --only={name}", real.display()), true)?;
+        self.administer(
+            &format!("backup enable file://{} --keyspace={name}", real.display()),
+            true,
+        )?;
         // The nodes create and delete temporary files meanwhile.
         wait_for("a copy of the backup", TIMEOUT, || {
             shell::output(Command::new("cp").arg("-rT").args([&real, &forged])).ok()

@@ -266,11 +266,13 @@ impl Testbed {
         let consul = self.nodes.consul[self.is_forwarded.into()..].to_vec();
         let nodes = Nodes { urls, consul, ..self.nodes.clone() };
         let backups = self.cluster.file(&format!("{name}.backups"));
-        let enable =
-            format!("backup enable file://{} --only={name} --interval=200ms", backups.display());
+        let enable = format!(
+            "backup enable file://{} --keyspace={name} --interval=200ms",
+            backups.display()
+        );
         if let Some(bytes) = plan.backup_wait_bytes {
             std::fs::create_dir(&backups)?;
-            self.administer(&format!("{enable} --wait-bytes={bytes}"), true)?;
+            self.administer(&format!("{enable} --max-backlog={bytes}"), true)?;
         }
         let tenant = self.runtime.block_on(Tenant::new(&nodes, name, plan.data))?;
         self.runtime.block_on(self.queue_splits_and_merges(name, plan))?;
@@ -307,7 +309,7 @@ impl Testbed {
             let file = self.cluster.file(&format!("{name}.db")).display().to_string();
             let save = format!("snapshot save {file} --keyspace={name}");
             self.administer_at(&self.nodes.urls[0], &save, true)?;
-            self.administer(&format!("keyspace restore of-{name} {file}"), true)?;
+            self.administer(&format!("backup restore of-{name} --from {file}"), true)?;
             self.administer(&format!("keyspace delete of-{name} --yes"), true)?;
             std::fs::remove_file(file)?;
         }

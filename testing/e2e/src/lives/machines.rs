@@ -25,7 +25,7 @@ pub fn copy_directory(from: &Path, to: &Path) -> Result<()> {
     output(Command::new("cp").args(["-a", "--sparse=always"]).args([from, to])).map(drop)
 }
 
-/// Runs `quorate relocate` for these stopped nodes, with the peer URLs in their settings.
+/// Runs `quorate node relocate` for these stopped nodes, with the peer URLs in their settings.
 pub fn relocate(nodes: &[Server], options: &[&str]) -> Result<String> {
     let pair = |node: &Server| format!("{}={}", node.settings.name, node.settings.peer_url());
     let list = Vec::from_iter(nodes.iter().map(pair)).join(",");
@@ -33,7 +33,7 @@ pub fn relocate(nodes: &[Server], options: &[&str]) -> Result<String> {
         let mut command = Command::new(quorate()?.path);
         output(
             command
-                .args(["relocate", &list, "--data-dir"])
+                .args(["node", "relocate", &list, "--data-dir"])
                 .arg(&node.settings.data_dir)
                 .args(options),
         )
@@ -145,7 +145,7 @@ impl Site {
         })?;
         let url = settings.peer_url();
         let repair = format!(
-            "repair --name=m1 --data-dir={} --listen-peer-urls={url} --initial-advertise-peer-urls={url} {}",
+            "node repair --name=m1 --data-dir={} --listen-peer-urls={url} --initial-advertise-peer-urls={url} {}",
             settings.data_dir.display(),
             if settings.tls { "--peer-auto-tls" } else { "--bcrypt-cost=4" },
         );

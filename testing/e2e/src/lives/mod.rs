@@ -175,7 +175,7 @@ impl Life {
             }
             LifeStep::CreateOther(_) => site.create(&format!("other{number}")),
             LifeStep::Delete(_) => site.administer(&format!("keyspace delete {KEYSPACE} --yes")),
-            LifeStep::Split(_) => site.run(&format!("range split {number}")),
+            LifeStep::Split(_) => site.run(&format!("range split --yes {number}")),
             LifeStep::Lag(_) => site.lag(),
             LifeStep::Recover(_) => site.recover(),
             LifeStep::Restore(_) => {
@@ -191,7 +191,7 @@ impl Life {
             LifeStep::Promote(_) => site.administer(&format!("keyspace promote {KEYSPACE}")),
             // The job must first notice what has become of its source.
             LifeStep::Force(_) => eventually("a forced promotion", || {
-                site.administer(&format!("keyspace promote {KEYSPACE} --force"))
+                site.administer(&format!("keyspace promote {KEYSPACE} --force --yes"))
             }),
         }
     }

@@ -111,10 +111,10 @@ impl Site {
         let revision = eventually("a write", || self.connect()?.put("rewound"))?;
         let time = humantime::format_rfc3339_millis(std::time::SystemTime::now());
         self.wait_for_backup()?;
-        let of_file = format!("keyspace restore {KEYSPACE} {path}");
+        let of_file = format!("backup restore {KEYSPACE} --from {path}");
         let restore = match form {
-            Form::Time => format!("backup restore {KEYSPACE} --time={time}"),
-            Form::Revision => format!("backup restore {KEYSPACE} --revision={revision}"),
+            Form::Time => format!("backup restore {KEYSPACE} --at={time}"),
+            Form::Revision => format!("backup restore {KEYSPACE} --rev={revision}"),
             Form::Export => {
                 self.administer(&format!("backup export {KEYSPACE} {path}")).map(|_| of_file)?
             }
@@ -136,9 +136,7 @@ impl Site {
         let revision = self.connect()?.put("undeleted")?;
         self.run("del watched/ --prefix")?;
         self.wait_for_backup()?;
-        self.administer(&format!(
-            "backup restore {KEYSPACE} --revision={revision} --prefix=watched/"
-        ))
+        self.administer(&format!("backup restore {KEYSPACE} --rev={revision} --prefix=watched/"))
     }
 
     /// Runs a command in the keyspace.
@@ -164,14 +162,16 @@ impl Site {
     pub(super) fn follow(&self, source: &Site) -> Result<String> {
         let servers = source.side.cluster.servers.iter();
         let urls = Vec::from_iter(servers.map(|server| server.settings.client_url())).join(",");
-        let mut line = format!("keyspace follow {KEYSPACE} --from={urls}");
+        let mut line = format!("keyspace follow {KEYSPACE} --source={urls}");
         if source.side.keyspace == KEYSPACE {
-            line += &format!(" --from-keyspace={KEYSPACE}");
+            line += &format!(" --source-keyspace={KEYSPACE}");
         }
         if self.user.is_some() {
-            line += " --from-cacert=@ca.crt --from-cert=@server.crt --from-key=@server.key --clients-use-passwords --from-user=root";
-            line +=
-                &format!(" --from-password-file={}", self.side.cluster.file("password").display());
+            line += " --source-cacert=@ca.crt --source-cert=@server.crt --source-key=@server.key --clients-use-passwords --source-user=root";
+            line += &format!(
+                " --source-password-file={}",
+                self.side.cluster.file("password").display()
+            );
         }
         self.administer(&line)
     }
@@ -194,11 +194,12 @@ impl Site {
         self.side.cluster.servers.truncate(1);
         self.side.restart()?;
         eventually("a preview that reads the backup", || {
-            let preview = self.administer("recover")?;
+            let preview = self.administer("cluster recover")?;
             ensure!(preview.contains("--lost") && !preview.contains("cannot be read"), "{preview}");
             Ok(())
         })?;
-        let printed = eventually("the recovery", || self.administer("recover --lost=m2,m3"))?;
+        let printed =
+            eventually("the recovery", || self.administer("cluster recover --yes --lost=m2,m3"))?;
         // The survivor may have missed a new key.
         self.use_key(self.key).map(|_| printed)
     }

@@ -166,7 +166,7 @@ impl Run {
         if has("split") {
             for third in [1, 2] {
                 run.administer(&format!(
-                    "range split /registry/pods/pod-{:08}",
+                    "range split --yes /registry/pods/pod-{:08}",
                     OBJECTS * third / 3
                 ))?;
             }
@@ -195,7 +195,7 @@ impl Run {
     }
 
     fn add_gateway(&mut self) -> Result<()> {
-        let token = format!("--token={}", self.administer("node token")?.trim());
+        let token = format!("--join-token={}", self.administer("node token")?.trim());
         let settings =
             self.cluster.members.joining_node("gateway", &[&token, "--locality=role=gateway"])?;
         self.flags.push(format!("--watch-endpoint={}", settings.client_url()));

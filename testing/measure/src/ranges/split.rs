@@ -261,7 +261,7 @@ fn throughput(
 /// Each figure is the median of the last rounds before the time is over. Only the joins need commands.
 fn growth(options: &Options, table: &mut Table) -> Result<()> {
     let mut bed = Testbed::start(options, 3, 1)?;
-    let token = format!("--token={}", bed.administer("node token")?.trim());
+    let token = format!("--join-token={}", bed.administer("node token")?.trim());
     let mut rates = Vec::new();
     for (nodes, seconds) in [3, 9].into_iter().zip(GROWTH_SECONDS) {
         let began = Instant::now();
@@ -339,7 +339,9 @@ impl<'a> Testbed<'a> {
         let is_converged = || {
             std::thread::sleep(10 * super::LOOK_INTERVAL);
             let all = self.ranges().ok()?;
-            all.iter().all(|range| range["leader"] != 0 && range["move_reason"] == "").then_some(())
+            all.iter()
+                .all(|range| range["leader"].is_string() && range["move_reason"] == "")
+                .then_some(())
         };
         wait_for("the end of all moves", LEADERS_TIMEOUT, is_converged)
     }

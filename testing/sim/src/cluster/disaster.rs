@@ -201,7 +201,7 @@ impl Cluster {
         logs.into_iter().max().map(|(.., id)| id)
     }
 
-    /// Does what `quorate recover` does, again and again. Then refills the lost data ranges, deletes the keyspaces that
+    /// Does what `quorate cluster recover` does, again and again. Then refills the lost data ranges, deletes the keyspaces that
     /// have no data any more, or creates `default` again.
     fn recover(&mut self, lost: &[NodeId], remaining: &[NodeId]) -> Result<(), Finding> {
         let (deadline, mut crashes) = (self.now + CONVERGE_WITHIN, 0);
@@ -230,7 +230,7 @@ impl Cluster {
                 let placed = catalog.placed()?;
                 let is_lost = |one: &&Placed| one.state(&nodes) == KeyspaceState::Lost;
                 let Some(gone) = placed.iter().find(is_lost) else {
-                    // Like `quorate recover --refill`, the operator waits for the bump that follows a refill.
+                    // Like `quorate cluster recover --refill`, the operator waits for the bump that follows a refill.
                     let awaits_bump = |Placed { keyspace, .. }: &Placed| {
                         refilled.contains(&keyspace.id()) && keyspace.owes_bump()
                     };

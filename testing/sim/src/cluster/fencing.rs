@@ -59,7 +59,7 @@ impl Cluster {
                 self.former_holders.tokens.insert(keyspace, token);
             }
         }
-        // A recovery may lose a guard like any other write, and `quorate recover` says so. So all replicas must have it.
+        // A recovery may lose a guard like any other write, and `quorate cluster recover` says so. So all replicas must have it.
         self.converge()?;
         self.wait_until_applied_is_durable()
     }

@@ -63,21 +63,38 @@ pub(crate) enum UserCommand {
         input: Input,
     },
     /// Delete a user
-    Delete { name: String },
+    Delete {
+        /// The name of the user
+        name: String,
+    },
     /// Show the roles of a user
-    Get { name: String },
+    Get {
+        /// The name of the user
+        name: String,
+    },
     /// List all users
     List,
     /// Change the password of a user; this ends the user's sessions
     Passwd {
+        /// The name of the user
         name: String,
         #[command(flatten)]
         input: Input,
     },
     /// Give a role to a user
-    GrantRole { name: String, role: String },
+    GrantRole {
+        /// The name of the user
+        name: String,
+        /// The name of the role
+        role: String,
+    },
     /// Take a role from a user
-    RevokeRole { name: String, role: String },
+    RevokeRole {
+        /// The name of the user
+        name: String,
+        /// The name of the role
+        role: String,
+    },
 }
 
 /// Scripts for etcdctl pass this option. It is not needed, because the commands notice that stdin is no terminal.
@@ -97,15 +114,25 @@ Examples:
   quorate role revoke-permission app /app/ --prefix")]
 pub(crate) enum RoleCommand {
     /// Add a role without permissions
-    Add { role: String },
+    Add {
+        /// The name of the role
+        role: String,
+    },
     /// Delete a role, and take it from all users
-    Delete { role: String },
+    Delete {
+        /// The name of the role
+        role: String,
+    },
     /// Show the permissions of a role
-    Get { role: String },
+    Get {
+        /// The name of the role
+        role: String,
+    },
     /// List all roles
     List,
     /// Allow a role to read or write keys
     GrantPermission {
+        /// The name of the role
         role: String,
         /// read, write or readwrite
         #[arg(value_parser = permission_type)]
@@ -115,6 +142,7 @@ pub(crate) enum RoleCommand {
     },
     /// Remove the permission that was granted for exactly these keys
     RevokePermission {
+        /// The name of the role
         role: String,
         #[command(flatten)]
         keys: Keys,

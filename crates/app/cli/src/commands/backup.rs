@@ -2,9 +2,9 @@
 //!
 //! | module | commands |
 //! |---|---|
-//! | `configure` | `enable`, `disable`, `restart` and `status` |
+//! | `configure` | `enable`, `disable`, `full` and `status` |
 //! | `restore` | `restore`. The nodes read a continuous backup themselves |
-//! | `inspect` | `list`, `verify`, `forget` and `export`, which also work without a cluster |
+//! | `inspect` | `list`, `verify`, `delete` and `export`, which also work without a cluster |
 //! | `directory` | `save`, and the other commands for its result |
 
 mod configure;
@@ -21,7 +21,7 @@ use client::backups::BackupEvents;
 use self::configure::EnableArgs;
 pub(super) use self::configure::wait_for_upload;
 pub(super) use self::directory::{guards_of, had_commit_wait, keyspace_of, snapshot_of};
-use self::inspect::{ExportArgs, ForgetArgs, InspectArgs};
+use self::inspect::{DeleteArgs, ExportArgs, InspectArgs};
 use self::restore::RestoreArgs;
 use super::Cluster;
 use crate::exit::Result;
@@ -32,34 +32,30 @@ use crate::print::backup::Report;
 #[command(after_help = "\
 After `enable`, the nodes upload the changes of each keyspace every few seconds. `save` makes a single
 backup instead. If the keyspace default has authentication, these commands need its role root.
+--keyspace limits a command to one keyspace.
 
 Examples:
   quorate backup enable s3://bucket/prod                  protect all present and future keyspaces
   quorate backup status                                   how old is each backup?
-  quorate backup restore shop --time 14:02 --as shop-old  look at an earlier state
-  quorate backup restore shop --time 14:02 --prefix /a/   undo a mistake in the running keyspace
+  quorate backup restore shop --at 14:02 --as shop-old    look at an earlier state
+  quorate backup restore shop --at 14:02 --prefix /a/     undo a mistake in the running keyspace
   quorate backup restore --all --from s3://bucket/prod    rebuild a lost cluster on new nodes
   quorate backup save /var/backups/monday                 save a snapshot of each keyspace")]
 pub(crate) enum BackupCommand {
     Enable(EnableArgs),
-    /// End the backups to the target of the cluster, or those of one keyspace
+    /// End the backups to the target of the cluster, or those of --keyspace
     ///
     /// The objects remain, and `--from URL` can still restore them. Keyspaces with their own target continue.
+    /// `quorate backup enable --keyspace NAME` undoes this for a keyspace.
     Disable {
-        /// Only this keyspace. `quorate backup enable --only KEYSPACE` undoes that
-        #[arg(long, value_name = "KEYSPACE")]
-        only: Option<String>,
         /// Instead, remove a target whose keyspaces were all deleted. Its objects then no longer expire
-        #[arg(long, conflicts_with = "only")]
+        #[arg(long, value_parser = options::parse_url)]
         url: Option<String>,
     },
-    /// Upload the whole state again, after objects were lost or corrupted
+    /// Upload a full backup of all keyspaces or of --keyspace now, for example after objects were lost
     ///
     /// Each keyspace begins a new chain. The old one remains for the retention time.
-    Restart {
-        /// Only this keyspace
-        #[arg(long, value_name = "KEYSPACE")]
-        only: Option<String>,
+    Full {
         /// Return before the upload is complete
         #[arg(long)]
         no_wait: bool,
@@ -76,13 +72,14 @@ pub(crate) enum BackupCommand {
     Verify(InspectArgs),
     Restore(Box<RestoreArgs>),
     Export(ExportArgs),
-    Forget(ForgetArgs),
+    Delete(DeleteArgs),
     /// Make a single backup: a snapshot and the settings of each keyspace
     ///
     /// If the command must leave out a keyspace, it saves the others, names it, and fails. `restore`, `list` and `verify` read the
     /// backup with --from DIR.
     Save {
         /// A new or empty directory on this machine
+        #[arg(value_parser = options::parse_directory)]
         dir: PathBuf,
     },
 }
@@ -93,17 +90,26 @@ impl BackupCommand {
     /// # Errors
     /// If any part of it fails. Each command can be retried.
     pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let (cluster, only) = cluster.as_administrator();
+        let cluster = &cluster;
+        let is_narrowed = !matches!(self, Self::Restore(_) | Self::Export(_) | Self::Delete(_));
+        if let Some(name) = only.as_deref().filter(|_| is_narrowed)
+            && std::env::var("QUORATE_KEYSPACE").is_ok_and(|variable| variable == name)
+        {
+            // The user may have forgotten the variable, and must not believe that all keyspaces are protected.
+            eprintln!("This concerns only keyspace {name}, because of QUORATE_KEYSPACE.");
+        }
         match self {
-            Self::Enable(args) => args.run(cluster).await,
-            Self::Disable { only, url } => configure::disable(cluster, only, url).await,
-            Self::Restart { only, no_wait } => configure::restart(cluster, only, no_wait).await,
-            Self::Status => configure::status(cluster).await,
-            Self::List(args) => args.run(cluster, Inspection::List).await,
-            Self::Verify(args) => args.run(cluster, Inspection::Verify).await,
+            Self::Enable(args) => args.run(cluster, only).await,
+            Self::Disable { url } => configure::disable(cluster, only, url).await,
+            Self::Full { no_wait } => configure::upload_full(cluster, only, no_wait).await,
+            Self::Status => configure::status(cluster, only.as_deref()).await,
+            Self::List(args) => args.run(cluster, only.as_deref(), Inspection::List).await,
+            Self::Verify(args) => args.run(cluster, only.as_deref(), Inspection::Verify).await,
             Self::Restore(args) => args.run(cluster).await,
             Self::Export(args) => args.run(cluster).await,
-            Self::Forget(args) => args.run(cluster).await,
-            Self::Save { dir } => directory::run(cluster, &dir).await,
+            Self::Delete(args) => args.run(cluster).await,
+            Self::Save { dir } => directory::run(cluster, &dir, only.as_deref()).await,
         }
     }
 }

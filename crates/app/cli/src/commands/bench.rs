@@ -96,11 +96,15 @@ struct Common {
     #[arg(long, value_name = "N", default_value_t = 4)]
     connections: usize,
     /// Size of a value
-    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    #[arg(long, value_name = "SIZE", default_value_t = 256, value_parser = parse_length)]
     value_size: usize,
     /// Do not show a progress bar
     #[arg(long)]
     quiet: bool,
+}
+
+fn parse_length(text: &str) -> std::result::Result<usize, String> {
+    text::parse_size(text)?.try_into().map_err(|_| "this size is too large".to_owned())
 }
 
 impl Common {
@@ -114,7 +118,7 @@ struct Load {
     #[command(flatten)]
     common: Common,
     /// Number of clients; each has one request in progress
-    #[arg(long, value_name = "M", default_value_t = 64)]
+    #[arg(long, value_name = "N", default_value_t = 64)]
     clients: usize,
     /// Number of threads; use more if this process is the bottleneck
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -123,7 +127,7 @@ struct Load {
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     key_space: u64,
     /// Size of a key
-    #[arg(long, value_name = "BYTES", default_value_t = 32)]
+    #[arg(long, value_name = "SIZE", default_value_t = 32, value_parser = parse_length)]
     key_size: usize,
     /// Common prefix of the keys
     #[arg(long, default_value = "bench/")]

@@ -9,7 +9,8 @@ use daemon::create_secret;
 use net::tls::{Authority, Issued, Purpose};
 
 use crate::exit::{Exit, Result};
-use crate::print::print_text;
+use crate::print::json::Object;
+use crate::print::{Style, print_outcome, text};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -34,9 +35,9 @@ pub(crate) struct CertArgs {
     /// Directory for the files
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Number of days for which the certificate is valid [default: 3650 for an authority, 365 for others]
-    #[arg(long, global = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=36_500))]
-    days: Option<u32>,
+    /// How long the certificate is valid [default: 3650d for an authority, 365d for others]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_validity)]
+    valid_for: Option<Duration>,
     #[command(subcommand)]
     what: What,
 }
@@ -74,13 +75,22 @@ enum What {
     },
 }
 
+fn parse_validity(text: &str) -> std::result::Result<Duration, String> {
+    let time = text::parse_duration(text)?;
+    if (Duration::from_secs(1)..=DAY * 36_500).contains(&time) {
+        Ok(time)
+    } else {
+        Err("expected a time from 1s to 36500d".to_owned())
+    }
+}
+
 impl CertArgs {
     /// Runs the command.
     ///
     /// # Errors
     /// If a file exists or cannot be written, or if there is no authority yet.
-    pub(crate) fn run(self) -> Result<()> {
-        let valid_for = |default: u32| DAY * self.days.unwrap_or(default);
+    pub(crate) fn run(self, style: Style) -> Result<()> {
+        let valid_for = |default: u32| self.valid_for.unwrap_or(DAY * default);
         fs::create_dir_all(&self.dir)
             .map_err(|error| Exit::io(format!("{}: {error}", self.dir.display())))?;
         let (name, issued) = match &self.what {
@@ -93,7 +103,7 @@ impl CertArgs {
                 let issued = authority.issue(name, hosts, Purpose::Member, valid_for(365));
                 (name.as_str(), issued.map_err(Exit::bad_args)?)
             }
-            What::Revoke { files } => return self.revoke(files),
+            What::Revoke { files } => return self.revoke(files, style),
             What::Client { name, only_keyspaces, no_common_name } => {
                 let mut names = only_keyspaces.iter();
                 names
@@ -115,7 +125,13 @@ impl CertArgs {
         create_secret(&key, &issued.key)?;
         fs::write(&certificate, issued.certificate)
             .map_err(|error| Exit::io(format!("{}: {error}", certificate.display())))?;
-        print_text(&format!("created {} and {}\n", certificate.display(), key.display()))
+        let [certificate, key] = [certificate, key].map(|path| path.display().to_string());
+        let text = format!("created {certificate} and {key}\n");
+        print_outcome(
+            text,
+            Object::default().with("certificate", certificate).with("key", key),
+            style,
+        )
     }
 
     /// The authority, for a certificate that should be valid for this time.
@@ -131,7 +147,7 @@ impl CertArgs {
         Ok(authority)
     }
 
-    fn revoke(&self, files: &[PathBuf]) -> Result<()> {
+    fn revoke(&self, files: &[PathBuf], style: Style) -> Result<()> {
         let (all_file, list_file) = (self.dir.join("revoked.pem"), self.dir.join("revoked.crl"));
         let failed = |path: &Path, error| Exit::io(format!("{}: {error}", path.display()));
         let mut all = match fs::read_to_string(&all_file) {
@@ -150,11 +166,15 @@ impl CertArgs {
             vfs::replace_file(&vfs::RealDisk, path, &content)
                 .map_err(|error| failed(path, error))?;
         }
-        print_text(&format!(
+        let text = format!(
             "Certificates in {}: {}. Copy it to the --client-crl-file or --peer-crl-file of all nodes\n",
             list_file.display(),
             all.len()
-        ))
+        );
+        let object = Object::default()
+            .with("file", list_file.display().to_string())
+            .with("certificates", all.len() as u64);
+        print_outcome(text, object, style)
     }
 
     fn authority(&self) -> Result<Authority> {
@@ -192,7 +212,8 @@ mod tests {
     #[test]
     fn a_revocation_keeps_the_earlier_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let run = |what| CertArgs { dir: dir.path().into(), days: None, what }.run();
+        let run =
+            |what| CertArgs { dir: dir.path().into(), valid_for: None, what }.run(Style::default());
         let revoke = |name| run(What::Revoke { files: vec![dir.path().join(name)] });
         run(What::Ca).unwrap();
         for (name, no_common_name) in [("alice", false), ("bob", true)] {
@@ -209,7 +230,11 @@ mod tests {
     fn a_certificate_whose_key_was_moved_away_is_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.crt"), "in use").unwrap();
-        assert!(CertArgs { dir: dir.path().into(), days: None, what: What::Ca }.run().is_err());
+        assert!(
+            CertArgs { dir: dir.path().into(), valid_for: None, what: What::Ca }
+                .run(Style::default())
+                .is_err()
+        );
         assert_eq!(fs::read_to_string(dir.path().join("ca.crt")).unwrap(), "in use");
     }
 }

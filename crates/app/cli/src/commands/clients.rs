@@ -1,14 +1,14 @@
 //! `quorate client`: who uses the cluster. Also the option `--who` of leases, locks and elections.
 
-use std::time::Duration;
-
-use client::Get;
+use client::{Client, Code, Get};
 use proto::quoratepb as pb;
 
+use super::time::parse_time;
 use super::{Cluster, hex_id};
 use crate::exit::{Exit, Result};
 use crate::print::clients::{self, Holder};
-use crate::print::{print, print_text, text};
+use crate::print::json::Object;
+use crate::print::{print, print_outcome};
 
 /// The number of contenders for a lock that `--who` lists.
 const CONTENDERS_MAX: i64 = 1000;
@@ -16,12 +16,12 @@ const CONTENDERS_MAX: i64 = 1000;
 /// Show who is connected, who causes the load, and whose calls are slow
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
-An administrator sees the clients of all keyspaces. The user root of a keyspace adds --keyspace NAME,
-and sees those of its own. The commands need no quorum. A node forgets its part when it restarts.
+An administrator sees the clients of all keyspaces, or those of --keyspace. The user root of a keyspace
+adds that option, too. The commands need no quorum. A node forgets its part when it restarts.
 
 Examples:
   quorate client list                          who is connected?
-  quorate client list shop --by lag            whose watches in the keyspace shop are behind?
+  quorate client list --keyspace shop --by lag whose watches in shop are behind?
   quorate client top --by written --since 1h   who has filled the disks?
   quorate client slow                          which calls were slow, and why?
   quorate client close 5f1c0e22a9b4")]
@@ -48,9 +48,9 @@ A client is a user at an IP address in a keyspace. Nodes count by the minute, an
         /// The column to sort by, the largest first
         #[arg(long, value_name = "COLUMN", default_value = "calls", value_parser = ["calls", "written", "read"])]
         by: String,
-        /// How far to look back, such as 5m. Nodes remember only --console-history
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = text::parse_duration)]
-        since: Duration,
+        /// How far to look back: a duration such as 5m, or a time such as 14:02. Nodes remember only --console-history
+        #[arg(long, value_name = "WHEN", default_value = "1h", value_parser = parse_time)]
+        since: u64,
     },
     /// List the last slow calls, with their keys and where their time went
     #[command(after_help = "\
@@ -83,9 +83,6 @@ keyspace a rate limit. Its leases and locks remain until they expire.")]
 /// Which entries a command lists.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Selection {
-    /// Only this keyspace, for administrators
-    #[arg(value_name = "KEYSPACE")]
-    only: Option<String>,
     /// The maximum number of lines
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
@@ -95,7 +92,6 @@ impl Selection {
     fn request(self, by: &str) -> pb::ClientListRequest {
         let order = pb::ClientOrder::from_str_name(&format!("BY_{}", by.to_uppercase()));
         pb::ClientListRequest {
-            keyspace: self.only.unwrap_or_default(),
             order: order.expect("the parser accepts only known columns").into(),
             limit: self.limit,
             ..Default::default()
@@ -108,11 +104,18 @@ impl ClientCommand {
     ///
     /// # Errors
     /// If the request fails.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let style = cluster.style;
+        let list = async |request: pb::ClientListRequest| {
+            let call = async |client: &Client, keyspace| {
+                client.clients(&pb::ClientListRequest { keyspace, ..request.clone() }).await
+            };
+            as_either(cluster, call).await
+        };
         match self {
             Self::List { selection, by } => {
-                let list = client.clients(&selection.request(&by)).await?;
-                print(&clients::connections(&list), *style)?;
+                let list = list(selection.request(&by)).await?;
+                print(&clients::connections(&list), style)?;
                 if list.total > list.connections.len() as u64 {
                     let shown = list.connections.len();
                     eprintln!("These are {shown} of {} entries: see --limit and --by.", list.total);
@@ -120,25 +123,53 @@ impl ClientCommand {
                 warn_of_missing(list.coverage.as_ref());
             }
             Self::Top { selection, by, since } => {
-                let window_s = u32::try_from(since.as_secs()).unwrap_or(u32::MAX).max(1);
-                let request = pb::ClientListRequest { window_s, ..selection.request(&by) };
-                let list = client.clients(&request).await?;
-                print(&clients::ranking(&list), *style)?;
+                let window_ms = parse_time("0s").map_err(Exit::failed)?.saturating_sub(since);
+                let window_s = u32::try_from(window_ms / 1000).unwrap_or(u32::MAX).max(1);
+                let list =
+                    list(pb::ClientListRequest { window_s, ..selection.request(&by) }).await?;
+                print(&clients::ranking(&list), style)?;
                 warn_of_missing(list.coverage.as_ref());
             }
-            Self::Slow { selection: Selection { only, limit } } => {
-                let request = pb::SlowCallListRequest { keyspace: only.unwrap_or_default(), limit };
-                let list = client.slow_calls(&request).await?;
-                print(&clients::slow_calls(&list), *style)?;
+            Self::Slow { selection: Selection { limit } } => {
+                let call = async |client: &Client, keyspace| {
+                    client.slow_calls(&pb::SlowCallListRequest { keyspace, limit }).await
+                };
+                let list = as_either(cluster, call).await?;
+                print(&clients::slow_calls(&list), style)?;
                 warn_of_missing(list.coverage.as_ref());
             }
             Self::Close { id } => {
-                let id = hex_id(&id, "connection ID", u64::from_str_radix)?;
-                let address = client.client_close(id).await?;
-                print_text(&format!("The connection from {address} is closed\n"))?;
+                let number = hex_id(&id, "connection ID", u64::from_str_radix)?;
+                let call = async |client: &Client, _| client.client_close(number).await;
+                let address = as_either(cluster, call).await?;
+                let text = format!("The connection from {address} is closed\n");
+                print_outcome(
+                    text,
+                    Object::default().with("id", id).with("address", address),
+                    style,
+                )?;
             }
         }
         Ok(())
+    }
+}
+
+/// Makes a call as an administrator of the cluster. If the cluster refuses that, the user may be the root of `--keyspace`.
+/// `call` gets the keyspace that its request must name, or an empty text.
+///
+/// The other order would send an administrator's password to the keyspace, which passes it on if it follows a source.
+async fn as_either<T>(
+    cluster: &Cluster,
+    call: impl AsyncFn(&Client, String) -> client::Result<T>,
+) -> client::Result<T> {
+    let (administrator, selected) = cluster.as_administrator();
+    match call(&administrator.client, selected.clone().unwrap_or_default()).await {
+        Err(client::Error::Rejected(status))
+            if selected.is_some() && status.code != Code::NotFound =>
+        {
+            call(&cluster.client, String::new()).await
+        }
+        outcome => outcome,
     }
 }
 

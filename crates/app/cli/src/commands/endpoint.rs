@@ -38,7 +38,7 @@ enum EndpointCommand {
     /// Show the hash of each member's keys
     Hashkv {
         /// Include keys up to this revision; 0 is the newest of each member
-        #[arg(long, value_name = "REVISION", default_value_t = 0)]
+        #[arg(long, value_name = "N", default_value_t = 0)]
         rev: i64,
     },
 }

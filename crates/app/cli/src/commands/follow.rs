@@ -6,6 +6,7 @@ use client::{Client, User};
 use migration::{SUPERSEDED, Stage};
 use proto::quoratepb as pb;
 
+use super::confirm::Confirmation;
 use super::keyspace::CreateArgs;
 use super::{Cluster, forks, job};
 use crate::exit::{Exit, Result};
@@ -27,8 +28,9 @@ or to follow the keyspace that has taken over from the source.
 The files must exist on every node. The copy has one range: --split-at takes effect after the promotion.
 
 Example:
-  quorate keyspace follow prod --port 2479 --from https://etcd-0:2379,https://etcd-1:2379 \\
-      --from-cacert /etc/etcd/ca.crt --from-user root --from-password-file /etc/etcd/password
+  quorate keyspace follow prod --port 2479 --source https://etcd-0:2379,https://etcd-1:2379 \\
+      --source-cacert /etc/etcd/ca.crt --source-user root \\
+      --source-password-file /etc/etcd/password
   (point the clients to the port 2479 of the nodes)
   quorate keyspace promote prod
 
@@ -50,6 +52,8 @@ Move all clients first, and stop the source afterwards: it refuses writes, but a
         /// With --force: add this number to the revision [default: the clock gives a revision above those of all earlier timelines]
         #[arg(long, value_name = "N", requires = "force")]
         bump_revision: Option<u64>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Stop following a source, and delete the copy. Move its clients back first
     #[command(after_help = "\
@@ -61,6 +65,8 @@ the command only ends the warning about its source.")]
         /// Delete the copy even if the source does not answer
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -75,30 +81,30 @@ pub(crate) struct FollowArgs {
     name: String,
     /// The client URLs of the source: etcd 3.4 to 3.7, or another Quorate cluster
     #[arg(long, required = true, value_name = "URL,...", value_delimiter = ',')]
-    from: Vec<String>,
+    source: Vec<String>,
     /// The keyspace in that Quorate cluster [default: the one that the URLs select]
     #[arg(long, value_name = "NAME")]
-    from_keyspace: Option<String>,
+    source_keyspace: Option<String>,
     /// Authorities for the certificates of the source [default: those of the operating system]
     #[arg(long, value_name = "FILE")]
-    from_cacert: Option<PathBuf>,
+    source_cacert: Option<PathBuf>,
     /// The certificate that the nodes present to the source
-    #[arg(long, value_name = "FILE", requires = "from_key")]
-    from_cert: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", requires = "source_key")]
+    source_cert: Option<PathBuf>,
     /// The key of that certificate
-    #[arg(long, value_name = "FILE", requires = "from_cert")]
-    from_key: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_key: Option<PathBuf>,
     /// The user of the source that copies. It needs the role root. Clients keep their own users
-    #[arg(long, value_name = "NAME", requires = "from_password_file")]
-    from_user: Option<String>,
+    #[arg(long, value_name = "NAME", requires = "source_password_file")]
+    source_user: Option<String>,
     /// A file with the password of that user
-    #[arg(long, value_name = "FILE", requires = "from_user")]
-    from_password_file: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", requires = "source_user")]
+    source_password_file: Option<PathBuf>,
     /// Accept a source that takes users from certificates. Until the promotion, only a password identifies a client of this cluster
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     clients_use_passwords: bool,
     /// For default: confirm that the source's users with the role root replace the administrators of this cluster
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     adopt_administrators: bool,
     #[command(flatten)]
     create: CreateArgs,
@@ -112,10 +118,26 @@ impl FollowCommand {
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let (job, text) = match self {
             Self::Follow(args) => args.run(client).await?,
-            Self::Promote { name, force, bump_revision } => {
+            Self::Promote { name, force, bump_revision, confirmation } => {
+                if force {
+                    confirm(client, &name, confirmation, |copy| {
+                        format!(
+                            "Keyspace {name} continues after revision {} without {}. Later writes of this source are lost",
+                            copy.revision, copy.follows
+                        )
+                    })
+                    .await?;
+                }
                 promote(client, &pb::FollowEndRequest { name, force, bump_revision }).await?
             }
-            Self::Unfollow { name, force } => {
+            Self::Unfollow { name, force, confirmation } => {
+                confirm(client, &name, confirmation, |copy| {
+                    format!(
+                        "This deletes keyspace {name}, the copy of {}. Keys: {}",
+                        copy.follows, copy.keys
+                    )
+                })
+                .await?;
                 unfollow(client, &pb::FollowEndRequest { name, force, bump_revision: None }).await?
             }
         };
@@ -131,6 +153,20 @@ impl FollowCommand {
             _ => print(&JobList(vec![job], Vec::new()), *style),
         }
     }
+}
+
+/// Asks before a change of a keyspace that still follows its source. Any other keyspace loses nothing.
+async fn confirm(
+    client: &Client,
+    name: &str,
+    confirmation: Confirmation,
+    loss: impl Fn(&pb::Keyspace) -> String,
+) -> Result<()> {
+    if confirmation.is_given() {
+        return Ok(());
+    }
+    let keyspace = client.keyspace(name).await?;
+    if keyspace.follows.is_empty() { Ok(()) } else { confirmation.ask(&loss(&keyspace)) }
 }
 
 fn status(job: &pb::Job) -> pb::FollowStatus {
@@ -161,15 +197,15 @@ fn absolute(file: Option<&Path>) -> Result<String> {
 impl FollowArgs {
     async fn run(&self, client: &Client) -> Result<(pb::Job, String)> {
         let name = &self.name;
-        client::Config::new(&self.from).map_err(Exit::bad_args)?;
+        client::Config::new(&self.source).map_err(Exit::bad_args)?;
         let source = pb::Source {
-            endpoints: self.from.clone(),
-            keyspace: self.from_keyspace.clone().unwrap_or_default(),
-            ca_file: absolute(self.from_cacert.as_deref())?,
-            cert_file: absolute(self.from_cert.as_deref())?,
-            key_file: absolute(self.from_key.as_deref())?,
-            user: self.from_user.clone().unwrap_or_default(),
-            password_file: absolute(self.from_password_file.as_deref())?,
+            endpoints: self.source.clone(),
+            keyspace: self.source_keyspace.clone().unwrap_or_default(),
+            ca_file: absolute(self.source_cacert.as_deref())?,
+            cert_file: absolute(self.source_cert.as_deref())?,
+            key_file: absolute(self.source_key.as_deref())?,
+            user: self.source_user.clone().unwrap_or_default(),
+            password_file: absolute(self.source_password_file.as_deref())?,
         };
         let request = pb::FollowRequest {
             create: Some(self.create.request(client, name.clone(), None).await?),
@@ -201,7 +237,7 @@ impl FollowArgs {
     /// Returns a client that logs in as the source's user, if the options name one. The administrators change while the command waits, and
     /// the command then continues with this client.
     fn later_administrator(&self, client: &Client) -> Result<Option<Client>> {
-        let Some((name, file)) = self.from_user.clone().zip(self.from_password_file.as_ref())
+        let Some((name, file)) = self.source_user.clone().zip(self.source_password_file.as_ref())
         else {
             return Ok(None);
         };

@@ -127,7 +127,7 @@ impl GuardCommand {
                 let mut answer = client.check_fencing_token(name.lock, first).await?;
                 answer.is_current |= tokens.contains(&answer.current_token);
                 print(&guard::checked(&answer), *style)?;
-                if answer.is_current { Ok(()) } else { Err(Exit::stale_fencing_token()) }
+                if answer.is_current { Ok(()) } else { Err(Exit::negative_result()) }
             }
         }
     }

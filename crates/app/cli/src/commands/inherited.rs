@@ -3,7 +3,7 @@
 //!
 //! The options cannot simply be in the variables `ETCDCTL_*`. etcdctl fails if it gets both a variable and its flag, so that
 //! would break the scripts that run etcdctl under a lock. They are in `QUORATE_LOCK_*`, which count only if the inner command
-//! has neither the flag nor the variable of etcdctl.
+//! has neither the flag nor one of its usual variables.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -17,8 +17,9 @@ const FENCING_TOKENS: &str = "QUORATE_FENCING_TOKEN";
 /// The keyspace of the fencing tokens. In another keyspace, a token could equal that of a holder by chance.
 const KEYSPACE_OF_TOKENS: &str = "QUORATE_LOCK_KEYSPACE";
 
-/// The variable of etcdctl for an option, and the one that replaces it if it is not set.
+/// The variables for an option, by their priority: ours, that of etcdctl, and that of an enclosing lock.
 struct Variable {
+    own: &'static str,
     usual: &'static str,
     fallback: &'static str,
 }
@@ -26,6 +27,7 @@ struct Variable {
 macro_rules! variables {
     ($($name:ident),*) => {
         $(const $name: Variable = Variable {
+            own: concat!("QUORATE_", stringify!($name)),
             usual: concat!("ETCDCTL_", stringify!($name)),
             fallback: concat!("QUORATE_LOCK_", stringify!($name)),
         };)*
@@ -48,7 +50,10 @@ variables!(
 impl Variable {
     /// The name under which an inner command looks for the option.
     fn name(&self) -> &'static str {
-        if read(self.usual).is_some() { self.usual } else { self.fallback }
+        [self.own, self.usual]
+            .into_iter()
+            .find(|name| read(name).is_some())
+            .unwrap_or(self.fallback)
     }
 }
 

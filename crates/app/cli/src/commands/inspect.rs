@@ -21,11 +21,11 @@ Stop the node first, or use a copy of its directory. The command changes nothing
 the permission to read. The exit code is 65 if it finds corruption.
 
 Examples:
-  quorate inspect --data-dir /var/lib/quorate/data
-  quorate inspect verify                  is anything corrupt, and where?
-  quorate inspect ranges                  how far has each replica come?
-  quorate inspect log --range 1 | tail    what did a replica write last?
-  quorate inspect files -w json")]
+  quorate debug inspect --data-dir /var/lib/quorate/data
+  quorate debug inspect verify                  is anything corrupt, and where?
+  quorate debug inspect ranges                  how far has each replica come?
+  quorate debug inspect log --range 1 | tail    what did a replica write last?
+  quorate debug inspect files -w json")]
 pub(crate) struct InspectArgs {
     /// Directory with the data
     #[arg(
@@ -77,7 +77,7 @@ USED that of the rows in its slices.")]
     /// Verify all checksums, and name the file and the offset of each corruption
     #[command(after_help = "\
 An incomplete write at the end of the log is not corruption: no client has received a response for it.
-`quorate repair` restores a corrupt node from the others.")]
+`quorate node repair` restores a corrupt node from the others.")]
     Verify,
 }
 
@@ -106,7 +106,7 @@ impl InspectArgs {
                 match verified.corruption.is_empty() {
                     true => Ok(()),
                     false => Err(Exit::corrupt(
-                        "the data is corrupt. `quorate repair` restores it from the other nodes",
+                        "the data is corrupt. `quorate node repair` restores it from the other nodes",
                     )),
                 }
             }
@@ -167,6 +167,6 @@ impl From<InspectError> for Exit {
 
 impl From<Corruption> for Exit {
     fn from(corruption: Corruption) -> Self {
-        Self::corrupt(format!("{corruption}. `quorate inspect verify` lists all corruption"))
+        Self::corrupt(format!("{corruption}. `quorate debug inspect verify` lists all corruption"))
     }
 }

@@ -8,7 +8,8 @@ use proto::quoratepb as pb;
 use super::Cluster;
 use crate::exit::{Exit, Result};
 use crate::print::job::{JobList, describe};
-use crate::print::{print, print_text};
+use crate::print::json::Object;
+use crate::print::{print, print_outcome};
 
 /// How often a command that waits asks for its job, and how often it prints the progress.
 const POLL: Duration = Duration::from_millis(250);
@@ -17,7 +18,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A command that waits gives up if it has not seen its job for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Show and cancel long operations: copies, restores, migrations, replacements, recoveries and repairs
+/// Show and cancel long operations, such as copies, restores and migrations
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 The cluster runs a job by itself, and the command that began it only waits. So a job continues if that
@@ -28,7 +29,7 @@ Examples:
   quorate job list --all    why has a job failed? Was a replica repaired?
   quorate job cancel 7")]
 pub(crate) enum JobCommand {
-    /// List the running jobs with their progress
+    /// List the running jobs with their progress, or those of --keyspace
     List {
         /// Also list the jobs that have ended
         #[arg(long)]
@@ -49,15 +50,18 @@ impl JobCommand {
     ///
     /// # Errors
     /// If the request fails.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let (Cluster { client, style }, selected) = &cluster.as_administrator();
         match self {
             Self::List { all } => {
-                let jobs = client.jobs(pb::JobListRequest { ended: all, id: 0 }).await?;
+                let mut jobs = client.jobs(pb::JobListRequest { ended: all, id: 0 }).await?;
+                jobs.retain(|job| selected.as_ref().is_none_or(|name| *name == job.keyspace));
                 print(&JobList(jobs, super::node::list(client).await?.nodes), *style)
             }
             Self::Cancel { id } => {
                 client.job_cancel(id).await?;
-                print_text(&format!("Job {id} is cancelled\n"))
+                let object = Object::default().with("id", id).with("state", "cancelled");
+                print_outcome(format!("Job {id} is cancelled\n"), object, *style)
             }
         }
     }

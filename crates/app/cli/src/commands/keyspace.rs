@@ -1,18 +1,22 @@
 //! `quorate keyspace`: creates, lists, changes, copies, imports and deletes keyspaces.
 
-use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::Client;
-use proto::quoratepb::{self as pb, keyspace_defaults_request::Quota};
+use proto::quoratepb as pb;
 use tokio::task::JoinSet;
 
-use super::rules::RuleArgs;
+use super::confirm::Confirmation;
+use super::rules::{RuleArgs, RuleCommand};
 use super::{Cluster, job, restore, waiting};
 use crate::exit::{Exit, Result};
+use crate::print::json::{Object, list};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
-use crate::print::{Format, Style, print, print_text, text};
+use crate::print::text::parse_size;
+use crate::print::{Format, Style, print, print_outcome, print_text, text};
+
+const ROOT_PASSWORD_VARIABLE: &str = "QUORATE_ROOT_PASSWORD";
 
 /// The number of keyspaces that one command creates or deletes at the same time.
 const CALLS_AT_ONCE: usize = 128;
@@ -43,8 +47,8 @@ Examples:
   quorate keyspace create growing --split always --range-bytes 64MiB
   quorate keyspace list
 
-Other clients select a keyspace by its address: see --listen-keyspace-urls and --keyspace-domain
-in `quorate start --help`.")]
+Other clients select a keyspace by its --port, or by a host name: see --keyspace-domain in
+`quorate start --help`. `quorate backup restore` creates a keyspace from a snapshot of any etcd.")]
 pub(crate) enum KeyspaceCommand {
     /// Create empty keyspaces
     Create {
@@ -70,30 +74,14 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         rules: RuleArgs,
     },
-    /// Show or change the quota that new keyspaces get. Existing keyspaces keep theirs
-    Defaults {
-        /// A size such as 2GiB; none; or auto, which is half of the smallest disk
-        #[arg(long, value_name = "SIZE", value_parser = parse_default_quota)]
-        quota: Option<Quota>,
-    },
+    #[command(subcommand)]
+    Rule(RuleCommand),
     /// Create a keyspace with the keys, history, leases, users, roles and rules of another one
     Copy {
         /// The existing keyspace. Writes to it during the copy are not copied
         from: String,
         /// The new keyspace
         to: String,
-        #[command(flatten)]
-        args: CreateArgs,
-    },
-    /// Create a keyspace from a snapshot of a keyspace or of any etcd
-    Restore {
-        /// The new keyspace
-        name: String,
-        /// The snapshot. The command needs about twice its size in the temporary directory (TMPDIR)
-        file: PathBuf,
-        /// Accept a file without a checksum, such as member/snap/db in a data directory of etcd
-        #[arg(long)]
-        skip_hash_check: bool,
         #[command(flatten)]
         args: CreateArgs,
     },
@@ -112,9 +100,8 @@ pub(crate) enum KeyspaceCommand {
         /// The names of the keyspaces
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        /// Do not ask. Without a terminal, this option is required
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -122,21 +109,28 @@ pub(crate) enum KeyspaceCommand {
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
-    settings: SettingArgs,
-    /// Begin with authentication enabled, and with this password for the keyspace's user root
-    #[arg(long, value_name = "TEXT", env = "QUORATE_ROOT_PASSWORD", hide_env_values = true)]
-    root_password: Option<String>,
+    pub(super) design: DesignArgs,
     /// Allow a keyspace without authentication, although default has it. Anyone who can connect can use it
     #[arg(long, conflicts_with = "root_password")]
-    anonymous: bool,
+    pub(super) anonymous: bool,
     /// Allow the name of a deleted keyspace. Its certificates and ports give access to the new one, so revoke them first
     /// if the owner changes. Its clients must connect again
     #[arg(long)]
-    reuse_name: bool,
+    pub(super) reuse_name: bool,
     /// Raise the revision by this number and compact the history, so that the clients of an earlier keyspace list again and miss no
-    /// write [default: a revision from the clock if this cluster has had a keyspace with the name, or for the restore of guards; otherwise 0]
-    #[arg(long, value_name = "N")]
-    bump_revision: Option<u64>,
+    /// write [default: a revision from the clock if this cluster has had a keyspace with the name; otherwise 0]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    pub(super) bump_revision: Option<u64>,
+}
+
+/// What a backup says about its keyspaces, and a user must say about any other new keyspace.
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
+pub(crate) struct DesignArgs {
+    #[command(flatten)]
+    settings: SettingArgs,
+    /// Begin with authentication enabled, and with this password for the keyspace's user root
+    #[arg(long, value_name = "TEXT", env = ROOT_PASSWORD_VARIABLE, hide_env_values = true)]
+    root_password: Option<String>,
     /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range. Write a comma as
     /// \x2c, a backslash as \x5c, and any other byte in the same way [default: one range]
     #[arg(long, value_name = "KEY,...", value_delimiter = ',', value_parser = parse_boundary)]
@@ -145,11 +139,20 @@ pub(crate) struct CreateArgs {
     rules: RuleArgs,
 }
 
+impl DesignArgs {
+    /// Whether the command line has one of these options.
+    pub(super) fn is_given(&self) -> bool {
+        let root_password =
+            std::env::var(ROOT_PASSWORD_VARIABLE).ok().filter(|text| !text.is_empty());
+        *self != Self { root_password, ..Self::default() }
+    }
+}
+
 /// The options for the settings of a new or an existing keyspace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct SettingArgs {
-    /// The size from which writes are refused, such as 2GiB, or none [default for a new keyspace: that of `quorate keyspace
-    /// defaults`, and at least twice the size of a copy or a restore]
+    /// The size from which writes are refused, such as 2GiB, or none [default for a new keyspace: that of `quorate cluster
+    /// show`, and at least twice the size of a copy or a restore]
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<u64>,
     /// The calls per second that each replica serves; 0 removes the limit. Further calls wait. Each 4 KiB count as one more call
@@ -171,7 +174,7 @@ pub(crate) struct SettingArgs {
     publish_dns: Option<bool>,
     /// The networks or addresses that the nodes may contact for the health checks of its services, such as 10.0.0.0/8; an empty
     /// value allows none [default for a new keyspace: none]
-    #[arg(long, value_name = "CIDR,...")]
+    #[arg(long, value_name = "CIDR,...", hide_short_help = true)]
     check_networks: Option<String>,
     /// Make reads and restores at one time consistent across all keyspaces with this option. Each write then takes at least twice
     /// the clock error in `quorate status` [default for a new keyspace: false, or as in the original of a copy or a backup]
@@ -213,15 +216,16 @@ impl CreateArgs {
         name: String,
         copy_of: Option<String>,
     ) -> Result<pb::KeyspaceCreateRequest> {
-        let root_password = self.root_password.clone().unwrap_or_default();
-        let ((rules, prefix_rules), copy_of) =
-            (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
+        let DesignArgs { settings, root_password, split_at, rules } = &self.design;
+        let root_password = root_password.clone().unwrap_or_default();
+        let rules = rules.apply(client, copy_of.as_deref()).await?;
+        let copy_of = copy_of.unwrap_or_default();
         Ok(pb::KeyspaceCreateRequest {
             origin: 0,
-            settings: Some(self.settings.message()),
+            settings: Some(settings.message()),
             automatic_boundaries: Vec::new(),
-            split_at: self.split_at.clone(),
-            prefix_rules,
+            split_at: split_at.clone(),
+            prefix_rules: Vec::new(),
             name,
             bump_revision: self.bump_revision,
             had_clients: false,
@@ -249,11 +253,10 @@ impl KeyspaceCommand {
                     (client.keyspace(&name).await?, super::node::list(client).await?.nodes);
                 return print(&KeyspaceDetails { keyspace, nodes }, *style);
             }
-            Self::Delete { names, yes } => return delete(client, names, yes).await,
-            Self::Defaults { quota } => {
-                let request = pb::KeyspaceDefaultsRequest { quota };
-                return print(&client.keyspace_defaults(&request).await?, *style);
+            Self::Delete { names, confirmation } => {
+                return delete(cluster, names, confirmation).await;
             }
+            Self::Rule(command) => ("updated", vec![command.run(client).await?]),
             Self::Retry { name } => ("retried", vec![retry(client, &name).await?]),
             Self::Create { names, args } => {
                 let request = args.request(client, String::new(), None).await?;
@@ -272,9 +275,10 @@ impl KeyspaceCommand {
                 ));
             }
             Self::Update { name, settings, rules } => {
-                let (rules, prefix_rules) = rules.apply(client, Some(&name)).await?;
+                let rules = rules.apply(client, Some(&name)).await?;
                 let settings = Some(settings.message());
-                let request = pb::KeyspaceUpdateRequest { name, settings, rules, prefix_rules };
+                let request =
+                    pb::KeyspaceUpdateRequest { name, settings, rules, prefix_rules: Vec::new() };
                 ("updated", vec![update(client, &request).await?])
             }
             Self::Copy { from, to, args } => {
@@ -285,14 +289,6 @@ impl KeyspaceCommand {
                 settings.range_bytes = settings.range_bytes.or(original.range_bytes);
                 let copy = client.keyspace_create(&request);
                 ("created", vec![job::with_progress(client, &request.name, copy).await?])
-            }
-            Self::Restore { name, file, skip_hash_check, mut args } => {
-                args.settings
-                    .commit_wait
-                    .get_or_insert_with(|| super::backup::had_commit_wait(&file));
-                let request = args.request(client, name, None).await?;
-                let client = &allowed_endpoints(client, &request).await?;
-                ("restored", vec![import(client, request, &file, skip_hash_check).await?])
             }
         };
         print_changed(keyspaces, verb, *style)
@@ -318,7 +314,10 @@ fn print_changed(keyspaces: Vec<pb::Keyspace>, verb: &str, style: Style) -> Resu
 const ALARM_POLL: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Also waits for the end of the alarm that a new quota causes, and for the boundaries that new rules need.
-async fn update(client: &Client, request: &pb::KeyspaceUpdateRequest) -> Result<pb::Keyspace> {
+pub(super) async fn update(
+    client: &Client,
+    request: &pb::KeyspaceUpdateRequest,
+) -> Result<pb::Keyspace> {
     let mut updated = client.keyspace_update(request).await?;
     let alarm_ends = |keyspace: &pb::Keyspace| {
         let quota_bytes = keyspace.settings().quota_bytes();
@@ -385,14 +384,23 @@ where
     failure.map_or(Ok(done), |error| Err(error.into()))
 }
 
-async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
+async fn delete(
+    Cluster { client, style }: &Cluster,
+    names: Vec<String>,
+    confirmation: Confirmation,
+) -> Result<()> {
     let what = match &names[..] {
         [name] => format!("keyspace {name}"),
         _ => format!("{} keyspaces", names.len()),
     };
-    if !yes && !is_confirmed(&format!("Delete {what} with all data? This cannot be undone"))? {
-        return Err(Exit::failed("nothing was deleted"));
+    if !confirmation.is_given() {
+        let mut doomed = client.keyspaces().await?;
+        doomed.retain(|keyspace| names.contains(&keyspace.name));
+        let keys: u64 = doomed.iter().map(|keyspace| keyspace.keys).sum();
+        confirmation
+            .ask(&format!("This deletes {what} with all history and users. Keys: {keys}"))?;
     }
+    let object = Object::default().with("deleted", list(names.iter().map(String::as_str)));
     let delete = |name: String| {
         let client = client.clone();
         async move {
@@ -401,7 +409,7 @@ async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
         }
     };
     for_each(names, CALLS_AT_ONCE, delete).await?;
-    print_text(&format!("Deleted {what}\n"))
+    print_outcome(format!("Deleted {what}\n"), object, *style)
 }
 
 async fn retry(client: &Client, name: &str) -> Result<pb::Keyspace> {
@@ -437,16 +445,6 @@ async fn wait_for_replicas(client: &Client, name: &str) -> Result<pb::Keyspace> 
     Ok(client.keyspace(name).await?)
 }
 
-pub(super) fn is_confirmed(question: &str) -> Result<bool> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Exit::bad_args("a deletion cannot be undone: confirm it with --yes"));
-    }
-    eprint!("{question} [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).map_err(Exit::io)?;
-    Ok(["y", "yes"].contains(&answer.trim()))
-}
-
 /// A client that uses only nodes which pass the constraints, because the node that receives a snapshot stores it.
 ///
 /// # Errors
@@ -473,7 +471,7 @@ pub(super) async fn allowed_endpoints(
     if let Some(rules) = all.find(|rules| !is_met(rules)) {
         return Err(Exit::failed(format!(
             "no running node passes the constraints {}. Add such a node, or do without them: `backup restore` has --drop-constraints, and \
-             before a refill, `quorate keyspace update NAME --place PREFIX` removes the rules of a prefix",
+             before --lost-ranges, `quorate keyspace rule remove NAME PREFIX` removes the rules of a prefix",
             rules.constraints.join(",")
         )));
     }
@@ -495,6 +493,23 @@ pub(super) async fn allowed_endpoints(
         return Ok(client.clone());
     }
     Ok(Client::new(client::Config { endpoints, ..client.config().clone() }))
+}
+
+/// Creates a keyspace from a snapshot of a keyspace or of any etcd.
+///
+/// # Errors
+/// If the file is invalid, or the cluster refuses the keyspace.
+pub(super) async fn restore_file(
+    Cluster { client, style }: &Cluster,
+    name: &str,
+    mut args: CreateArgs,
+    file: &Path,
+    skip_hash_check: bool,
+) -> Result<()> {
+    args.design.settings.commit_wait.get_or_insert_with(|| super::backup::had_commit_wait(file));
+    let request = args.request(client, name.to_owned(), None).await?;
+    let client = &allowed_endpoints(client, &request).await?;
+    print_changed(vec![import(client, request, file, skip_hash_check).await?], "restored", *style)
 }
 
 /// Converts a snapshot to a state in a temporary directory, and sends this state.
@@ -576,36 +591,12 @@ pub(super) fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, St
 }
 
 /// Parses a size. `none` is 0.
-fn parse_quota(text: &str) -> std::result::Result<u64, String> {
+pub(super) fn parse_quota(text: &str) -> std::result::Result<u64, String> {
     if text == "none" {
         Ok(0)
     } else {
         parse_size(text).map_err(|error| format!("{error}, or none"))
     }
-}
-
-fn parse_default_quota(text: &str) -> std::result::Result<Quota, String> {
-    if text == "auto" {
-        Ok(Quota::DeriveQuota(true))
-    } else {
-        parse_quota(text).map(Quota::QuotaBytes)
-    }
-}
-
-/// Parses a number of bytes with an optional decimal or binary unit.
-pub(super) fn parse_size(text: &str) -> std::result::Result<u64, String> {
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = unit.trim().to_ascii_lowercase();
-    let unit = unit.strip_suffix('b').unwrap_or(&unit);
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024));
-    let power = (0..)
-        .zip(["", "k", "m", "g", "t"])
-        .find_map(|(power, known)| (known == prefix).then_some(power));
-    let bytes = || number.parse::<u64>().ok()?.checked_mul(base.pow(power?));
-    bytes().ok_or_else(|| {
-        "expected a whole number with an optional unit, such as 500MB or 2GiB".to_owned()
-    })
 }
 
 #[cfg(test)]
@@ -616,17 +607,5 @@ mod tests {
     fn boundaries_can_have_any_byte() {
         assert_eq!(parse_boundary(r"a\x2cb\xff\x5cx").unwrap(), b"a,b\xff\\x"[..]);
         assert!([r"a\", r"\n", r"\x2", r"\xä0"].iter().all(|text| parse_boundary(text).is_err()));
-    }
-
-    #[test]
-    fn sizes_have_decimal_or_binary_units() {
-        for (text, bytes) in
-            [("0", 0), ("7B", 7), ("500MB", 500_000_000), ("2GiB", 2 << 30), ("3 Ki", 3072)]
-        {
-            assert_eq!(parse_size(text), Ok(bytes), "{text}");
-        }
-        for text in ["", "GiB", "-1", "1.5GB", "2XB", "99999999999TB"] {
-            assert!(parse_size(text).is_err(), "{text}");
-        }
     }
 }

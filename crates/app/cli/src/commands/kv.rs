@@ -150,10 +150,10 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: i64,
     /// Read at this revision; 0 for the newest
-    #[arg(long, value_name = "REVISION", default_value_t = 0)]
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rev: i64,
     /// Read at this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["rev", "max_staleness"])]
+    #[arg(long, value_name = "WHEN", value_parser = parse_time, conflicts_with_all = ["rev", "max_staleness"])]
     pub(super) at: Option<u64>,
     /// Sort by create, key, modify, value or version
     #[arg(long, value_name = "WHAT", default_value = "")]

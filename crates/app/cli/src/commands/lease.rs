@@ -22,7 +22,7 @@ Examples:
 pub(crate) enum LeaseCommand {
     /// Grant a lease
     Grant {
-        /// Time to live in seconds
+        /// Time to live, such as 90s or 1h. A number means seconds
         ttl: String,
         /// Id of the lease in hexadecimal; 0: the server chooses one
         #[arg(long, value_name = "ID", default_value = "0")]
@@ -56,6 +56,14 @@ pub(crate) enum LeaseCommand {
     },
 }
 
+/// Parses a time to live into seconds. Like etcdctl, it leaves the check of a plain number to the cluster.
+pub(super) fn parse_ttl(text: &str) -> std::result::Result<i64, String> {
+    match text.parse() {
+        Ok(seconds) => Ok(seconds),
+        Err(_) => daemon::units::parse_seconds(text)?.try_into().map_err(|_| "too long".to_owned()),
+    }
+}
+
 impl LeaseCommand {
     /// Runs the command.
     ///
@@ -65,7 +73,7 @@ impl LeaseCommand {
         let Cluster { client, style } = &cluster;
         match self {
             Self::Grant { ttl, id } => {
-                let ttl = ttl.parse().map_err(|e| Exit::bad_args(format!("bad TTL ({e})")))?;
+                let ttl = parse_ttl(&ttl).map_err(|e| Exit::bad_args(format!("bad TTL ({e})")))?;
                 let id = Some(lease_id(&id)?).filter(|id| *id != 0);
                 print(&client.grant(ttl, id).await?, *style)
             }

@@ -8,6 +8,7 @@ use proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 
+use super::lease::parse_ttl;
 use super::signals::StopSignals;
 use super::{Cluster, Global};
 use crate::exit::{Exit, Result};
@@ -33,16 +34,16 @@ After ctrl-c or SIGTERM, COMMAND gets SIGTERM and keeps the lock until it ends. 
 Examples:
   quorate lock deploy
   quorate lock deploy --who
-  quorate lock deploy ./deploy.sh --fast
+  quorate lock deploy -- ./deploy.sh --fast
   quorate lock /locks/jobs -- quorate put /jobs/a 1
-  quorate lock deploy --ttl 30 -- sh -c 'echo $QUORATE_FENCING_TOKEN'")]
+  quorate lock deploy --ttl 30s -- sh -c 'echo $QUORATE_FENCING_TOKEN'")]
 pub(crate) struct LockArgs {
     /// Name of the lock
     name: String,
     #[command(flatten)]
     work: WorkArgs,
-    /// Time after which the lock is released if this process is killed
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    /// Time after which the lock is released if this process is killed. A number means seconds
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_ttl, allow_negative_numbers = true)]
     ttl: i64,
     /// Only show who holds the lock and who waits. This needs the role root
     #[arg(long, conflicts_with = "command")]
@@ -96,8 +97,8 @@ pub(crate) struct ElectArgs {
     proposal: Option<String>,
     #[command(flatten)]
     work: WorkArgs,
-    /// Time after which the next candidate leads if this process is killed
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    /// Time after which the next candidate leads if this process is killed. A number means seconds
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_ttl, allow_negative_numbers = true)]
     ttl: i64,
     /// Observe the election without taking part
     #[arg(short, long)]

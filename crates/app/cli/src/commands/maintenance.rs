@@ -16,9 +16,13 @@ use crate::print::{print, print_text};
 #[command(after_help = "\
 NOSPACE: the database has reached its quota, and the cluster rejects writes. Run compact, then
 defrag, then alarm disarm. Or the disk of this member is full; this alarm ends by itself.
-CORRUPT: the data of this member differs from that of a majority, and it has stopped. Run repair
-there. If the alarm names no member, no majority has the same data, and the cluster rejects all
-writes. docs/guides/runbooks.md explains what to do.")]
+CORRUPT: the data of this member differs from that of a majority, and it has stopped. Run
+`quorate node repair` there. If the alarm names no member, no majority has the same data, and the cluster rejects all
+writes. docs/guides/runbooks.md explains what to do.
+
+Examples:
+  quorate alarm list
+  quorate alarm disarm")]
 pub(crate) enum AlarmCommand {
     /// List the active alarms
     List,
@@ -51,6 +55,9 @@ impl AlarmCommand {
 
 /// Return unused space to the file system, on one endpoint after the other
 #[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+Example, after a compaction:
+  quorate defrag --cluster")]
 pub(crate) struct DefragArgs {
     /// Defragment all members of the cluster instead of the given endpoints
     #[arg(long)]

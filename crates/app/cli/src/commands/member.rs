@@ -4,13 +4,12 @@ use std::fmt::Write as _;
 
 use proto::etcdserverpb as pb;
 
-use super::replace::ReplaceArgs;
 use super::{Cluster, member_id};
 use crate::exit::{Exit, Result};
 use crate::print::cluster::MemberChange;
 use crate::print::{Format, print, print_text};
 
-/// List, add, remove, replace, update and promote members
+/// List, add, remove, update and promote members
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 Make one change at a time. First add a new member, then start it with the settings that `member add`
@@ -45,8 +44,6 @@ pub(crate) enum MemberCommand {
         /// Id of the member in hexadecimal
         id: String,
     },
-    /// The same as `quorate node replace`
-    Replace(ReplaceArgs),
     /// Change the URLs at which the other members reach a member
     Update {
         /// Id of the member in hexadecimal
@@ -86,7 +83,6 @@ impl MemberCommand {
                 let header = response.header;
                 print(&MemberChange { id, done: "removed from", header, response }, *style)
             }
-            Self::Replace(args) => args.run(client).await,
             Self::Update { id, peer_urls } => {
                 let id = member_id(&id)?;
                 let response = client.member_update(id, required_urls(peer_urls)?).await?;
@@ -111,10 +107,10 @@ fn required_urls(peer_urls: Vec<String>) -> Result<Vec<String>> {
     Ok(peer_urls)
 }
 
-/// The settings with which the new member must be started.
-pub(super) fn start_hint(name: &str, response: &pb::MemberAddResponse) -> String {
+/// The value of `--initial-cluster` for the new member.
+pub(super) fn initial_cluster(name: &str, response: &pb::MemberAddResponse) -> String {
     let new = response.member.as_ref();
-    let initial_cluster: Vec<String> = response
+    let all: Vec<String> = response
         .members
         .iter()
         .flat_map(|member| {
@@ -123,13 +119,19 @@ pub(super) fn start_hint(name: &str, response: &pb::MemberAddResponse) -> String
             member.peer_urls.iter().map(move |url| format!("{name}={url}"))
         })
         .collect();
-    let peer_urls = new.map_or_else(String::new, |member| member.peer_urls.join(","));
+    all.join(",")
+}
+
+/// The settings with which the new member must be started.
+pub(super) fn start_hint(name: &str, response: &pb::MemberAddResponse) -> String {
+    let peer_urls =
+        response.member.as_ref().map_or_else(String::new, |member| member.peer_urls.join(","));
     let mut hint = String::new();
     let _infallible = write!(
         hint,
         "\nETCD_NAME=\"{name}\"\nETCD_INITIAL_CLUSTER=\"{}\"\n\
          ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\"\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
-        initial_cluster.join(",")
+        initial_cluster(name, response)
     );
     hint
 }

@@ -5,6 +5,8 @@ pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod clients;
+pub(crate) mod cluster;
+mod confirm;
 pub(crate) mod endpoint;
 mod follow;
 mod forks;
@@ -16,14 +18,13 @@ pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod lock;
+mod lost_ranges;
 pub(crate) mod maintenance;
 pub(crate) mod member;
 pub(crate) mod node;
 mod password;
-pub(crate) mod placement;
 pub(crate) mod range;
 pub(crate) mod recover;
-pub(crate) mod refill;
 pub(crate) mod relocate;
 pub(crate) mod replace;
 pub(crate) mod restore;
@@ -51,6 +52,7 @@ use crate::print::{Format, Style, text};
 
 /// The options for the cluster's address and the output format. Users may write them before or after the command.
 #[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// The client addresses of the members, separated by commas
     ///
@@ -64,28 +66,21 @@ pub(crate) struct Global {
         value_delimiter = ',',
         default_value = "127.0.0.1:2379",
         env = "ETCDCTL_ENDPOINTS",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true
     )]
     endpoints: Vec<String>,
-    /// The keyspace to use [default: the one that the address selects, usually default]
-    #[arg(
-        long,
-        global = true,
-        value_name = "NAME",
-        env = "QUORATE_KEYSPACE",
-        hide_env_values = true,
-        help_heading = "Global options"
-    )]
+    /// The keyspace to use. It also narrows the commands `backup`, `range`, `job` and `client` [default: the one that the address selects,
+    /// usually default]
+    #[arg(long, global = true, value_name = "NAME", env = "QUORATE_KEYSPACE", hide_env = true)]
     keyspace: Option<String>,
-    /// Fencing tokens for writes to guarded keys: see `quorate guard` [env: QUORATE_FENCING_TOKEN]
+    /// Fencing tokens for writes to guarded keys: see `quorate guard`
     #[arg(
         long,
         global = true,
         value_name = "N,...",
         value_delimiter = ',',
         value_parser = inherited::parse_fencing_token,
-        help_heading = "Global options"
+        hide_short_help = true
     )]
     fencing_token: Vec<i64>,
     /// Output format: simple, fields, json (as printed by etcdctl) or table
@@ -96,12 +91,11 @@ pub(crate) struct Global {
         value_name = "FORMAT",
         default_value = "simple",
         env = "ETCDCTL_WRITE_OUT",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true
     )]
     write_out: Format,
     /// Print keys and values as \x.. (simple) and member ids in hexadecimal (json)
-    #[arg(long, global = true, help_heading = "Global options")]
+    #[arg(long, global = true, hide_short_help = true)]
     hex: bool,
     /// Time limit for connecting to a member, such as 2s or 500ms
     #[arg(
@@ -111,8 +105,8 @@ pub(crate) struct Global {
         default_value = "2s",
         value_parser = text::parse_duration,
         env = "ETCDCTL_DIAL_TIMEOUT",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     dial_timeout: Duration,
     /// Time limit for a request, including all attempts
@@ -123,19 +117,12 @@ pub(crate) struct Global {
         default_value = "5s",
         value_parser = text::parse_duration,
         env = "ETCDCTL_COMMAND_TIMEOUT",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     command_timeout: Duration,
     /// NAME or NAME:PASSWORD, if authentication is enabled. Without a password, the command asks for it
-    #[arg(
-        long,
-        global = true,
-        value_name = "NAME",
-        env = "ETCDCTL_USER",
-        hide_env_values = true,
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, value_name = "NAME", env = "ETCDCTL_USER", hide_env = true)]
     user: Option<String>,
     /// Password of --user. Prefer the environment variable, because other users can see options
     #[arg(
@@ -143,8 +130,8 @@ pub(crate) struct Global {
         global = true,
         value_name = "TEXT",
         env = "ETCDCTL_PASSWORD",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     password: Option<String>,
     #[command(flatten)]
@@ -153,6 +140,7 @@ pub(crate) struct Global {
 
 /// The options for TLS, with the names of etcdctl.
 #[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Global options")]
 struct TlsArgs {
     /// Authorities for the certificates of the members [default: those of the operating system]
     #[arg(
@@ -160,8 +148,8 @@ struct TlsArgs {
         global = true,
         value_name = "FILE",
         env = "ETCDCTL_CACERT",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     cacert: Option<PathBuf>,
     /// Certificate of this client
@@ -171,8 +159,8 @@ struct TlsArgs {
         global = true,
         value_name = "FILE",
         env = "ETCDCTL_CERT",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     cert: Option<PathBuf>,
     /// Private key of --cert
@@ -182,8 +170,8 @@ struct TlsArgs {
         global = true,
         value_name = "FILE",
         env = "ETCDCTL_KEY",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     key: Option<PathBuf>,
     /// Accept any certificate from the members. An attacker can then read and change everything
@@ -191,8 +179,8 @@ struct TlsArgs {
         long,
         global = true,
         env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY",
-        hide_env_values = true,
-        help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     insecure_skip_tls_verify: bool,
     /// Whether to connect without TLS to endpoints without a scheme, if there are no other options for TLS
@@ -200,7 +188,8 @@ struct TlsArgs {
         long, global = true, value_name = "BOOL", default_value = "true", num_args = 0..=1,
         require_equals = true, default_missing_value = "true", value_parser = go_bool,
         action = clap::ArgAction::Set, env = "ETCDCTL_INSECURE_TRANSPORT",
-        hide_env_values = true, help_heading = "Global options"
+        hide_env = true,
+        hide_short_help = true
     )]
     insecure_transport: bool,
 }
@@ -291,6 +280,16 @@ impl Global {
 pub(crate) struct Cluster {
     pub(crate) client: Client,
     pub(crate) style: Style,
+}
+
+impl Cluster {
+    /// For a command of administrators that `--keyspace` narrows. Returns a client without this option, and its value: the caller is a
+    /// user of the cluster, and not of the selected keyspace.
+    pub(crate) fn as_administrator(&self) -> (Self, Option<String>) {
+        let mut config = self.client.config().clone();
+        let selected = config.keyspace.take();
+        (Self { client: Client::new(config), style: self.style }, selected)
+    }
 }
 
 /// Parses a hexadecimal id, as etcdctl prints it.

@@ -6,10 +6,12 @@ use client::Client;
 use proto::quoratepb as pb;
 
 use super::Cluster;
-use super::replace::ReplaceArgs;
+use super::relocate::RelocateArgs;
+use super::replace::{RepairArgs, ReplaceArgs};
 use crate::exit::{Exit, Result};
+use crate::print::json::{self, Json, Object};
 use crate::print::node::NodeList;
-use crate::print::{print, print_text, text};
+use crate::print::{print, print_outcome, text};
 
 /// How often a command that waits checks the cluster, and how often it prints its progress.
 const POLL: Duration = Duration::from_millis(250);
@@ -35,10 +37,10 @@ Replicas and leaders move to a new node without further commands.
 
 Examples:
   quorate node token
-  quorate start --name d --join 10.0.0.1:2380 --token TOKEN \\
+  quorate start --name d --join 10.0.0.1:2380 --join-token TOKEN \\
     --listen-peer-urls http://10.0.0.4:2380 --locality region=eu,zone=b
   quorate node list
-  quorate node can-stop d       exits with 1 if a keyspace would lose its quorum
+  quorate node can-stop d       exits with 7 if a keyspace would lose its quorum
   quorate node drain d          before a restart; afterwards: quorate node resume d
   quorate node decommission d")]
 pub(crate) enum NodeCommand {
@@ -81,6 +83,8 @@ pub(crate) enum NodeCommand {
     },
     /// Let a new node take the place of one that is dead, or that you want to retire
     Replace(ReplaceArgs),
+    Repair(RepairArgs),
+    Relocate(RelocateArgs),
 }
 
 impl NodeCommand {
@@ -88,39 +92,40 @@ impl NodeCommand {
     ///
     /// # Errors
     /// If a request fails, or the cluster makes no progress.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let Cluster { client, style } = cluster;
         match self {
             Self::List => print(&NodeList(list(client).await?.nodes), *style),
             Self::Token { revoke: true, .. } => {
                 client.node_token(None).await?;
-                print_text("All tokens are deleted\n")
+                let object = Object::default().with("token", Json::Null);
+                print_outcome("All tokens are deleted\n".to_owned(), object, *style)
             }
             Self::Token { ttl, .. } if ttl.as_secs() == 0 => {
                 Err(Exit::bad_args("--ttl must be at least 1s"))
             }
             Self::Token { ttl, .. } => {
-                print_text(&format!("{}\n", client.node_token(Some(ttl)).await?))
+                let token = client.node_token(Some(ttl)).await?;
+                let text = format!("{token}\n");
+                let object = Object::default().with("token", token).with("ttl_s", ttl.as_secs());
+                print_outcome(text, object, *style)
             }
-            Self::Drain { node, force } => drain(client, &find(client, &node).await?, force).await,
-            Self::CanStop { node } => {
-                match client.node_can_stop(find(client, &node).await?.id).await? {
-                    answer if answer.can_stop => print_text(&format!("Node {node} can stop\n")),
-                    answer => {
-                        print_text(&format!("Node {node} cannot stop: {}\n", answer.reason))?;
-                        Err(Exit::negative_result())
-                    }
-                }
-            }
+            Self::Drain { node, force } => drain(cluster, &find(client, &node).await?, force).await,
+            Self::CanStop { node } => can_stop(cluster, &find(client, &node).await?).await,
             Self::Resume { node } => {
                 let node = find(client, &node).await?;
                 client.node_resume(node.id).await?;
                 let stays = if node.duty == "leaving" { "stays, and " } else { "" };
-                print_text(&format!("Node {} {stays}receives leaders again\n", node.name))
+                let text = format!("Node {} {stays}receives leaders again\n", node.name);
+                print_outcome(text, object_of(&node).with("duty", "serving"), *style)
             }
             Self::Decommission { node, force } => {
-                decommission(client, &find(client, &node).await?, force).await
+                decommission(cluster, &find(client, &node).await?, force).await
             }
-            Self::Replace(args) => args.run(client).await,
+            Self::Replace(args) => args.run(cluster).await,
+            Self::Repair(_) | Self::Relocate(_) => {
+                unreachable!("the commands for a stopped node run without a runtime")
+            }
         }
     }
 }
@@ -203,7 +208,24 @@ pub(super) fn of_node(
     cluster.nodes.iter().find(|node| node.id == id).map_or(0, number)
 }
 
-async fn drain(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
+/// The beginning of the JSON of a command for one node.
+fn object_of(node: &pb::Node) -> Object {
+    Object::default().with("name", node.name.as_str()).with("id", json::id(node.id))
+}
+
+async fn can_stop(Cluster { client, style }: &Cluster, node: &pb::Node) -> Result<()> {
+    let pb::NodeCanStopResponse { can_stop, reason } = client.node_can_stop(node.id).await?;
+    let name = &node.name;
+    let text = if can_stop {
+        format!("Node {name} can stop\n")
+    } else {
+        format!("Node {name} cannot stop: {reason}\n")
+    };
+    print_outcome(text, object_of(node).with("can_stop", can_stop).with("reason", reason), *style)?;
+    if can_stop { Ok(()) } else { Err(Exit::negative_result()) }
+}
+
+async fn drain(Cluster { client, style }: &Cluster, node: &pb::Node, force: bool) -> Result<()> {
     let name = &node.name;
     client.node_drain(node.id, force).await?;
     // A node that is up but has not responded may have leaders.
@@ -211,9 +233,9 @@ async fn drain(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
         |node: &pb::Node| node.leaders + u64::from(node.health == "up" && node.version.is_empty());
     wait_for(client, &format!("Leaders on {name}"), |cluster| of_node(cluster, node.id, leaders))
         .await?;
-    print_text(&format!(
-        "Node {name} has no leaders. `quorate node resume {name}` allows them again\n"
-    ))
+    let text =
+        format!("Node {name} has no leaders. `quorate node resume {name}` allows them again\n");
+    print_outcome(text, object_of(node).with("duty", "draining"), *style)
 }
 
 fn is_available(node: &pb::Node) -> bool {
@@ -237,18 +259,23 @@ async fn begin_removal(client: &Client, node: &pb::Node, force: bool) -> Result<
     }
 }
 
-async fn decommission(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
+async fn decommission(
+    Cluster { client, style }: &Cluster,
+    node: &pb::Node,
+    force: bool,
+) -> Result<()> {
     super::waiting("waiting for the voters", begin_removal(client, node, force)).await?;
     // The node that answers may not have applied the request yet.
     client.members(true).await?;
     let settings = client.placement(&pb::PlacementSettings::default()).await;
     if settings.is_ok_and(|settings| settings.is_paused == Some(true)) {
         eprintln!(
-            "Placement is paused, so the replicas only move after `quorate placement resume`"
+            "Placement is paused, so the replicas only move after `quorate cluster update --placement running`"
         );
     }
     wait_until_removed(client, node.id, &node.name).await?;
-    print_text(&format!("Node {} is removed\n", node.name))
+    let text = format!("Node {} is removed\n", node.name);
+    print_outcome(text, object_of(node).with("duty", "removed"), *style)
 }
 
 /// Waits for a removal that has begun.
@@ -272,7 +299,8 @@ pub(super) async fn wait_until_removed(client: &Client, id: u64, name: &str) -> 
 ///
 /// # Errors
 /// If no node joins, or the decommission fails.
-pub(super) async fn replace(client: &Client, old: &pb::Node) -> Result<()> {
+pub(super) async fn replace(cluster: &Cluster, old: &pb::Node) -> Result<()> {
+    let Cluster { client, style } = cluster;
     let before = list(client).await?.nodes;
     let member = before.iter().find(|node| node.id != old.id && node.health == "up").unwrap_or(old);
     let (token, urls) = (client.node_token(Some(REPLACE_TTL)).await?, member.peer_urls.join(","));
@@ -284,7 +312,12 @@ pub(super) async fn replace(client: &Client, old: &pb::Node) -> Result<()> {
     eprintln!(
         "Start the new node with its own name and URLs, an empty data directory, and these options:"
     );
-    print_text(&format!("--join {urls} --token {token}{locality}\n"))?;
+    let text = format!("--join {urls} --join-token {token}{locality}\n");
+    let object = Object::default()
+        .with("join", urls)
+        .with("join_token", token)
+        .with("locality", old.locality.join(","));
+    print_outcome(text, object, *style)?;
     let (began, is_new) =
         (Instant::now(), |node: &pb::Node| before.iter().all(|known| known.id != node.id));
     while !list(client)
@@ -297,5 +330,5 @@ pub(super) async fn replace(client: &Client, old: &pb::Node) -> Result<()> {
         tokio::time::sleep(POLL).await;
     }
     eprintln!("A new node has joined. Moving the replicas of {}", old.name);
-    decommission(client, old, false).await
+    decommission(cluster, old, false).await
 }

@@ -8,7 +8,9 @@ use clap::builder::TypedValueParser as _;
 use client::Client;
 use proto::quoratepb as pb;
 
+use super::confirm::Confirmation;
 use super::keyspace::parse_boundary;
+use super::lost_ranges::LostRanges;
 use super::node::{self, find_in};
 use super::{Cluster, waiting};
 use crate::exit::{Exit, Result};
@@ -35,12 +37,13 @@ Examples:
   quorate range merge /eu/ --keyspace big
   quorate range move 9 --from a --to d
   quorate range move 9 --leader d
-  quorate range move 9 --auto")]
+  quorate range move 9 --auto
+  quorate range discard-lost --keyspace big")]
 pub(crate) enum RangeCommand {
     /// List all ranges, or those of --keyspace, with their leaders, replicas, load, keys and running moves
     List {
         /// Only those with a replica on the node with this name or id
-        #[arg(long)]
+        #[arg(long, value_name = "NAME")]
         node: Option<String>,
         /// Only those that are moving, are not ready, have no leader, or have a problem
         #[arg(long)]
@@ -61,6 +64,8 @@ pub(crate) enum RangeCommand {
         /// The key. Write a backslash as \x5c, and any other byte in the same way
         #[arg(value_parser = parse_boundary)]
         key: Bytes,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Merge the range of --keyspace that begins at a key into the one before it
     ///
@@ -89,6 +94,10 @@ pub(crate) enum RangeCommand {
         #[arg(long)]
         auto: bool,
     },
+    /// Let --keyspace continue without the keys of its ranges that have lost all replicas
+    ///
+    /// The keys of its other ranges stay. With a backup, use `quorate backup restore NAME --lost-ranges` instead.
+    DiscardLost(Confirmation),
 }
 
 impl RangeCommand {
@@ -96,10 +105,10 @@ impl RangeCommand {
     ///
     /// # Errors
     /// If a request fails, or the cluster cancels a move.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        // The caller is an administrator of the cluster, and not a user of the selected keyspace.
-        let selected = client.config().keyspace.as_deref();
-        let client = &Client::new(client::Config { keyspace: None, ..client.config().clone() });
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let (cluster, selected) = cluster.as_administrator();
+        let Cluster { client, style } = &cluster;
+        let selected = selected.as_deref();
         let nodes = node::list(client).await?.nodes;
         let id_of = |name: Option<String>| {
             name.map_or(Ok(0), |name| find_in(&nodes, &name).map(|node| node.id))
@@ -124,7 +133,15 @@ impl RangeCommand {
                 ranges
             }
             Self::Locate { key } => client.ranges(name, Some(key)).await?,
-            Self::Split { key } => waiting("splitting", split(client, name, key)).await?,
+            Self::Split { key, confirmation } => {
+                if !confirmation.is_given() {
+                    confirm_first_split(&client.keyspace(name).await?, confirmation)?;
+                }
+                waiting("splitting", split(client, name, key)).await?
+            }
+            Self::DiscardLost(confirmation) => {
+                return LostRanges::find(&cluster, name).await?.discard(confirmation).await;
+            }
             Self::Merge { key } => waiting("merging", merge(client, name, key)).await?,
             Self::Move { range, from, to, leader, .. } => {
                 let request =
@@ -147,6 +164,27 @@ async fn list(client: &Client, selected: Option<&str>) -> client::Result<Vec<pb:
         }
     }
     Ok(all)
+}
+
+/// Asks before a change that splits a keyspace, if that has only one range.
+///
+/// # Errors
+/// If the user does not confirm it.
+pub(super) fn confirm_first_split(
+    keyspace: &pb::Keyspace,
+    confirmation: Confirmation,
+) -> Result<()> {
+    if keyspace.data_ranges > 0 {
+        return Ok(());
+    }
+    let is_everywhere =
+        keyspace.rules.as_ref().is_some_and(|rules| rules.replicated_on_all_members);
+    let replicas =
+        if is_everywhere { ", and it no longer has a replica on each member" } else { "" };
+    confirmation.ask(&format!(
+        "After its first split, each write of keyspace {} takes two commits instead of one{replicas}",
+        keyspace.name
+    ))
 }
 
 /// Returns the ranges before and after the boundary.

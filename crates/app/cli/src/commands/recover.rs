@@ -1,15 +1,17 @@
-//! `quorate recover` and `quorate upgrade`: changes of the whole cluster that cannot be undone.
+//! `quorate cluster recover` and `quorate upgrade`: changes of the whole cluster that cannot be undone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use proto::quoratepb as pb;
 
+use super::confirm::Confirmation;
 use super::forks::{self, LOST_PROTECTION};
 use super::{Cluster, node, waiting};
 use crate::exit::{Exit, Result};
+use crate::print::json::Object;
 use crate::print::node::RecoveryList;
-use crate::print::{print, print_text};
+use crate::print::{Style, print, print_outcome};
 
 /// How long and how often `recover` asks whether the nodes still report a lost quorum.
 const REPORT_PATIENCE: Duration = Duration::from_secs(30);
@@ -25,28 +27,18 @@ Writes that only the lost nodes had are lost, even if they were acknowledged. So
 keyspaces begins a new timeline at a much higher revision: its watches end, and clients list
 again. If the nodes can come back, start them instead. Never start them after a recovery.
 
-If a split keyspace has lost all replicas of some data ranges, --refill replaces only these. The keys of
-its other ranges stay.
+If a split keyspace has lost all replicas of some data ranges, `quorate backup restore NAME --lost-ranges`
+replaces only these afterwards.
 
 Examples:
-  quorate recover
-  quorate recover --lost c,d,e
-  quorate recover --refill shop --from backup
-  quorate recover --refill shop --empty")]
-#[command(group(clap::ArgGroup::new("content").args(["from", "empty"]).requires("refill")))]
+  quorate cluster recover
+  quorate cluster recover --lost c,d,e")]
 pub(crate) struct RecoverArgs {
     /// The names or ids of all unreachable nodes. To continue an interrupted recovery, pass no value
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', num_args = 0..)]
     lost: Option<Vec<String>>,
-    /// Replace the data ranges of this keyspace that have no replica left. Needs --from or --empty
-    #[arg(long, value_name = "KEYSPACE", requires = "content", conflicts_with = "lost")]
-    refill: Option<String>,
-    /// Fill them from this snapshot, or from this directory of `quorate backup save`. Keys with a lease are left out
-    #[arg(long, value_name = "PATH")]
-    from: Option<std::path::PathBuf>,
-    /// Continue without their keys
-    #[arg(long)]
-    empty: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl RecoverArgs {
@@ -54,10 +46,21 @@ impl RecoverArgs {
     ///
     /// # Errors
     /// If the lost nodes are not exactly the unreachable ones, or a request fails.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        if let Some(name) = &self.refill {
-            return super::refill::run(client, name, self.from.as_deref()).await;
+    pub(super) async fn run(self, cluster: &Cluster) -> Result<()> {
+        if let Some(lost) = &self.lost
+            && !self.confirmation.is_given()
+        {
+            let preview = Cluster { client: cluster.client.clone(), style: Style::default() };
+            Self { lost: None, ..self.clone() }.execute(&preview).await?;
+            let nodes = if lost.is_empty() { "the lost nodes".to_owned() } else { lost.join(",") };
+            self.confirmation
+                .ask(&format!("This removes {nodes}, with all writes that no other node has"))?;
         }
+        self.execute(cluster).await
+    }
+
+    /// Recovers the cluster. Without lost nodes, it only shows what a recovery would do.
+    async fn execute(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let pb::NodeListResponse { nodes, problems, .. } = node::list(client).await?;
         if let Some(quarantined) =
             problems.iter().find(|problem| problem.kind == "quarantined_replicas")
@@ -108,11 +111,11 @@ impl RecoverArgs {
         match (request.dry_run, count) {
             (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
             (true, _) if down.is_empty() => eprintln!(
-                "Keyspaces without a quorum: {count}, although all nodes respond. `quorate recover --lost` continues an \
+                "Keyspaces without a quorum: {count}, although all nodes respond. `quorate cluster recover --lost` continues an \
                  interrupted recovery. For ranges without any replica, `quorate status` has the next step."
             ),
             (true, _) => eprintln!(
-                "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate recover \
+                "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate cluster recover \
                  --lost {down}`. Writes that only they had will be lost, including new guards and changes of users."
             ),
             (false, _) if forced == 0 => {
@@ -142,7 +145,7 @@ async fn lost_ranges(client: &client::Client) -> Result<Exit> {
     }
     for pb::Keyspace { name, .. } in in_part {
         steps.push(format!(
-            "keyspace {name} has lost whole ranges. To keep its other ranges, run `quorate recover --refill {name}` with `--from BACKUP` or `--empty`"
+            "keyspace {name} has lost whole ranges. To keep its other ranges, run `quorate backup restore {name} --lost-ranges`, or without a backup `quorate range discard-lost --keyspace {name}`"
         ));
     }
     if steps.is_empty() {
@@ -170,9 +173,12 @@ async fn wait_until_no_outage_is_reported(client: &client::Client) {
 
 /// Complete an upgrade from the previous version
 #[derive(Debug, Clone, clap::Subcommand)]
+#[command(after_help = "\
+Example, when all nodes run the new version:
+  quorate upgrade finalize")]
 pub(crate) enum UpgradeCommand {
     /// Allow the features of this version. Until then, each node can return to the previous one
-    Finalize,
+    Finalize(Confirmation),
 }
 
 impl UpgradeCommand {
@@ -181,10 +187,11 @@ impl UpgradeCommand {
     /// # Errors
     /// If a node is down, or runs the previous version.
     pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
-        let Self::Finalize = self;
+        let Self::Finalize(confirmation) = self;
+        confirmation.ask("After this, no node can return to the previous version")?;
         waiting("finalizing", cluster.client.upgrade_finalize()).await?;
-        print_text(
-            "The upgrade is final. The previous version can no longer use the data directories\n",
-        )
+        let text =
+            "The upgrade is final. The previous version can no longer use the data directories\n";
+        print_outcome(text.to_owned(), Object::default().with("is_final", true), cluster.style)
     }
 }

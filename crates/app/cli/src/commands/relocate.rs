@@ -1,10 +1,11 @@
-//! `quorate relocate`: new addresses for stopped nodes, or for copies of their disks.
+//! `quorate node relocate`: new addresses for stopped nodes, or for copies of their disks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::exit::{Exit, Result};
-use crate::print::print_text;
+use crate::print::json::{self, Object, list};
+use crate::print::{Style, print_outcome};
 
 /// Give stopped nodes new peer URLs, or make copies of their disks a cluster of their own
 #[derive(Debug, Clone, clap::Args)]
@@ -16,8 +17,8 @@ A copy gets a new cluster id, new revisions and new keys for simple tokens. It h
 no source, and runs no health checks. Copy the directories while all nodes are stopped.
 
 Examples:
-  quorate relocate --data-dir a.quorate a=http://10.1.0.1:2380,b=http://10.1.0.2:2380,c=...
-  quorate relocate --data-dir copy-of-a --copy staging-1 a=http://10.9.0.1:2380,b=...,c=...")]
+  quorate node relocate --data-dir a.quorate a=http://10.1.0.1:2380,b=http://10.1.0.2:2380,c=...
+  quorate node relocate --data-dir copy-of-a --copy staging-1 a=http://10.9.0.1:2380,b=...,c=...")]
 pub(crate) struct RelocateArgs {
     /// The new peer URLs, by the name or the id of each node that moves
     #[arg(value_name = "NAME=URL,...", required = true, value_delimiter = ',')]
@@ -38,7 +39,7 @@ impl RelocateArgs {
     ///
     /// # Errors
     /// Those of [`node::relocate`].
-    pub(crate) fn run(self) -> Result<()> {
+    pub(crate) fn run(self, style: Style) -> Result<()> {
         let mut urls = BTreeMap::<_, Vec<_>>::new();
         for pair in &self.peer_urls {
             let (name, url) = pair
@@ -65,7 +66,14 @@ impl RelocateArgs {
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let mut text =
             format!("The nodes of cluster {:x} now have these peer URLs:\n", identity.cluster_id);
+        let mut nodes = Vec::new();
         for member in members {
+            nodes.push(
+                Object::default()
+                    .with("name", member.name.as_str())
+                    .with("id", json::id(member.id))
+                    .with("peer_urls", list(member.peer_urls.iter().map(String::as_str))),
+            );
             let urls = if member.peer_urls.is_empty() {
                 "none: not copied".to_owned()
             } else {
@@ -78,6 +86,9 @@ impl RelocateArgs {
         if self.copy.is_some() {
             eprintln!("Warning: {}", daemon::SHARED_JWT_KEY_WARNING);
         }
-        print_text(&text)
+        let object = Object::default()
+            .with("cluster_id", json::id(identity.cluster_id))
+            .with("nodes", list(nodes));
+        print_outcome(text, object, style)
     }
 }

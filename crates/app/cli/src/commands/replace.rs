@@ -1,4 +1,4 @@
-//! `node replace` and `repair`: a new member takes the place of one that is dead or corrupt.
+//! `node replace` and `node repair`: a new member takes the place of one that is dead or corrupt.
 //!
 //! A member that has lost its data has also lost its votes and promises, so it cannot continue under its old id. Both
 //! commands therefore begin a job, in which the cluster takes these steps:
@@ -21,10 +21,11 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::MemberRemoveResponse;
 use proto::quoratepb as quorate;
 
-use super::member::start_hint;
-use super::{Global, job, node};
+use super::member::{initial_cluster, start_hint};
+use super::{Cluster, Global, job, node};
 use crate::exit::{Exit, Result};
-use crate::print::print_text;
+use crate::print::json::{self, Object};
+use crate::print::print_outcome;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
@@ -56,7 +57,8 @@ impl ReplaceArgs {
     ///
     /// # Errors
     /// If the arguments are invalid, or a request fails.
-    pub(super) async fn run(self, client: &Client) -> Result<()> {
+    pub(super) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let Cluster { client, style } = cluster;
         let members = client.members(true).await?.members;
         let named = |one: &&pb::Member| one.name == self.old || format!("{:x}", one.id) == self.old;
         let [old] = members.iter().filter(named).collect::<Vec<_>>()[..] else {
@@ -74,7 +76,7 @@ impl ReplaceArgs {
         let has_options = self.name.is_some() || !self.peer_urls.is_empty() || self.no_wait;
         if let Some(old) = node.filter(|_| !has_options && nodes.iter().any(|node| node.has_joined))
         {
-            return node::replace(client, old).await;
+            return node::replace(cluster, old).await;
         }
 
         let name = self.name.unwrap_or_else(|| old.name.clone());
@@ -93,10 +95,19 @@ impl ReplaceArgs {
         eprintln!(
             "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
         );
-        print_text(&start_hint(&name, &added))?;
-        if let Some(node) = node.filter(|node| !node.locality.is_empty()) {
-            print_text(&format!("QUORATE_LOCALITY=\"{}\"\n", node.locality.join(",")))?;
+        let locality = node.map(|node| node.locality.join(",")).unwrap_or_default();
+        let mut text = start_hint(&name, &added);
+        if !locality.is_empty() {
+            text += &format!("QUORATE_LOCALITY=\"{locality}\"\n");
         }
+        let object = Object::default()
+            .with("id", json::id(id))
+            .with("initial_cluster", initial_cluster(&name, &added))
+            .with("initial_advertise_peer_urls", urls.join(","))
+            .with("initial_cluster_state", "existing")
+            .with("name", name)
+            .with("locality", locality);
+        print_outcome(text, object, *style)?;
         if self.no_wait {
             eprintln!("When it is running, run `quorate member promote {id:x}`");
             return Ok(());
@@ -107,7 +118,7 @@ impl ReplaceArgs {
     }
 }
 
-/// Restore a corrupt member from the other members
+/// Restore a stopped node whose data is corrupt from the other nodes
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     args_override_self = true,
@@ -119,10 +130,11 @@ The command moves the old data into a subdirectory of --data-dir, gives the memb
 copies the data of the cluster. Then start the member as before.
 
 Example:
-  quorate repair --config-file /etc/quorate/quorate.yaml --endpoints 10.0.0.2:2379,10.0.0.3:2379"
+  quorate node repair --config-file /etc/quorate/quorate.yaml \\
+    --endpoints 10.0.0.2:2379,10.0.0.3:2379"
 )]
 pub(crate) struct RepairArgs {
-    #[command(flatten, next_help_heading = "Settings of the member")]
+    #[command(flatten)]
     settings: Box<Settings>,
 }
 
@@ -275,13 +287,17 @@ impl RepairArgs {
             "Repaired {}, which is now member {id:x}. Start it as before.\n",
             config.name()
         );
+        let object = Object::default()
+            .with("name", config.name())
+            .with("id", json::id(id))
+            .with("old_data", json::list(kept.iter().map(|dir| dir.display().to_string())));
         for dir in kept {
             done += &format!(
                 "Its old data is in {}. Delete it when you no longer need it.\n",
                 dir.display()
             );
         }
-        print_text(&done)
+        print_outcome(done, object, global.style())
     }
 }
 

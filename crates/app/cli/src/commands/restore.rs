@@ -19,7 +19,8 @@ use mvcc::Revision;
 use node::{Restore, RestoredRevisions};
 
 use crate::exit::{Exit, Result};
-use crate::print::{print_text, text};
+use crate::print::json::{self, Object};
+use crate::print::{Style, print_outcome, text};
 
 /// How often the command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -74,7 +75,7 @@ impl RestoreArgs {
     /// # Errors
     /// If the snapshot or the arguments are invalid, or a file operation fails. The command then deletes what it has
     /// written.
-    pub(crate) fn run(self) -> Result<()> {
+    pub(crate) fn run(self, style: Style) -> Result<()> {
         match (self.bump_revision.is_some_and(|bump| bump > 0), self.mark_compacted) {
             (true, false) => {
                 return Err(Exit::bad_args("--mark-compacted required if --bump-revision is set"));
@@ -118,7 +119,7 @@ impl RestoreArgs {
                  `quorate backup restore` then, or a --bump-revision above them"
             );
         }
-        print_text(&format!(
+        let text = format!(
             "Restored {} versions of keys up to revision {}, and {} leases, to {}\n\
              Member {:x} of cluster {:x}: start it with `quorate start` and the same values of --data-dir,\n\
              --name, --initial-cluster, --initial-cluster-token and --initial-advertise-peer-urls\n",
@@ -128,7 +129,13 @@ impl RestoreArgs {
             config.data_dir().display(),
             identity.member_id,
             identity.cluster_id,
-        ))
+        );
+        let object = Object::default()
+            .with("revision", revisions.revision.0)
+            .with("data_dir", config.data_dir().display().to_string())
+            .with("member_id", json::id(identity.member_id))
+            .with("cluster_id", json::id(identity.cluster_id));
+        print_outcome(text, object, style)
     }
 
     /// Converts the settings to flags of `quorate start`, so that they have the same meaning.

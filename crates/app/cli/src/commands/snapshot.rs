@@ -62,7 +62,7 @@ impl SnapshotCommand {
         match self {
             Self::Save { path } => save(&path, &cluster).await,
             Self::Status { path } => print(&status(&path)?, cluster.style),
-            Self::Restore(restore) => restore.run(),
+            Self::Restore(restore) => restore.run(cluster.style),
         }
     }
 }

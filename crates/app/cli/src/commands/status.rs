@@ -6,12 +6,12 @@ use std::time::Duration;
 use proto::quoratepb as pb;
 
 use super::Cluster;
+use super::inspect::InspectArgs;
 use crate::exit::{Exit, Result};
-use crate::print::json::{Json, Object, list};
-use crate::print::status::{
-    EventList, Status, event_object, outdated, placement_object, problem_object,
-};
-use crate::print::{Show as _, job::JobList, keyspace, print, print_text};
+use crate::print::json::{self, Json, Object, list};
+use crate::print::settings::placement_object;
+use crate::print::status::{EventList, Status, event_object, outdated, problem_object};
+use crate::print::{Show as _, job::JobList, keyspace, print, print_outcome};
 
 /// How often `events --follow` asks for new events.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const EVENTS_MAX: u32 = 1000;
 /// Show what is wrong with the cluster, since when, and what to do
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
-The command also works without a quorum. It exits with 1 if some keyspace refuses reads or writes.
+The command also works without a quorum. It exits with 7 if some keyspace refuses reads or writes.
 It also shows how busy each core thread of each node was in the last second.
 
 Examples:
@@ -43,7 +43,7 @@ impl StatusArgs {
     }
 }
 
-/// Show what has happened: joins, failures, drains, moves, splits, merges, lost quorums and jobs
+/// Show what has happened: changes, failures, moves, splits, lost quorums and jobs
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 The cluster keeps the last 1000 events. The command also works without a quorum.
@@ -87,8 +87,12 @@ impl EventsArgs {
     }
 }
 
-/// Collect information for a bug report
+/// Collect information for a bug report, or read the data of a stopped node
 #[derive(Debug, Clone, clap::Subcommand)]
+#[command(after_help = "\
+Examples:
+  quorate debug bundle
+  quorate debug inspect verify --data-dir /var/lib/quorate/data")]
 pub(crate) enum DebugCommand {
     /// Save the status, events, jobs, ranges, metrics and settings of all reachable nodes in one JSON file
     ///
@@ -99,6 +103,7 @@ pub(crate) enum DebugCommand {
         #[arg(default_value = "quorate-bundle.json")]
         file: PathBuf,
     },
+    Inspect(InspectArgs),
 }
 
 fn dump_object((node, dump): (&pb::Node, &pb::NodeDumpResponse)) -> Object {
@@ -111,7 +116,10 @@ fn dump_object((node, dump): (&pb::Node, &pb::NodeDumpResponse)) -> Object {
         eprintln!("Missing: node {}: {}", node.name, dump.error);
         Object::default().with("error", dump.error.as_str())
     };
-    Object::default().with("name", node.name.as_str()).with("id", node.id).with("dump", content)
+    Object::default()
+        .with("name", node.name.as_str())
+        .with("id", json::id(node.id))
+        .with("dump", content)
 }
 
 impl DebugCommand {
@@ -120,7 +128,7 @@ impl DebugCommand {
     /// # Errors
     /// If no node responds, or the file cannot be written.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        let Self::Bundle { file } = self;
+        let Self::Bundle { file } = self else { unreachable!("`inspect` runs without a client") };
         let pb::BundleResponse { status, events, placement, jobs, ranges, dumps } =
             client.bundle().await?;
         let status = Status(status.unwrap_or_default());
@@ -134,6 +142,11 @@ impl DebugCommand {
         let failed = |error| Exit::failed(format!("{}: {error}", file.display()));
         std::fs::write(&file, Json::from(bundle).to_line().map_err(Exit::failed)?)
             .map_err(failed)?;
-        print_text(&format!("Bundle saved at {}\n", file.display()))
+        let file = file.display().to_string();
+        print_outcome(
+            format!("Bundle saved at {file}\n"),
+            Object::default().with("file", file),
+            *style,
+        )
     }
 }

@@ -16,7 +16,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Moves the cursor to the top, and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Show nodes, running moves, problems, and the largest and busiest keyspaces and keys
+/// Show nodes, running moves, and the largest and busiest keyspaces and keys
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 In a terminal, the command updates its output until you press Ctrl-C. It also works without a quorum.

@@ -45,10 +45,10 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     prefix: bool,
     /// Start at this revision; 0 for the next one
-    #[arg(long, value_name = "REVISION", default_value_t = 0)]
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rev: i64,
     /// Start after this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "rev")]
+    #[arg(long, value_name = "WHEN", value_parser = parse_time, conflicts_with = "rev")]
     since: Option<u64>,
     /// Print the previous value, too
     #[arg(long)]

@@ -124,7 +124,9 @@ impl Members {
         let others = self.members.iter().filter(|member| member.name != name);
         let others: Vec<_> = others.map(|member| url(member.ports.peer)).collect();
         match token {
-            Some(token) => command.args(["--join", &others.join(",")]).env("QUORATE_TOKEN", token),
+            Some(token) => {
+                command.args(["--join", &others.join(",")]).env("QUORATE_JOIN_TOKEN", token)
+            }
             None => command.args(["--initial-cluster", &self.initial_cluster]),
         };
         command

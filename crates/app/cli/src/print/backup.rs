@@ -9,31 +9,9 @@ use proto::quoratepb::{self as pb, BackupCoverage, backup_event::Kind};
 
 use super::json::{Json, Object, list};
 use super::node::or_dash;
-use super::{Show, Style, text};
+use super::{Summary, text};
 use crate::commands::time::format_time;
 use crate::exit::{Exit, Result};
-
-const DAY_S: u64 = 24 * 3600;
-
-/// A result for people, and the same for programs.
-pub(crate) struct Summary {
-    pub(crate) text: String,
-    pub(crate) object: Object,
-}
-
-impl Show for Summary {
-    fn simple(&self, _: Style, out: &mut String) {
-        *out += &self.text;
-    }
-
-    fn fields(&self, _: Style, out: &mut String) {
-        self.object.write_fields(out);
-    }
-
-    fn json(&self, _: Style) -> Json {
-        self.object.clone().into()
-    }
-}
 
 /// The targets, and the backup of each keyspace.
 pub(crate) fn status(targets: &[pb::BackupTarget], keyspaces: &[pb::Keyspace]) -> Summary {
@@ -99,16 +77,12 @@ fn target_text(target: &pb::BackupTarget) -> String {
     } else {
         format!("encrypted with {key_file}")
     };
-    let retention = if retention_s.is_multiple_of(DAY_S) {
-        format!("{}d", retention_s / DAY_S)
-    } else {
-        super::status::seconds(retention_s)
-    };
+    let retention = text::exact_duration(Duration::from_secs(retention_s));
     format!(
-        "Target of {whose}: {url}\n  archive {}, {encryption}\n  interval {}, retention {retention}, up to {} wait for the store\n",
+        "Target of {whose}: {url}\n  archive {}, {encryption}\n  interval {}, retention {retention}, max-backlog {}\n",
         ArchiveId(target.archive),
-        text::duration(Duration::from_millis(interval_ms)),
-        text::size(wait_bytes),
+        text::exact_duration(Duration::from_millis(interval_ms)),
+        text::exact_size(wait_bytes),
     )
 }
 
@@ -124,7 +98,7 @@ fn target_object(target: &pb::BackupTarget) -> Object {
         .with("keyspaces", target.keyspaces)
         .with("interval_ms", policy.interval_ms)
         .with("retention_s", policy.retention_s)
-        .with("wait_bytes", policy.wait_bytes)
+        .with("max_backlog_bytes", policy.wait_bytes)
         .with("allows_constrained", policy.allows_constrained())
 }
 
@@ -256,7 +230,7 @@ impl Report {
 
     pub(crate) fn forgotten(&self) -> Summary {
         self.summary(
-            format!("Chains erased: {}\n", self.forgotten),
+            format!("Chains deleted: {}\n", self.forgotten),
             "chains",
             self.forgotten.into(),
         )

@@ -110,7 +110,7 @@ pub(crate) struct Statuses(pub(crate) Vec<(String, pb::StatusResponse)>);
 
 fn status_row((endpoint, status): &(String, pb::StatusResponse)) -> Vec<String> {
     let id = status.header.map_or(0, |header| header.member_id);
-    let size = |bytes: i64| text::size(u64::try_from(bytes).unwrap_or(0));
+    let size = |bytes: i64| text::etcdctl_size(u64::try_from(bytes).unwrap_or(0));
     let downgrade = status.downgrade_info.clone().unwrap_or_default();
     vec![
         endpoint.clone(),

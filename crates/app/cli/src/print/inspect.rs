@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use storage::Identity;
 use storage::inspect::{EngineFile, LogRecord, LogSummary, Replica, Verified};
 
-use super::json::{Json, Object, base64};
+use super::json::{self, Json, Object, base64};
 use super::text::{self, size};
 use super::{Format, Show, Style};
 
@@ -73,8 +73,8 @@ pub(crate) fn summary(
         format!("ranges  {}, with {keys} keys in their flushed states\n", live().count()),
     ];
     let object = Object::default()
-        .with("cluster_id", cluster)
-        .with("member_id", member)
+        .with("cluster_id", json::id(cluster))
+        .with("member_id", json::id(member))
         .with("log_files", log.files)
         .with("log_file_bytes", log.file_bytes)
         .with("log_live_bytes", log.live_bytes)
@@ -111,7 +111,7 @@ pub(crate) fn ranges(
                 cells.extend([first, last].iter().filter(|_| first <= last).map(u64::to_string));
                 object = object
                     .with("term", term)
-                    .with("vote", vote)
+                    .with("vote", vote.map(json::id))
                     .with("commit_index", commit)
                     .with("first_index", first)
                     .with("last_index", last);
@@ -222,7 +222,7 @@ pub(crate) fn record(
             (state.term.0, state.vote.map(|vote| vote.get()), state.commit.0);
         let voted = vote.map_or_else(|| "no vote".to_owned(), |vote| format!("vote {vote:x}"));
         content = format!("term {term}, {voted}, commit {commit}");
-        let state = Object::default().with("term", term).with("vote", vote);
+        let state = Object::default().with("term", term).with("vote", vote.map(json::id));
         object = object.with("hard_state", state.with("commit_index", commit));
     }
     if style.format == Format::Json {

@@ -2,7 +2,7 @@
 
 use proto::quoratepb::{FollowStatus, Job, Node};
 
-use super::json::{Json, Object, list};
+use super::json::{self, Json, Object, list};
 use super::node::{name_of, or_dash, write_all};
 use super::{Show, Style, text};
 
@@ -53,7 +53,7 @@ fn object(job: &Job) -> Object {
         .with("total", job.total)
         .with("began_s", job.began_s)
         .with("ended_s", job.ended_s)
-        .with("node", job.node)
+        .with("node", json::id(job.node))
         .with_nonzero("follow", job.follow.as_ref().map(follow_object))
 }
 

@@ -189,6 +189,17 @@ where
     }
 }
 
+/// The id of a node or a cluster, in hexadecimal as all commands accept it. A number would have 64 bits, which jq and JavaScript round.
+/// 0 means none, and becomes `null`.
+pub(crate) fn id(id: u64) -> Json {
+    if id == 0 { Json::Null } else { Json::Text(format!("{id:x}")) }
+}
+
+/// Converts a list of such ids.
+pub(crate) fn ids(all: &[u64]) -> Json {
+    Json::List(all.iter().copied().map(id).collect())
+}
+
 /// Converts a list.
 pub(crate) fn list<T>(items: impl IntoIterator<Item = T>) -> Json
 where

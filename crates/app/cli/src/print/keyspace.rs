@@ -7,7 +7,7 @@ use proto::quoratepb::{
 };
 use proto::quoratepb::{KeyspaceState, SplitMode};
 
-use super::json::{Json, Object, list};
+use super::json::{self, Json, Object, list};
 use super::node::{name_of, running_move};
 use super::{Show, Style, shards, text};
 
@@ -78,7 +78,7 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
         reported(keyspace.keys.to_string()),
         reported(keyspace.revision.to_string()),
         reported(text::size(keyspace.size_bytes)),
-        unless_zero(quota_bytes, text::size(quota_bytes)),
+        unless_zero(quota_bytes, text::exact_size(quota_bytes)),
         unless_zero(keyspace.leader, format!("{:x}", keyspace.leader)),
         reported(keyspace.voters.len().to_string()),
     ]
@@ -125,7 +125,7 @@ fn rules_object(rules: Option<Rules>) -> Object {
 }
 
 /// The rules of a prefix, with the options that set them.
-fn place(PrefixRules { prefix, rules }: &PrefixRules) -> String {
+fn rule(PrefixRules { prefix, rules }: &PrefixRules) -> String {
     let rules = rules.clone().unwrap_or_default();
     let options = [
         ("replicas", if rules.replicas == 0 { String::new() } else { rules.replicas.to_string() }),
@@ -157,9 +157,9 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("commit_wait", keyspace.settings().commit_wait())
         .with("publish_dns", keyspace.settings().publish_dns())
         .with("check_networks", keyspace.settings().check_networks())
-        .with("leader", keyspace.leader)
-        .with("voters", list(keyspace.voters.iter().copied()))
-        .with("learners", list(keyspace.learners.iter().copied()))
+        .with("leader", json::id(keyspace.leader))
+        .with("voters", json::ids(&keyspace.voters))
+        .with("learners", json::ids(&keyspace.learners))
         .with("calls_per_s", keyspace.calls_per_s)
         .with("lag_entries", keyspace.lag_entries)
         .with("rules", rules_object(keyspace.rules.clone()))
@@ -175,8 +175,8 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         )
         .with_nonzero("follows", keyspace.follows.as_str())
         .with("is_manual", keyspace.is_manual)
-        .with("joining", list(keyspace.joining.iter().copied()))
-        .with("leaving", list(keyspace.leaving.iter().copied()))
+        .with("joining", json::ids(&keyspace.joining))
+        .with("leaving", json::ids(&keyspace.leaving))
         .with("move_reason", keyspace.move_reason.as_str())
         .with("problems", texts(&keyspace.problems))
 }
@@ -264,7 +264,7 @@ impl Show for KeyspaceDetails {
             ("core thread", shards::homes_text(keyspace, nodes)),
             ("move", running_move(keyspace, nodes)),
         ];
-        let places = keyspace.prefix_rules.iter().map(|one| ("place", place(one)));
+        let places = keyspace.prefix_rules.iter().map(|one| ("rule", rule(one)));
         let headings = std::iter::once("timeline").chain(std::iter::repeat("ancestor"));
         let timelines = headings.zip(keyspace.timelines.iter().map(timeline_text));
         let problems = keyspace.problems.iter().map(|problem| ("problem", problem.clone()));
@@ -304,29 +304,6 @@ impl Show for KeyspaceDetails {
     }
 }
 
-impl Show for proto::quoratepb::KeyspaceDefaultsResponse {
-    fn simple(&self, _: Style, out: &mut String) {
-        let size =
-            if self.quota_bytes == 0 { "none".to_owned() } else { text::size(self.quota_bytes) };
-        let origin = if self.is_quota_derived { " (half of the smallest disk)" } else { "" };
-        let _ = writeln!(out, "quota  {size}{origin}");
-    }
-
-    fn fields(&self, _: Style, out: &mut String) {
-        defaults_object(self).write_fields(out);
-    }
-
-    fn json(&self, _: Style) -> Json {
-        defaults_object(self).into()
-    }
-}
-
-fn defaults_object(defaults: &proto::quoratepb::KeyspaceDefaultsResponse) -> Object {
-    Object::default()
-        .with("quota_bytes", defaults.quota_bytes)
-        .with("is_quota_derived", defaults.is_quota_derived)
-}
-
 fn split_mode(keyspace: &Keyspace) -> &'static str {
     match keyspace.settings().split() {
         SplitMode::OnDemand => "on-demand",
@@ -343,7 +320,7 @@ fn splitting(keyspace: &Keyspace) -> String {
         _ if keyspace.rules.as_ref().is_some_and(|rules| rules.replicated_on_all_members) => {
             "not by itself, while it has a replica on each member".to_owned()
         }
-        (_, bytes) => format!("{}, at {}", split_mode(keyspace), super::text::size(bytes)),
+        (_, bytes) => format!("{}, at {}", split_mode(keyspace), text::exact_size(bytes)),
     }
 }
 

@@ -17,13 +17,14 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod node;
 pub(crate) mod service;
+pub(crate) mod settings;
 mod shards;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod text;
 
 use crate::exit::{Exit, Result};
-use json::Json;
+use json::{Json, Object};
 
 /// An output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -86,6 +87,26 @@ pub(crate) trait Show {
     }
 }
 
+/// A result for people, and the same for programs.
+pub(crate) struct Summary {
+    pub(crate) text: String,
+    pub(crate) object: Object,
+}
+
+impl Show for Summary {
+    fn simple(&self, _: Style, out: &mut String) {
+        *out += &self.text;
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        self.object.write_fields(out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        self.object.clone().into()
+    }
+}
+
 /// Formats a response. The text ends with a newline.
 ///
 /// # Errors
@@ -110,6 +131,18 @@ pub(crate) fn render(response: &impl Show, style: Style) -> Result<String> {
 /// The errors of [`render`], or if stdout is closed.
 pub(crate) fn print(response: &impl Show, style: Style) -> Result<()> {
     print_text(&render(response, style)?)
+}
+
+/// Prints what a command has done: the `text` for users, or the `object` for programs. It supports every format, because the change
+/// has already happened.
+///
+/// # Errors
+/// If stdout is closed.
+pub(crate) fn print_outcome(text: String, object: Object, style: Style) -> Result<()> {
+    match style.format {
+        Format::Table => print_text(&text),
+        _ => print(&Summary { text, object }, style),
+    }
 }
 
 /// Prints text to stdout without buffering.

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use proto::quoratepb::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
 
-use super::json::{Json, Object, list};
+use super::json::{self, Json, Object, list};
 use super::{Show, Style, clocks, keyspace, shards, status, text};
 
 const NODE_HEADINGS: &[&str] = &[
@@ -82,7 +82,7 @@ fn node_rows(nodes: &[Node]) -> Rows {
 pub(super) fn node_object(node: &Node) -> Object {
     Object::default()
         .with("name", node.name.as_str())
-        .with("id", node.id)
+        .with("id", json::id(node.id))
         .with("health", node.health.as_str())
         .with("duty", node.duty.as_str())
         .with("locality", list(node.locality.iter().map(String::as_str)))
@@ -210,7 +210,7 @@ impl RecoveryList {
             let object = Object::default()
                 .with("keyspace", range.keyspace.as_str())
                 .with_nonzero("range", range.range)
-                .with("node", range.node);
+                .with("node", json::id(range.node));
             object.with("revision", range.revision).with("keys", range.keys)
         })
     }

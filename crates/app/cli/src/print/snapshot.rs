@@ -21,7 +21,7 @@ impl Status {
             format!("{:x}", self.status.hash),
             self.status.revision.to_string(),
             self.status.total_keys.to_string(),
-            text::size(self.status.total_bytes),
+            text::etcdctl_size(self.status.total_bytes),
             self.version().to_owned(),
         ]
     }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
-use proto::quoratepb::{Event, NodeListResponse, Observer, PlacementSettings, Problem};
+use proto::quoratepb::{Event, NodeListResponse, Observer, Problem};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, node_object, write_all};
@@ -182,36 +182,6 @@ impl Show for EventList {
 
     fn json(&self, _: Style) -> Json {
         Object::default().with("events", list(self.0.iter().map(event_object))).into()
-    }
-}
-
-pub(crate) fn placement_object(settings: &PlacementSettings) -> Object {
-    Object::default()
-        .with("is_paused", settings.is_paused())
-        .with("dead_after_ms", settings.dead_after_ms())
-        .with("endangered_after_ms", settings.endangered_after_ms())
-        .with("stalled_after_ms", settings.stalled_after_ms())
-}
-
-impl Show for PlacementSettings {
-    fn simple(&self, _: Style, out: &mut String) {
-        let time = |ms| text::duration(Duration::from_millis(ms));
-        let _ = writeln!(
-            out,
-            "placement         {}\ndead-after        {}\nendangered-after  {}\nstalled-after     {}",
-            if self.is_paused() { "paused" } else { "running" },
-            time(self.dead_after_ms()),
-            time(self.endangered_after_ms()),
-            time(self.stalled_after_ms()),
-        );
-    }
-
-    fn fields(&self, _: Style, out: &mut String) {
-        placement_object(self).write_fields(out);
-    }
-
-    fn json(&self, _: Style) -> Json {
-        placement_object(self).into()
     }
 }
 

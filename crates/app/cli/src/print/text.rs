@@ -1,9 +1,10 @@
-//! Formats strings, sizes, durations and tables like the Go libraries that etcdctl uses.
+//! Formats strings, sizes, durations and tables. The commands of etcdctl need them as its Go libraries print them.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
-pub(crate) use keyspace::parse_duration;
+use daemon::units::SIZE_UNITS;
+pub(crate) use daemon::units::{parse_duration, parse_size};
 
 /// Go's `%q`: quotes a string, and escapes characters that are not printable.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
@@ -47,8 +48,53 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Formats a size with SI units: `20 kB`, `1.5 MB`.
+/// Formats a measured size in a form that options accept: `20KiB`, `1.5MiB`.
 pub(crate) fn size(bytes: u64) -> String {
+    let mut binary = SIZE_UNITS.iter().filter(|(_, factor)| factor.is_power_of_two());
+    let Some(&(unit, factor)) = binary.find(|(_, factor)| bytes >= *factor) else {
+        return format!("{bytes}B");
+    };
+    let rounded =
+        |scale: u128| (u128::from(bytes) * scale + u128::from(factor / 2)) / u128::from(factor);
+    match rounded(10) {
+        tenths if tenths < 100 && !tenths.is_multiple_of(10) => {
+            format!("{}.{}{unit}", tenths / 10, tenths % 10)
+        }
+        _ => format!("{}{unit}", rounded(1)),
+    }
+}
+
+/// Formats a size that a user has set, with the unit that the user has probably typed: `20MiB`, `500MB`. Other sizes are rounded.
+pub(crate) fn exact_size(bytes: u64) -> String {
+    let fits = |&&(_, factor): &&(&str, u64)| {
+        bytes.is_multiple_of(factor) && (1..100_000).contains(&(bytes / factor))
+    };
+    match SIZE_UNITS.iter().find(fits) {
+        Some((unit, factor)) => format!("{}{unit}", bytes / factor),
+        None => size(bytes),
+    }
+}
+
+/// Formats a time that a user has set, without the parts that are 0: `30m`, `1h30m`, `7d`, `250ms`.
+pub(crate) fn exact_duration(time: Duration) -> String {
+    const UNITS: [(&str, u64); 3] = [("d", 86_400), ("h", 3600), ("m", 60)];
+    let mut out = String::new();
+    let mut rest = time;
+    for (unit, seconds) in UNITS {
+        let count = rest.as_secs() / seconds;
+        if count > 0 {
+            let _infallible = write!(out, "{count}{unit}");
+            rest = rest.saturating_sub(Duration::from_secs(count * seconds));
+        }
+    }
+    if out.is_empty() || !rest.is_zero() {
+        out += &duration(rest);
+    }
+    out
+}
+
+/// Formats a size like etcdctl, with SI units: `20 kB`, `1.5 MB`.
+pub(crate) fn etcdctl_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");
@@ -158,8 +204,21 @@ mod tests {
             (1_500_000, "1.5 MB"),
         ];
         for (bytes, text) in cases {
-            assert_eq!(size(bytes), text);
+            assert_eq!(etcdctl_size(bytes), text);
         }
+    }
+
+    #[test]
+    fn settings_are_printed_as_they_are_typed() {
+        for text in ["0B", "7B", "100kB", "64KiB", "20MiB", "500MB", "1.5GiB", "2GiB", "3TB"] {
+            let printed = exact_size(parse_size(text).unwrap());
+            assert_eq!(printed, text.replace("1.5GiB", "1536MiB"));
+        }
+        for text in ["0s", "250ms", "3s", "30m", "1h30m", "7d", "1d12h", "1m1.5s"] {
+            assert_eq!(exact_duration(parse_duration(text).unwrap()), text);
+        }
+        let measured = [1023, 1024, 1587, 10_239, 21_000_000, u64::MAX].map(size);
+        assert_eq!(measured, ["1023B", "1KiB", "1.5KiB", "10KiB", "20MiB", "16777216TiB"]);
     }
 
     #[test]

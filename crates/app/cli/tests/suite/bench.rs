@@ -1,46 +1,10 @@
 //! Runs `quorate bench` on a server, and checks that each benchmark sends what its name says.
 
-use std::net::TcpListener;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
-
 use serde_json::Value;
 
-/// A server with one member. Dropping it ends the process.
-struct Server {
-    child: Child,
-    endpoint: String,
-    _dir: tempfile::TempDir,
-}
+use crate::server::Server;
 
 impl Server {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [client, peer] = ports.map(|port| format!("http://{}", port.local_addr().unwrap()));
-        let child = Command::new(env!("CARGO_BIN_EXE_quorate"))
-            .args(["start", "--name", "m", "--log-level", "error", "--data-dir"])
-            .arg(dir.path().join("data"))
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("m={peer}")])
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        let server = Self { child, endpoint: client, _dir: dir };
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !server.run("endpoint health").status.success() {
-            assert!(Instant::now() < deadline, "the server has not started in time");
-        }
-        server
-    }
-
-    fn run(&self, line: &str) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-        command.args(line.split(' ')).args(["--endpoints", &self.endpoint, "-w", "json"]);
-        command.output().unwrap()
-    }
-
     /// Runs a benchmark without failures, and returns its report.
     fn bench(&self, line: &str) -> Value {
         let output = self.run(&format!("bench {line} --warm-up 0 --quiet"));
@@ -52,13 +16,6 @@ impl Server {
     fn revision(&self) -> i64 {
         let response: Value = serde_json::from_slice(&self.run("get none").stdout).unwrap();
         response["header"]["revision"].as_i64().unwrap()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _may_be_gone = self.child.kill();
-        let _reaped = self.child.wait();
     }
 }
 

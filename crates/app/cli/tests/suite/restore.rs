@@ -154,12 +154,14 @@ fn members_with_tls_are_restored_without_their_certificates() {
     assert!(restored.status.success(), "{restored:?}");
 }
 
-/// The file has a valid checksum. Both commands refuse it, and `keyspace restore` needs no cluster for that.
+/// The file has a valid checksum. Both commands refuse it, and `backup restore` needs no cluster for that.
 #[track_caller]
 fn assert_refused(all: &[Version], more: impl FnOnce(&mut SnapshotWriter<File>), why: &str) {
     let dir = tempfile::tempdir().unwrap();
     snapshot_with(&dir.path().join("bad"), all, more);
-    for line in ["snapshot restore bad --data-dir data", "keyspace restore a bad --endpoints a:1"] {
+    for line in
+        ["snapshot restore bad --data-dir data", "backup restore a --from bad --endpoints a:1"]
+    {
         let error = error_of(dir.path(), line);
         assert!(error.contains(why) && !error.contains("panicked"), "{line}: {error}");
     }

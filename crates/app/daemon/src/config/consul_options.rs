@@ -2,13 +2,11 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
-use server::{ConsulConfig, ConsulLimits};
+use server::ConsulConfig;
 
 use super::server_options::optional_urls;
+use super::tuning::Tuning;
 use crate::flags::Flags;
-
-/// Sums and small multiples of limits must not overflow.
-const LIMIT_MAX: usize = usize::MAX >> (usize::BITS * 3 / 8);
 
 fn items(list: &Option<String>) -> impl Iterator<Item = &str> {
     list.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty())
@@ -17,6 +15,7 @@ fn items(list: &Option<String>) -> impl Iterator<Item = &str> {
 /// Reads the options for service discovery. `client_bytes` is the memory for clients, which lowers some defaults on a small node.
 pub(super) fn read(
     flags: &Flags,
+    tuning: &Tuning,
     client_bytes: usize,
     warnings: &mut Vec<String>,
 ) -> Result<ConsulConfig, String> {
@@ -34,9 +33,7 @@ pub(super) fn read(
     limits.all_states_bytes_max = limits.all_states_bytes_max.min(client_bytes / 2);
     limits.state_bytes_max = limits.state_bytes_max.min(client_bytes / 8);
     limits.answer_cache_bytes = limits.answer_cache_bytes.min(client_bytes / 8);
-    for item in items(&flags.consul_limit) {
-        set_limit(&mut config.limits, item)?;
-    }
+    tuning.apply_to_consul(limits);
     if config.is_enabled() && flags.auto_compaction_retention.is_none() {
         let warning = "clients of Consul never compact, so the history of their keyspaces grows \
                        until the quota: set --auto-compaction-retention, for example to 1h";
@@ -48,35 +45,4 @@ pub(super) fn read(
 fn dns_address(text: &str) -> Result<SocketAddr, String> {
     let found = text.to_socket_addrs().ok().and_then(|all| all.min_by_key(SocketAddr::is_ipv6));
     found.ok_or_else(|| format!("--listen-dns: {text:?} is not an address like 127.0.0.1:8600"))
-}
-
-fn set_limit(limits: &mut ConsulLimits, item: &str) -> Result<(), String> {
-    let (name, value) = item.split_once('=').unwrap_or((item, ""));
-    let limit = limits.get_mut(&name.replace('-', "_")).ok_or_else(|| {
-        let line = |(name, default, meaning): &(_, _, _)| format!("\n  {name}={default}:{meaning}");
-        let all: String = ConsulLimits::ALL.iter().map(line).collect();
-        format!(
-            "--consul-limit: there is no limit {name:?}. The limits and their defaults are:{all}"
-        )
-    })?;
-    let value = value.parse().ok().filter(|value| (1..=LIMIT_MAX).contains(value));
-    *limit = value
-        .ok_or_else(|| format!("--consul-limit: {name} needs a number from 1 to {LIMIT_MAX}"))?;
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_wrong_limit_lists_the_right_ones() {
-        let mut limits = ConsulLimits::default();
-        set_limit(&mut limits, "checks_max=3").unwrap();
-        assert_eq!(limits.checks_max, 3);
-        assert!(set_limit(&mut limits, "checks=3").unwrap_err().contains("checks_max=32"));
-        for item in ["checks_max", "checks_max=0", "checks_max=18446744073709551615"] {
-            assert!(set_limit(&mut limits, item).is_err(), "{item}");
-        }
-    }
 }

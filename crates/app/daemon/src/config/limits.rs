@@ -2,7 +2,8 @@
 
 use std::num::NonZeroUsize;
 
-use super::{set, set_time, time_or_default};
+use super::tuning::Tuning;
+use super::{set, set_time};
 use crate::flags::Flags;
 
 /// Larger requests would delay the requests of other clients.
@@ -10,15 +11,16 @@ const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
 /// Less memory for clients would not suffice for a few large requests.
 const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// The longest key in a snapshot of etcd.
-const NAME_BYTES_MAX: u16 = 1 << 15;
+const NAME_BYTES_MAX: u64 = 1 << 15;
 
 /// Overwrites the limits of the node and of the catalog whose options are given.
 pub(super) fn read_for_node(
     flags: &Flags,
+    tuning: &Tuning,
     node: &mut node::Config,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    read_for_requests(flags, &mut node.limits, warnings)?;
+    read_for_requests(flags, tuning, &mut node.limits, warnings)?;
     if let Some(entries) = flags.snapshot_count {
         warnings.push(format!(
             "--snapshot-count={entries} is ignored: Quorate flushes its memtables after a number of \
@@ -34,30 +36,22 @@ pub(super) fn read_for_node(
     node.limits.response_bytes_max = node.memory.client_bytes / 8 * 3;
     node.core.reads = reads(flags)?;
     set(&mut node.snapshot_catchup_entries, catchup_entries(flags)?);
-    set(
-        &mut node.requests_in_flight_max,
-        size("max-pending-requests", flags.max_pending_requests)?,
-    );
+    set(&mut node.requests_in_flight_max, tuning.pending_requests_max);
     set(&mut node.core.control.background_percent, flags.background_percent);
     set(&mut node.core.move_bytes_per_s, flags.move_bytes_per_second);
-    set(&mut node.peer_handshakes_max, flags.peer_handshakes_max.map(usize::from));
+    set(&mut node.peer_handshakes_max, tuning.peer_handshakes_max.map(usize::from));
     let batch = flags.compaction_batch_limit.filter(|&changes| changes > 0);
     set(&mut node.compaction_batch, size("compaction-batch-limit", batch)?);
 
-    if flags.backup_uploads == Some(0)
-        || flags.restore_sort_bytes.is_some_and(|bytes| bytes < 1 << 20)
-    {
-        return Err(
-            "--backup-uploads must be at least 1, and --restore-sort-bytes at least 1048576"
-                .to_owned(),
-        );
+    if tuning.restore_sort_bytes.is_some_and(|bytes| bytes < 1 << 20) {
+        return Err("--limit restore_sort_bytes must be at least 1MiB".to_owned());
     }
-    set(&mut node.core.backup.uploads, size("backup-uploads", flags.backup_uploads)?);
-    set(&mut node.core.backup.sort_bytes, size("restore-sort-bytes", flags.restore_sort_bytes)?);
+    set(&mut node.core.backup.uploads, tuning.backup_uploads);
+    set(&mut node.core.backup.sort_bytes, tuning.restore_sort_bytes);
 
     let catalog = &mut node.core.catalog_limits;
     set(&mut catalog.keyspaces_max, flags.max_keyspaces);
-    set(&mut catalog.jobs_max, flags.max_jobs);
+    set(&mut catalog.jobs_max, tuning.jobs_max);
     set(&mut catalog.learners_max, flags.max_learners.map(|count| count as usize));
     set(&mut catalog.strict_reconfig_check, flags.strict_reconfig_check);
     Ok(())
@@ -65,6 +59,7 @@ pub(super) fn read_for_node(
 
 fn read_for_requests(
     flags: &Flags,
+    tuning: &Tuning,
     limits: &mut keyspace::Limits,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
@@ -77,8 +72,8 @@ fn read_for_requests(
         return Err(format!("--max-guards must be at most {}", keyspace::guards::GUARDS_MAX));
     }
     set(&mut limits.name_bytes_max, name_bytes_max(flags)?);
-    set(&mut limits.rows_at_once, size("short-write-rows", flags.short_write_rows)?);
-    set(&mut limits.bytes_at_once, size("short-write-bytes", flags.short_write_bytes)?);
+    set(&mut limits.rows_at_once, tuning.short_write_rows);
+    set(&mut limits.bytes_at_once, tuning.short_write_bytes);
     if let Some(bytes) = flags.quota_backend_bytes {
         limits.quota_bytes = u64::try_from(bytes).ok().filter(|&bytes| bytes > 0);
     }
@@ -88,9 +83,10 @@ fn read_for_requests(
 /// Overwrites the limits of connections and of the API whose options are given.
 pub(super) fn read_for_server(
     flags: &Flags,
+    tuning: &Tuning,
     server: &mut server::ServerConfig,
 ) -> Result<(), String> {
-    set(&mut server.read_bytes_per_s_min, flags.client_read_rate_min);
+    set(&mut server.read_bytes_per_s_min, tuning.client_read_rate_min);
 
     let http2 = &mut server.http2;
     set(&mut http2.streams_max, flags.max_concurrent_streams);
@@ -113,16 +109,18 @@ pub(super) fn read_for_server(
     let api = &mut server.api;
     set(&mut api.keyspace_watches_max, size("max-keyspace-watches", flags.max_keyspace_watches)?);
     set(&mut api.keyspace_streams_max, size("max-keyspace-streams", flags.max_keyspace_streams)?);
-    set_time(&mut api.memory_wait_max, "client-memory-wait", &flags.client_memory_wait)?;
+    set(&mut api.memory_wait_max, tuning.client_memory_wait);
     set_time(
         &mut api.slow_request,
         "warning-unary-request-duration",
         &flags.warning_unary_request_duration,
     )?;
-    api.pools = pools(flags)?;
-    let threads = size("bcrypt-threads", flags.bcrypt_threads.map(u64::from))?;
-    api.auth.bcrypt_threads =
-        threads.and_then(NonZeroUsize::new).unwrap_or(server.frontend_threads);
+    let count = |given: Option<u16>| NonZeroUsize::new(given?.into());
+    set(&mut api.pools.reads_max, count(tuning.large_reads_max));
+    set(&mut api.pools.snapshots_max, count(tuning.client_snapshots_max));
+    set(&mut api.pools.snapshot_stall_max, tuning.snapshot_stall_timeout);
+    set(&mut api.auth.token_cache_bytes, tuning.token_cache_bytes.map(u64::from));
+    api.auth.bcrypt_threads = count(tuning.bcrypt_threads).unwrap_or(server.frontend_threads);
     Ok(())
 }
 
@@ -166,26 +164,8 @@ fn name_bytes_max(flags: &Flags) -> Result<Option<usize>, String> {
         Some(bytes) if !(4..=NAME_BYTES_MAX).contains(&bytes) => {
             Err(format!("--max-name-bytes must be between 4 and {NAME_BYTES_MAX}"))
         }
-        bytes => Ok(bytes.map(usize::from)),
+        bytes => size("max-name-bytes", bytes),
     }
-}
-
-fn pools(flags: &Flags) -> Result<server::PoolLimits, String> {
-    let default = server::PoolLimits::default();
-    let count = |flag: &str, given: Option<u16>, default: NonZeroUsize| {
-        NonZeroUsize::new(given.map_or(default.get(), usize::from))
-            .ok_or_else(|| format!("--{flag} must be greater than 0"))
-    };
-    let (snapshots, stall) = (flags.client_snapshots_max, flags.snapshot_stall_timeout.as_deref());
-    Ok(server::PoolLimits {
-        reads_max: count("large-reads-max", flags.large_reads_max, default.reads_max)?,
-        snapshots_max: count("client-snapshots-max", snapshots, default.snapshots_max)?,
-        snapshot_stall_max: time_or_default(
-            "snapshot-stall-timeout",
-            stall,
-            default.snapshot_stall_max,
-        )?,
-    })
 }
 
 fn reads(flags: &Flags) -> Result<node::Reads, String> {
@@ -200,7 +180,7 @@ fn reads(flags: &Flags) -> Result<node::Reads, String> {
 fn memory(flags: &Flags) -> Result<node::Memory, String> {
     let at_least = |flag: &str, bytes: u64, min: usize| match usize::try_from(bytes) {
         Ok(bytes) if bytes < min => {
-            Err(format!("--{flag}={bytes} is too low: the minimum is {min} ({} MiB)", min >> 20))
+            Err(format!("--{flag}={bytes} is too low: the minimum is {}MiB", min >> 20))
         }
         bytes => Ok(bytes.unwrap_or(usize::MAX)),
     };

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use keyspace::parse_duration;
 use net::Url;
 use node::CLOCK_ERROR_MAX;
 use node::{AutoCompaction, ClockErrorSource, InitialState};
 
+use super::tuning::Tuning;
 use super::{limits, set};
 use crate::flags::Flags;
+use crate::units::parse_duration;
 
 /// The election timeout must be at least this many heartbeat intervals.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
@@ -21,6 +22,7 @@ const CLOCK_ERROR_MIN: Duration = Duration::from_micros(1);
 /// Reads the settings of the node. `own` are its advertised peer URLs.
 pub(super) fn read(
     flags: &Flags,
+    tuning: &Tuning,
     data_dir: PathBuf,
     own: &[Url],
     warnings: &mut Vec<String>,
@@ -29,7 +31,7 @@ pub(super) fn read(
     node.log_dir = flags.wal_dir.clone().filter(|dir| !dir.is_empty()).map(PathBuf::from);
 
     node.join_urls = join_urls(flags, own)?;
-    set(&mut node.join_token, flags.token.clone());
+    set(&mut node.join_token, flags.join_token.clone());
     if !node.join_urls.is_empty() {
         // Commands find nodes by their names, so each needs its own.
         set(&mut node.name, own.first().and_then(address));
@@ -63,7 +65,7 @@ pub(super) fn read(
             .ok_or_else(|| format!("--core-threads must be between 1 and {}", node::SHARDS_MAX))?;
     }
     node.core.auto_compaction = auto_compaction(flags)?;
-    limits::read_for_node(flags, &mut node, warnings)?;
+    limits::read_for_node(flags, tuning, &mut node, warnings)?;
     Ok(node)
 }
 
@@ -97,8 +99,8 @@ fn join_urls(flags: &Flags, own: &[Url]) -> Result<Vec<String>, String> {
                 .to_owned(),
         );
     }
-    if join_urls.is_empty() && flags.token.as_ref().is_some_and(|token| !token.is_empty()) {
-        return Err("--token needs --join, with the peer URL of a member".to_owned());
+    if join_urls.is_empty() && flags.join_token.as_ref().is_some_and(|token| !token.is_empty()) {
+        return Err("--join-token needs --join, with the peer URL of a member".to_owned());
     }
     Ok(join_urls.iter().map(Url::to_string).collect())
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use net::Url;
 use server::ServerConfig;
 
+use super::tuning::Tuning;
 use super::{limits, set, set_time, time_or_default, urls};
 use crate::flags::Flags;
 
@@ -15,6 +16,7 @@ pub(super) const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 pub(super) fn read(
     flags: &Flags,
+    tuning: &Tuning,
     data_dir: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<ServerConfig, String> {
@@ -43,7 +45,7 @@ pub(super) fn read(
     server.api.snapshot_dir = snapshot_dir(flags, data_dir);
     server.api.extensive_metrics = extensive_metrics(flags)?;
     server.api.watch_limits.progress_interval = progress_interval(flags, warnings)?;
-    limits::read_for_server(flags, &mut server)?;
+    limits::read_for_server(flags, tuning, &mut server)?;
     Ok(server)
 }
 

@@ -260,7 +260,7 @@ impl JoiningNode {
             Admission::Pending => self.wait(format!("the cluster has not added this node yet: {}", member.obstacle)),
             Admission::NoQuorum => self.wait(format!(
                 "the cluster has no quorum, so it cannot add this node. Nodes with data: {}, without: {}, not answering: {}. Start all \
-                 nodes that have data. If most have lost it, run `quorate recover` on {url}",
+                 nodes that have data. If most have lost it, run `quorate cluster recover` on {url}",
                 round.members.len(),
                 round.joining_nodes.len() + 1,
                 round.silent.len()

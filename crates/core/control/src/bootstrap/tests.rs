@@ -238,7 +238,7 @@ impl World {
     fn follow_advice(&mut self) {
         for number in 0..self.replicas {
             let Process::Asking(asking, _) = &self.pods[number].process else { continue };
-            if asking.reason.contains("`quorate recover`") {
+            if asking.reason.contains("`quorate cluster recover`") {
                 let running =
                     self.pods.iter().filter(|pod| pod.cluster.is_some()).filter_map(|pod| pod.id);
                 self.clusters.get_mut(&self.newest_cluster.unwrap()).unwrap().voters =

@@ -170,7 +170,7 @@ impl Findings {
         let mut names: Vec<_> = down.iter().map(|node| node.label()).collect();
         names.sort_unstable();
         let start = format!(
-            "start {}. If they are lost for ever, run `quorate recover`. If they have new addresses, run `quorate relocate`",
+            "start {}. If they are lost for ever, run `quorate cluster recover`. If they have new addresses, run `quorate node relocate`",
             names.join(", ")
         );
         let mut all = Vec::from_iter(catalog_outage(nodes, &start));
@@ -187,7 +187,7 @@ impl Findings {
         ));
         let restore = "restore them from a backup, after deleting them unless it is default";
         all.extend(self.lost.problem(LostRange, "", "no replica is left of", restore));
-        let refill = "run `quorate recover --refill KEYSPACE` with `--from BACKUP` or `--empty`, unless `quorate job list` shows that it runs. The keys of the other ranges stay";
+        let refill = "run `quorate backup restore KEYSPACE --lost-ranges`, unless `quorate job list` shows that it runs. Without a backup, run `quorate range discard-lost --keyspace KEYSPACE`. The keys of the other ranges stay";
         all.extend(self.lost_in_part.problem(LostRange, "data", "no replica is left of", refill));
 
         let short = Vec::from_iter(self.short_nodes).join(", ");
@@ -326,7 +326,7 @@ fn node_down(node: &Node, needs_recovery: bool) -> Problem {
     let name = node.label();
     let what = if node.name.is_empty() { "was added, but has never started" } else { "is down" };
     let command =
-        if needs_recovery { "recover".to_owned() } else { format!("node replace {name}") };
+        if needs_recovery { "cluster recover".to_owned() } else { format!("node replace {name}") };
     let remedy = format!("start it. If it is lost for ever, run `quorate {command}`");
     Problem::new(ProblemKind::NodeDown, &name, format!("node {name} {what}"), remedy)
 }

@@ -270,6 +270,11 @@ Problem::new(ProblemKind::WrongClock, &name, text, CLOCK_REMEDY)
 fn pause_problem(view: &NodeView) -> Option<Problem> {
     view.nodes.settings.is_paused.then(|| {
         let text = "placement is paused: lost replicas are not replaced".to_owned();
-        Problem::new(ProblemKind::PlacementPaused, "", text, "run `quorate placement resume`")
+        Problem::new(
+            ProblemKind::PlacementPaused,
+            "",
+            text,
+            "run `quorate cluster update --placement running`",
+        )
     })
 }

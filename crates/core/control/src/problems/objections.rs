@@ -55,12 +55,12 @@ fn problem(nodes: &Nodes, member: NodeId, witness: NodeId, why: Objection) -> Op
     let (kind, advice, section) = match why {
         Objection::Unreached => (
             ProblemKind::WrongAddress,
-            "if the node has moved, run `quorate member update`, or `quorate relocate` without a quorum. Otherwise check the firewall, or stop the copy".to_owned(),
+            "if the node has moved, run `quorate member update`, or `quorate node relocate` without a quorum. Otherwise check the firewall, or stop the copy".to_owned(),
             "A node has the wrong address",
         ),
         Objection::SecondProcess => (
             ProblemKind::WrongAddress,
-            format!("stop the copy, whose address is in the log of {witness}. `quorate relocate --copy` makes copies a cluster of their own"),
+            format!("stop the copy, whose address is in the log of {witness}. `quorate node relocate --copy` makes copies a cluster of their own"),
             "A node has the wrong address",
         ),
         Objection::NewDirectory => (
@@ -70,7 +70,7 @@ fn problem(nodes: &Nodes, member: NodeId, witness: NodeId, why: Objection) -> Op
         ),
         Objection::RolledBack => (
             ProblemKind::LostData,
-            format!("run `quorate repair` on the machine of {member}"),
+            format!("run `quorate node repair` on the machine of {member}"),
             "A disk was rolled back",
         ),
     };

@@ -78,7 +78,7 @@ pub enum Refusal {
     DifferentClusters,
     /// The source does not accept the user that copies.
     #[error(
-        "the source answers \"{0}\": the copy needs a user with the role root (--from-user and --from-password-file)"
+        "the source answers \"{0}\": the copy needs a user with the role root (--source-user and --source-password-file)"
     )]
     Denied(CallError),
     /// The copy has reached its quota, or its disks are full.

@@ -94,7 +94,7 @@ pub(super) fn of_constraints<'a>(names: impl Iterator<Item = &'a String>) -> Opt
         shown(&names)
     );
     let remedy = format!(
-        "run `quorate backup enable URL --only {first}` with a permitted store, or `quorate backup disable --only {first}`, or enable the \
+        "run `quorate backup enable URL --keyspace {first}` with a permitted store, or `quorate backup disable --keyspace {first}`, or enable the \
          cluster's target with --allow-constrained"
     );
     Some(Problem::new(ProblemKind::Backup, first, text, remedy).of(names))

@@ -178,7 +178,7 @@ pub(crate) fn check_time(
     let has_time = matches!(selection.moment, Some(backup_selection::Moment::TimeMs(_)));
     if has_time && resolved.role == backup::Role::Following {
         return Err(refusal(format!(
-            "at this time, keyspace {} followed a source, and may have lacked its writes. --revision {} restores what had arrived",
+            "at this time, keyspace {} followed a source, and may have lacked its writes. --rev {} restores what had arrived",
             resolved.point.keyspace(),
             resolved.point.revision
         )));

@@ -250,7 +250,7 @@ async fn inspect(
         let name = keyspace.ok_or_else(|| refusal("name the keyspace whose backups to erase"))?;
         if current_target(&handle, name)?.is_some() {
             return Err(refusal(format!(
-                "keyspace {name} is still backed up: delete it, or run `quorate backup disable --only {name}`"
+                "keyspace {name} is still backed up: delete it, or run `quorate backup disable --keyspace {name}`"
             )));
         }
         let limit = format!(

@@ -522,7 +522,7 @@ impl Restore {
                 current_target(&self.handle, name)?.filter(|target| target.location.url != url)
             {
                 let url = target.location.url;
-                self.warn(format!("{name} is now backed up to {url}. `quorate backup enable URL --only {name}` changes that")).await;
+                self.warn(format!("{name} is now backed up to {url}. `quorate backup enable URL --keyspace {name}` changes that")).await;
             }
         }
         self.events.send(Kind::Restored(result)).await;
@@ -576,7 +576,7 @@ fn choices(open: &OpenArchive) -> String {
         time_ms @ 1..YEAR_10000_MS => {
             let time =
                 humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms));
-            format!("--time {time} restores the last common moment. {newest}")
+            format!("--at {time} restores the last common moment. {newest}")
         }
         _ => format!("The keyspaces have no common moment yet. {newest}"),
     }

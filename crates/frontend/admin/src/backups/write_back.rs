@@ -50,7 +50,7 @@ pub(super) async fn run(
         tokio::try_join!(read, write(context, &keyspace, &mut work, pages, &events))
     {
         let text = format!(
-            "the restore has stopped after {}. To continue, retry it with --revision {}",
+            "the restore has stopped after {}. To continue, retry it with --rev {}",
             describe(&work),
             result.revision
         );

@@ -70,7 +70,7 @@ async fn probe(context: &Context, source: &pb::Source) -> Result<Probed, Failure
     migration::job::probe(&clock, &*context.api.config.source_dialer()?, source).await.map_err(
         |stop| match stop {
             Stop::Failed(text) => refused(format!(
-                "{text}. Check http:// or https:// in --from, and --from-cacert and --from-cert"
+                "{text}. Check http:// or https:// in --source, and --source-cacert and --source-cert"
             )),
             other => refused(other),
         },
@@ -122,7 +122,7 @@ fn mistake(create: &pb::KeyspaceCreateRequest, source: &pb::Source) -> Option<&'
             "a source has 1 to 16 endpoints, and its description at most 4096 bytes"
         } else if source.endpoints.iter().any(|url| url.contains('@')) || source.user.contains(':')
         {
-            "the catalog stores no secret: put the password into a file, and use --from-user and --from-password-file"
+            "the catalog stores no secret: put the password into a file, and use --source-user and --source-password-file"
         } else if files.iter().any(|file| !file.is_empty() && !file.starts_with('/')) {
             "the files for a source need absolute paths, which exist on every node"
         } else if source.cert_file.is_empty() != source.key_file.is_empty() {

@@ -127,14 +127,14 @@ fn worst_problem(keyspace: &str, summary: Summary) -> Option<(String, String)> {
         return Some((format!("cannot write the results of checks: {error}"), remedy.to_owned()));
     }
     if skipped > 0 {
-        let remedy = "deregister checks, or raise --consul-limit active_checks_max";
+        let remedy = "deregister checks, or raise --limit consul.active_checks_max";
         return Some((
             format!("some checks do not run, and keep their status ({skipped})"),
             remedy.to_owned(),
         ));
     }
     if delay > DELAY_MAX {
-        let remedy = "use longer intervals and shorter timeouts, or raise --consul-limit running_checks_max and checks_per_s_max";
+        let remedy = "use longer intervals and shorter timeouts, or raise --limit consul.running_checks_max and consul.checks_per_s_max";
         return Some((
             format!("checks are more than {} s late", DELAY_MAX.as_secs()),
             remedy.to_owned(),

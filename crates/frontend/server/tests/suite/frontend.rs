@@ -310,7 +310,7 @@ async fn an_unread_snapshot_loses_its_slot() {
     };
     tokio::time::timeout(Duration::from_secs(120), stalled).await.unwrap();
     let (code, text) = unread.end().await.unwrap_err();
-    assert!(code == 4 && text.contains("--snapshot-stall-timeout"), "{text}");
+    assert!(code == 4 && text.contains("--limit snapshot_stall_timeout"), "{text}");
 }
 
 pub(crate) async fn metrics(address: std::net::SocketAddr) -> String {

@@ -108,7 +108,7 @@ pub(super) fn keyspaces_alone(
     if bump == 0 {
         tracing::warn!(
             "--force-new-cluster: keyspaces with one range use the revisions again that only other members had, as in etcd. Running \
-             watches can miss writes, so restart all clients. `quorate recover` and --force-new-cluster-bump-amount avoid this"
+             watches can miss writes, so restart all clients. `quorate cluster recover` and --force-new-cluster-bump-amount avoid this"
         );
     }
     for keyspaces in system.view().all_placed().map_err(corrupt)?.chunks(KEYSPACES_AT_ONCE) {
@@ -133,7 +133,7 @@ pub(super) fn keyspaces_alone(
             let Some(own) = with_data else {
                 let consequence = if placed.range.sequencer().is_some() {
                     "a data range, whose keys remain unavailable; if the keyspace still has its sequencer, replace the range with \
-                     `quorate recover --refill`"
+                     `quorate backup restore NAME --lost-ranges`"
                 } else {
                     "a keyspace, which remains unavailable; restore it from a snapshot, after deleting it unless it is default"
                 };

@@ -330,7 +330,7 @@ fn open_log(
     Log::open(RealDisk, &log_dir(config, data), options).map_err(|error| match error {
         OpenError::Missing { dir } => StartError::Corrupt(format!(
             "the log is missing in {}. If it is in another directory, set --wal-dir. Otherwise the votes and \
-             acknowledged writes of this member are lost: run `quorate repair`, or remove the member from the \
+             acknowledged writes of this member are lost: run `quorate node repair`, or remove the member from the \
              cluster and add it again",
             dir.display()
         )),

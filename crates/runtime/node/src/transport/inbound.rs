@@ -74,7 +74,7 @@ impl PeerListener {
         tracing::warn!(
             %address,
             "closed a connection to a peer port, because too many are not identified yet: restrict \
-             access to this port, or raise --peer-handshakes-max and `ulimit -n`"
+             access to this port, or raise --limit peer_handshakes_max and `ulimit -n`"
         );
     }
 

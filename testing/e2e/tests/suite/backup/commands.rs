@@ -73,7 +73,7 @@ impl Secure<'_> {
     fn delete(&self, name: &str) -> Result<()> {
         self.run(&format!("keyspace delete {name} --yes"))?;
         wait_for("the index", TIMEOUT, || {
-            self.prints(&format!("backup list {name}"), "(deleted)").ok()
+            self.prints(&format!("backup list --keyspace {name}"), "(deleted)").ok()
         })
     }
 
@@ -115,11 +115,11 @@ fn a_mistake_is_undone_through_every_node() {
         secure.shop(&format!("put p/a 1; put p/ended 1 --lease={ended}; put p/live 1 --lease={live}; put p/z 1; put q 1"))?;
         let revision = secure.uploaded("shop")?;
         let old = secure.keys("shop")?;
-        let copy = format!("backup restore shop --revision={revision} --as=copy");
+        let copy = format!("backup restore shop --rev={revision} --as=copy");
         secure.prints(&copy, &format!("Keyspace copy restored from revision {revision} ("))?;
         secure.shop(&format!("lease revoke {ended}; put q 2"))?;
 
-        let write_back = format!("backup restore shop --revision={revision} --prefix=p/");
+        let write_back = format!("backup restore shop --rev={revision} --prefix=p/");
         for server in &secure.cluster.servers {
             secure.shop("del p/b p0; put p/new 2")?;
             let line = format!("{write_back} --endpoints={}", server.settings.client_url());
@@ -136,7 +136,7 @@ fn a_mistake_is_undone_through_every_node() {
         secure.prints(&copy, "was already restored")?;
         assert_eq!(secure.keys("copy")?, old);
         refused(secure.run("backup restore shop"), "--as NEW")?;
-        refused(secure.run("backup restore shop --revision=999 --as=x"), "no revision 999")?;
+        refused(secure.run("backup restore shop --rev=999 --as=x"), "no revision 999")?;
 
         // The replicas of this keyspace take seconds, in which its job runs without a command.
         secure.run("keyspace create large --anonymous")?;
@@ -181,7 +181,7 @@ fn a_lost_cluster_returns_from_s3_as_quorate_or_as_etcd() {
         old.run(&format!("keyspace update shop --port={port} --constraint=region=eu; keyspace create gone open secret --anonymous"))?;
         store.wait_writable()?;
         old.prints(
-            &format!("backup disable --only=secret; backup enable {access} --interval=100ms"),
+            &format!("backup disable --keyspace=secret; backup enable {access} --interval=100ms"),
             "shop is not backed up",
         )?;
         old.prints("backup enable --allow-constrained", "Keyspaces backed up: 4")?;
@@ -192,8 +192,8 @@ fn a_lost_cluster_returns_from_s3_as_quorate_or_as_etcd() {
 
         let new = Secure::start(&files, quorate()?, 3, None)?;
         let all = format!("backup restore --all --from={access}");
-        refused(new.run(&format!("{all} --time=1ms")), "not complete up to this time")?;
-        refused(new.run(&format!("{all} --time=1h")), "no keyspace at this time")?;
+        refused(new.run(&format!("{all} --at=1ms")), "not complete up to this time")?;
+        refused(new.run(&format!("{all} --at=1h")), "no keyspace at this time")?;
         new.run(&format!("keyspace create squatter --port={port}"))?;
         refused(new.run(&format!("{all} --except=default,open")), "--drop-constraints")?;
         let text = new.run(&format!("{all} --except=open --drop-constraints --user="))?;
@@ -250,9 +250,9 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
                 .map_or_else(|| fs::remove_file(victim), |content| fs::write(victim, content))?;
             for command in [
                 "verify",
-                &format!("verify default --from={STORE} {OFFLINE}"),
-                "restore default --replace",
-                "restore default --revision=4 --prefix= --delete-newer",
+                &format!("verify --keyspace=default --from={STORE} {OFFLINE}"),
+                "restore default --replace --yes",
+                "restore default --rev=4 --prefix= --delete-newer",
                 "export default @default.db",
             ] {
                 refused(
@@ -270,14 +270,14 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
             "another key",
         )?;
 
-        secure.run("backup restart --only=default")?;
+        secure.run("backup full --keyspace=default")?;
         wait_for("the new chain", TIMEOUT, || {
             secure.run("backup export default @default.db").ok()
         })?;
         fs::write(victim, intact)?;
         secure.prints("backup verify", "default is intact")?;
-        refused(secure.run("backup restore default --revision=3"), "--replace")?;
-        secure.run("backup restore default --revision=3 --replace")?;
+        refused(secure.run("backup restore default --rev=3"), "--replace")?;
+        secure.run("backup restore default --rev=3 --replace --yes")?;
         assert_eq!(secure.eventually("get x")?, "x\n1");
         secure.check_users()
     })());
@@ -303,11 +303,11 @@ fn two_clusters_share_a_url() {
         assert_eq!([second.keys("unique")?, second.keys("theirs")?], ["a first"; 2]);
 
         let forget =
-            format!("backup forget shop --yes --from={STORE} --archive={archive} {OFFLINE}");
+            format!("backup delete shop --yes --from={STORE} --archive={archive} {OFFLINE}");
         wait_for("the index", TIMEOUT, || first.prints("backup list", "complete up to").ok())?;
         refused(first.run(&forget), "still backed up")?;
         first.delete("shop")?;
-        first.prints(&forget, "Chains erased: 1")?;
+        first.prints(&forget, "Chains deleted: 1")?;
         refused(first.run("backup restore shop --reuse-name"), "no backup of keyspace shop")?;
         second.delete("shop")?;
         refused(second.run("backup restore shop"), "--reuse-name")?;
@@ -329,7 +329,7 @@ fn only_administrators_decide_where_data_goes() {
             "Error",
         )?;
         secure.run(&format!(
-            "backup enable {STORE} --interval=100ms; backup enable --retention=2d"
+            "backup enable {STORE} --interval=100ms; backup enable --retention=2d --yes"
         ))?;
         refused(secure.run("backup enable file://@store/"), "add --encryption-key")?;
         secure.prints("backup status", "interval 100ms, retention 2d")?;
@@ -343,23 +343,25 @@ fn only_administrators_decide_where_data_goes() {
         }
         refused(secure.run("backup status --user=app:secret"), "permission denied")?;
 
-        secure.run("backup disable --only=shop")?;
+        secure.run("backup disable --keyspace=shop")?;
         secure.shop("put a 1")?;
-        secure.run("backup enable --only=shop")?;
-        wait_for("the gap", TIMEOUT, || secure.prints("backup list shop", " gap ").ok())?;
+        secure.run("backup enable --keyspace=shop")?;
+        wait_for("the gap", TIMEOUT, || {
+            secure.prints("backup list --keyspace shop", " gap ").ok()
+        })?;
         secure.run(
-            "backup enable file://@own --only=shop --interval=100ms; backup restore shop --as=copy",
+            "backup enable file://@own --keyspace=shop --interval=100ms; backup restore shop --as=copy",
         )?;
         secure.uploaded("copy")?;
         refused(
-            secure.run(&format!("backup list copy --from={STORE}")),
+            secure.run(&format!("backup list --keyspace copy --from={STORE}")),
             "no backup of keyspace copy",
         )?;
-        refused(secure.run("backup forget shop --yes"), "still backed up")?;
+        refused(secure.run("backup delete shop --yes"), "still backed up")?;
         refused(secure.run("backup disable --url=file://@own"), "no unused target")?;
         secure.prints(
-            "keyspace delete shop copy --yes; backup forget shop --yes",
-            "Chains erased: 3",
+            "keyspace delete shop copy --yes; backup delete shop --yes",
+            "Chains deleted: 3",
         )?;
         secure.prints(
             "backup disable --url=file://@own; backup disable; backup status",
@@ -401,12 +403,13 @@ fn the_same_commands_read_a_single_backup() {
         secure.shop("put a 1; put q 1")?;
         assert_eq!(secure.json("backup save @saved")?["keyspaces"][1]["revision"], 3);
         assert_eq!(
-            secure.json(&format!("backup list shop --from=@saved {OFFLINE}"))?["keyspaces"][0]["revision"],
+            secure.json(&format!("backup list --keyspace shop --from=@saved {OFFLINE}"))?["keyspaces"]
+                [0]["revision"],
             3
         );
         refused(secure.run("backup restore shop --from=@saved"), "--as NEW")?;
         refused(
-            secure.run("backup restore shop --from=@saved --as=copy --revision=2"),
+            secure.run("backup restore shop --from=@saved --as=copy --rev=2"),
             "continuous backup",
         )?;
         secure.prints(

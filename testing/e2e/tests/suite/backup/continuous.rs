@@ -351,7 +351,7 @@ fn restores_equal_the_past(rounds: u64, restores: usize) -> Result<()> {
     for _ in 0..restores {
         let (revision, expected) = states.swap_remove(rng.index(states.len()));
         let name = format!("at-{revision}");
-        world.administer(&format!("backup restore shop --revision={revision} --as={name}"))?;
+        world.administer(&format!("backup restore shop --rev={revision} --as={name}"))?;
         let (_, found) = block_on(world.session(&name)?.contents())?;
         ensure!(
             found == expected,
@@ -478,7 +478,7 @@ fn a_failing_store_stops_no_client_and_is_a_problem() {
         // A directory on a small file system is a store that can be full.
         let disk = e2e::disk::SmallDisk::mount(8)?;
         world.administer(&format!(
-            "backup enable file://{} --only=shop --interval=1s",
+            "backup enable file://{} --keyspace=shop --interval=1s",
             disk.path().display()
         ))?;
         disk.take_all()?;
@@ -507,7 +507,7 @@ fn survives(world: &mut World, fault: &str, end: &dyn Fn(&mut World) -> Result<(
     end(world)?;
     world.wait_current("shop")?;
     world.wait_status("the backup", false)?;
-    world.administer(&format!("backup restore shop --revision={revision} --as={fault}"))?;
+    world.administer(&format!("backup restore shop --rev={revision} --as={fault}"))?;
     ensure!(
         world.administer(&format!("get key --keyspace={fault}"))?.contains(fault),
         "the write is lost"

@@ -127,7 +127,7 @@ fn transfer(
         let file = cluster.file("a.db").display().to_string();
         run(&first, &format!("snapshot save {file} --keyspace a"))?;
         with_little_memory(&first, &format!("snapshot status {file}"))?;
-        with_little_memory(&first, &format!("keyspace restore restored {file} --replicas 1"))?;
+        with_little_memory(&first, &format!("backup restore restored --from {file} --replicas 1"))?;
         compare(&first, "restored").await?;
         run(&first, "keyspace delete restored --yes; keyspace copy a copied")?;
         compare(&first, "copied").await?;

@@ -129,14 +129,16 @@ fn a_survivor_that_has_missed_a_promotion_leaves_etcd_frozen() -> Result<()> {
         let lost = migration.target.connect(1, None)?.put("lost")?;
         migration.target.kill()?;
         migration.target.cluster.servers[0].restart()?;
-        eventually("the recovery", || migration.target.administer("recover --lost=m2,m3"))?;
+        eventually("the recovery", || {
+            migration.target.administer("cluster recover --yes --lost=m2,m3")
+        })?;
         eventually("the problem", || {
             let status = migration.target.administer("status")?;
             ensure!(status.contains("the source is frozen"), "{status}");
             Ok(())
         })?;
         fails(migration.promote(""), "has the alarm")?;
-        migration.promote("--force")?;
+        migration.promote("--yes --force")?;
         ensure!(migration.target.connect(0, None)?.put("new")? > lost, "a revision is used again");
         fails(migration.source.connect(0, None)?.put("old"), FROZEN)
     })
@@ -160,7 +162,7 @@ fn an_old_disk_of_the_only_node_leaves_etcd_frozen() -> Result<()> {
         migration.target.restart()?;
         eventually("a refusal", || fails(migration.promote(""), "has the alarm"))?;
         fails(migration.source.connect(0, None)?.put("old"), FROZEN)?;
-        migration.promote("--force --bump-revision=5000")?;
+        migration.promote("--yes --force --bump-revision=5000")?;
         ensure!(migration.target.connect(0, None)?.revision()? == 5001);
         Ok(())
     })
@@ -175,13 +177,13 @@ fn a_standby_of_a_standby_follows_its_promotion() -> Result<()> {
     first.follow("")?;
     let Migration { source: _etcd, target: middle } = first;
     Migration { source: middle, target: Side::quorate(1, None)? }.test(|second| {
-        second.follow("--from-keyspace=prod")?;
+        second.follow("--source-keyspace=prod")?;
         second.target.kill()?;
         second.source.administer("keyspace promote prod")?;
         let revision = second.source.connect(0, None)?.put("new")?;
         second.target.restart()?;
         second.target.cluster.wait_ready()?;
-        fails(second.promote("--force"), "the source works")?;
+        fails(second.promote("--yes --force"), "the source works")?;
         second.wait_for_copy(revision)?;
         second.target.connect(0, None)?.put("passed-on")?;
         second.promote_and_compare(None)
@@ -205,7 +207,7 @@ fn the_backup_of_a_standby_proves_no_time_and_grants_no_source() -> Result<()> {
         eventually("a refused time", || {
             migration.source.connect(0, None)?.put("key")?;
             fails(
-                migration.target.administer("backup restore prod --time=2s --as=old"),
+                migration.target.administer("backup restore prod --at=2s --as=old"),
                 "followed a source",
             )
         })?;
@@ -223,7 +225,7 @@ fn the_backup_of_a_standby_proves_no_time_and_grants_no_source() -> Result<()> {
 
 fn wait_for_verified(side: &Side, revision: i64) -> Result<()> {
     eventually("an intact backup", || {
-        let report = json(side.administer("backup verify default -w json"))?;
+        let report = json(side.administer("backup verify --keyspace default -w json"))?;
         ensure!(report.to_string().contains(&format!("\"revision\":{revision}")), "{report}");
         Ok(())
     })
@@ -241,9 +243,9 @@ fn the_earlier_moments_remain_after_a_new_key() -> Result<()> {
     std::fs::write(&key, "7f".repeat(32))?;
     side.administer(&format!("backup enable {url} --encryption-key={}", key.display()))?;
     wait_for_verified(&side, 3)?;
-    let list = side.administer("backup list default")?;
+    let list = side.administer("backup list --keyspace default")?;
     ensure!(list.matches("Archive").count() == 2, "{list}");
-    side.administer("backup restore default --revision=2 --as=old")?;
+    side.administer("backup restore default --rev=2 --as=old")?;
     ensure!(side.administer("get key --keyspace=old")? == "key\nold");
     Ok(())
 }
@@ -279,7 +281,7 @@ fn a_restored_default_has_another_cluster_id() -> Result<()> {
     let mut ids = vec![cluster_id()?];
     enable_backup(&side)?;
     for _ in 0..2 {
-        eventually("the restore", || side.administer("backup restore default --replace"))?;
+        eventually("the restore", || side.administer("backup restore default --replace --yes"))?;
         let id = eventually("the new keyspace", cluster_id)?;
         ensure!(!ids.contains(&id), "{id:x} is used again");
         ids.push(id);

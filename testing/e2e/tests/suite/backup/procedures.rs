@@ -106,7 +106,7 @@ fn a_cluster_moves_from_etcd_to_quorate_and_back() {
         second.check_users()?;
         let url = second.cluster.servers[0].settings.client_url();
         second.eventually(&format!("put new value --endpoints {url}"))?;
-        second.run("keyspace restore tenant @etcd.db")?;
+        second.run("backup restore tenant --from @etcd.db")?;
         assert_eq!(second.run("get k --keyspace tenant --user=app:secret")?, "k\nv");
         let file = save(second, "quorate.db")?;
 
@@ -216,7 +216,9 @@ fn a_certificate_for_root_recovers_a_cluster_without_a_quorum() {
         let survivor = &mut secure.cluster.servers[0];
         survivor.settings.program.extra.push("--client-cert-auth".to_owned());
         survivor.restart()?;
-        secure.eventually("recover --lost m2,m3 --user= --cert=@root.crt --key=@root.key")?;
+        secure.eventually(
+            "cluster recover --yes --lost m2,m3 --user= --cert=@root.crt --key=@root.key",
+        )?;
         assert_eq!(secure.eventually("get k --keyspace a")?, "k\na");
         secure.check_users()
     })());
@@ -290,7 +292,7 @@ fn an_etcd_moves_into_many_ranges_and_back() {
         let ours = Secure::start(&files, quorate()?, 4, None)?;
         ours.add_users()?;
         ours.run(
-            "keyspace restore whole @etcd.db; keyspace restore split @etcd.db --split-at g,n,t",
+            "backup restore whole --from @etcd.db; backup restore split --from @etcd.db --split-at g,n,t",
         )?;
         ours.run("keyspace copy whole divided --split-at c,p; keyspace copy split other --split-at b,h,i,x")?;
         ours.run("keyspace copy other joined; backup save @backup")?;

@@ -43,7 +43,7 @@ fn one_range(seeds: Range<u64>) -> Result<()> {
 fn split_with_user(seeds: Range<u64>) -> Result<()> {
     let mut site = start(3)?;
     for key in BOUNDARIES {
-        site.run(&format!("range split /consul/{key}"))?;
+        site.run(&format!("range split --yes /consul/{key}"))?;
     }
     site.enable_users()?;
     let token = site.add_user("ann", &["readwrite /consul/"])?;

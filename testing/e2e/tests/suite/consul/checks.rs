@@ -9,7 +9,7 @@ use e2e::shell::{self, TIMEOUT};
 use e2e::tools::quorate;
 use serde_json::{Value, json};
 
-const FAST: &str = "--consul-limit=check_interval_ms_min=100";
+const FAST: &str = "--limit=consul.check_interval_ms_min=100";
 const ADVICE: &str = "quorate keyspace update default --check-networks";
 
 /// Waits until all nodes know the networks, which must contain 127.0.0.1.
@@ -123,7 +123,8 @@ fn results_are_those_of_consul() -> Result<()> {
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn a_server_cannot_make_a_check_endless() -> Result<()> {
-    let site = Site::start(1, &["--consul-limit=check_timeout_s_max=2,active_checks_max=4"])?;
+    let site =
+        Site::start(1, &["--limit=consul.check_timeout_s_max=2,consul.active_checks_max=4"])?;
     allow(&site, "127.0.0.1")?;
     let client = &mut site.client(0);
     let service = Service::start("127.0.0.1:0")?;
@@ -232,7 +233,7 @@ fn no_check_leaves_the_allowed_networks() -> Result<()> {
 #[ignore = "ci: needs the server's binary"]
 fn only_changes_are_written() -> Result<()> {
     let site = Site::start(1, &[FAST])?;
-    site.run("range split /consul/services/")?;
+    site.run("range split --yes /consul/services/")?;
     allow(&site, "127.0.0.1")?;
     let client = &mut site.client(0);
     let service = Service::start("127.0.0.1:0")?;
@@ -362,7 +363,7 @@ fn a_node_that_is_cut_off_marks_nothing() {
 fn a_failover_reports_missing_privileges_and_removes_no_instance() -> Result<()> {
     const SETTINGS: &str = "--publish-dns=true --check-networks=127.0.0.1";
     let source = Site::start(1, &[FAST])?;
-    let standby = Site::start(1, &[FAST, "--consul-limit=deregister_s_min=1"])?;
+    let standby = Site::start(1, &[FAST, "--limit=consul.deregister_s_min=1"])?;
     let service = Service::start("127.0.0.1:0")?;
     allow(&source, "127.0.0.1")?;
     source.run("keyspace update default --publish-dns --range-bytes=1MiB")?;
@@ -374,7 +375,7 @@ fn a_failover_reports_missing_privileges_and_removes_no_instance() -> Result<()>
     }
     let from = source.cluster.servers[0].settings.client_url();
     let printed =
-        standby.run(&format!("keyspace follow default --adopt-administrators --from={from}"))?;
+        standby.run(&format!("keyspace follow default --adopt-administrators --source={from}"))?;
     ensure!(printed.contains(&format!("keyspace update default {SETTINGS}`")), "{printed}");
     standby.run("keyspace promote default")?;
     let endpoint = standby.cluster.servers[0].settings.endpoint();

@@ -205,8 +205,10 @@ fn the_last_known_data_is_served_without_a_quorum() -> Result<()> {
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn floods_are_not_amplified_and_lock_out_no_other_client() -> Result<()> {
-    let site =
-        Site::start(1, &["--consul-limit=dns_private_bytes_per_s=100,dns_connections_max=4"])?;
+    let site = Site::start(
+        1,
+        &["--limit=consul.dns_private_bytes_per_s=100,consul.dns_connections_max=4"],
+    )?;
     site.run("keyspace update default --publish-dns")?;
     register_many(&mut site.client(0), 10)?;
     let dns = site.listeners[0].dns;

@@ -170,7 +170,7 @@ fn waiters_share_one_answer_on_any_node_of_a_split_keyspace() {
     check((|| {
         const WAITERS: usize = 20;
         let site =
-            Site::start(3, &["--consul-keyspace=a", "--consul-limit=blocking_queries_max=20"])?;
+            Site::start(3, &["--consul-keyspace=a", "--limit=consul.blocking_queries_max=20"])?;
         site.run("keyspace create a --replicas=1 --split-at=/consul/services/web/")?;
         for node in 0..3 {
             let path = "health/service/web?passing";

@@ -157,14 +157,14 @@ fn a_new_pod_is_ready_only_when_the_next_volume_may_be_lost() {
         let mut set = cluster()?;
         set.lose_volume(2)?;
         set.wait_until(|set| set.exec(0, "node decommission quorate-2 --force"))?;
-        set.exec(0, "placement pause")?;
+        set.exec(0, "cluster update --placement paused")?;
         for _restart in 0..2 {
             set.start(&[2])?;
             set.wait_until(|set| refused(set.readiness(2), "awaits its replicas"))?;
             check_keys(&mut set, &[2])?;
             set.delete(2)?;
         }
-        set.exec(0, "placement resume")?;
+        set.exec(0, "cluster update --placement running")?;
         set.start(&[2])?;
         for number in [1, 0] {
             set.wait_ready()?;
@@ -189,9 +189,9 @@ fn two_lost_volumes_of_three_wait_for_a_recovery() {
         set.wait_for_reason(0, "No answer from https://quorate-2.")?;
         set.start(&[2])?;
         for number in [0, 1] {
-            set.wait_for_reason(number, "run `quorate recover` on https://quorate-2.")?;
+            set.wait_for_reason(number, "run `quorate cluster recover` on https://quorate-2.")?;
         }
-        set.wait_until(|set| set.exec(2, "recover --lost quorate-0,quorate-1"))?;
+        set.wait_until(|set| set.exec(2, "cluster recover --yes --lost quorate-0,quorate-1"))?;
         settle(&mut set, 3)?;
         check_keys(&mut set, &[0, 1, 2])?;
 
@@ -199,8 +199,8 @@ fn two_lost_volumes_of_three_wait_for_a_recovery() {
         set.lose_volume(1)?;
         set.lose_volume(2)?;
         set.start(&[1, 2])?;
-        set.wait_for_reason(1, "run `quorate recover` on https://quorate-0.")?;
-        set.wait_until(|set| set.exec(0, "recover --lost quorate-1,quorate-2"))?;
+        set.wait_for_reason(1, "run `quorate cluster recover` on https://quorate-0.")?;
+        set.wait_until(|set| set.exec(0, "cluster recover --yes --lost quorate-1,quorate-2"))?;
         settle(&mut set, 3)?;
         ensure!(set.restarts == 0);
         check_keys(&mut set, &[0, 1, 2])
@@ -317,7 +317,7 @@ fn the_backups_of_the_values_survive_the_loss_of_all_volumes() {
         set.start(&[0, 1, 2])?;
         settle(&mut set, 3)?;
         let files = "--credentials /etc/quorate/backup-store/credentials --encryption-key /etc/quorate/backup-key/key";
-        set.exec(0, &format!("backup restore --all --replace --from {url} {files}"))?;
+        set.exec(0, &format!("backup restore --all --replace --yes --from {url} {files}"))?;
         check_keys(&mut set, &[0, 1, 2])
     });
 }

@@ -322,7 +322,7 @@ impl Store {
             wait_for("writes", TIMEOUT, || (count() >= goal).then_some(()))?;
             let (namespace, pod, suffix) = (NAMESPACES[round % 4], round / 4 % 5, round / 20);
             self.administer(&format!(
-                "range split /registry/pods/{namespace}/p{pod}{suffix} --keyspace=prod"
+                "range split --yes /registry/pods/{namespace}/p{pod}{suffix} --keyspace=prod"
             ))?;
         }
         Ok(())

@@ -207,7 +207,7 @@ fn patroni_continues_after_a_restore() -> Result<()> {
     let run = |line: &str| e2e::shell::run(&cluster.endpoints(), line);
     fs::create_dir(cluster.file("store"))?;
     run(&format!("backup enable file://{} --interval=100ms", cluster.file("store").display()))?;
-    let restore = || run("backup restore default --replace").map(drop);
+    let restore = || run("backup restore default --replace --yes").map(drop);
     fails_over(&format!("etcd3: {{hosts: '{}'}}", cluster.endpoints()), restore, |_| Ok(()))
 }
 

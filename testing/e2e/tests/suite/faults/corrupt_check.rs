@@ -124,7 +124,7 @@ fn a_corrupt_member_is_repaired_after_it_has_caught_up() {
 fn the_initial_check_covers_the_data_ranges_of_default() {
     check(block_on(async {
         let mut cluster = Cluster::start(&quorate()?.with(&["--initial-corrupt-check"]), 3)?;
-        run(&cluster.endpoints(), "put a 1; range split b")?;
+        run(&cluster.endpoints(), "put a 1; range split --yes b")?;
         give_wrong_data(&mut cluster).await?;
         cluster.servers[2].restart()?;
         third_is_repaired(&mut cluster, "default")

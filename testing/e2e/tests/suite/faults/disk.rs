@@ -361,7 +361,7 @@ async fn one_of_three(cluster: &Cluster, disk: &SmallDisk) -> Result<()> {
     for number in 0..total {
         client.put(client::Put::new(key(number), value(number))).await?;
     }
-    let advice = cluster.servers[2].log_with("quorate recover");
+    let advice = cluster.servers[2].log_with("quorate cluster recover");
     ensure!(advice.is_empty(), "the full member takes the others for dead: {advice:?}");
     let revision = |status: pb::StatusResponse| status.header.map(|header| header.revision);
     let last = revision(status(&clients[0]).await?);
@@ -597,7 +597,7 @@ fn the_deletion_of_a_source_waits_for_free_space() -> Result<()> {
         Ok(())
     };
     put_few_long_keys(&source.endpoints(), "")?;
-    run(&endpoint, &format!("keyspace follow copy --from {}", source.endpoints()))?;
+    run(&endpoint, &format!("keyspace follow copy --source {}", source.endpoints()))?;
     e2e::follow::eventually("the copy", || has_keys(100))?;
     disk.fill(220 << 20)?;
     wait_for_free_space_below(&standby.servers[0], 290 << 20)?;

@@ -123,7 +123,7 @@ fn a_node_joins_without_a_link_to_the_leader() {
             .iter()
             .map(|one| one.settings.clone())
             .partition(|one| one.name == name);
-        let token = format!("--token={}", run(&all, "node token")?);
+        let token = format!("--join-token={}", run(&all, "node token")?);
         let mut new = cluster.joining_node("m4", &[&token])?;
         new.program.extra.retain(|flag| !flag.starts_with("--join="));
         new.program.extra.push(format!("--join={}", others[0].peer_url()));
@@ -296,7 +296,7 @@ fn maintenance_of_other_nodes_fails_no_request() {
         }
 
         // Clients use a new node as soon as it accepts connections.
-        let token = format!("--token={}", run(&own, "node token")?);
+        let token = format!("--join-token={}", run(&own, "node token")?);
         let new = cluster.joining_node("m6", &[&token, "--locality=side=in"])?;
         let endpoint = cluster.join(new)?.settings.endpoint();
         wait_for("the port", TIMEOUT, || std::net::TcpStream::connect(&endpoint).ok())?;

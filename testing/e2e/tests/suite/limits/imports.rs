@@ -38,13 +38,15 @@ fn a_file_or_a_backup_above_the_quota_needs_a_higher_one() -> Result<()> {
     ))?;
     for split in ["", " --split-at m"] {
         fails(
-            run(&format!("keyspace restore small {file} --quota 2MB{split}")),
+            run(&format!("backup restore small --from {file} --quota 2MB{split}")),
             "refused: the data exceeds the quota",
         )?;
     }
-    run(&format!("keyspace restore small {file} --quota 6MB"))?;
+    run(&format!("backup restore small --from {file} --quota 6MB"))?;
 
-    run(&format!("keyspace update shop --quota 2MB; backup enable file://{store} --only shop"))?;
+    run(&format!(
+        "keyspace update shop --quota 2MB; backup enable file://{store} --keyspace shop"
+    ))?;
     fails(run("backup restore shop --as again"), "keyspace retry again")?;
     status(&endpoint, "(restore) of keyspace again is paused: the data exceeds the quota", true)?;
     ensure!(json(run("keyspace show again -w json"))?["name"] == "again");
@@ -65,7 +67,7 @@ fn a_file_or_a_backup_above_the_quota_needs_a_higher_one() -> Result<()> {
 fn a_source_that_grows_and_compacts_stays_within_the_quota() -> Result<()> {
     Migration::start(1)?.test(|both| {
         let name = both.target.keyspace;
-        both.target.administer("keyspace defaults --quota 2MB")?;
+        both.target.administer("cluster update --default-quota 2MB")?;
         both.follow("")?;
         both.source.run(None, &fill(12))?;
         let revision = json(both.source.run(None, "put key value -w json"))?["header"]["revision"]
@@ -117,7 +119,7 @@ fn copies_wait_for_their_rate_limits_without_a_turn() -> Result<()> {
     let endpoint = standby.endpoints();
     for (name, limit) in [("slow", 1), ("other", 1), ("free", 0)] {
         let from = source.endpoints();
-        run(&endpoint, &format!("keyspace follow {name} --from {from} --rate-limit {limit}"))?;
+        run(&endpoint, &format!("keyspace follow {name} --source {from} --rate-limit {limit}"))?;
     }
     run(
         &source.endpoints(),
@@ -155,9 +157,8 @@ fn a_restore_fits_into_a_small_node() -> Result<()> {
     let small =
         Cluster::start(&quorate()?.with(&[&format!("--memory-bytes={}", MEMORY_KIB << 10)]), 1)?;
     let endpoint = small.endpoints();
-    let line = format!(
-        "backup restore shop --from file://{store} --revision {revision} --accept-privileges"
-    );
+    let line =
+        format!("backup restore shop --from file://{store} --rev {revision} --accept-privileges");
     let restore = std::thread::spawn(move || eventually("the restore", || run(&endpoint, &line)));
     let mut peak_kib = 0;
     while !restore.is_finished() {
@@ -182,7 +183,7 @@ fn a_file_has_the_limit_for_leases() -> Result<()> {
     let grant_and_restore = |name| {
         let file = original.file(name).display().to_string();
         run(&original.endpoints(), &format!("lease grant 9000; snapshot save {file}"))?;
-        run(&strict.endpoints(), &format!("keyspace restore {name} {file}"))
+        run(&strict.endpoints(), &format!("backup restore {name} --from {file}"))
     };
     grant_and_restore("one")?;
     fails(grant_and_restore("two"), "raise --max-leases")
@@ -198,7 +199,7 @@ fn many_jobs_catch_up_at_once_in_little_memory() -> Result<()> {
     for job in 0..JOBS {
         run(
             &endpoint,
-            &format!("keyspace follow f{job} --from {} --quota 1MB", source.endpoints()),
+            &format!("keyspace follow f{job} --source {} --quota 1MB", source.endpoints()),
         )?;
     }
     let node = &mut standby.servers[0];

@@ -90,7 +90,7 @@ fn long_reads_delay_no_other_tenant_and_end_with_their_client() {
 #[ignore = "ci: needs the server's binary"]
 fn unread_snapshots_delay_neither_backups_nor_other_tenants() {
     check(block_on(async {
-        let cluster = two_tenants(&["--snapshot-stall-timeout=1h"])?;
+        let cluster = two_tenants(&["--limit=snapshot_stall_timeout=1h"])?;
         let (server, endpoint) = (&cluster.servers[0], cluster.endpoints());
         fill(&Client::new(&endpoint)?.with_keyspace("a"), 12, 12_000).await?;
         let mut unread = Vec::new();
@@ -135,8 +135,8 @@ fn a_costly_password_is_not_stored_imported_or_checked() {
         server.restart()?;
         server.wait_ready()?;
         refused(run(&endpoint, "get k --keyspace a --user root:x"), "--bcrypt-cost-max")?;
-        refused(run(&endpoint, &format!("keyspace restore c {file}")), "--bcrypt-cost-max")?;
-        run(&endpoint, &format!("keyspace restore c {file} --root-password new"))?;
+        refused(run(&endpoint, &format!("backup restore c --from {file}")), "--bcrypt-cost-max")?;
+        run(&endpoint, &format!("backup restore c --from {file} --root-password new"))?;
         let dir = cluster.file("restored");
         let restore = format!("snapshot restore {file} --data-dir {}", dir.display());
         refused(run(&endpoint, &format!("{restore} --bcrypt-cost-max=4")), "user root")?;

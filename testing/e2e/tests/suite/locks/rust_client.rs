@@ -109,7 +109,7 @@ fn a_restore_that_brings_an_earlier_holder_back_ends_the_lock() {
         let holder = waiter.acquire().await?;
         run(
             &endpoint,
-            &format!("keyspace delete shop --yes; keyspace restore shop {file} --reuse-name"),
+            &format!("keyspace delete shop --yes; backup restore shop --from {file} --reuse-name"),
         )?;
         ensure!(holder.lost().await == Loss::Ended);
         ensure!(client.get(Get::key(holder.key().clone())).await?.count == 1, "it waits again");

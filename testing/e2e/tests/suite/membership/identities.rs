@@ -29,7 +29,7 @@ fn a_copy_does_not_take_the_seat_of_a_paused_node() -> Result<()> {
     side.restart()?;
     status(&side.endpoints[0], "a second process claims", true)?;
     eventually("a refused recovery", || {
-        fails(run(&copies.endpoints(), "recover"), "Do not recover here")
+        fails(run(&copies.endpoints(), "cluster recover"), "Do not recover here")
     })?;
     for (index, copy) in copies.servers.iter().enumerate() {
         side.pause(index)?;
@@ -115,7 +115,7 @@ fn an_initial_member_whose_disk_knows_no_peer_ends() -> Result<()> {
     copy_directory(&data_dir, &old)?;
     cluster.servers[0].restart()?;
     cluster.wait_ready()?;
-    let token = format!("--token={}", run(&cluster.endpoints(), "node token")?);
+    let token = format!("--join-token={}", run(&cluster.endpoints(), "node token")?);
     cluster.join(cluster.joining_node("m2", &[&token])?)?.wait_ready()?;
     cluster.servers[0].kill()?;
     cluster.servers[0].wipe()?;
@@ -178,7 +178,7 @@ fn a_node_takes_a_newer_list_from_a_peer() -> Result<()> {
     let url = cluster.servers[0].settings.peer_url();
     run(
         &cluster.endpoints(),
-        &format!("relocate m1={url} --data-dir={}", learner.data_dir.display()),
+        &format!("node relocate m1={url} --data-dir={}", learner.data_dir.display()),
     )?;
     cluster.servers.iter_mut().try_for_each(Server::restart)?;
     cluster.servers[1].wait_ready()

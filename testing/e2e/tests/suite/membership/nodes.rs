@@ -54,7 +54,7 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
     check((|| {
         let count = std::env::var("QUORATE_KEYSPACES").map_or(Ok(50), |text| text.parse())?;
         let mut cluster = cluster_of(5, &[])?;
-        let token = format!("--token={}", run(&cluster.endpoints(), "node token")?);
+        let token = format!("--join-token={}", run(&cluster.endpoints(), "node token")?);
         let [added, mut successor] =
             [cluster.joining_node("m6", &[&token])?, cluster.joining_node("m7", &[])?];
         let main = [cluster.endpoints(), added.endpoint(), successor.endpoint()].join(",");
@@ -218,7 +218,7 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
         let mut cluster =
             Cluster::start(&quorate()?.with(&["--bcrypt-cost=4", "--locality=disk=ssd"]), 1)?;
         let home = cluster.endpoints();
-        let unauthenticated = cluster.joining_node("unauthenticated", &["--token=guessed"])?;
+        let unauthenticated = cluster.joining_node("unauthenticated", &["--join-token=guessed"])?;
         let unauthenticated = cluster.join(unauthenticated)?;
         unauthenticated.wait_exit(TIMEOUT)?;
         refused(Ok(unauthenticated.log_end()), "token")?;
@@ -247,7 +247,7 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
         let large = format!("put k {} --command-timeout 3s", "x".repeat(100_000));
         wait_for("a refusal", TIMEOUT, || refused(tenant(&large), "rate limit").ok())?;
 
-        let token = format!("--token={}", run(&home, "node token")?);
+        let token = format!("--join-token={}", run(&home, "node token")?);
         let mut twin = cluster.joining_node("twin", &[&token])?;
         twin.name = "other".to_owned();
         let twin = cluster.join(twin)?;
@@ -259,8 +259,8 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
             "node list",
             "node token",
             "node drain m1",
-            "recover",
-            "upgrade finalize",
+            "cluster recover",
+            "upgrade finalize --yes",
             "range list",
         ] {
             refused(run(&home, line), "user name is empty")?;
@@ -304,11 +304,11 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
             let top = || json(run(&server.settings.endpoint(), "top --once -w json"));
             wait_for("the loss", TIMEOUT, || top().ok().filter(is_noticed))?;
         }
-        let affected = eventually(&main, "recover")?;
+        let affected = eventually(&main, "cluster recover")?;
         ensure!(affected.contains("system") && affected.contains("--lost m1,m2,m3"), "{affected}");
-        refused(run(&main, "recover --lost m1,m2,m3,m4"), "m4")?;
-        let outcome =
-            run(&main, "recover --lost m1,m2,m3").unwrap_or_else(|error| error.to_string());
+        refused(run(&main, "cluster recover --yes --lost m1,m2,m3,m4"), "m4")?;
+        let outcome = run(&main, "cluster recover --yes --lost m1,m2,m3")
+            .unwrap_or_else(|error| error.to_string());
         ensure!(outcome.contains("Recovered keyspaces"), "{outcome}");
 
         let must_be_deleted =
@@ -359,7 +359,7 @@ fn recovery_waits_for_all_remaining_nodes_and_uses_the_most_recent_replica() {
         }
 
         cluster.servers[3].restart()?;
-        let recover = || run(&outdated, "recover --lost m1,m2,m3");
+        let recover = || run(&outdated, "cluster recover --yes --lost m1,m2,m3");
         wait_for("the refusal", TIMEOUT, || refused(recover(), "m5").ok())?;
         cluster.servers[4].restart()?;
         wait_for("the recovery", TIMEOUT, || recover().ok())?;

@@ -14,7 +14,8 @@ use proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 
 const ROOT: Option<&str> = Some("root");
 const ALICE: Option<&str> = Some("alice");
-const ROOT_CERTIFICATE: &str = "--from-cacert=@ca.crt --from-cert=@root.crt --from-key=@root.key";
+const ROOT_CERTIFICATE: &str =
+    "--source-cacert=@ca.crt --source-cert=@root.crt --source-key=@root.key";
 const DENIED: &str = "permission denied";
 const ANONYMOUS: &str = "user name is empty";
 
@@ -35,7 +36,7 @@ fn copies_everything(migration: &mut Migration) -> Result<()> {
     )?;
     let direct = source.connect(0, ROOT)?;
     direct.compact(direct.write_history(1)? - 4)?;
-    let tls = "--from-cacert=@ca.crt --from-cert=@alice.crt --from-key=@alice.key";
+    let tls = "--source-cacert=@ca.crt --source-cert=@alice.crt --source-key=@alice.key";
     migration.follow(&format!("{tls} {} --clients-use-passwords", migration.as_root()?))?;
 
     direct.write_history(2)?;
@@ -296,7 +297,7 @@ fn unfollow_deletes_the_copy_and_leaves_the_source() -> Result<()> {
         migration.follow("--reuse-name")?;
         migration.source.kill()?;
         fails(migration.unfollow(""), "--force")?;
-        fails(migration.target.administer("job cancel 3"), "keyspace unfollow")?;
+        fails(migration.target.administer("job cancel 3"), "keyspace unfollow --yes")?;
         migration.unfollow("--force")?;
         is_deleted(&migration.target)
     })
@@ -312,7 +313,7 @@ fn the_source_continues_after_a_failed_promotion() -> Result<()> {
         fails(migration.promote(""), "alarm")?;
         ensure!(direct.alarms()? == [1], "the alarms have changed");
         direct.change_space_alarm(AlarmAction::Deactivate)?;
-        fails(migration.promote("--force"), "the source works")?;
+        fails(migration.promote("--yes --force"), "the source works")?;
         direct.write_history(1)?;
         let last = migration.target.connect(0, None)?.write_history(2)?;
         ensure!(direct.revision()? == last, "the calls no longer go to the source");

@@ -66,8 +66,9 @@ impl ControlPlane {
 
     fn migrate(&self, migration: &mut Migration, watches: &mut [MovingWatch]) -> Result<()> {
         self.progress("on etcd")?;
-        migration
-            .follow("--from-cacert=@ca.crt --from-cert=@apiserver.crt --from-key=@apiserver.key")?;
+        migration.follow(
+            "--source-cacert=@ca.crt --source-cert=@apiserver.crt --source-key=@apiserver.key",
+        )?;
         for (index, watch) in watches.iter_mut().enumerate() {
             self.move_server(index, &migration.target, watch)?;
         }

@@ -16,7 +16,7 @@ fn start() -> Result<Migration> {
 
 fn follow_with_users(migration: &Migration) -> Result<i64> {
     migration.source.enable_users()?;
-    migration.follow(&format!("--from-keyspace=prod {}", migration.as_root()?))?;
+    migration.follow(&format!("--source-keyspace=prod {}", migration.as_root()?))?;
     migration.source.connect(1, ROOT)?.write_history(2)?;
     migration.target.connect(1, ROOT)?.write_history(3)
 }
@@ -36,7 +36,7 @@ fn the_standby_equals_its_source() -> Result<()> {
 #[ignore = "night: starts two clusters"]
 fn a_planned_promotion_fails_no_call_and_freezes_all_ranges() -> Result<()> {
     start()?.test(|migration| {
-        migration.follow("--from-keyspace=prod")?;
+        migration.follow("--source-keyspace=prod")?;
         let traffic = Traffic::start(&migration.target.endpoints, &[KEYSPACE])?;
         traffic.check("before the promotion")?;
         let direct = migration.source.connect(0, None)?;
@@ -59,14 +59,14 @@ fn a_planned_promotion_fails_no_call_and_freezes_all_ranges() -> Result<()> {
 fn a_forced_promotion_continues_after_the_loss_of_the_source() -> Result<()> {
     start()?.test(|migration| {
         let last = follow_with_users(migration)?;
-        fails(migration.promote("--force"), "--force")?;
+        fails(migration.promote("--yes --force"), "--force")?;
         migration.wait_for_copy(last)?;
         let direct = migration.source.connect(0, ROOT)?;
         let keys = direct.read_all(0)?.kvs;
         let users = direct.users()?;
         migration.source.kill()?;
         fails(migration.promote(""), "source")?;
-        migration.promote("--force")?;
+        migration.promote("--yes --force")?;
 
         let moved = migration.target.connect(2, ROOT)?;
         ensure!(moved.read_all(0)?.kvs == keys, "the keys differ");
@@ -85,7 +85,7 @@ fn a_forced_promotion_continues_after_the_loss_of_the_source() -> Result<()> {
 #[ignore = "night: starts two clusters"]
 fn the_standby_keeps_its_data_if_the_source_is_created_again() -> Result<()> {
     start()?.test(|migration| {
-        migration.follow("--from-keyspace=prod")?;
+        migration.follow("--source-keyspace=prod")?;
         let keys = migration.source.connect(0, None)?.read_all(0)?.kvs;
         migration.source.administer("keyspace delete prod --yes")?;
         migration.source.administer("keyspace create prod --reuse-name")?;
@@ -93,7 +93,7 @@ fn the_standby_keeps_its_data_if_the_source_is_created_again() -> Result<()> {
             ensure!(migration.target.administer("job list")?.contains("another history"));
             Ok(())
         })?;
-        migration.promote("--force")?;
+        migration.promote("--yes --force")?;
         ensure!(migration.target.connect(0, None)?.read_all(0)?.kvs == keys, "the keys differ");
         Ok(())
     })

@@ -360,7 +360,11 @@ fn cause_problems_of_nodes() -> Result<()> {
     let port = format!("keyspace update b --port {}", occupied.local_addr()?.port());
     let fill = format!("--keyspace a put k {}", "v".repeat(92_000));
     for (kind, cause, remedy) in [
-        ("placement_paused", "placement pause", "placement resume"),
+        (
+            "placement_paused",
+            "cluster update --placement paused",
+            "cluster update --placement running",
+        ),
         ("port", &port, "keyspace update b --port 0"),
         ("quota", &fill, "keyspace update a --quota 1000000"),
         ("violated_rules", "keyspace update a --survive region", "keyspace update a --survive="),
@@ -380,7 +384,7 @@ fn cause_problems_of_nodes() -> Result<()> {
     alerts.fire(&[])?;
 
     let cut = Cut::new_connections(&nodes[0], &nodes[2]);
-    run(&first, "placement set --stalled-after 4s; keyspace update b --constraint node=m3")?;
+    run(&first, "cluster update --stalled-after 4s; keyspace update b --constraint node=m3")?;
     alerts.fire(&["stuck_move", "violated_rules"])?;
     // The move is cancelled as soon as another node may take it.
     run(&first, "keyspace update b --constraint node!=m1")?;

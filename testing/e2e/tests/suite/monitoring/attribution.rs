@@ -87,7 +87,7 @@ fn the_largest_writer_and_the_slowest_watcher_come_first() {
             .map(|node| spawn(node, "watch / --prefix --keyspace=shop --user=ann:pw"))
             .into_iter()
             .collect::<Result<Vec<_>>>()?;
-        let of_shop = format!("client list shop --by=lag {ADMINISTRATOR}");
+        let of_shop = format!("client list --keyspace shop --by=lag {ADMINISTRATOR}");
         let watchers = |lag_min: u64| {
             let mut all = entries(&far, &of_shop).ok()?;
             all.retain(|one| one["watches"] == 1 && one["lag_revisions"].as_u64() >= Some(lag_min));

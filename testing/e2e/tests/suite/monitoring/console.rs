@@ -198,7 +198,7 @@ fn lose_three_of_five() -> Result<Duration> {
     site.cluster.servers[0].kill().and_then(|()| site.cluster.servers[0].restart())?;
     wait_for("the node", TIMEOUT, || output(Command::new("curl").args(["-sk", &site.url()])).ok())?;
     let visitor = site.visit("root", "default", "")?;
-    visitor.sees("[data-kind=no_quorum]", "quorate recover")?;
+    visitor.sees("[data-kind=no_quorum]", "quorate cluster recover")?;
     visitor.sees(".figures", "2 of 5")?;
     visitor.sees(".chart", "only 2 of 5")?;
     visitor.goes_to("cluster")?;
@@ -363,7 +363,7 @@ fn keys_are_text_and_an_edit_overwrites_no_other() {
         visitor.sees(".queue tr", "root@127.0.0.1:")?;
         let flags =
             site.files.flags("--cacert=@ca.crt --keyspace=shop --user=root:default").join(" ");
-        run(&site.url(), &format!("range split {SCRIPT} {flags}"))?;
+        run(&site.url(), &format!("range split --yes {SCRIPT} {flags}"))?;
         let administrator = site.visit("root", "default", "")?;
         administrator
             .tours("hostile", "shop")
@@ -649,7 +649,9 @@ fn the_pages_show_clients_nodes_and_the_keys_beside_a_failed_range() {
     check((|| {
         let mut site = Site::start(3)?;
         let create = "keyspace create parts --replicas=1 --constraint=node=m1 --anonymous";
-        output(site.command("default", create)?.arg("--place=/melons/ --constraint node=m3"))?;
+        output(&mut site.command("default", create)?)?;
+        let rule = "keyspace rule set parts /melons/ --constraint=node=m3 --yes";
+        output(&mut site.command("default", rule)?)?;
         let of_parts = |line: &str| {
             let mut command = command(&site.url(), &format!("{line} --keyspace=parts"))?;
             anyhow::Ok(command.args(site.files.flags("--cacert=@ca.crt")).spawn()?)

@@ -110,7 +110,7 @@ fn a_flood_is_refused_before_the_disks_are_full_and_full_disks_are_critical() {
             checks.join().expect("the checks return their errors")
         })?;
         ensure!(
-            json(run(&first, "keyspace defaults -w json"))?["quota_bytes"] == quota,
+            json(run(&first, "cluster show -w json"))?["default_quota_bytes"] == quota,
             "it does not follow the free space"
         );
         disks.iter().try_for_each(SmallDisk::free)?;
@@ -127,8 +127,11 @@ fn quotas_have_a_default_a_warning_and_a_state() {
     check((|| {
         let cluster = Cluster::start(&quorate()?, 1)?;
         let (first, port) = (cluster.endpoints(), e2e::ports::free()?);
-        ensure!(run(&first, "keyspace defaults")?.contains("half of the smallest disk"));
-        run(&first, &format!("keyspace defaults --quota 100kB; keyspace create a --port {port}"))?;
+        ensure!(run(&first, "cluster show")?.contains("half of the smallest disk"));
+        run(
+            &first,
+            &format!("cluster update --default-quota 100kB; keyspace create a --port {port}"),
+        )?;
         run(&first, "keyspace create b --quota none")?;
         let quota = |name| show(&first, name).map(|shown| shown["quota_bytes"].as_u64());
         ensure!([quota("a")?, quota("b")?, quota("default")?] == [100_000, 0, 0].map(Some));
@@ -237,7 +240,7 @@ fn a_restored_keyspace_never_uses_a_revision_again() {
         }
         run(&first, "keyspace delete whole --yes; keyspace copy split whole --reuse-name")?;
         ensure!(revision("whole")? > highest, "the copy is not above {highest}");
-        run(&first, &format!("keyspace restore other {backup}/whole.db"))?;
+        run(&first, &format!("backup restore other --from {backup}/whole.db"))?;
         ensure!(show(&first, "other")?["revision"] == 2, "a new name has had no clients");
         Ok(())
     })());
@@ -255,7 +258,7 @@ fn a_recovery_ends_the_running_watches() {
         cluster.servers[1].kill()?;
         cluster.servers[2].kill()?;
         shows(&first, "status", "no quorum in 3 keyspaces")?;
-        run(&first, "recover --lost m2,m3")?;
+        run(&first, "cluster recover --yes --lost m2,m3")?;
         for (name, watch) in names.into_iter().zip(watches) {
             watch?.ends_as_compacted().context(name)?;
             shows(&first, &format!("--keyspace {name} put k new"), "OK")?;

@@ -150,8 +150,8 @@ fn an_operator_pauses_placement_and_cancels_a_decommission() {
             run(&first, "keyspace update k1 --constraint regoin=eu"),
             "no node has a tier regoin",
         )?;
-        refused(run(&first, "placement set --dead-after 1ms"), "must be between")?;
-        run(&first, "placement pause")?;
+        refused(run(&first, "cluster update --dead-after 1ms"), "must be between")?;
+        run(&first, "cluster update --placement paused")?;
         wait_for_text(&first, "status", &["placement is paused"])?;
 
         let mut waiting = command(&first, "node decommission m4")?;
@@ -165,14 +165,15 @@ fn an_operator_pauses_placement_and_cancels_a_decommission() {
         );
 
         // Without a restart, the cluster waits only for the new time.
-        run(&first, "placement resume; placement set --dead-after 3s")?;
+        run(&first, "cluster update --placement running; cluster update --dead-after 3s")?;
         cluster.servers[3].kill()?;
         converged(&first, |top| {
             top["nodes"][3]["health"] == "dead" && top["nodes"][3]["replicas"] == 0
         })?;
         wait_for_text(&first, "events --last 200", &["dead-after is 3s", "(node down)"])?;
         ensure!(
-            json(run(&first, "placement set --dead-after 0s -w json"))?["dead_after_ms"] == 300_000
+            json(run(&first, "cluster update --dead-after 0s -w json"))?["dead_after_ms"]
+                == 300_000
         );
         Ok(())
     })());
@@ -220,7 +221,10 @@ fn a_repaired_node_without_a_vote_gets_its_locality_and_replicas_back() {
         let (name, url) = (server.settings.name.clone(), server.settings.peer_url());
         let dir = server.settings.data_dir.display().to_string();
         let others = cluster.servers[(at + 1) % 4].settings.endpoint();
-        run(&others, &format!("repair --name {name} --listen-peer-urls {url} --data-dir {dir}"))?;
+        run(
+            &others,
+            &format!("node repair --name {name} --listen-peer-urls {url} --data-dir {dir}"),
+        )?;
         let list = json(run(&others, "top --once -w json"))?;
         ensure!(list["nodes"][at]["locality"] == top["nodes"][at]["locality"], "{list}");
         cluster.servers[at].restart()?;

@@ -104,7 +104,7 @@ fn all_members_agree_on_tokens_and_permissions() {
                 ensure!(found == expected, "after {line}: {found}");
             }
         }
-        let refusal = run(&endpoints[0], "member replace m3 --user root:secret").err();
+        let refusal = run(&endpoints[0], "node replace m3 --user root:secret").err();
         ensure!(refusal.is_some_and(|error| error.to_string().contains("stop it first")));
         run(&endpoints[2], "bench put --total 100 --key-space 10 --warm-up 0 --user root:secret")?;
         Ok(())

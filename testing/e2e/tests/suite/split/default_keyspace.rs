@@ -131,10 +131,12 @@ fn members_snapshots_administrators_and_a_forced_cluster_work_after_splits() {
     check((|| {
         let mut cluster = with_users()?;
         let all = cluster.endpoints();
-        refused(run(&all, "--user=ann:pw range split g"), "permission denied")?;
-        run(&all, &format!("{ROOT} range split g; {ROOT} keyspace update default --split=always"))?;
-        let mut by_rule = e2e::shell::command(&all, &format!("{ROOT} keyspace update default"))?;
-        e2e::shell::output(by_rule.arg("--place=x --replicas 3"))?;
+        refused(run(&all, "--user=ann:pw range split --yes g"), "permission denied")?;
+        run(
+            &all,
+            &format!("{ROOT} range split --yes g; {ROOT} keyspace update default --split=always"),
+        )?;
+        run(&all, &format!("{ROOT} keyspace rule set default x --replicas 3"))?;
         ensure!(ranges(&all)?.len() == 5, "a sequencer, and the boundaries g, x and y");
         ensure!(
             run(&all, &format!("{ROOT} events"))?
@@ -152,7 +154,7 @@ fn members_snapshots_administrators_and_a_forced_cluster_work_after_splits() {
         cluster.servers[3].restart()?;
         has_all_keys(&fourth)?;
         ensure!(etcdctl(&fourth, &format!("{ROOT} member list"))?.lines().count() == 1);
-        eventually(|| run(&fourth, &format!("{ROOT} range split c")))?;
+        eventually(|| run(&fourth, &format!("{ROOT} range split --yes c")))?;
         change_administrators(&fourth)
     })());
 }
@@ -196,8 +198,7 @@ fn status_metrics_and_health_describe_all_ranges() {
         }
 
         // One data range loses its only replica, while the sequencer keeps its quorum.
-        let mut by_rule = e2e::shell::command(&all, "keyspace update default")?;
-        e2e::shell::output(by_rule.arg("--place=x --replicas 1"))?;
+        run(&all, "keyspace rule set default x --replicas 1 --yes")?;
         let only = eventually(|| {
             let row = run(&all, "range locate x")?;
             let voters = row.lines().last().and_then(|row| row.split_whitespace().nth(3));

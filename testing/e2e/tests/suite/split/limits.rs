@@ -84,7 +84,7 @@ fn the_first_split_of_many_leases_needs_little_memory() {
         tokio::time::sleep(std::time::Duration::from_secs(2)).await;
         std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
         let before = peak_mib()?;
-        run(&cluster.endpoints(), "range split 25 --keyspace a")?;
+        run(&cluster.endpoints(), "range split --yes 25 --keyspace a")?;
         let more = peak_mib()? - before;
         println!("the split has needed {more} MiB more than {before} MiB");
         ensure!(more < 100, "{more} MiB");

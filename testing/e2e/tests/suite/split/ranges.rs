@@ -42,8 +42,8 @@ impl World {
         (0..6).try_for_each(|node| world.shows(node, "", "put k v", "OK"))?;
         world.run(0, "", "user add root:admin; user grant-role root root; auth enable")?;
         let create = "keyspace create big --split-at t,n --constraint region=us --anonymous";
-        let mut create = command(&world.url(0), &world.line(ADMIN, create))?;
-        e2e::shell::output(create.arg("--place=eu/ --constraint region=eu"))?;
+        world.administer(create)?;
+        world.administer("keyspace rule set big eu/ --constraint region=eu")?;
         world.run(
             0,
             "--keyspace=big",
@@ -113,11 +113,6 @@ impl World {
         })
     }
 
-    fn place(&self, rules: &str) -> Result<String> {
-        let mut update = command(&self.url(0), &self.line(ADMIN, "keyspace update big"))?;
-        e2e::shell::output(update.args(["--place", rules]))
-    }
-
     fn has_values(&self, node: usize, values: &str) -> Result<()> {
         self.shows(node, OWNER, "get a --from-key --print-value-only", &values.replace(' ', "\n"))
     }
@@ -155,17 +150,17 @@ fn ranges_follow_their_rules_and_the_operator_and_any_node_serves_them() {
         )?;
 
         // The sequencer loses its learners when no data is left in eu.
-        world.place("eu/")?;
+        world.administer("keyspace rule remove big eu/")?;
         world.until("no learners", || Some(shown()?["learners"].as_array()?.is_empty()))?;
         world.has_values(5, "1 2 3 4")?;
-        world.administer("placement pause; keyspace update big --constraint=")?;
+        world.administer("cluster update --placement paused; keyspace update big --constraint=")?;
         let sequencer = world.rows("list")?.remove(0);
         for (id, leader) in [(&eu.id, "m2"), (&sequencer.id, "m4")] {
             let replica = format!("range move {id} --from m1 --to m4");
             world.until("the move", || Some(world.administer(&replica).is_ok()))?;
             ensure!(world.rows(&format!("move {id} --leader {leader}"))?[0].leader == leader);
         }
-        world.administer("placement resume")?;
+        world.administer("cluster update --placement running")?;
         world.until("other moves", || Some(world.rows("list --node m6").ok()?.len() > 1))?;
         world.wait_converged()?;
         ensure!(
@@ -213,8 +208,8 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         let deletions = || Some(std::fs::read_to_string(&events).ok()?.matches("DELETE").count());
         world.until("the events of the other ranges", || Some(deletions()? == 8))?;
 
-        world.shows(0, ADMIN, "recover", &format!("big (range {eu})"))?;
-        world.administer("recover --lost m5,m6")?;
+        world.shows(0, ADMIN, "cluster recover", &format!("big (range {eu})"))?;
+        world.administer("cluster recover --yes --lost m5,m6")?;
         world.has_values(0, "1 2 3 4")?;
         world.shows(0, OWNER, "put eu/k 5", "OK")?;
         world.has_values(3, "1 5 3 4")?;
@@ -222,7 +217,10 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         // The last replica of the range is lost, too.
         world.cluster.servers[3].kill()?;
         world.shows(0, ADMIN, "status", "node m4 is down")?;
-        refused(world.administer("recover --lost m4"), "recover --refill big")?;
+        refused(
+            world.administer("cluster recover --yes --lost m4"),
+            "backup restore big --lost-ranges",
+        )?;
         let lost = format!("no replica is left of keyspace big (range {eu})");
         world.shows(0, ADMIN, "status", &lost)?;
         ensure!(json(world.administer("keyspace show big -w json"))?["state"] == "lost");
@@ -230,10 +228,10 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         refused(world.administer("keyspace copy big other"), "has lost all its replicas")?;
         let restore =
             "backup restore --all --from @backup --except default --reuse-name --accept-privileges";
-        refused(world.administer(restore), "recover --refill big")?;
-        let refill = "recover --refill big --from @backup";
+        refused(world.administer(restore), "backup restore big --lost-ranges")?;
+        let refill = "backup restore big --lost-ranges --from @backup --yes";
         refused(world.administer(refill), "passes the constraints region=eu")?;
-        world.place("eu/")?;
+        world.administer("keyspace rule remove big eu/")?;
         world.administer(refill)?;
         world.has_values(1, "1 2 6 4")?;
         refused(world.run(0, OWNER, "get eu/leased --rev 5"), "compacted")?;
@@ -272,18 +270,43 @@ fn a_put_to_a_frozen_leader_succeeds_after_the_election() {
 fn a_lost_range_continues_empty() {
     check((|| {
         let mut world = World::start()?;
-        refused(world.administer("recover --refill big --empty"), "has no lost range")?;
+        refused(world.administer("range discard-lost --yes --keyspace big"), "has no lost range")?;
         (3..6).try_for_each(|node| world.cluster.servers[node].kill())?;
         for node in ["m4", "m5", "m6"] {
             world.shows(0, ADMIN, "status", &format!("node {node} is down"))?;
         }
 
-        refused(world.administer("recover --lost m4,m5,m6"), "recover --refill big")?;
-        world.place("eu/")?;
-        world.administer("recover --refill big --empty")?;
+        refused(
+            world.administer("cluster recover --yes --lost m4,m5,m6"),
+            "backup restore big --lost-ranges",
+        )?;
+        world.administer("keyspace rule remove big eu/")?;
+        world.administer("range discard-lost --yes --keyspace big")?;
         world.has_values(1, "1 3 4")?;
         world.run(2, OWNER, "put eu/k 5")?;
         world.has_values(0, "1 5 3 4")
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_lost_range_returns_from_the_continuous_backup() {
+    check((|| {
+        let mut world = World::start()?;
+        let store = tempfile::tempdir()?;
+        world.administer(&format!("backup enable {} --keyspace big", store.path().display()))?;
+        (3..6).try_for_each(|node| world.cluster.servers[node].kill())?;
+        for node in ["m4", "m5", "m6"] {
+            world.shows(0, ADMIN, "status", &format!("node {node} is down"))?;
+        }
+        refused(world.administer("cluster recover --lost m4,m5,m6"), "This removes m4,m5,m6")?;
+        let restore = "backup restore big --lost-ranges";
+        refused(world.administer("cluster recover --yes --lost m4,m5,m6"), restore)?;
+        world.administer("keyspace rule remove big eu/")?;
+        world.shows(0, OWNER, "put p 6", "OK")?;
+        refused(world.administer(restore), r#"the keys "eu/".."eu0" return to revision"#)?;
+        world.administer(&format!("{restore} --yes"))?;
+        world.has_values(1, "1 2 6 4")
     })());
 }
 
@@ -294,7 +317,7 @@ fn a_dead_node_is_replaced_in_all_ranges() {
         let mut world = World::start()?;
         world.cluster.servers[2].kill()?;
         world.shows(0, ADMIN, "status", "node m3 is down")?;
-        world.administer("keyspace update big --constraint=; placement set --dead-after 3s")?;
+        world.administer("keyspace update big --constraint=; cluster update --dead-after 3s")?;
         world.until("no replica on m3", || Some(world.rows("list --node m3").ok()?.is_empty()))?;
         world.wait_converged()?;
         world.cluster.servers[1].kill()?;

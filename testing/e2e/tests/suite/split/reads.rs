@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, RpcError, block_on};
 use e2e::server::{http_get, wait_for};
-use e2e::shell::{TIMEOUT, check, command, json, output, run};
+use e2e::shell::{TIMEOUT, check, json, run};
 use e2e::tools::quorate;
 use prost::Message;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -18,10 +18,12 @@ fn start(flags: &[&str]) -> Result<(Cluster, Vec<Client>)> {
     })?;
     cluster.wait_ready()?;
     let line = "keyspace create split --split-at=k/2,k/3,k/4 --replicas=1 --constraint=node=m1";
-    let places =
-        [2, 3].map(|node| format!("--place=k/{node} --replicas 1 --constraint node=m{node}"));
-    let create = || output(command(&cluster.endpoints(), line)?.args(&places));
+    let create = || run(&cluster.endpoints(), line);
     wait_for("the keyspace", TIMEOUT / 8, || create().ok()).or_else(|_| create())?;
+    for node in [2, 3] {
+        let rule = format!("keyspace rule set split k/{node} --constraint node=m{node}");
+        run(&cluster.endpoints(), &rule)?;
+    }
     wait_for("all ranges", TIMEOUT, || {
         run(&cluster.endpoints(), "del k --prefix --keyspace=split").ok()
     })?;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
 use e2e::server::wait_for;
-use e2e::shell::{TIMEOUT, check, command, converged, json, output, refused, run};
+use e2e::shell::{TIMEOUT, check, command, converged, json, refused, run};
 use e2e::tools::quorate;
 use e2e::traffic::Traffic;
 use prost::Message;
@@ -74,7 +74,7 @@ fn clients_notice_neither_splits_nor_merges() {
         )?;
         for key in ["~/", "!", "#", "big", "big"] {
             traffic.advance(50)?;
-            big(&cluster, &format!("range split {key}"))?;
+            big(&cluster, &format!("range split --yes {key}"))?;
         }
         refused(big(&cluster, "range merge ~/"), "is not idle")?;
         refused(big(&cluster, "range merge x"), "no range begins")?;
@@ -88,9 +88,7 @@ fn clients_notice_neither_splits_nor_merges() {
         big(&cluster, "compaction 3")?;
         wait_for("the merge", TIMEOUT, || big(&cluster, "range merge ~/").ok())?;
         big(&cluster, "range merge !")?;
-        output(
-            command(&cluster.endpoints(), "keyspace update big")?.arg("--place=~/ --replicas 1"),
-        )?;
+        run(&cluster.endpoints(), "keyspace rule set big ~/ --replicas 1")?;
         refused(big(&cluster, "range merge ~/"), "need this boundary")?;
         wait_for_ranges(&cluster, |all| all.len() == 5 && all[3]["voters"][1].is_null())?;
         ensure!(big(&cluster, "get ~/old")?.ends_with('v'));
@@ -130,7 +128,7 @@ fn a_stream_continues_through_the_first_split() {
             let Some(part) = parts.message().await? else { break };
             all.merge(part)?;
             if let Some((_, key)) = [(0, "b"), (15, "c")].iter().find(|(at, _)| *at == number) {
-                big(&cluster, &format!("range split {key}; put c later"))?;
+                big(&cluster, &format!("range split --yes {key}; put c later"))?;
             }
         }
         ensure!(all.range_response == Some(expected));
@@ -144,7 +142,7 @@ fn a_queue_keeps_few_ranges_and_the_boundary_of_its_operator() {
     check((|| {
         let cluster = Cluster::start(&quorate()?.with(&["--auto-compaction-retention=2s"]), 3)?;
         run(&cluster.endpoints(), "keyspace create big --split=always --range-bytes=256KiB")?;
-        big(&cluster, "range split p")?;
+        big(&cluster, "range split --yes p")?;
         for round in 0..3 {
             fill(&cluster, &format!("q{round}/"), 100, 8000)?;
             wait_for_ranges(&cluster, |all| all.len() >= 5)?;
@@ -179,7 +177,7 @@ fn ranges_that_have_lost_most_keys_merge() {
             fill(&cluster, &format!("k{groups:03}/old"), 40, 16 << 10)?;
             groups += 1;
         }
-        big(&cluster, "range split z")?;
+        big(&cluster, "range split --yes z")?;
         for group in 0..groups {
             big(&cluster, &format!("del k{group:03}/old --prefix"))?;
         }
@@ -240,8 +238,8 @@ fn one_node_continues_alone_after_splits() {
     check((|| {
         let mut cluster = Cluster::start(&quorate()?, 3)?;
         run(&cluster.endpoints(), "keyspace create big")?;
-        big(&cluster, "put a 1; put k 2; put z 3; range split g")?;
-        run(&cluster.servers[0].settings.endpoint(), "range split n --keyspace=big")?;
+        big(&cluster, "put a 1; put k 2; put z 3; range split --yes g")?;
+        run(&cluster.servers[0].settings.endpoint(), "range split --yes n --keyspace=big")?;
         let before = hash(&cluster)?;
         cluster.servers.iter_mut().try_for_each(|server| server.kill())?;
         cluster.servers[0].settings.program.extra.push("--force-new-cluster".to_owned());
@@ -249,7 +247,7 @@ fn one_node_continues_alone_after_splits() {
         wait_for("the same keys", TIMEOUT, || {
             hash(&cluster).ok().filter(|after| *after == before)
         })?;
-        big(&cluster, "range split t; put z 4").map(drop)
+        big(&cluster, "range split --yes t; put z 4").map(drop)
     })());
 }
 
@@ -274,7 +272,7 @@ fn a_keyspace_grows_over_six_nodes_by_itself() {
                 .as_array()
                 .into_iter()
                 .flatten()
-                .for_each(|node| *shares.entry(node.as_u64()).or_default() += size(range));
+                .for_each(|node| *shares.entry(node.to_string()).or_default() += size(range));
         }
         let bytes: u64 = ranges.iter().map(size).sum();
         let percent: Vec<_> = shares.values().map(|share| 100 * share / bytes).collect();

@@ -103,8 +103,12 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
         run(&us, &root(&format!("backup save {}", backup.display())))?;
         cluster.servers[..3].iter_mut().try_for_each(|server| server.kill())?;
 
-        let recover =
-            || refused(run(&us, &root("recover --lost m1,m2,m3")), "without any replica: 1");
+        let recover = || {
+            refused(
+                run(&us, &root("cluster recover --yes --lost m1,m2,m3")),
+                "without any replica: 1",
+            )
+        };
         wait_for("the recovery", TIMEOUT, || recover().ok()).or_else(|_| recover())?;
         refused(run(&us, "--user root:wrong job list"), "authentication failed")?;
         ensure!(run(&us, &root("job list --all"))?.contains("recovery"));
@@ -135,7 +139,7 @@ fn a_node_that_restarts_without_a_quorum_remembers_its_administrators() {
         cluster.servers[2].restart()?;
         eventually(&third, "--user root:admin node list")?;
         refused(run(&third, "get a --consistency s"), "user name is empty")?;
-        refused(run(&third, "recover --lost m1,m2"), "user name is empty")?;
+        refused(run(&third, "cluster recover --yes --lost m1,m2"), "user name is empty")?;
         eventually(&third, "--user root:admin recover --lost m1,m2")?;
         ensure!(eventually(&third, "--user root:admin get a --print-value-only")? == "1");
         Ok(())
@@ -154,7 +158,7 @@ fn slow_copy() -> Result<(Cluster, Child, Value)> {
     let mut copy = command(&all, "keyspace copy source target")?;
     let copy = copy.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     let job = || Some(json(run(&all, "job list -w json")).ok()?["jobs"][0].clone());
-    let has_node = |job: &Value| job["node"].as_u64().is_some_and(|node| node != 0);
+    let has_node = |job: &Value| job["node"].is_string();
     let job = wait_for("a running job", TIMEOUT, || job().filter(has_node))?;
     Ok((cluster, copy, job))
 }

@@ -327,7 +327,7 @@ fn data_moves_from_etcd_through_two_keyspaces_and_back() {
         let (first, file) = (cluster.servers[0].settings.endpoint(), file.display());
         run(&etcd.endpoints(), "put k old; put k new; lease grant 1000; role add app")?;
         run(&etcd.endpoints(), &format!("snapshot save {file}"))?;
-        run(&main, &format!("keyspace restore a {file}; keyspace copy a b"))?;
+        run(&main, &format!("backup restore a --from {file}; keyspace copy a b"))?;
         run(&main, "put k changed --keyspace a; put k copied --keyspace b")?;
         refused(run(&main, "keyspace copy a b"), "keyspace b")?;
         std::fs::remove_file(file.to_string())?;
@@ -380,7 +380,10 @@ fn repair(server: &mut Server, endpoints: &str) -> Result<()> {
     let (name, url) = (&server.settings.name, server.settings.peer_url());
     let flags =
         format!("--name {name} --listen-peer-urls {url} --initial-advertise-peer-urls {url}");
-    run(endpoints, &format!("repair {flags} --data-dir {}", server.settings.data_dir.display()))?;
+    run(
+        endpoints,
+        &format!("node repair {flags} --data-dir {}", server.settings.data_dir.display()),
+    )?;
     server.restart()?;
     server.wait_ready()
 }

@@ -85,7 +85,7 @@ fn a_paused_job_copies_nothing_but_can_still_take_over() -> Result<()> {
         pause(both)?;
         both.source.run(None, "put key third")?;
         both.source.kill()?;
-        both.promote("--force")?;
+        both.promote("--yes --force")?;
         ensure!(both.target.run(None, "get key --print-value-only")? == "second");
         Ok(())
     })

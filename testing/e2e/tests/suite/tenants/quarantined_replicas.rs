@@ -111,7 +111,7 @@ fn a_quarantined_keyspace_keeps_its_data_and_can_be_deleted() {
                 &endpoint,
             ]);
             refused(output(&mut get), "Error")?;
-            refused(run(&endpoint, "recover"), "they still have their data")?;
+            refused(run(&endpoint, "cluster recover"), "they still have their data")?;
             let text = run(&endpoint, remedy)?;
             ensure!(text == "k\nv" || text.starts_with("Deleted"), "{text}");
             status(&endpoint, "quarantined", false)?;
@@ -121,9 +121,9 @@ fn a_quarantined_keyspace_keeps_its_data_and_can_be_deleted() {
         run(&endpoint, &format!("put k saved; snapshot save {file}; put k later"))?;
         crash_twice(&mut cluster.servers[0], &endpoint, "default", 0)?;
         status(&endpoint, "no quorum in keyspace default", true)?;
-        refused(run(&endpoint, &format!("keyspace restore default {file}")), "exists")?;
+        refused(run(&endpoint, &format!("backup restore default --from {file}")), "exists")?;
         ensure!(
-            run(&endpoint, &format!("keyspace restore default {file} --reuse-name; get k"))?
+            run(&endpoint, &format!("backup restore default --from {file} --reuse-name; get k"))?
                 == "k\nsaved"
         );
         status(&endpoint, "quarantined", false)

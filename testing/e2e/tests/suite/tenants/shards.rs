@@ -201,7 +201,7 @@ fn split_and_merge_across_shards() -> Result<()> {
     let tenants = Tenants::start(&endpoints, &["big".to_owned()], Duration::from_millis(2))?;
     let boundaries = ["a", "b", "c"];
     for (key, (node, count)) in boundaries.into_iter().zip([(0, 4), (1, 3), (2, 2)]) {
-        big(&format!("range split {key}"))?;
+        big(&format!("range split --yes {key}"))?;
         let server = &mut cluster.servers[node];
         server.kill()?;
         tenants.outages()?;
@@ -312,7 +312,7 @@ fn freeze_a_shard() -> Result<()> {
         Ok(String::from_utf8(printed.stdout)?)
     };
     let status = wait_for_text("stalled core threads leave no quorum in keyspace a", status)?;
-    ensure!(!status.contains("is down") && !status.contains("quorate recover"), "{status}");
+    ensure!(!status.contains("is down") && !status.contains("quorate cluster recover"), "{status}");
     eventually(|| run(&endpoints[1], "--keyspace b lease grant 600"))?;
     drop(second);
 

@@ -1,16 +1,16 @@
-//! `backup enable`, `disable`, `restart` and `status`.
+//! `backup enable`, `disable`, `full` and `status`.
 
 use std::time::{Duration, Instant};
 
 use client::Client;
 use proto::quoratepb::{self as pb, BackupCoverage, backup_configure_request::Action};
 
-use super::options::SecretArgs;
-use crate::commands::keyspace::parse_size;
+use super::options::{SecretArgs, parse_url};
+use crate::commands::confirm::Confirmation;
 use crate::commands::{Cluster, waiting};
 use crate::exit::{Exit, Result};
-use crate::print::backup::{self, Summary};
-use crate::print::print;
+use crate::print::text::{exact_duration, parse_size};
+use crate::print::{Summary, backup, print};
 
 /// How often a command asks for the bases, and how often it prints the progress.
 const POLL: Duration = Duration::from_millis(500);
@@ -28,20 +28,19 @@ const LAST_UPLOAD_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Keep a copy of the key outside of the cluster: a restore needs the URL, the key, and nothing else.
+Keyspaces with the same URL and key share the other options.
 
 Examples:
   quorate backup enable s3://bucket/prod --encryption-key /etc/quorate/backup.key
   quorate backup enable 's3://bucket?endpoint=https://s3.example.com' --credentials /etc/quorate/s3
-  quorate backup enable file:///mnt/shared/quorate   a directory that all nodes share
-  quorate backup enable --retention 30d              change the present target
-  quorate backup enable s3://eu-bucket --only bank   give a keyspace its own target
-  quorate backup enable --only bank                  let it use the target of the cluster again")]
+  quorate backup enable file:///mnt/shared/quorate       a directory that all nodes share
+  quorate backup enable --retention 30d                  change the present target
+  quorate backup enable s3://eu-bucket --keyspace bank   give a keyspace its own target
+  quorate backup enable --keyspace bank                  let it use that of the cluster again")]
 pub(crate) struct EnableArgs {
-    /// s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY [default: the present one]
+    /// s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or a directory that all nodes share [default: the present one]
+    #[arg(value_parser = parse_url)]
     url: Option<String>,
-    /// Only this keyspace. Keyspaces with the same URL and key share the other options
-    #[arg(long, value_name = "KEYSPACE")]
-    only: Option<String>,
     /// The time between two uploads of a keyspace that has writes, and so about the most that can be lost [default: the present one, or 3s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     interval: Option<Duration>,
@@ -50,15 +49,17 @@ pub(crate) struct EnableArgs {
     retention: Option<Duration>,
     /// How much compacted history a keyspace keeps while the object store is down. Beyond it, the backup has a gap [default: the present one, or 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    wait_bytes: Option<u64>,
+    max_backlog: Option<u64>,
     #[command(flatten)]
     secrets: SecretArgs,
     /// Also back up the keyspaces whose rules keep them in certain places, although the object store may be elsewhere. =false ends that
-    #[arg(long, value_name = "BOOL", conflicts_with = "only", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_constrained: Option<bool>,
     /// Return before the first upload is complete
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 fn parse_duration(text: &str) -> std::result::Result<Duration, &'static str> {
@@ -68,30 +69,65 @@ fn parse_duration(text: &str) -> std::result::Result<Duration, &'static str> {
 }
 
 impl EnableArgs {
-    pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(super) async fn run(
+        self,
+        Cluster { client, style }: &Cluster,
+        only: Option<String>,
+    ) -> Result<()> {
+        if only.is_some() && self.allow_constrained.is_some() {
+            return Err(Exit::bad_args(
+                "--allow-constrained concerns the cluster, so omit --keyspace",
+            ));
+        }
+        self.confirm_retention(client, only.as_deref()).await?;
         // In the request, 0 keeps the present value.
         let encode = |given: Option<u64>| given.map_or(0, |number| number.max(1));
         let request = pb::BackupConfigureRequest {
             action: Action::Enable.into(),
-            keyspace: self.only.clone(),
+            keyspace: only.clone(),
             location: Some(self.secrets.location(self.url.as_deref().unwrap_or_default())),
             policy: Some(pb::BackupPolicy {
                 interval_ms: encode(
                     self.interval.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
                 ),
                 retention_s: encode(self.retention.map(|time| time.as_secs())),
-                wait_bytes: encode(self.wait_bytes),
+                wait_bytes: encode(self.max_backlog),
                 allows_constrained: self.allow_constrained,
             }),
         };
         let mut targets =
             waiting("testing the object store", client.backup_configure(&request)).await?;
-        targets.retain(|target| target.is_of_cluster || self.only.is_some());
-        print(&covered(client, self.only.as_deref(), &targets, self.no_wait).await?, *style)
+        targets.retain(|target| target.is_of_cluster || only.is_some());
+        print(&covered(client, only.as_deref(), &targets, self.no_wait).await?, *style)
+    }
+
+    /// Asks before a shorter retention of an existing target, because the nodes then delete its older objects.
+    async fn confirm_retention(&self, client: &Client, only: Option<&str>) -> Result<()> {
+        let Some(new) = self.retention.filter(|_| !self.confirmation.is_given()) else {
+            return Ok(());
+        };
+        let place =
+            |url: &str| url.split('?').next().unwrap_or(url).trim_end_matches('/').to_owned();
+        for target in client.backup_targets(only.filter(|_| self.url.is_none())).await? {
+            let url = target.location.unwrap_or_default().url;
+            let is_changed = match &self.url {
+                Some(given) => place(given) == place(&url),
+                None => target.is_of_cluster || only.is_some(),
+            };
+            let old = Duration::from_secs(target.policy.unwrap_or_default().retention_s);
+            if is_changed && new < old {
+                return self.confirmation.ask(&format!(
+                    "The retention of {url} is {}. The nodes will delete the moments that are older than {}",
+                    exact_duration(old),
+                    exact_duration(new)
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
-pub(super) async fn restart(
+pub(super) async fn upload_full(
     Cluster { client, style }: &Cluster,
     only: Option<String>,
     no_wait: bool,
@@ -110,6 +146,9 @@ pub(super) async fn disable(
     only: Option<String>,
     url: Option<String>,
 ) -> Result<()> {
+    if only.is_some() && url.is_some() {
+        return Err(Exit::bad_args("--url concerns deleted keyspaces, so omit --keyspace"));
+    }
     let request = pb::BackupConfigureRequest {
         action: Action::Disable.into(),
         keyspace: only.clone(),
@@ -132,11 +171,12 @@ pub(super) async fn disable(
     )
 }
 
-pub(super) async fn status(Cluster { client, style }: &Cluster) -> Result<()> {
-    print(&backup::status(&client.backup_targets(None).await?, &client.keyspaces().await?), *style)
+pub(super) async fn status(Cluster { client, style }: &Cluster, only: Option<&str>) -> Result<()> {
+    let targets = client.backup_targets(only).await?;
+    print(&backup::status(&targets, &keyspaces(client, only).await?), *style)
 }
 
-async fn keyspaces(client: &Client, only: Option<&str>) -> Result<Vec<pb::Keyspace>> {
+pub(super) async fn keyspaces(client: &Client, only: Option<&str>) -> Result<Vec<pb::Keyspace>> {
     Ok(match only {
         Some(name) => vec![client.keyspace(name).await?],
         None => client.keyspaces().await?,
@@ -173,7 +213,7 @@ async fn covered(
             .is_some_and(|backup| backup.coverage() == BackupCoverage::BackupConstrained)
         {
             eprintln!(
-                "Warning: {name} is not backed up, because it has constraints. Run `quorate backup enable URL --only {name}`, or `quorate backup \
+                "Warning: {name} is not backed up, because it has constraints. Run `quorate backup enable URL --keyspace {name}`, or `quorate backup \
                  enable --allow-constrained`"
             );
         }
@@ -244,7 +284,7 @@ pub(in crate::commands) async fn wait_for_upload(client: &Client, name: &str) {
         }
         if began.elapsed() >= LAST_UPLOAD_MAX {
             eprintln!(
-                "Warning: the backup of {name} lacks its last writes. `quorate backup list {name}` shows what remains"
+                "Warning: the backup of {name} lacks its last writes. `quorate backup list --keyspace {name}` shows what remains"
             );
             return;
         }

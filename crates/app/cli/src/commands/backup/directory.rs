@@ -14,6 +14,8 @@ use client::{Client, Code};
 use keyspace::guards::Guards;
 use proto::quoratepb::{self as pb, backup_event::Kind};
 
+#[cfg(test)]
+pub(super) use self::manifest::FILE as MANIFEST_FILE;
 use self::manifest::{Content, Entry, Manifest, snapshot_file};
 use crate::commands::Cluster;
 use crate::commands::keyspace::for_each;
@@ -30,13 +32,17 @@ const SNAPSHOTS_AT_ONCE: usize = 4;
 /// How often both commands try each keyspace. A snapshot fails if its replica moves meanwhile, and an import if its node fails.
 const ATTEMPTS: u32 = 3;
 
-pub(super) async fn run(Cluster { client, style }: &Cluster, dir: &Path) -> Result<()> {
+pub(super) async fn run(
+    Cluster { client, style }: &Cluster,
+    dir: &Path,
+    only: Option<&str>,
+) -> Result<()> {
     let failed = |error: std::io::Error| Exit::io(format!("{}: {error}", dir.display()));
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
     if std::fs::read_dir(dir).map_err(failed)?.next().is_some() {
         return Err(Exit::bad_args(format!("{} is not empty", dir.display())));
     }
-    let listed = client.keyspaces().await?.into_iter();
+    let listed = super::configure::keyspaces(client, only).await?.into_iter();
     let listed: std::collections::BTreeMap<_, _> = listed.map(|k| (k.name.clone(), k)).collect();
     let save = |name: String| {
         let client = client.clone();
@@ -125,6 +131,11 @@ pub(super) fn inspect(dir: &Path, only: Option<&str>, verifies: bool, style: Sty
     report.check("the backup cannot restore", "Save a new one")
 }
 
+/// Whether a directory has a complete backup of this kind.
+pub(super) fn has_manifest(dir: &Path) -> bool {
+    dir.join(manifest::FILE).exists()
+}
+
 /// All keyspaces of a backup, or only one.
 fn entries(dir: &Path, only: Option<&str>) -> Result<Vec<Entry>> {
     let all = Manifest::read(dir)?.keyspaces;
@@ -182,7 +193,7 @@ pub(crate) fn keyspace_of(file: &Path) -> Option<String> {
 /// # Errors
 /// If its directory has a corrupt manifest.
 pub(crate) fn guards_of(file: &Path) -> Result<Guards> {
-    let Some(dir) = file.parent().filter(|dir| dir.join(manifest::FILE).exists()) else {
+    let Some(dir) = file.parent().filter(|dir| has_manifest(dir)) else {
         return Ok(Guards::default());
     };
     let entry = Manifest::read(dir)?

@@ -1,17 +1,18 @@
-//! `backup list`, `verify`, `forget` and `export`. With a URL, this process runs the code that a node runs otherwise.
+//! `backup list`, `verify`, `delete` and `export`. With a URL, this process runs the code that a node runs otherwise.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use admin::archives::{self, Candidate, Events, Inspection, OpenArchive, Store};
 use backup::ArchiveId;
 use backup_store::RealStores;
 use client::Client;
+use proto::quoratepb as pb;
 
 use super::options::{MomentArgs, Source, SourceArgs};
 use super::{directory, receive};
 use crate::commands::Cluster;
-use crate::commands::keyspace::is_confirmed;
+use crate::commands::confirm::Confirmation;
 use crate::exit::{Exit, Result};
 use crate::print::backup::{Report, exported};
 use crate::print::print;
@@ -19,8 +20,6 @@ use crate::print::print;
 /// The arguments of `list` and `verify`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// The name of a keyspace, which may be deleted [default: all]
-    name: Option<String>,
     #[command(flatten)]
     source: SourceArgs,
 }
@@ -29,12 +28,18 @@ impl InspectArgs {
     pub(super) async fn run(
         self,
         Cluster { client, style }: &Cluster,
+        name: Option<&str>,
         inspection: Inspection,
     ) -> Result<()> {
-        let name = self.name.as_deref();
         let verifies = inspection == Inspection::Verify;
         let report = match self.source.source()? {
             Source::Directory(dir) => return directory::inspect(dir, name, verifies, *style),
+            Source::File(file) => {
+                return Err(Exit::bad_args(format!(
+                    "this is a single snapshot: use `quorate snapshot status {}`",
+                    file.display()
+                )));
+            }
             Source::Targets if verifies => {
                 // The store must have all that the cluster has reported before the verification.
                 let running = match name {
@@ -56,7 +61,7 @@ impl InspectArgs {
         };
         if verifies {
             print(&report.verified(), *style)?;
-            report.check("could not verify", "If objects are missing or corrupt, `quorate backup restart --only NAME` begins an intact chain")
+            report.check("could not verify", "If objects are missing or corrupt, `quorate backup full --keyspace NAME` begins an intact chain")
         } else {
             print(&report.chains(), *style)?;
             report.check("could not list all of", "The lines above say why")
@@ -64,34 +69,27 @@ impl InspectArgs {
     }
 }
 
-/// Erase all continuous backups of a keyspace now, instead of after the retention time
+/// Delete all continuous backups of a keyspace now, instead of after the retention time
 ///
-/// Delete the keyspace first, or disable its backup. This also erases the backups of earlier keyspaces with the name. With --from, the
+/// Delete the keyspace first, or disable its backup. This also deletes the backups of earlier keyspaces with the name. With --from, the
 /// command needs no cluster.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct ForgetArgs {
+pub(crate) struct DeleteArgs {
     /// The name of the keyspace
     name: String,
     #[command(flatten)]
     source: SourceArgs,
-    /// Do not ask. Without a terminal, this option is required
-    #[arg(long)]
-    yes: bool,
-    /// Erase a keyspace that the archive shows as backed up, because its cluster is gone or has left the URL
+    #[command(flatten)]
+    confirmation: Confirmation,
+    /// Delete a keyspace that the archive shows as backed up, because its cluster is gone or has left the URL
     #[arg(long, requires = "from")]
     force: bool,
 }
 
-impl ForgetArgs {
+impl DeleteArgs {
     pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let name = self.name.as_str();
-        if !self.yes
-            && !is_confirmed(&format!(
-                "Erase all backups of keyspace {name}? This cannot be undone"
-            ))?
-        {
-            return Err(Exit::failed("nothing was erased"));
-        }
+        self.confirmation.ask(&format!("This deletes all backups of keyspace {name}"))?;
         let report = if matches!(self.source.source()?, Source::Targets) {
             receive(client.backup_forget(name).await?).await?
         } else {
@@ -104,7 +102,7 @@ impl ForgetArgs {
             inspect_here(Inspection::Forget, vec![open.candidate()], Some(name)).await?
         };
         print(&report.forgotten(), *style)?;
-        report.check("could not erase", "Remove the cause, and retry this command")
+        report.check("could not delete", "Remove the cause, and retry this command")
     }
 }
 
@@ -115,7 +113,7 @@ impl ForgetArgs {
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Example:
-  quorate backup export shop shop.db --time 14:02 --from s3://bucket/prod
+  quorate backup export shop shop.db --at 14:02 --from s3://bucket/prod
   etcdutl snapshot restore shop.db --data-dir shop.etcd")]
 pub(crate) struct ExportArgs {
     /// The name of the keyspace
@@ -130,39 +128,50 @@ pub(crate) struct ExportArgs {
 
 impl ExportArgs {
     pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        let candidates = if self.source.from.is_some() {
-            archives_at(&self.source).await?
-        } else {
-            self.targets(client).await?
-        };
-        let open = OpenArchive::choose(candidates, Some(&self.name)).await?;
         let selection = self.moment.selection(Some(self.name));
-        let mut report = Report::default();
-        let export =
-            async |events| archives::export(&open, &selection, self.file.clone(), events).await;
-        let state = Events::during(export, async |event| report.add(event)).await?;
+        let state = export(client, &self.source, &selection, &self.file).await?;
         print(&exported(&state, &self.file), *style)
     }
+}
 
-    async fn targets(&self, client: &Client) -> Result<Vec<Candidate>> {
-        let stores = Arc::new(RealStores::new());
-        let mut candidates = Vec::new();
-        for target in client.backup_targets(Some(&self.name)).await? {
-            let location = self.source.secrets.apply(target.location.unwrap_or_default());
-            candidates.push(Candidate {
-                store: Store::open(stores.clone(), location).await?,
-                id: ArchiveId(target.archive),
-            });
-        }
-        Ok(candidates)
+/// Writes a state of a continuous backup as a snapshot.
+pub(super) async fn export(
+    client: &Client,
+    source: &SourceArgs,
+    selection: &pb::BackupSelection,
+    file: &Path,
+) -> Result<pb::BackupRestored> {
+    let name = selection.keyspace();
+    let candidates = if source.from.is_some() {
+        archives_at(source).await?
+    } else {
+        targets_of(client, source, name).await?
+    };
+    let open = OpenArchive::choose(candidates, Some(name)).await?;
+    let mut report = Report::default();
+    let export = async |events| archives::export(&open, selection, file.to_owned(), events).await;
+    Ok(Events::during(export, async |event| report.add(event)).await?)
+}
+
+/// The archives of this cluster that may have a keyspace.
+async fn targets_of(client: &Client, source: &SourceArgs, name: &str) -> Result<Vec<Candidate>> {
+    let stores = Arc::new(RealStores::new());
+    let mut candidates = Vec::new();
+    for target in client.backup_targets(Some(name)).await? {
+        let location = source.secrets.apply(target.location.unwrap_or_default());
+        candidates.push(Candidate {
+            store: Store::open(stores.clone(), location).await?,
+            id: ArchiveId(target.archive),
+        });
     }
+    Ok(candidates)
 }
 
 /// The archives at the URL of `--from`.
 async fn archives_at(args: &SourceArgs) -> Result<Vec<Candidate>> {
     let Source::Store(location) = args.source()? else {
         return Err(Exit::bad_args(
-            "this command needs a URL. A directory of `quorate backup save` has each keyspace as the snapshot NAME.db",
+            "this command needs a continuous backup. A directory of `quorate backup save` has each keyspace as the snapshot NAME.db",
         ));
     };
     Ok(Candidate::all_in(&Store::open(Arc::new(RealStores::new()), location).await?, args.archive)

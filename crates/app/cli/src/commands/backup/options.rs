@@ -1,10 +1,11 @@
 //! The options that several commands share: where a backup is, and which of its states they mean.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use backup::{ArchiveId, ChainId};
 use proto::quoratepb::{self as pb, backup_selection::Moment};
 
+use super::directory;
 use crate::commands::time::parse_time;
 use crate::exit::{Exit, Result};
 
@@ -40,48 +41,97 @@ impl SecretArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct SourceArgs {
-    /// The URL of a continuous backup, or the directory of `quorate backup save` [default: the targets of the cluster]
-    #[arg(long, value_name = "URL|DIR")]
+    /// A continuous backup, the directory of `quorate backup save`, or a snapshot of a keyspace or of any etcd [default: the targets of the
+    /// cluster]
+    #[arg(long, value_name = "URL|PATH")]
     pub(super) from: Option<String>,
     /// The archive to use, if several clusters or keys have used the URL: see `quorate backup list --from URL`
-    #[arg(long, value_name = "ID", requires = "from")]
+    #[arg(long, value_name = "ID", requires = "from", hide_short_help = true)]
     pub(super) archive: Option<ArchiveId>,
     #[command(flatten)]
     pub(super) secrets: SecretArgs,
 }
 
-/// Where a backup is.
+/// Where a backup is, and which format it has.
+#[derive(Debug, PartialEq)]
 pub(super) enum Source<'a> {
+    /// The continuous backups of this cluster.
     Targets,
+    /// Another continuous backup.
     Store(pb::BackupLocation),
+    /// The result of `quorate backup save`, which may be incomplete or missing.
     Directory(&'a Path),
+    /// A snapshot in etcd's format.
+    File(&'a Path),
 }
 
 impl SourceArgs {
+    /// Detects the format. A path and its `file://` URL are the same backup.
     pub(super) fn source(&self) -> Result<Source<'_>> {
-        match &self.from {
-            Some(url) if url.contains("://") => Ok(Source::Store(self.secrets.location(url))),
-            _ if self.archive.is_some() || self.secrets != SecretArgs::default() => {
-                Err(Exit::bad_args(
-                    "--archive, --encryption-key and --credentials need --from with a URL, such as s3://BUCKET or file:///DIR",
-                ))
+        let source = match self.from.as_deref().map(|text| (text, local_path(text))) {
+            None => Source::Targets,
+            Some((_, Some(path))) if path.is_file() => Source::File(path),
+            Some((_, Some(path))) if directory::has_manifest(path) => Source::Directory(path),
+            // The directory of a URL may exist only on the nodes.
+            Some((text, Some(path))) if !text.contains("://") && !has_archives(path) => {
+                std::fs::metadata(path)
+                    .map_err(|error| Exit::failed(format!("{text}: {error}")))?;
+                Source::Directory(path)
             }
-            Some(dir) => Ok(Source::Directory(Path::new(dir))),
-            None => Ok(Source::Targets),
+            Some((text, _)) => {
+                Source::Store(self.secrets.location(&parse_url(text).map_err(Exit::io)?))
+            }
+        };
+        let has_store_options = self.archive.is_some() || self.secrets != SecretArgs::default();
+        if has_store_options && !matches!(source, Source::Store(_)) {
+            return Err(Exit::bad_args(
+                "--archive, --encryption-key and --credentials need --from with a continuous backup",
+            ));
         }
+        Ok(source)
     }
+}
+
+/// The path that a text names, also as a `file://` URL. `None` for other URLs.
+fn local_path(text: &str) -> Option<&Path> {
+    match text.split_once("://") {
+        None => Some(Path::new(text)),
+        Some(("file", path)) if path.starts_with('/') => Some(Path::new(path)),
+        Some(_) => None,
+    }
+}
+
+/// A continuous backup has a subdirectory for each archive, while a single backup has only files.
+fn has_archives(dir: &Path) -> bool {
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| entry.path().is_dir() && entry.file_name() != "lost+found")
+}
+
+/// Parses the URL of an object store. A path becomes a `file://` URL.
+pub(super) fn parse_url(text: &str) -> std::io::Result<String> {
+    if text.contains("://") {
+        Ok(text.to_owned())
+    } else {
+        Ok(format!("file://{}", absolute(text)?))
+    }
+}
+
+/// Parses a directory on this machine, which may be a `file://` URL.
+pub(super) fn parse_directory(text: &str) -> std::result::Result<PathBuf, &'static str> {
+    let path = local_path(text).map(Path::to_owned);
+    path.ok_or("expected a directory. For an object store, use `quorate backup enable`")
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 pub(super) struct MomentArgs {
     /// The state at this revision [default: the newest state]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
-    revision: Option<i64>,
+    rev: Option<i64>,
     /// The state at this time: 14:02, '2026-12-31 14:02:30', 2026-12-31T13:02:30Z, or a duration before now such as 10m
-    #[arg(long, value_parser = parse_time, conflicts_with = "revision")]
-    pub(super) time: Option<u64>,
+    #[arg(long, value_name = "WHEN", value_parser = parse_time, conflicts_with = "rev")]
+    pub(super) at: Option<u64>,
     /// The chain from `quorate backup list` [default: the latest one that has the moment]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", hide_short_help = true)]
     chain: Option<ChainId>,
 }
 
@@ -91,8 +141,44 @@ impl MomentArgs {
         pb::BackupSelection {
             keyspace,
             chain: self.chain.map(|id| id.to_string()),
-            moment: self.revision.map(Moment::Revision).or(self.time.map(Moment::TimeMs)),
+            moment: self.rev.map(Moment::Revision).or(self.at.map(Moment::TimeMs)),
             ..Default::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_and_its_url_have_the_same_format() {
+        let root = tempfile::tempdir().unwrap();
+        for dir in ["saved", "store/archive", "interrupted/lost+found"] {
+            std::fs::create_dir_all(root.path().join(dir)).unwrap();
+        }
+        for file in ["one.db", &format!("saved/{}", directory::MANIFEST_FILE)] {
+            std::fs::write(root.path().join(file), "").unwrap();
+        }
+        let args = |from: String| SourceArgs {
+            from: Some(from),
+            archive: None,
+            secrets: SecretArgs::default(),
+        };
+        let path = |name: &str| root.path().join(name);
+        let url = |name: &str| format!("file://{}", path(name).display());
+        let store = |name: &str| Source::Store(SecretArgs::default().location(&url(name)));
+        for (name, expected) in [
+            ("one.db", Source::File(&path("one.db"))),
+            ("saved", Source::Directory(&path("saved"))),
+            ("store", store("store")),
+        ] {
+            assert_eq!(args(path(name).display().to_string()).source().unwrap(), expected);
+            assert_eq!(args(url(name)).source().unwrap(), expected);
+        }
+        let interrupted = args(path("interrupted").display().to_string());
+        assert_eq!(interrupted.source().unwrap(), Source::Directory(&path("interrupted")));
+        assert!(args(path("missing").display().to_string()).source().is_err());
+        assert_eq!(args(url("missing")).source().unwrap(), store("missing"));
     }
 }

@@ -8,7 +8,9 @@ use proto::quoratepb::{self as pb, backup_event::Kind};
 use super::directory::restore::DirectoryRestore;
 use super::options::{MomentArgs, Source, SourceArgs};
 use super::receive;
-use crate::commands::keyspace::parse_boundary;
+use crate::commands::confirm::Confirmation;
+use crate::commands::keyspace::{CreateArgs, DesignArgs, parse_boundary, restore_file};
+use crate::commands::lost_ranges::LostRanges;
 use crate::commands::time::format_time;
 use crate::commands::{Cluster, forks};
 use crate::exit::{Exit, Result};
@@ -17,22 +19,34 @@ use crate::print::print;
 
 /// Restore a keyspace, some of its keys, or a whole cluster
 ///
-/// A keyspace returns with its keys, leases, users, settings, boundaries and rules. You can retry the command after any failure: it waits
+/// The command detects the format of --from. A keyspace returns with its keys, leases, users, settings, boundaries and rules. You can retry the command after any failure: it waits
 /// for the jobs that it has begun, and keeps the keyspaces that it has restored.
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "\
+#[command(
+    after_help = "\
+Examples:
+  quorate backup restore shop --at 14:02 --as shop-old    beside the running keyspace
+  quorate backup restore shop --from etcd.db              from a snapshot of any etcd
+  quorate backup restore --all --from s3://bucket/prod    a lost cluster, on new nodes",
+    after_long_help = "\
 Examples:
   An earlier state, beside the running keyspace:
-  quorate backup restore shop --time 14:02 --as shop-old
+  quorate backup restore shop --at 14:02 --as shop-old
 
   Two keyspaces at one moment:
-  quorate backup restore orders payments --time 10m --as orders-old,payments-old
+  quorate backup restore orders payments --at 10m --as orders-old,payments-old
 
   Some old keys, into the running keyspace:
-  quorate backup restore shop --time 14:02 --prefix /orders/
+  quorate backup restore shop --at 14:02 --prefix /orders/
 
   A deleted keyspace:
   quorate backup restore shop --reuse-name
+
+  A snapshot of any etcd, as a new keyspace:
+  quorate backup restore shop --from etcd.db --quota 8GiB
+
+  The ranges of a split keyspace that have lost all replicas:
+  quorate backup restore shop --lost-ranges
 
   A lost cluster, after you have started new nodes:
   quorate backup restore --all --from s3://bucket/prod --encryption-key /etc/quorate/backup.key
@@ -43,19 +57,20 @@ Examples:
   quorate start --data-dir new.data
   quorate backup restore --all --from backup --configure-default
 
-For a directory, the command needs about twice the size of the largest file in TMPDIR.")]
+For a directory or a snapshot, the command needs about twice the size of the largest file in TMPDIR."
+)]
 pub(crate) struct RestoreArgs {
-    /// The name that the keyspace has in the backup
+    /// The name that the keyspace has in the backup. For a snapshot, the name of the new keyspace
     #[arg(required_unless_present = "all")]
     pub(super) name: Option<String>,
-    /// Further keyspaces, which are restored to the same --time. With commit-wait, their states fit together
+    /// Further keyspaces, which are restored to the same --at. With commit-wait, their states fit together
     #[arg(value_name = "NAME")]
     others: Vec<String>,
     /// Restore all keyspaces. The command continues after an error, and succeeds only if the cluster has each of them in the end
-    #[arg(long, requires = "from", conflicts_with_all = ["name", "new_name", "revision", "chain"])]
+    #[arg(long, requires = "from", conflicts_with_all = ["name", "new_name", "rev", "chain"])]
     all: bool,
     /// With --all: restore the last state of each keyspace, even if those with commit-wait then do not fit together
-    #[arg(long, conflicts_with_all = ["name", "time"])]
+    #[arg(long, conflicts_with_all = ["name", "at"], hide_short_help = true)]
     newest: bool,
     /// With --all: keyspaces that the cluster need not have
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "name")]
@@ -75,7 +90,7 @@ pub(crate) struct RestoreArgs {
     )]
     prefix: Option<Bytes>,
     /// With --prefix: also delete the keys that did not exist then
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     delete_newer: bool,
     /// Raise the revision by this number and compact the history. Running watches then end, and their clients list again. With 0, revisions
     /// are used again, and such watches can miss writes [default: the clock gives a revision above those of all earlier restores]
@@ -100,17 +115,42 @@ pub(crate) struct RestoreArgs {
     replace: bool,
     /// For a directory: give the existing keyspace default the settings, rules and boundaries that it has in the backup. With rules or
     /// boundaries, it no longer gets a replica on each member
-    #[arg(long, conflicts_with = "name")]
+    #[arg(long, conflicts_with = "name", hide_short_help = true)]
     pub(super) configure_default: bool,
+    /// Only replace the data ranges that have no replica left, and keep the other keys. Keys with a lease are left out
+    #[arg(
+        long,
+        conflicts_with_all = ["all", "others", "new_name", "prefix", "bump_revision", "drop_constraints", "reuse_name", "anonymous", "replace"]
+    )]
+    lost_ranges: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    snapshot: SnapshotArgs,
+}
+
+/// A snapshot has only the keys, leases and users of a keyspace, so these options say the rest.
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Options for a snapshot", mut_args = hide_if_for_snapshots)]
+struct SnapshotArgs {
+    /// Accept a file without a checksum, such as member/snap/db in a data directory of etcd
+    #[arg(long)]
+    skip_hash_check: bool,
+    #[command(flatten)]
+    design: DesignArgs,
+}
+
+fn hide_if_for_snapshots(arg: clap::Arg) -> clap::Arg {
+    if arg.get_help_heading().is_some() { arg.hide_short_help(true) } else { arg }
 }
 
 impl RestoreArgs {
     pub(super) async fn run(&self, cluster: &Cluster) -> Result<()> {
-        if let Some(time_ms) = self.moment.time
+        if let Some(time_ms) = self.moment.at
             && (self.all || !self.others.is_empty())
         {
             // A relative time, such as a duration before now, would select another moment in a retry.
-            eprintln!("If you retry this command, use --time {}", format_time(time_ms));
+            eprintln!("If you retry this command, use --at {}", format_time(time_ms));
         }
         if self.others.is_empty() {
             return self.run_one(cluster).await;
@@ -148,6 +188,7 @@ impl RestoreArgs {
             match self.source.source()? {
                 Source::Targets => drop(receive(client.backup_list(name).await?).await?),
                 Source::Directory(dir) => drop(super::snapshot_of(dir, name.unwrap_or_default())?),
+                Source::File(_) => return Err(Exit::bad_args("a snapshot has only one keyspace")),
                 // Only the nodes may be able to read this store.
                 Source::Store(_) => {}
             }
@@ -157,8 +198,10 @@ impl RestoreArgs {
 
     /// Divides a command with several names into one command for each.
     fn for_each_name(&self) -> Result<Vec<Self>> {
-        if self.moment.time.is_none() && !matches!(self.source.source()?, Source::Directory(_)) {
-            return Err(Exit::bad_args("several keyspaces need one --time"));
+        if self.moment.at.is_none()
+            && matches!(self.source.source()?, Source::Targets | Source::Store(_))
+        {
+            return Err(Exit::bad_args("several keyspaces need one --at"));
         }
         let mut new_names = self.new_name.iter().flat_map(|list| list.split(','));
         if self.new_name.is_some() && new_names.clone().count() != 1 + self.others.len() {
@@ -182,13 +225,22 @@ impl RestoreArgs {
         }
         let mut selection = self.moment.selection(self.name.clone());
         selection.archive = self.source.archive.map(|id| id.0);
-        match self.source.source()? {
-            Source::Directory(dir) => return self.restore_directory(cluster, dir).await,
+        let source = self.source.source()?;
+        self.check_format(&source)?;
+        match source {
+            _ if self.lost_ranges => {
+                return self.restore_ranges(cluster, &source, &selection).await;
+            }
+            Source::File(file) => return self.restore_snapshot(cluster, file).await,
+            Source::Directory(dir) => {
+                return DirectoryRestore { dir, args: self }.run(cluster).await;
+            }
             Source::Store(location) => selection.location = Some(location),
             Source::Targets => {}
         }
-        if self.configure_default {
-            return Err(Exit::bad_args("only a directory needs --configure-default"));
+        if self.replace {
+            self.confirmation
+                .ask("This discards all keys and users that the keyspace default has now")?;
         }
         let Some(prefix) = self.prefix.clone() else {
             return self.create(cluster, selection).await;
@@ -196,7 +248,7 @@ impl RestoreArgs {
         // The newest state would only undo the writes of the last seconds.
         if self.moment == MomentArgs::default() && selection.location.is_none() {
             return Err(Exit::bad_args(
-                "--prefix needs a moment before the mistake: add --time or --revision",
+                "--prefix needs a moment before the mistake: add --at or --rev",
             ));
         }
         let request = pb::BackupWriteBackRequest {
@@ -210,13 +262,57 @@ impl RestoreArgs {
         )
     }
 
-    async fn restore_directory(&self, cluster: &Cluster, dir: &Path) -> Result<()> {
-        if self.moment != MomentArgs::default() || self.prefix.is_some() || self.replace {
-            return Err(Exit::bad_args(
-                "--revision, --time, --chain, --prefix and --replace need the URL of a continuous backup",
-            ));
-        }
-        DirectoryRestore { dir, args: self }.run(cluster).await
+    /// Refuses the first option that has no meaning for the format of the backup.
+    fn check_format(&self, source: &Source<'_>) -> Result<()> {
+        let is_file = matches!(source, Source::File(_));
+        let is_directory = matches!(source, Source::Directory(_));
+        let has_history = self.moment != MomentArgs::default() || self.prefix.is_some();
+        let has_design = self.snapshot.skip_hash_check || self.snapshot.design.is_given();
+        let problem = if (has_history || self.replace) && (is_file || is_directory) {
+            "--rev, --at, --chain, --prefix and --replace need a continuous backup"
+        } else if self.configure_default && !is_directory {
+            "only a directory needs --configure-default"
+        } else if has_design && (!is_file || self.lost_ranges) {
+            "only a new keyspace from a snapshot takes settings. A backup has its own: change them afterwards with `quorate keyspace update`"
+        } else if is_file && self.all {
+            "a snapshot has only one keyspace: give it a name instead of --all"
+        } else if is_file && (self.drop_constraints || self.accept_privileges.is_some()) {
+            "a snapshot has no settings, so omit --drop-constraints and --accept-privileges"
+        } else {
+            return Ok(());
+        };
+        Err(Exit::bad_args(problem))
+    }
+
+    async fn restore_snapshot(&self, cluster: &Cluster, file: &Path) -> Result<()> {
+        let args = CreateArgs {
+            design: self.snapshot.design.clone(),
+            anonymous: self.anonymous,
+            reuse_name: self.reuse_name,
+            bump_revision: self.bump_revision,
+        };
+        restore_file(cluster, self.target(), args, file, self.snapshot.skip_hash_check).await
+    }
+
+    async fn restore_ranges(
+        &self,
+        cluster: &Cluster,
+        source: &Source<'_>,
+        selection: &pb::BackupSelection,
+    ) -> Result<()> {
+        let name = self.target();
+        let lost = LostRanges::find(cluster, name).await?;
+        let scratch = tempfile::tempdir().map_err(Exit::io)?;
+        let file = match source {
+            Source::File(file) => file.to_path_buf(),
+            Source::Directory(dir) => super::snapshot_of(dir, name)?,
+            Source::Targets | Source::Store(_) => {
+                let file = scratch.path().join("export.db");
+                super::inspect::export(&cluster.client, &self.source, selection, &file).await?;
+                file
+            }
+        };
+        lost.restore(&file, self.confirmation).await
     }
 
     async fn create(

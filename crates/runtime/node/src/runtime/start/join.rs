@@ -99,7 +99,7 @@ fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartErro
     let name = &config.name;
     StartError::Join(format!(
         "member {id:x} ({name}) {what}, according to {witness}, but its data directory is empty. Its votes and \
-         acknowledged writes are lost, so it cannot continue. Run `quorate repair`; or remove it (`quorate member remove \
+         acknowledged writes are lost, so it cannot continue. Run `quorate node repair`; or remove it (`quorate member remove \
          {id:x}`), add it (`quorate member add {name} --peer-urls=...`), and start it with \
          --initial-cluster-state existing"
     ))

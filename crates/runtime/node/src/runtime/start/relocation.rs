@@ -167,7 +167,9 @@ pub(super) fn at_start(
 ) -> Result<Relocation, StartError> {
     let relocation = read(data)?;
     if relocation.copy.is_some_and(|cluster_id| cluster_id != identity.cluster_id) {
-        return Err(StartError::Config("`quorate relocate` was interrupted: retry it".to_owned()));
+        return Err(StartError::Config(
+            "`quorate node relocate` was interrupted: retry it".to_owned(),
+        ));
     }
     Ok(Relocation { nonce: super::bootstrap::random()?, ..relocation })
 }
@@ -182,7 +184,7 @@ fn read(data: &DataDir<RealDisk>) -> Result<Relocation, StartError> {
         bytes.split_last_chunk().filter(|(body, sum)| crc32c::crc32c(body).to_le_bytes() == **sum);
     intact.and_then(|(body, _)| Relocation::decode(body).ok()).ok_or_else(|| {
         StartError::Corrupt(format!(
-            "{} cannot be read: delete it, and retry `quorate relocate`",
+            "{} cannot be read: delete it, and retry `quorate node relocate`",
             path.display()
         ))
     })

@@ -129,7 +129,7 @@ fn run<T>(start: impl FnOnce(&Files, Vec<String>, Sender<String>) -> Result<T>) 
 
     // Locks and counters are first in one data range, then in two. The last boundary divides the queue of the lock.
     for (node, boundary) in ["y", "k", "lock/guarded/4"].into_iter().enumerate() {
-        secure.eventually(&format!("range split {boundary}"))?;
+        secure.eventually(&format!("range split --yes {boundary}"))?;
         secure.cluster.servers[node].kill()?;
         increments.await_late_writes()?;
         secure.cluster.servers[node].restart()?;

@@ -78,7 +78,7 @@ fn copies_and_restores_keep_the_guards_and_end_the_tokens() {
                 refused(new("del other/ --prefix"), "other-lock")?;
             }
 
-            secure.run(&format!("keyspace restore {name}-file @{name}/{name}.db"))?;
+            secure.run(&format!("backup restore {name}-file --from @{name}/{name}.db"))?;
             let new_token = check_guard_without_holder(&tenant(format!("{name}-file")), token)?;
             ensure!(new_token > 1_000_000_000, "later tokens of the original are given out again");
 
@@ -86,8 +86,7 @@ fn copies_and_restores_keep_the_guards_and_end_the_tokens() {
             for server in &secure.cluster.servers {
                 let endpoint = format!("--endpoints={}", server.settings.client_url());
                 original(&format!("put jobs/a new --fencing-token={token} {endpoint}"))?;
-                let line =
-                    format!("backup restore {name} --revision={revision} --prefix=j {endpoint}");
+                let line = format!("backup restore {name} --rev={revision} --prefix=j {endpoint}");
                 refused(secure.run(&line), FENCED)?;
                 ensure!(original("get jobs/a")? == "jobs/a\nnew");
                 secure.prints(&format!("{line} --fencing-token={token}"), "1 written")?;
@@ -196,7 +195,7 @@ fn a_standby_has_the_guards_and_only_a_forced_promotion_ends_the_tokens() -> Res
         let source = Side::quorate(1, None)?;
         source.administer("keyspace create prod")?;
         Migration { source, target: Side::quorate(1, None)? }.test(|migration| {
-            migration.follow("--from-keyspace=prod")?;
+            migration.follow("--source-keyspace=prod")?;
             migration.source.run(None, "guard add jobs/ --lock=lock")?;
             let token = hold(&|line| migration.source.run(None, line))?;
             let write = format!("put jobs/a {token} --fencing-token={token}");
@@ -210,7 +209,7 @@ fn a_standby_has_the_guards_and_only_a_forced_promotion_ends_the_tokens() -> Res
             migration.wait_for_copy(token + 2)?;
             eventually("the guard", || refused(migration.target.run(None, "guard list"), "jobs/"))?;
             migration.source.kill()?;
-            eventually("the promotion", || migration.promote("--force"))?;
+            eventually("the promotion", || migration.promote("--yes --force"))?;
             check_guard_without_holder(&|line| migration.target.run(None, line), token).map(drop)
         })?;
     }

@@ -144,7 +144,7 @@ fn inject_faults(cluster: &mut Cluster, relay: &Relay, trials: &[Trial]) -> Resu
     relay.set(RelayMode::Lossy);
     // These boundaries separate the keys that one transaction uses.
     for key in ["/account/lock", "/config/b", "/queue/items/"] {
-        administer(cluster, &format!("range split {key}"))?;
+        administer(cluster, &format!("range split --yes {key}"))?;
     }
     all_advance(trials, "splits")?;
     relay.set(RelayMode::Open);

@@ -30,7 +30,7 @@ fn compare(files: &Files, plans: Vec<Plan>, for_clients: usize) -> Result<(Vec<b
     let chains = chains::issue(files, plans)?;
     let flags = "--trusted-ca-file=@trusted.crt --peer-trusted-ca-file=@trusted.crt";
     let etcd = serving(files, &oracle()?, flags)?;
-    let ours = serving(files, &quorate()?, &format!("{flags} --log-repeats-max=0"))?;
+    let ours = serving(files, &quorate()?, &format!("{flags} --limit=log_repeats_max=0"))?;
     let (settings, etcdctl) = (&ours.servers[0].settings, etcd_tool(Version::V37, "etcdctl")?);
     let peer_address = settings.peer_url().replace("https://", "");
     let get = files.flags("get k --cacert=@trusted.crt --dial-timeout=60s --command-timeout=60s");

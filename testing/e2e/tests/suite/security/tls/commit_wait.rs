@@ -178,13 +178,13 @@ fn reads_and_restores_at_one_time_are_a_consistent_cut() -> Result<()> {
         );
     }
     site.eventually(&format!(
-        "backup restore orders payments --as=orders-old,payments-old --time={}",
+        "backup restore orders payments --as=orders-old,payments-old --at={}",
         date(times_ms[6])?
     ))?;
     ensure!(site.count("-old", "")? == [4, 3]);
     ensure!(site.has_option("orders-old")? && site.has_option("payments-old")?);
 
-    let unknown = format!("backup restore orders typo --as=a,b --time={}", date(times_ms[6])?);
+    let unknown = format!("backup restore orders typo --as=a,b --at={}", date(times_ms[6])?);
     refused(site.run(&unknown), "no backup of keyspace typo")?;
     ensure!(site.has_option("a").is_err(), "a restore has begun before the check of all names");
     site.wait_for_backups(now_ms()? + 100)?;
@@ -194,10 +194,10 @@ fn reads_and_restores_at_one_time_are_a_consistent_cut() -> Result<()> {
     drop(site);
     let site = Site::start(BOUND)?;
     let all = format!("backup restore --all --from={url} --except=default");
-    refused(site.run(&format!("{all} --time=1ms")), "not complete up to this time")?;
+    refused(site.run(&format!("{all} --at=1ms")), "not complete up to this time")?;
     let refusal = site.run(&all).err().context("the newest states were restored")?.to_string();
-    let offered_ms = time_after("--time ", &refusal)?;
-    site.run(&format!("{all} --time={}", date(offered_ms)?))?;
+    let offered_ms = time_after("--at ", &refusal)?;
+    site.run(&format!("{all} --at={}", date(offered_ms)?))?;
     let writes = times_ms.partition_point(|&time_ms| time_ms <= offered_ms);
     ensure!(
         site.count("", "")? == [writes.div_ceil(2), writes / 2],
@@ -249,7 +249,7 @@ fn copies_and_directories_keep_the_option_and_a_snapshot_says_what_it_lacks() ->
     refused(site.run("backup restore orders plain --from @saved --as=a,a"), "given twice")?;
     let restored = site.run("backup restore orders plain --from @saved --as=restored,other")?;
     ensure!(restored.contains("other has no commit-wait"), "{restored}");
-    site.run("keyspace restore imported @saved/orders.db")?;
+    site.run("backup restore imported --from @saved/orders.db")?;
     let save = |keyspace| site.run(&format!("--keyspace={keyspace} snapshot save @etcd.db"));
     for keyspace in ["orders", "payments", "restored", "imported"] {
         ensure!(save(keyspace)?.contains("cannot contain the option --commit-wait"), "{keyspace}");

@@ -126,7 +126,7 @@ fn reads_and_watches_find_the_revision_of_a_time() {
         let mut moments = vec![moment()?];
         first.run(ROOT, "put a one")?;
         moments.push(moment()?);
-        first.run("", "range split m --keyspace shop")?;
+        first.run("", "range split --yes m --keyspace shop")?;
         for line in ["put x two", "put a three"] {
             first.run(ROOT, line)?;
             moments.push(moment()?);

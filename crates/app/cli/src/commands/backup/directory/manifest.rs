@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Result};
 
-pub(super) const FILE: &str = "backup.json";
+pub(crate) const FILE: &str = "backup.json";
 
 /// The version of the file. It increases if older versions of Quorate would restore something else.
 const FORMAT: u32 = 1;
@@ -301,8 +301,8 @@ impl Manifest {
         let failed = |why: String| Exit::failed(format!("{}: {why}", path.display()));
         let text = std::fs::read(&path).map_err(|error| {
             failed(format!(
-                "{error}. `quorate backup save` writes this file last. If it was interrupted, `quorate keyspace \
-                 restore` can restore each snapshot that it has saved. A continuous backup needs a URL, such as file:///DIR"
+                "{error}. `quorate backup save` writes this file last. If it was interrupted, `quorate backup \
+                 restore NAME --from FILE` can restore each snapshot that it has saved"
             ))
         })?;
         let manifest: Self = serde_json::from_slice(&text).map_err(|e| failed(e.to_string()))?;

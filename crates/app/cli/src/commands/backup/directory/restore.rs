@@ -298,7 +298,7 @@ fn explain(obstacle: Obstacle, name: &str, keyspace: &pb::Keyspace, saved: i64) 
         }
         Obstacle::Lost => match keyspace.failing_ranges.first() {
             Some(range) => format!(
-                "range {range} has lost all its replicas. To keep the other ranges, run `quorate recover --refill {name} --from BACKUP`"
+                "range {range} has lost all its replicas. To keep the other ranges, run `quorate backup restore {name} --lost-ranges --from BACKUP`"
             ),
             None => format!("all its replicas are lost. {REPLACE}"),
         },
