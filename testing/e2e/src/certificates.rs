@@ -7,6 +7,8 @@ use anyhow::Result;
 use net::tls::{Authority, Identity, Issued, Purpose, Settings};
 use tempfile::TempDir;
 
+use crate::ports;
+
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Certificates of two authorities.
@@ -18,7 +20,7 @@ pub struct Files {
 impl Files {
     /// Creates all certificates.
     ///
-    /// - `server` is the certificate of a server on loopback.
+    /// - `server` is the certificate of a server on any [host](ports::host) on loopback.
     /// - `alice` is a valid client. `bob` is revoked in the file `crl`, `expired` has expired, and another authority has
     ///   issued `untrusted`.
     pub fn new() -> Result<Self> {
@@ -27,7 +29,9 @@ impl Files {
         let (other, _) = Authority::create("ca", DAY)?;
         let files = Self { dir, ca };
         files.write("ca", &issued)?;
-        files.issue("server", &["127.0.0.1", "localhost"])?;
+        let addresses = (1..=ports::HOSTS).map(|number| ports::host(number).to_string());
+        let hosts: Vec<String> = addresses.chain(["localhost".to_owned()]).collect();
+        files.write("server", &files.ca.issue("server", &hosts, Purpose::Member, DAY)?)?;
         files.issue("alice", &["alice.example"])?;
         files.issue("bob", &["bob.example"])?;
         let expired = files.ca.issue("expired", &[], Purpose::Client, Duration::ZERO)?;

@@ -73,9 +73,15 @@ pub fn refused(outcome: Result<String>, reason: &str) -> Result<()> {
 
 /// Starts a node that joins with a new token, and waits until it serves.
 pub fn add_node(cluster: &mut Cluster, name: &str, flags: &[&str]) -> Result<()> {
+    add_node_at(cluster, name, 1, flags)
+}
+
+/// Like [`add_node`], on the [host](crate::ports::host) with this number.
+pub fn add_node_at(cluster: &mut Cluster, name: &str, host: u8, flags: &[&str]) -> Result<()> {
     let token = wait_for("a token", TIMEOUT, || run(&cluster.endpoints(), "node token").ok())?;
-    let settings =
+    let mut settings =
         cluster.joining_node(name, &[&[&*format!("--join-token={token}")], flags].concat())?;
+    settings.use_host(host);
     cluster.join(settings)?.wait_ready()
 }
 

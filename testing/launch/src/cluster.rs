@@ -8,6 +8,16 @@ use anyhow::{Context, Result};
 use crate::ports;
 use crate::server::{Program, Server, Settings};
 
+/// Returns a function for [`Cluster::spawn_with`] that gives each member its own [host](ports::host), from `first` on. All members
+/// can then open the port of a keyspace.
+pub fn own_hosts(first: u8) -> impl FnMut(&mut Settings) {
+    let mut next = first;
+    move |settings| {
+        settings.use_host(next);
+        next += 1;
+    }
+}
+
 /// The members `m1`, `m2`, ... Dropping the cluster kills them and deletes their data.
 #[derive(Debug)]
 pub struct Cluster {

@@ -4,6 +4,8 @@
 //! would then write to the servers of another. Therefore each process reserves a block of ports. It listens on the first
 //! one until it ends, so no other process can reserve the same block. `QUORATE_PORTS` is the first of the 800 ports that
 //! all processes share.
+//!
+//! All nodes of a cluster open the port of a keyspace, so they then need different [hosts](host).
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
@@ -16,6 +18,8 @@ const FIRST: u16 = 12_480;
 /// The number of ports in a block. Ten clusters of three members need 60.
 const BLOCK: u16 = 100;
 const BLOCKS: u16 = 8;
+/// The number of addresses on loopback that servers may use.
+pub const HOSTS: u8 = 8;
 
 #[derive(Debug)]
 struct Block {
@@ -44,7 +48,11 @@ impl Block {
     fn free(&self) -> Result<u16> {
         for _ in 1..BLOCK {
             let port = self.first + 1 + self.next.fetch_add(1, Ordering::Relaxed) % (BLOCK - 1);
-            if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+            let is_used = |number| {
+                let bound = TcpListener::bind((host(number), port));
+                bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+            };
+            if !(1..=HOSTS).any(is_used) {
                 return Ok(port);
             }
         }
@@ -52,8 +60,18 @@ impl Block {
     }
 }
 
-/// Returns a free port that no other test process uses. Each call returns another port until all ports of the block
-/// have been returned.
+/// Returns an address on loopback. Servers use the first one, 127.0.0.1, unless a test chooses another.
+///
+/// # Panics
+/// Unless the number is between 1 and [`HOSTS`].
+#[must_use]
+pub fn host(number: u8) -> Ipv4Addr {
+    assert!((1..=HOSTS).contains(&number), "there is no host {number}");
+    Ipv4Addr::new(127, 0, 0, number)
+}
+
+/// Returns a port that is free on all [hosts](host), and that no other test process uses. Each call returns another
+/// port until all ports of the block have been returned.
 pub fn free() -> Result<u16> {
     static OWN: OnceLock<Result<Block, String>> = OnceLock::new();
     let take = || Block::take(range()?);
@@ -74,6 +92,13 @@ fn range() -> Result<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_that_is_used_on_another_host_is_not_free() {
+        let block = Block::take(FIRST + 2 * BLOCK * BLOCKS).unwrap();
+        let _used = TcpListener::bind((host(HOSTS), block.first + 1)).unwrap();
+        assert_eq!(block.free().unwrap(), block.first + 2);
+    }
 
     #[test]
     fn blocks_are_disjoint() {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::http;
+use crate::{http, ports};
 
 /// The interval at which conditions are checked.
 pub const POLL: Duration = Duration::from_millis(20);
@@ -149,6 +149,17 @@ impl Settings {
         }
     }
 
+    /// Moves all URLs to another [address on loopback](ports::host).
+    pub fn use_host(&mut self, number: u8) {
+        self.hosts.fill(ports::host(number).to_string());
+    }
+
+    /// Returns the endpoint of a keyspace that has this port, without a scheme.
+    #[must_use]
+    pub fn keyspace_endpoint(&self, port: u16) -> String {
+        format!("{}:{port}", self.hosts[1])
+    }
+
     /// Returns the client endpoint without a scheme.
     #[must_use]
     pub fn endpoint(&self) -> String {
@@ -266,7 +277,7 @@ impl Server {
     /// Returns whether `/health` reports `"health":"true"`.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        http_get(self.settings.client_port, "/health", Duration::from_secs(2)).is_ok_and(
+        http_get_at(&self.settings.endpoint(), "/health", Duration::from_secs(2)).is_ok_and(
             |response| {
                 response.starts_with("HTTP/1.1 200") && response.contains("\"health\":\"true\"")
             },
@@ -406,8 +417,13 @@ fn tail(path: &Path, lines: usize) -> String {
 
 /// Sends an HTTP/1.1 GET request to a port on loopback. Returns the response with its headers.
 pub fn http_get(port: u16, path: &str, timeout: Duration) -> Result<String> {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let request = http::request("GET", path, &[("host", address.to_string().as_str())], b"")?;
+    http_get_at(&format!("{}:{port}", Ipv4Addr::LOCALHOST), path, timeout)
+}
+
+/// Like [`http_get`], for an IP address with a port.
+pub fn http_get_at(endpoint: &str, path: &str, timeout: Duration) -> Result<String> {
+    let address: SocketAddr = endpoint.parse()?;
+    let request = http::request("GET", path, &[("host", endpoint)], b"")?;
     Ok(http::call(address, request, timeout)?.to_string())
 }
 

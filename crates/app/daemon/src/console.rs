@@ -38,14 +38,9 @@ pub(crate) fn is_local(url: &Url) -> bool {
     })
 }
 
+/// The ports of keyspaces need no check, because they are on the hosts of the client URLs.
 fn has_only_local_clients(server: &ServerConfig) -> bool {
-    let of_keyspaces = server.listen_keyspace_urls.iter().map(|(_, url)| url);
-    server
-        .listen_client_urls
-        .iter()
-        .chain(&server.listen_http_urls)
-        .chain(of_keyspaces)
-        .all(is_local)
+    server.listen_client_urls.iter().chain(&server.listen_http_urls).all(is_local)
 }
 
 /// The host names that certainly belong to this node. One that begins with a dot stands for all names below it.

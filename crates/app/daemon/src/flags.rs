@@ -121,8 +121,6 @@ flags! {
             initial_advertise_peer_urls: "initial-advertise-peer-urls" "ETCD_INITIAL_ADVERTISE_PEER_URLS" "URL,...";
             /// Additional URLs for /metrics and /health
             listen_metrics_urls: "listen-metrics-urls" "ETCD_LISTEN_METRICS_URLS" "URL,...";
-            /// Additional URLs for clients, each of which serves only one keyspace, such as team-a=http://0.0.0.0:2479
-            listen_keyspace_urls: "listen-keyspace-urls" "QUORATE_LISTEN_KEYSPACE_URLS" "NAME=URL,...";
             /// Select keyspaces by host name: with etcd.example, clients of team-a.etcd.example use the keyspace team-a
             keyspace_domain: "keyspace-domain" "QUORATE_KEYSPACE_DOMAIN" "DOMAIN";
             /// URLs at which to serve clients of Consul, such as http://localhost:8500 [default: none]

@@ -362,8 +362,7 @@ fn server_config(config: &StartConfig) -> Result<ServerConfig> {
         &server.listen_metrics_urls,
         &server.consul.listen_urls,
     ];
-    let of_keyspaces = server.listen_keyspace_urls.iter().map(|(_, url)| url);
-    if urls.into_iter().flatten().chain(of_keyspaces).any(|url| url.tls) {
+    if urls.into_iter().flatten().any(|url| url.tls) {
         server.tls = client_tls(config)?;
     }
     if let Some(files) = &config.jwt {

@@ -23,8 +23,6 @@ pub struct ServerConfig {
     /// The URLs on which to serve only plain HTTP (health, version, metrics). If there are any, `listen_client_urls`
     /// serve only gRPC.
     pub listen_http_urls: Vec<Url>,
-    /// Additional URLs for clients, each of which serves only the keyspace with this name.
-    pub listen_keyspace_urls: Vec<(String, Url)>,
     /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
     /// The listeners and limits of service discovery.
@@ -65,7 +63,6 @@ impl Default for ServerConfig {
                 host: Host::Tcp { name: "localhost".to_owned(), port: 2379 },
             }],
             listen_http_urls: Vec::new(),
-            listen_keyspace_urls: Vec::new(),
             cert_expiry_warning: Duration::from_secs(30 * 24 * 60 * 60),
             listen_metrics_urls: Vec::new(),
             consul: consul::ConsulConfig::default(),

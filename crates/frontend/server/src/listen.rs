@@ -78,22 +78,14 @@ impl Sockets {
             (&config.listen_metrics_urls, Purpose::Metrics),
             (&config.consul.listen_urls, Purpose::Consul),
         ];
-        let general = general
-            .into_iter()
-            .flat_map(|(urls, purpose)| urls.iter().map(move |url| (url, purpose, None)));
-        let of_keyspaces = config.listen_keyspace_urls.iter();
-        let of_keyspaces = of_keyspaces.map(|(name, url)| (url, Purpose::Clients, Some(&name[..])));
-        for (url, purpose, keyspace) in general.chain(of_keyspaces) {
+        let urls = general.into_iter();
+        let urls = urls.flat_map(|(urls, purpose)| urls.iter().map(move |url| (url, purpose)));
+        for (url, purpose) in urls {
             if url.tls && tls.is_none() {
                 return Err(ListenError::NoCertificate(url.clone()));
             }
             let failed = |source| ListenError::Socket { url: url.clone(), source };
-            let port = |reserved| Port {
-                reserved,
-                purpose,
-                tls: url.tls,
-                keyspace: keyspace.map(Arc::from),
-            };
+            let port = |reserved| Port { reserved, purpose, tls: url.tls, keyspace: None };
             reserved.extend(Reserved::all(url).map_err(failed)?.into_iter().map(port));
         }
         let bind_dns =
@@ -104,10 +96,7 @@ impl Sockets {
 
     /// The TCP addresses for these purposes.
     pub(crate) fn addresses(&self, wanted: &[Purpose]) -> Vec<SocketAddr> {
-        let of_purpose = self
-            .reserved
-            .iter()
-            .filter(|port| wanted.contains(&port.purpose) && port.keyspace.is_none());
+        let of_purpose = self.reserved.iter().filter(|port| wanted.contains(&port.purpose));
         of_purpose.filter_map(|port| port.reserved.address()).collect()
     }
 }

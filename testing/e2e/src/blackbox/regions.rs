@@ -57,7 +57,7 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
     for (name, rules, round_trip) in
         [("pinned", pinned, ROUND_TRIP_MS[0][0]), ("global", global, ROUND_TRIP_MS[0][1])]
     {
-        testbed.create_keyspace(name, rules, 1).await?;
+        testbed.create_keyspace(name, None, rules, 1).await?;
         let leader = leader_in_first_region(testbed, name).await?;
         print_latencies(testbed, name, &leader, Duration::from_millis(round_trip)).await?;
     }

@@ -79,15 +79,7 @@ impl Testbed {
         let helpers = Helpers::build(directory)?;
         net::build(members)?;
         let proxies = Proxies::start(members, seed)?;
-        let listener = format!(
-            "--listen-keyspace-urls={}=http://0.0.0.0:{}",
-            net::KEYSPACE,
-            net::KEYSPACE_PORT
-        );
-        let flags: &[&str] = if has_keyspace { &[&listener] } else { &[] };
-        let new = |slot: Slot| {
-            Member::new(&programs[slot - 1].clone().with(flags), directory, &helpers, slot, members)
-        };
+        let new = |slot: Slot| Member::new(&programs[slot - 1], directory, &helpers, slot, members);
         let all = (1..=members).map(new).collect::<Result<Vec<_>>>()?;
         let port = if has_keyspace { net::KEYSPACE_PORT } else { net::CLIENT_PORT };
         let shared = SharedState {
@@ -121,7 +113,8 @@ impl Testbed {
             member.start()?;
         }
         if has_keyspace {
-            testbed.create_keyspace(net::KEYSPACE, quoratepb::Rules::default(), ranges).await?;
+            let rules = quoratepb::Rules::default();
+            testbed.create_keyspace(net::KEYSPACE, Some(port), rules, ranges).await?;
         }
         testbed.wait_serving(Instant::now() + RECOVERY).await?;
         Ok(testbed)
@@ -131,6 +124,7 @@ impl Testbed {
     pub async fn create_keyspace(
         &self,
         name: &str,
+        port: Option<u16>,
         rules: quoratepb::Rules,
         ranges: usize,
     ) -> Result<()> {
@@ -139,8 +133,11 @@ impl Testbed {
             ensure!(Instant::now() < end, "a member has not started");
             sleep(POLL).await;
         }
+        let settings =
+            quoratepb::KeyspaceSettings { port: port.map(u32::from), ..Default::default() };
         let request = quoratepb::KeyspaceCreateRequest {
             name: name.to_owned(),
+            settings: Some(settings),
             rules: Some(rules),
             split_at: self.shared.keys.boundaries(ranges - 1),
             ..Default::default()

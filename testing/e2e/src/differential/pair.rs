@@ -70,19 +70,13 @@ impl Side {
     fn start(program: &Program, files: &Arc<Files>, plan: &Plan, ranges: Ranges) -> Result<Self> {
         let has_own_keyspace = ranges != Ranges::One && !plan.splits_default;
         let (default_tls_port, split_port) = (ports::free()?, ports::free()?);
-        let tls_port = if has_own_keyspace { ports::free()? } else { default_tls_port };
+        let tls_port = if has_own_keyspace { split_port } else { default_tls_port };
         let mut cluster = Cluster::spawn_with(program, 1, |settings| {
             settings.program.extra.extend(tls::flags(
                 files,
                 settings.client_port,
                 default_tls_port,
             ));
-            let urls =
-                format!("split=http://127.0.0.1:{split_port},split=https://127.0.0.1:{tls_port}");
-            settings
-                .program
-                .extra
-                .extend(has_own_keyspace.then(|| format!("--listen-keyspace-urls={urls}")));
             settings.program.extra.extend(plan.tokens.iter().flat_map(|kind| kind.flags(files)));
         })?;
         cluster.wait_ready()?;
@@ -97,18 +91,22 @@ impl Side {
             }
             Ranges::Many => crate::shell::run(
                 &endpoint,
-                &format!("keyspace create split --split-at={BOUNDARIES}"),
+                &format!("keyspace create split --port={split_port} --split-at={BOUNDARIES}"),
             )
             .map(|_| None)?,
             Ranges::Changing => {
                 let (name, commands) = if plan.splits_default {
-                    ("default", "keyspace update default --replicas=1; range move 2 --leader=m1")
+                    let update = "keyspace update default --replicas=1";
+                    ("default", format!("{update}; range move 2 --leader=m1"))
                 } else {
-                    ("split", "keyspace create split --replicas=1; range move 3 --leader=m1")
+                    let create = format!("keyspace create split --port={split_port} --replicas=1");
+                    ("split", format!("{create}; range move 3 --leader=m1"))
                 };
-                crate::shell::run(&endpoint, commands)?;
+                crate::shell::run(&endpoint, &commands)?;
                 let token = format!("--join-token={}", crate::shell::run(&endpoint, "node token")?);
                 let mut second = cluster.joining_node("m2", &[&token])?;
+                // The first node has the port of the keyspace on the first two hosts.
+                second.use_host(3);
                 second
                     .program
                     .extra

@@ -15,6 +15,8 @@ use crate::certificates::Files;
 use crate::random::Rng;
 use crate::rpc::RpcError;
 
+/// The host for TLS. The port of a keyspace has one scheme on each host, and 127.0.0.1 is for clients without TLS.
+const HOST: &str = "127.0.0.2";
 /// The names of the certificates. Without a name, the client has none.
 const CERTIFICATES: [Option<&str>; 6] =
     [Some("alice"), Some("alice"), Some("bob"), Some("expired"), Some("untrusted"), None];
@@ -53,10 +55,10 @@ pub(super) fn generate(rng: &mut Rng) -> Connection {
     }
 }
 
-/// The flags of a server that listens with TLS on `port`.
+/// The flags of a server that listens with TLS on `port` of [`HOST`].
 pub(super) fn flags(files: &Files, client_port: u16, port: u16) -> Vec<String> {
     let flags = format!(
-        "--listen-client-urls=http://127.0.0.1:{client_port},https://127.0.0.1:{port} --cert-file=@server.crt \
+        "--listen-client-urls=http://127.0.0.1:{client_port},https://{HOST}:{port} --cert-file=@server.crt \
          --key-file=@server.key --client-cert-auth --trusted-ca-file=@ca.crt --client-crl-file=@crl"
     );
     files.flags(&flags)
@@ -77,7 +79,7 @@ pub(super) async fn send(
     let suites = Some(connection.suites).filter(|name| !name.is_empty());
     settings.cipher_suites = CipherSuites::by_names(suites).map_err(Error::msg)?;
     let scheme = if connection.uses_tls { "https" } else { "http" };
-    let mut config = Config::new([format!("{scheme}://127.0.0.1:{port}")])?;
+    let mut config = Config::new([format!("{scheme}://{HOST}:{port}")])?;
     config.tls = Some(Arc::new(Connector::new(&settings)?));
     config.attempts_max = 1;
     Ok(match Client::new(config).get(Get::key("a")).await {

@@ -115,14 +115,19 @@ impl Migration {
 
     /// Runs `keyspace follow`. In the options, `@` is the directory of the source's certificates.
     pub fn follow(&self, options: &str) -> Result<String> {
-        self.begin("follow", &format!("--source={} {options}", self.source.urls()))?.wait()
+        self.follow_at(&self.source.urls(), options)
     }
 
     /// Runs `keyspace follow` with a new trap before the source.
     pub fn follow_through_trap(&self, options: &str) -> Result<Trap> {
         let trap = Trap::start(&self.source.endpoints)?;
-        self.begin("follow", &format!("--source={} {options}", trap.urls()))?.wait()?;
+        self.follow_at(&trap.urls(), options)?;
         Ok(trap)
+    }
+
+    fn follow_at(&self, urls: &str, options: &str) -> Result<String> {
+        let port = self.target.port_option();
+        self.begin("follow", &format!("--source={urls}{port} {options}"))?.wait()
     }
 
     /// Returns the options with which the job logs in as root.

@@ -1,5 +1,6 @@
 //! One of the two clusters of a migration: an etcd, or Quorate.
 
+use std::net::TcpListener;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -8,16 +9,25 @@ use net::tls::Connector;
 
 use super::{Connection, KEYSPACE, RUNTIME, eventually};
 use crate::certificates::Files;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, own_hosts};
 use crate::ports;
 use crate::rpc::Client;
-use crate::server::Server;
+use crate::server::{Server, Settings};
 use crate::shell::{command, json, output};
 use crate::tools::{Program, Version, etcd, quorate};
 
 const SERVER_TLS: &str = "--cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@ca.crt --client-cert-auth --peer-auto-tls";
 /// The certificate of all clients. No user has this name.
 const CERTIFICATE: &str = "server";
+/// The [host](ports::host) of the first node of Quorate. The one before it is for [`KeyspacePort`].
+const FIRST_HOST: u8 = 2;
+
+/// The port for [`KEYSPACE`]. No node listens on it while the keyspace does not exist.
+struct KeyspacePort {
+    number: u16,
+    /// Listens on a host that no node has, so that no other test gets the port.
+    _reservation: TcpListener,
+}
 
 /// A cluster, and the keyspace that its clients use. Each user has its name as its password.
 pub struct Side {
@@ -27,6 +37,8 @@ pub struct Side {
     pub keyspace: &'static str,
     /// The endpoint of that keyspace on each member.
     pub endpoints: Vec<String>,
+    /// `None` if the keyspace is `default`.
+    port: Option<Arc<KeyspacePort>>,
     /// The member id of each process.
     ids: Vec<u64>,
     /// With certificates, the members use TLS and demand one from each client.
@@ -38,26 +50,27 @@ impl Side {
     /// Starts a real etcd.
     pub fn etcd(version: Version, members: usize, files: Option<&Arc<Files>>) -> Result<Self> {
         let program = etcd(version)?.with(&["--quota-backend-bytes=8000000000"]);
-        Self::start(vec![program; members], files)
+        Self::start(&program, members, files, |_| {})
     }
 
-    /// Starts nodes that have a port for [`KEYSPACE`], which does not exist yet.
+    /// Starts nodes for [`KEYSPACE`], which does not exist yet. The command that creates it needs [`Side::port_option`].
     pub fn quorate(nodes: usize, files: Option<&Arc<Files>>) -> Result<Self> {
-        let scheme = if files.is_some() { "https" } else { "http" };
-        let mut endpoints = Vec::new();
-        let mut programs = Vec::new();
-        for _ in 0..nodes {
-            let endpoint = format!("127.0.0.1:{}", ports::free()?);
-            let listen = format!("--listen-keyspace-urls={KEYSPACE}={scheme}://{endpoint}");
-            programs.push(quorate()?.with(&[&listen]));
-            endpoints.push(endpoint);
-        }
-        Ok(Self { keyspace: KEYSPACE, endpoints, ..Self::start(programs, files)? })
+        let number = ports::free()?;
+        let reservation = TcpListener::bind((ports::host(1), number))?;
+        let mut side = Self::start(&quorate()?, nodes, files, own_hosts(FIRST_HOST))?;
+        side.use_port(Arc::new(KeyspacePort { number, _reservation: reservation }));
+        Ok(side)
     }
 
-    fn start(mut programs: Vec<Program>, files: Option<&Arc<Files>>) -> Result<Self> {
-        let cluster = Cluster::spawn_with(&programs[0].clone(), programs.len(), |settings| {
-            settings.program = programs.remove(0).with(&["--bcrypt-cost=4"]);
+    fn start(
+        program: &Program,
+        members: usize,
+        files: Option<&Arc<Files>>,
+        mut change: impl FnMut(&mut Settings),
+    ) -> Result<Self> {
+        let cluster = Cluster::spawn_with(program, members, |settings| {
+            change(settings);
+            settings.program.extra.push("--bcrypt-cost=4".to_owned());
             if let Some(files) = files {
                 settings.tls = true;
                 settings.program.extra.extend(files.flags(SERVER_TLS));
@@ -67,6 +80,7 @@ impl Side {
             endpoints: cluster.servers.iter().map(|server| server.settings.endpoint()).collect(),
             cluster,
             keyspace: "default",
+            port: None,
             ids: Vec::new(),
             files: files.cloned(),
             paused: None,
@@ -99,9 +113,30 @@ impl Side {
         self.ids[member]
     }
 
+    /// Returns the option that a command needs to create the keyspace at [`Side::endpoints`], with a space before it.
+    #[must_use]
+    pub fn port_option(&self) -> String {
+        self.port.as_ref().map(|port| format!(" --port={}", port.number)).unwrap_or_default()
+    }
+
+    /// Lets the clients use the port of a lost cluster, which a restore of its backup opens here.
+    pub fn use_port_of(&mut self, lost: &Side) {
+        if let Some(port) = &lost.port {
+            self.use_port(Arc::clone(port));
+        }
+    }
+
+    fn use_port(&mut self, port: Arc<KeyspacePort>) {
+        let nodes = self.cluster.servers.iter();
+        self.endpoints = nodes.map(|node| node.settings.keyspace_endpoint(port.number)).collect();
+        self.keyspace = KEYSPACE;
+        self.port = Some(port);
+    }
+
     /// Lets the clients use the keyspace `default`.
     pub fn use_default(&mut self) {
         self.keyspace = "default";
+        self.port = None;
         self.endpoints = self.cluster.endpoints().split(',').map(str::to_owned).collect();
     }
 

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 
 use super::site::Site;
 use crate::blackbox::host::Helpers;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, own_hosts};
 use crate::follow::{KEYSPACE, eventually, fails};
 use crate::ports;
 use crate::server::Server;
@@ -19,6 +19,8 @@ use crate::tools::quorate;
 /// How far a wrong clock is ahead, and for how long. The first is above the retention of backups.
 const CLOCK_STEP_NS: i64 = 30 * 86_400 * 1_000_000_000;
 const CLOCK_WRONG_FOR: Duration = Duration::from_secs(12);
+/// Copies open the same port for the keyspace as their originals, so they need [hosts](ports::host) after those of the originals.
+const FIRST_HOST_OF_COPIES: u8 = 5;
 
 /// Copies a directory to a new path.
 pub fn copy_directory(from: &Path, to: &Path) -> Result<()> {
@@ -40,15 +42,17 @@ pub fn relocate(nodes: &[Server], options: &[&str]) -> Result<String> {
     })
 }
 
-/// Starts copies of stopped nodes, with their own ports and `--initial-cluster`.
+/// Starts copies of stopped nodes, with their own hosts, ports and `--initial-cluster`.
 pub fn start_copies(nodes: &[Server]) -> Result<Cluster> {
     let original = &nodes[0].settings;
-    let mut program = original.program.clone();
-    program.extra.retain(|flag| !flag.starts_with("--listen-keyspace-urls"));
+    let mut use_own_host = own_hosts(FIRST_HOST_OF_COPIES);
     Cluster::spawn_as(
-        &program,
+        &original.program,
         nodes.len(),
-        |settings| settings.tls = original.tls,
+        |settings| {
+            use_own_host(settings);
+            settings.tls = original.tls;
+        },
         |settings| {
             copy_directory(&original.data_dir.with_file_name(&settings.name), &settings.data_dir)
         },

@@ -28,9 +28,10 @@ pub(super) struct Site {
 impl Site {
     /// Starts an empty cluster, or rebuilds a lost one. Returns what the restore has printed.
     pub(super) fn start(files: Option<&Arc<Files>>, lost: Option<Site>) -> Result<(Self, String)> {
-        let side = Side::quorate(3, files)?;
+        let mut side = Side::quorate(3, files)?;
         let mut printed = String::new();
         if let Some(lost) = &lost {
+            side.use_port_of(&lost.side);
             let choice =
                 if lost.key > 0 { format!(" --archive={}", lost.archive) } else { String::new() };
             printed =
@@ -111,7 +112,8 @@ impl Site {
         let revision = eventually("a write", || self.connect()?.put("rewound"))?;
         let time = humantime::format_rfc3339_millis(std::time::SystemTime::now());
         self.wait_for_backup()?;
-        let of_file = format!("backup restore {KEYSPACE} --from {path}");
+        // A snapshot has no settings. All other forms must restore the port.
+        let of_file = format!("backup restore {KEYSPACE} --from {path}{}", self.side.port_option());
         let restore = match form {
             Form::Time => format!("backup restore {KEYSPACE} --at={time}"),
             Form::Revision => format!("backup restore {KEYSPACE} --rev={revision}"),
@@ -156,13 +158,15 @@ impl Site {
 
     pub(super) fn create(&self, name: &str) -> Result<String> {
         let password = if self.user.is_some() { " --root-password=root" } else { "" };
-        self.administer(&format!("keyspace create {name} --reuse-name{password}"))
+        let port = if name == KEYSPACE { self.side.port_option() } else { String::new() };
+        self.administer(&format!("keyspace create {name} --reuse-name{password}{port}"))
     }
 
     pub(super) fn follow(&self, source: &Site) -> Result<String> {
         let servers = source.side.cluster.servers.iter();
         let urls = Vec::from_iter(servers.map(|server| server.settings.client_url())).join(",");
-        let mut line = format!("keyspace follow {KEYSPACE} --source={urls}");
+        let mut line =
+            format!("keyspace follow {KEYSPACE} --source={urls}{}", self.side.port_option());
         if source.side.keyspace == KEYSPACE {
             line += &format!(" --source-keyspace={KEYSPACE}");
         }

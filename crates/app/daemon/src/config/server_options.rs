@@ -27,7 +27,6 @@ pub(super) fn read(
     server.listen_http_urls =
         optional_urls("listen-client-http-urls", &flags.listen_client_http_urls)?;
     server.listen_metrics_urls = optional_urls("listen-metrics-urls", &flags.listen_metrics_urls)?;
-    server.listen_keyspace_urls = keyspace_urls(flags)?;
     set(&mut server.metrics_on_client_urls, flags.metrics_on_client_urls);
     if !server.metrics_on_client_urls && server.listen_metrics_urls.is_empty() {
         return Err("--metrics-on-client-urls=false requires --listen-metrics-urls".to_owned());
@@ -75,21 +74,6 @@ pub(super) fn optional_urls(flag: &str, given: &Option<String>) -> Result<Vec<Ur
         None | Some("") => Ok(Vec::new()),
         Some(_) => urls(flag, given, ""),
     }
-}
-
-fn keyspace_urls(flags: &Flags) -> Result<Vec<(String, Url)>, String> {
-    const FLAG: &str = "listen-keyspace-urls";
-    let given = flags.listen_keyspace_urls.as_deref().unwrap_or_default();
-    let mut all = Vec::new();
-    for part in given.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let (name, url) =
-            part.split_once('=').ok_or_else(|| format!("--{FLAG}: {part:?} is not NAME=URL"))?;
-        catalog::check_keyspace_name(name)
-            .map_err(|error| format!("--{FLAG}: {name:?}: {error}"))?;
-        let urls = urls(FLAG, &Some(url.to_owned()), "")?;
-        all.extend(urls.into_iter().map(|url| (name.to_owned(), url)));
-    }
-    Ok(all)
 }
 
 fn keyspace_domain(flags: &Flags) -> Result<Option<String>, String> {

@@ -213,7 +213,7 @@ fn the_backup_of_a_standby_proves_no_time_and_grants_no_source() -> Result<()> {
         })?;
         migration.target = {
             let new = Side::quorate(1, None)?;
-            let restore = format!("backup restore prod --from={url}");
+            let restore = format!("backup restore prod --from={url}{}", new.port_option());
             fails(new.administer(&restore), "--accept-privileges")?;
             new.administer(&format!("{restore} --accept-privileges"))?;
             new

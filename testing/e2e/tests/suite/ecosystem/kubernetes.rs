@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
-use e2e::cluster::Cluster;
+use e2e::cluster::{Cluster, own_hosts};
 use e2e::ports;
-use e2e::server::wait_for;
+use e2e::server::{Server, wait_for};
 use e2e::shell::{Running, TIMEOUT, check, json, output, run};
 use e2e::tools::{kube_apiserver, quorate};
 use serde_json::{Value, json};
@@ -262,21 +262,22 @@ impl Store {
         files.issue("root", &[])?;
         files.issue_for_keyspace("apiserver", "prod")?;
         fs::write(files.path("tokens"), "admin,admin,1,system:masters\n")?;
-        let url = |_| Ok(format!("https://127.0.0.1:{}", ports::free()?));
-        let urls = (0..NODES).map(url).collect::<Result<Vec<_>>>()?;
+        let mut use_own_host = own_hosts(1);
         let cluster = Cluster::spawn_with(&quorate()?, NODES, |settings| {
-            let number: usize = settings.name[1..].parse().expect("the nodes are m1, m2 and so on");
+            use_own_host(settings);
             settings.tls = true;
-            settings.program.extra.extend(files.flags(&format!(
+            settings.program.extra.extend(files.flags(
                 "--cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@ca.crt --client-cert-auth --peer-auto-tls \
-                 --bcrypt-cost=4 --listen-keyspace-urls=prod={}",
-                urls[number - 1]
-            )));
+                 --bcrypt-cost=4",
+            ));
         })?;
-        let store = Self { files, cluster, endpoints: urls.join(",") };
+        let port = ports::free()?;
+        let url = |node: &Server| format!("https://{}", node.settings.keyspace_endpoint(port));
+        let endpoints = Vec::from_iter(cluster.servers.iter().map(url)).join(",");
+        let store = Self { files, cluster, endpoints };
         wait_for("the cluster", TIMEOUT, || store.administer("put k v").ok())?;
         store.administer(&format!(
-            "user add root:admin; user grant-role root root; auth enable; keyspace create prod --anonymous {options}"
+            "user add root:admin; user grant-role root root; auth enable; keyspace create prod --port={port} --anonymous {options}"
         ))?;
         for line in [
             "user add root:owner",

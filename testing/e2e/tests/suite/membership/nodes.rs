@@ -6,12 +6,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::cluster::Cluster;
+use e2e::cluster::{Cluster, own_hosts};
 use e2e::ports;
 use e2e::rpc::{Client, block_on};
 use e2e::server::wait_for;
 use e2e::shell::{
-    TIMEOUT, add_node, check, command, converged, json, of_serving_nodes, output, refused, run,
+    TIMEOUT, add_node, add_node_at, check, command, converged, json, of_serving_nodes, output,
+    refused, run,
 };
 use e2e::tenants::Tenants;
 use e2e::tools::{Version, etcd_tool, quorate};
@@ -139,18 +140,17 @@ fn places(endpoints: &str, keyspace: &str) -> Option<(String, String)> {
 #[ignore = "ci: needs etcdctl"]
 fn replicas_follow_the_rules_and_leave_a_dead_node() {
     check((|| {
+        let mut use_own_host = own_hosts(1);
         let mut cluster =
             Cluster::spawn_with(&quorate()?.with(&["--dead-after=3s"]), 3, |settings| {
+                use_own_host(settings);
                 settings.program.extra.push(format!("--locality=region=eu,zone={}", settings.name));
             })?;
         cluster.wait_ready()?;
-        add_node(&mut cluster, "us", &["--locality=region=us"])?;
-        let watched = format!("127.0.0.1:{}", ports::free()?);
-        add_node(
-            &mut cluster,
-            "gate",
-            &["--locality=region=eu", &format!("--listen-keyspace-urls=a=http://{watched}")],
-        )?;
+        add_node_at(&mut cluster, "us", 4, &["--locality=region=us"])?;
+        add_node_at(&mut cluster, "gate", 5, &["--locality=region=eu"])?;
+        let port = ports::free()?;
+        let watched = cluster.servers[4].settings.keyspace_endpoint(port);
         run(&cluster.endpoints(), "node drain gate")?;
         let main = cluster.endpoints();
         let reaches = |what: &str, condition: &dyn Fn(&str, &str) -> bool| {
@@ -160,7 +160,9 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         };
         run(
             &main,
-            "keyspace create a --constraint region=eu --prefer-leader zone=m2; put k v --keyspace a",
+            &format!(
+                "keyspace create a --port {port} --constraint region=eu --prefer-leader zone=m2; put k v --keyspace a"
+            ),
         )?;
         reaches("the region", &|leader, voters| leader == "m2" && voters == "m1,m2,m3")?;
         let mut watch = Command::new(etcd_tool(Version::V37, "etcdctl")?);
@@ -173,7 +175,7 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         reaches("two regions", &|leader, voters| leader == "us" && voters.split(',').count() == 3)?;
         converged(&main, |top| top["troubled"] == 1)?;
         refused(run(&main, "keyspace show a"), "region")?;
-        add_node(&mut cluster, "asia", &["--locality=region=asia"])?;
+        add_node_at(&mut cluster, "asia", 6, &["--locality=region=asia"])?;
         reaches("three regions", &|_, voters| {
             voters.starts_with("asia") && voters.ends_with("us")
         })?;
@@ -200,7 +202,10 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         let backup = cluster.file("backup");
         run(
             &main,
-            &format!("keyspace update a --constraint region=us; backup save {}", backup.display()),
+            &format!(
+                "keyspace update a --port 0 --constraint region=us; backup save {}",
+                backup.display()
+            ),
         )?;
         run(&main, "keyspace delete a --yes")?;
         restore(&backup, &cluster.servers[0].settings.endpoint())?;

@@ -285,7 +285,11 @@ fn unfollow_deletes_the_copy_and_leaves_the_source() -> Result<()> {
         let is_deleted = |target: &Side| {
             eventually("the deletion", || {
                 ensure!(!target.administer("keyspace list")?.contains(KEYSPACE));
-                fails(target.connect(0, None)?.revision(), "keyspace")
+                ensure!(
+                    std::net::TcpStream::connect(&target.endpoints[0]).is_err(),
+                    "an open port"
+                );
+                fails(target.run(None, "get k"), "keyspace")
             })
         };
         migration.follow("")?;

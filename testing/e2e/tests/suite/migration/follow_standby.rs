@@ -8,7 +8,7 @@ const ROOT: Option<&str> = Some("root");
 
 fn start() -> Result<Migration> {
     let source = Side::quorate(3, None)?;
-    source.administer("keyspace create prod --split-at=k2,p")?;
+    source.administer(&format!("keyspace create prod --split-at=k2,p{}", source.port_option()))?;
     eventually("the keyspace", || source.connect(0, None)?.revision())?;
     source.connect(0, None)?.write_history(1)?;
     Ok(Migration { source, target: Side::quorate(3, None)? })

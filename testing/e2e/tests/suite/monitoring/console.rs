@@ -585,7 +585,7 @@ fn other_sites_are_refused_and_a_public_node_needs_the_flag() {
                 "does not know the host",
             )?;
         }
-        let public = format!("--listen-keyspace-urls=a=http://0.0.0.0:{}", e2e::ports::free()?);
+        let public = format!("--listen-client-urls={url},http://0.0.0.0:{}", e2e::ports::free()?);
         for (flag, expected) in [(&*public, "the console is off"), ("--console", "observer")] {
             let server = &mut cluster.servers[0];
             server.settings.program.extra.push(flag.to_owned());

@@ -9,7 +9,7 @@ use e2e::cluster::Cluster;
 use e2e::disk::{SlowSyncs, SmallDisk};
 use e2e::random::Rng;
 use e2e::rpc::{Client, block_on};
-use e2e::server::{http_get, wait_for};
+use e2e::server::{http_get_at, wait_for};
 use e2e::shell::{Running, TIMEOUT, add_node, check, command, json, refused, run};
 use e2e::tools::quorate;
 use proto::etcdserverpb as pb;
@@ -31,24 +31,28 @@ fn shows(endpoint: &str, line: &str, text: &str) -> Result<bool> {
 
 /// Waits until a page has a text.
 fn page_has(port: u16, path: &str, text: &str) -> Result<()> {
-    let page = || http_get(port, path, TIMEOUT).unwrap_or_default();
+    page_at_has(&format!("127.0.0.1:{port}"), path, text)
+}
+
+fn page_at_has(endpoint: &str, path: &str, text: &str) -> Result<()> {
+    let page = || http_get_at(endpoint, path, TIMEOUT).unwrap_or_default();
     wait_for(text, TIMEOUT, || page().contains(text).then_some(())).with_context(page)
 }
 
 /// Waits until the list, the exit code of `status`, the metrics and `/health` on `port` all show that a keyspace refuses puts.
 fn is_reported(cluster: &Cluster, (keyspace, port): (&str, u16), state: &str) -> Result<()> {
     for server in &cluster.servers {
-        let (endpoint, own_port) = (server.settings.endpoint(), server.settings.client_port);
+        let endpoint = server.settings.endpoint();
         let series =
             format!("quorate_keyspace_problem{{keyspace=\"{keyspace}\",kind=\"{state}\"}} 1");
-        page_has(own_port, "/metrics", &series)?;
+        page_at_has(&endpoint, "/metrics", &series)?;
         ensure!(!shows(&endpoint, "status", "CRITICAL")?, "status exits with 0");
         shows(
             &endpoint,
             &format!("keyspace show {keyspace} -w json"),
             &format!("\"state\":\"{state}\""),
         )?;
-        page_has(own_port, "/readyz", "200 OK")?;
+        page_at_has(&endpoint, "/readyz", "200 OK")?;
     }
     let reason = if state == "no_commit_time" { "NO COMMIT TIME" } else { "ALARM NOSPACE" };
     page_has(port, "/health", reason)?;
@@ -291,11 +295,11 @@ fn a_node_is_not_ready_while_its_disk_hangs() {
 fn every_node_shows_a_keyspace_without_a_commit_time_until_its_clock_returns() -> Result<()> {
     let port = e2e::ports::free()?;
     let mut clock = None;
+    let mut use_own_host = e2e::cluster::own_hosts(1);
     let mut cluster = Cluster::spawn_with(&quorate()?.with(&["--clock-error=100ms"]), 3, |node| {
         node.program.extra.push(format!("--locality=host={}", node.name));
-        if node.name == "m1" {
-            node.program.extra.push(format!("--listen-keyspace-urls=a=http://127.0.0.1:{port}"));
-        } else if node.name == "m3" {
+        use_own_host(node);
+        if node.name == "m3" {
             clock = Some(SlowSyncs::prepare(node));
         }
     })?;
@@ -304,6 +308,7 @@ fn every_node_shows_a_keyspace_without_a_commit_time_until_its_clock_returns() -
     let first = cluster.servers[0].settings.endpoint();
     let create = "keyspace create a --commit-wait --replicas=1 --constraint=host=m3 --split-at=m";
     wait_for("the bounds of all clocks", TIMEOUT, || run(&first, create).ok())?;
+    run(&first, &format!("keyspace update a --port={port}"))?;
 
     clock.set_clock_ahead(Duration::from_secs(1))?;
     shows(&first, "--keyspace a put k v", "commit-wait")?;

@@ -183,11 +183,14 @@ fn an_operator_pauses_placement_and_cancels_a_decommission() {
 #[ignore = "ci: needs the server's binary"]
 fn an_exceeded_quota_is_shown_on_every_node_until_the_alarm_ends() {
     check((|| {
-        let mut cluster = Cluster::start(&quorate()?.with(&["--locality=side=in"]), 1)?;
+        // Only m2, which has no replica, has the port on 127.0.0.1.
+        let program = quorate()?.with(&["--locality=side=in"]);
+        let mut cluster = Cluster::spawn_with(&program, 1, |node| node.use_host(2))?;
+        cluster.wait_ready()?;
         let (first, port) = (cluster.endpoints(), ports::free()?);
-        let address = format!("--listen-keyspace-urls=a=http://127.0.0.1:{port}");
-        add_node(&mut cluster, "m2", &["--locality=side=out", &address])?;
+        add_node(&mut cluster, "m2", &["--locality=side=out"])?;
         run(&first, "keyspace create a --quota 10000 --replicas 1 --constraint side=in")?;
+        run(&first, &format!("keyspace update a --port {port}"))?;
         run(&first, "--keyspace a user add root:secret; --keyspace a auth enable")?;
         wait_for_page(port, "/health", "200 OK")?;
         let large = format!("--keyspace a --user root:secret put k {}", "v".repeat(20_000));

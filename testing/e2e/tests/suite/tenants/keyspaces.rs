@@ -13,22 +13,28 @@ use e2e::shell::{TIMEOUT, check, command, etcdctl, json, output, refused, run};
 use e2e::tools::{Version, etcd_tool, oracle, quorate};
 use proto::etcdserverpb as pb;
 
-/// A member with the keyspaces `a` and `b`, and the endpoint of a listener for each.
-fn with_listeners(flags: &[&str]) -> Result<(Cluster, [String; 2])> {
-    let [a, b] = [ports::free()?, ports::free()?].map(|port| format!("127.0.0.1:{port}"));
-    let listeners = format!("--listen-keyspace-urls=a=http://{a},b=http://{b}");
-    let cluster =
-        Cluster::start(&quorate()?.with(&[&listeners, "--bcrypt-cost=4"]).with(flags), 1)?;
-    refused(etcdctl(&a, "get k"), "keyspace a")?;
-    run(&cluster.endpoints(), "keyspace create a b")?;
-    Ok((cluster, [a, b]))
+/// A member with the keyspaces `a` and `b`, and the endpoint of the port of each.
+fn with_ports(flags: &[&str]) -> Result<(Cluster, [String; 2])> {
+    let cluster = Cluster::start(&quorate()?.with(&["--bcrypt-cost=4"]).with(flags), 1)?;
+    let create = |name: &str| -> Result<String> {
+        let port = ports::free()?;
+        run(&cluster.endpoints(), &format!("keyspace create {name} --port={port}"))?;
+        Ok(format!("127.0.0.1:{port}"))
+    };
+    let endpoints = [create("a")?, create("b")?];
+    Ok((cluster, endpoints))
+}
+
+/// Returns the option that gives a keyspace the port of this endpoint.
+fn port_option(endpoint: &str) -> Result<String> {
+    Ok(format!("--port={}", endpoint.rsplit_once(':').context("no port")?.1))
 }
 
 #[test]
 #[ignore = "ci: needs etcdctl and curl"]
-fn listeners_host_names_and_the_header_select_a_keyspace() {
+fn ports_host_names_and_the_header_select_a_keyspace() {
     check((|| {
-        let (cluster, [a, b]) = with_listeners(&["--keyspace-domain=etcd.example"])?;
+        let (cluster, [a, b]) = with_ports(&["--keyspace-domain=etcd.example"])?;
         let main = cluster.endpoints();
         etcdctl(&a, "put k in-a")?;
         let put = json(etcdctl(&b, "put k in-b -w json"))?;
@@ -64,7 +70,7 @@ fn users_and_their_tokens_belong_to_one_keyspace() {
         let files = Files::new()?;
         let jwt = "--auth-token=jwt,sign-method=HS256,priv-key=@ca.key";
         for flag in files.flags(&format!("--auth-token=simple {jwt}")) {
-            let (cluster, [a, b]) = with_listeners(&[&flag])?;
+            let (cluster, [a, b]) = with_ports(&[&flag])?;
             let endpoints = [cluster.endpoints(), a, b];
             for endpoint in &endpoints {
                 run(endpoint, "user add root:secret; user grant-role root root; auth enable")?;
@@ -91,7 +97,10 @@ fn users_and_their_tokens_belong_to_one_keyspace() {
             }
             let token = Client::new(a)?.authenticate("root", "secret").await?;
             run(main, "keyspace delete a --yes --user root:secret")?;
-            run(main, "keyspace copy b a --reuse-name --user root:secret")?;
+            run(
+                main,
+                &format!("keyspace copy b a --reuse-name --user root:secret {}", port_option(a)?),
+            )?;
             let client = Client::new(a)?.with_token(Some(&token));
             let listed = client.call::<_, ()>(proto::method::auth::USER_LIST, &()).await;
             ensure!(listed.is_err(), "the token of a deleted keyspace is valid");
@@ -115,8 +124,7 @@ fn a_certificate_can_be_restricted_to_keyspaces() {
         }
         let (at, port) = (directory.path().display(), ports::free()?);
         let flags = format!(
-            "--listen-keyspace-urls=a=https://127.0.0.1:{port} --cert-file={at}/m.crt --key-file={at}/m.key \
-             --trusted-ca-file={at}/ca.crt --client-cert-auth"
+            "--cert-file={at}/m.crt --key-file={at}/m.key --trusted-ca-file={at}/ca.crt --client-cert-auth"
         );
         let flags: Vec<&str> = flags.split(' ').collect();
         let cluster = Cluster::spawn_with(&quorate()?.with(&flags), 1, |settings| {
@@ -128,7 +136,8 @@ fn a_certificate_can_be_restricted_to_keyspaces() {
             format!("{line} --cacert {at}/ca.crt --cert {at}/{name}.crt --key {at}/{name}.key")
         };
         wait_for("the member", TIMEOUT, || run(&main, &with("m", "get k")).ok())?;
-        run(&main, &with("m", "keyspace create a b"))?;
+        run(&main, &with("m", &format!("keyspace create a --port={port}")))?;
+        run(&main, &with("m", "keyspace create b"))?;
         etcdctl(&format!("https://127.0.0.1:{port}"), &with("t", "put k v"))?;
         assert_eq!(run(&main, &with("t", "get k --keyspace a"))?, "k\nv");
         refused(run(&main, &with("t", "get k --keyspace b")), "not valid for keyspace b")?;
@@ -140,7 +149,7 @@ fn a_certificate_can_be_restricted_to_keyspaces() {
 #[ignore = "ci: needs etcdctl"]
 fn a_quota_stops_only_its_own_keyspace() {
     check((|| {
-        let (cluster, [a, b]) = with_listeners(&[])?;
+        let (cluster, [a, b]) = with_ports(&[])?;
         let main = cluster.endpoints();
         run(&main, "keyspace update a --quota 500kB")?;
         let large = format!("put k {}", "x".repeat(100_000));
@@ -166,7 +175,7 @@ fn a_quota_stops_only_its_own_keyspace() {
 #[ignore = "ci: needs curl"]
 fn a_rate_limit_delays_only_the_users_of_its_own_keyspace() {
     check((|| {
-        let (cluster, [a, b]) = with_listeners(&[])?;
+        let (cluster, [a, b]) = with_ports(&[])?;
         let main = cluster.endpoints();
         let delayed = || {
             let page = output(Command::new("curl").args(["-s", &format!("{main}/metrics")]))?;
@@ -213,7 +222,7 @@ fn a_rate_limit_counts_rows_and_useless_calls_but_keeps_leases() {
     use pb::request_op::Request as Op;
     use proto::method::{kv, lease};
     check(block_on(async {
-        let (cluster, endpoints) = with_listeners(&[])?;
+        let (cluster, endpoints) = with_ports(&[])?;
         let [a, b] = [Client::new(&endpoints[0])?, Client::new(&endpoints[1])?];
         let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
         for (client, first) in [&a, &b].into_iter().flat_map(|one| (0..40).map(move |n| (one, n))) {
@@ -257,7 +266,7 @@ fn a_rate_limit_counts_rows_and_useless_calls_but_keeps_leases() {
 #[ignore = "ci: needs the server's binary"]
 fn watches_leases_and_locks_stay_in_their_keyspace_until_it_is_deleted() {
     check((|| {
-        let (cluster, [a, b]) = with_listeners(&[])?;
+        let (cluster, [a, b]) = with_ports(&[])?;
         let mut watch = command(&a, "watch k --rev 1")?;
         let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(watch.stdout.take().context("a pipe")?).lines();
@@ -271,7 +280,7 @@ fn watches_leases_and_locks_stay_in_their_keyspace_until_it_is_deleted() {
         run(&cluster.endpoints(), "keyspace delete a --yes")?;
         wait_for("the end of the watch", TIMEOUT, || watch.try_wait().ok().flatten())?;
         refused(Ok(String::from_utf8(watch.wait_with_output()?.stderr)?), "keyspace a")?;
-        run(&cluster.endpoints(), "keyspace create a --reuse-name")?;
+        run(&cluster.endpoints(), &format!("keyspace create a --reuse-name {}", port_option(&a)?))?;
         assert!(
             json(run(&a, "get k -w json"))?["header"]["revision"].as_i64() > Some(1_000_000_000)
         );

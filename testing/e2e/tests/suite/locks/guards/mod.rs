@@ -193,7 +193,7 @@ fn guards_apply_to_clients_of_consul_and_of_the_gateway() {
 fn a_standby_has_the_guards_and_only_a_forced_promotion_ends_the_tokens() -> Result<()> {
     for is_forced in [false, true] {
         let source = Side::quorate(1, None)?;
-        source.administer("keyspace create prod")?;
+        source.administer(&format!("keyspace create prod{}", source.port_option()))?;
         Migration { source, target: Side::quorate(1, None)? }.test(|migration| {
             migration.follow("--source-keyspace=prod")?;
             migration.source.run(None, "guard add jobs/ --lock=lock")?;
