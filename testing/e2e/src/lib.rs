@@ -29,6 +29,7 @@
 //! Every wait has a timeout. Caveat: a port is checked before a server uses it. If another program takes it in the
 //! meantime, the server fails to start.
 
+pub mod advice;
 pub mod blackbox;
 pub mod certificates;
 pub mod chains;

@@ -88,6 +88,10 @@ fn a_member_with_a_corrupt_disk_ends() {
         let explains =
             log.contains("differs from what was written") && log.contains("add it again");
         ensure!(!status.success() && explains, "{status}:\n{log}");
+        let data_dir = cluster.servers[2].settings.data_dir.clone();
+        let mut inspect = std::process::Command::new(&program.path);
+        inspect.args(["debug", "inspect", "verify", "--data-dir"]).arg(data_dir);
+        e2e::follow::fails(e2e::shell::output(&mut inspect), "tables/")?;
         put(&first, "other", b"v").await?;
         Ok(())
     });

@@ -657,6 +657,10 @@ fn deleting_long_keys_leaves_free_space_for_other_tenants() -> Result<()> {
         std::fs::write(&ballast, vec![1; usize::try_from(disk.free_bytes()? - (90 << 20))?])?;
         let problem = format!("no free space for a large deletion in keyspace {name}");
         crate::tenants::quarantined_replicas::status(&endpoint, &problem, true)?;
+        let leases = run(&format!("lease list --keyspace {name}"))?;
+        let overdue = leases.lines().nth(1).context("no lease")?;
+        let shown = run(&format!("lease timetolive --keys {overdue} --keyspace {name}"))?;
+        ensure!(shown.contains("k599"), "the keys of the overdue lease: {shown:.200}");
         std::fs::remove_file(ballast)?;
         e2e::follow::eventually("free space", other_put)?;
         beside(other_put, || {

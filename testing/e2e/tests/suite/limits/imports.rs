@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
 use e2e::cluster::Cluster;
 use e2e::follow::{Migration, eventually, fails};
 use e2e::shell::{json, run};
@@ -54,6 +55,11 @@ fn a_file_or_a_backup_above_the_quota_needs_a_higher_one() -> Result<()> {
         "keyspace update again --quota 20MB; keyspace retry again; backup restore shop --as again",
     )?;
     ensure!(json(run("keyspace show again -w json"))?["keys"] == 60);
+
+    fails(run("backup restore shop --as unwanted"), "keyspace retry unwanted")?;
+    let paused = Advice::wait(&endpoint, "job_paused", "keyspace unwanted")?;
+    run(&format!("job cancel {}", json(run("job list --keyspace unwanted -w json"))?["jobs"][0]["id"]))?;
+    paused.wait_for_end()?;
 
     let saved = cluster.file("saved").display().to_string();
     run(&format!("backup save {saved}"))?;

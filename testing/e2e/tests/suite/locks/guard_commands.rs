@@ -206,6 +206,14 @@ fn a_lost_lock_stops_its_command() {
         ensure!(deleted.exit_code()? == 5 && deleted.line()? == "term");
         ensure!(deleted.line()?.contains("the lock /locks/jobs is lost"));
 
+        // A holder hangs, but keeps its lease alive.
+        let mut hung = shop.spawn("$ANN lock /locks/jobs --ttl=600 -- sh -c 'echo runs; read _'")?;
+        ensure!(hung.line()? == "runs");
+        let mut next = shop.spawn("$ANN lock /locks/jobs -- $Q put /jobs/a next")?;
+        let guard = shop.wait_for_waiter()?;
+        shop.run(&format!("$ROOT lease revoke {}", guard["lease"].as_str().context(guard.to_string())?))?;
+        ensure!(next.exit_code()? == 0 && hung.exit_code()? == 5);
+
         // This command outlives its lease, and ignores SIGTERM.
         let mut paused = shop.spawn("env ETCDCTL_USER=ann:ann $ANN lock /locks/jobs --ttl=4 -- sh -c 'trap \"\" TERM; echo runs; read _; $Q put /jobs/a old; read _'")?;
         ensure!(paused.line()? == "runs");

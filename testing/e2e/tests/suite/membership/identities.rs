@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use e2e::advice::Advice;
 use e2e::follow::{Side, eventually, fails};
 use e2e::lives::{copy_directory, relocate, start_copies};
 use e2e::ports;
@@ -87,9 +88,11 @@ fn an_older_disk_continues_only_by_force_and_removes_no_other_node() -> Result<(
     side.cluster.servers[1..].iter_mut().try_for_each(Server::pause)?;
     start_and_expect_end(&mut side.cluster.servers[0])?;
     side.cluster.servers[1..].iter_mut().try_for_each(Server::resume)?;
-    side.cluster.servers[0].settings.program.extra.push("--force-new-cluster".to_owned());
+    let force = ["--force-new-cluster", "--force-new-cluster-bump-amount=1000000000"];
+    side.cluster.servers[0].settings.program.extra.extend(force.map(String::from));
     side.restart()?;
     side.cluster.wait_ready()?;
+    ensure!(eventually("a write", || side.connect(0, None)?.put("key"))? > 1_000_000_000);
     // A removed node would end within this time.
     std::thread::sleep(Duration::from_secs(5));
     side.cluster.check_alive()
@@ -151,7 +154,9 @@ fn a_node_that_has_moved_is_down_until_the_list_has_its_address() -> Result<()> 
     let url = node.settings.peer_url();
     status(&side.endpoints[1], "claims to be node m1, but does not answer at its peer URL", true)?;
     ensure!(!side.cluster.servers[0].is_healthy(), "an announced address counts");
-    run(&side.endpoints[1], &format!("member update {:x} --peer-urls={url}", side.id_of(0)))?;
+    let member = format!("{:x}", side.id_of(0));
+    Advice::wait(&side.endpoints[1], "wrong_address", "node m1")?
+        .follow("member update", &[&member, "--peer-urls", &url])?;
     side.cluster.wait_ready()?;
     status(&side.endpoints[1], "No problems", true).map(drop)
 }

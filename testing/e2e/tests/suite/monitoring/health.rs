@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
 use e2e::cluster::Cluster;
 use e2e::disk::{SlowSyncs, SmallDisk};
 use e2e::random::Rng;
@@ -98,6 +99,8 @@ fn a_flood_is_refused_before_the_disks_are_full_and_full_disks_are_critical() {
             }
         }
         is_reported(&cluster, ("flood", flood_port), "no_space")?;
+        let writers = Advice::wait(&first, "no_space", "flood")?.run("client top", &[])?;
+        ensure!(writers.lines().nth(1).is_some_and(|line| line.contains("flood")), "{writers}");
         page_has(quiet_port, "/health", "200 OK")?;
         run(&first, "put k v")?;
 
@@ -143,12 +146,13 @@ fn quotas_have_a_default_a_warning_and_a_state() {
         let fill = format!("--keyspace a put k {}", "v".repeat(82_000));
         run(&first, &fill)?;
         ensure!(shows(&first, "status", "more than 80 % of its quota")?, "this is a warning");
-        run(&first, "keyspace copy a c")?;
+        Advice::wait(&first, "quota", "keyspace a")?.follow("keyspace update", &["SIZE=200kB"])?;
+        run(&first, "keyspace update a --quota 100kB; keyspace copy a c")?;
         ensure!(quota("c")? >= Some(2 * 82_000), "a copy has room to grow");
         refused(run(&first, &fill), "database space exceeded")?;
         is_reported(&cluster, ("a", port), "over_quota")?;
         page_has(cluster.servers[0].settings.client_port, "/health", "200 OK")?;
-        run(&first, "keyspace update a --quota none")?;
+        Advice::wait(&first, "over_quota", "keyspace a")?.follow("--quota", &["SIZE=none"])?;
         shows(&first, "status", "No problems")?;
         page_has(port, "/health", "200 OK")
     })());
@@ -166,7 +170,8 @@ fn a_range_that_cannot_split_is_a_problem() {
         }
         shows(&first, "status", "because one key and its history fill it")?;
         shows(&first, "events", "because one key and its history fill it")?;
-        run(&first, "--keyspace a compaction 9; defrag")?;
+        ensure!(run(&first, "top --once --largest-keys --keyspace a")?.contains(" k"));
+        Advice::wait(&first, "large_range", "keyspace a")?.follow("compact", &["REVISION=9"])?;
         shows(&first, "status", "No problems").map(drop)
     })());
 }
@@ -262,7 +267,11 @@ fn a_recovery_ends_the_running_watches() {
         cluster.servers[1].kill()?;
         cluster.servers[2].kill()?;
         shows(&first, "status", "no quorum in 3 keyspaces")?;
-        run(&first, "cluster recover --yes --lost m2,m3")?;
+        let advice = Advice::wait(&first, "no_quorum", "3 keyspaces")?;
+        let down = Advice::wait(&first, "node_down", "m2")?;
+        ensure!(down.run("cluster recover", &[])?.contains("--lost m2,m3"));
+        advice.follow("cluster recover", &["--lost=m2,m3", "--yes"])?;
+        down.wait_for_end()?;
         for (name, watch) in names.into_iter().zip(watches) {
             watch?.ends_as_compacted().context(name)?;
             shows(&first, &format!("--keyspace {name} put k new"), "OK")?;
@@ -320,5 +329,11 @@ fn every_node_shows_a_keyspace_without_a_commit_time_until_its_clock_returns() -
     clock.set_clock_ahead(Duration::ZERO)?;
     shows(&first, "keyspace show a -w json", "\"state\":\"ready\"")?;
     page_has(port, "/health", "200 OK")?;
+    shows(&first, "--keyspace a put k v", "OK")?;
+
+    // The remedy also works while the clock stays wrong.
+    clock.set_clock_ahead(Duration::from_secs(1))?;
+    shows(&first, "--keyspace a put k v", "commit-wait")?;
+    Advice::wait(&first, "no_commit_time", "keyspace a")?.follow("--commit-wait=false", &[])?;
     shows(&first, "--keyspace a put k v", "OK").map(drop)
 }

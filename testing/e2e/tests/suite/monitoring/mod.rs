@@ -1,7 +1,9 @@
 //! What an operator sees: status, health, metrics, alerts and the console.
 
+mod alert_rules;
 mod alerts;
 mod attribution;
 mod console;
 mod health;
+mod remedies;
 mod status;

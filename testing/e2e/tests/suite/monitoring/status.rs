@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
 use e2e::cluster::Cluster;
 use e2e::disk::SlowSyncs;
 use e2e::ports;
@@ -84,6 +85,8 @@ fn an_outage_is_shown_without_a_quorum_and_remembered_afterwards() {
         cluster.servers[4].kill()?;
         wait_for_text(&first, "status", &["node m5 is down", "too few working replicas"])?;
         run(&first, "status").context("a warning is no failure")?;
+        let ranges = Advice::wait(&first, "too_few_replicas", "")?.run("range list", &[])?;
+        ensure!(ranges.contains("m5 is down"), "{ranges}");
         let reason = wait_for_text(&first, "node can-stop m4", &["cannot stop", "m5 is down"])?;
         refused(run(&first, "node can-stop m4"), reason.trim())?;
         wait_for_text(&first, "events", &["node m5 is down"])?;
@@ -165,7 +168,8 @@ fn an_operator_pauses_placement_and_cancels_a_decommission() {
         );
 
         // Without a restart, the cluster waits only for the new time.
-        run(&first, "cluster update --placement running; cluster update --dead-after 3s")?;
+        Advice::wait(&first, "placement_paused", "")?.follow("cluster update", &[])?;
+        run(&first, "cluster update --dead-after 3s")?;
         cluster.servers[3].kill()?;
         converged(&first, |top| {
             top["nodes"][3]["health"] == "dead" && top["nodes"][3]["replicas"] == 0
@@ -263,6 +267,10 @@ fn the_port_of_a_keyspace_changes_without_a_restart() {
         refused(run(&all, &format!("keyspace update a --port {}", ports[1])), "no node listens")?;
         wait_for_text(&all, "status", &["cannot listen on port"])?;
         ensure!(std::net::TcpStream::connect(&old).is_err(), "the old port is open");
+        Advice::wait(&all, "port", "keyspace a")?
+            .follow("keyspace update", &[&format!("N={}", ports[0])])?;
+        wait_for_text(&old, "get key", &["of-a"])?;
+        refused(run(&all, &format!("keyspace update a --port {}", ports[1])), "no node listens")?;
         drop(occupied);
         wait_for_text(&new, "get key", &["of-a"])?;
         wait_for_text(&all, "status", &["No problems."])?;

@@ -4,6 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::server::wait_for;
@@ -66,6 +67,11 @@ impl World {
         lines
             .split("; ")
             .try_fold(String::new(), |_, line| run(&self.url(node), &self.line(user, line)))
+    }
+
+    fn advice(&self, kind: &str, text: &str) -> Result<Advice> {
+        let options = self.files.flags(&format!("{ADMIN} --cacert=@ca.crt")).join(" ");
+        Advice::wait_with(&self.url(0), &options, kind, text)
     }
 
     fn administer(&self, lines: &str) -> Result<String> {
@@ -201,7 +207,9 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
 
         let mut stuck = command(&world.url(0), &world.line(OWNER, "put eu/k 2"))?;
         let _stuck = Running(stuck.stderr(Stdio::null()).spawn()?);
-        world.shows(0, ADMIN, "status", &format!("range {eu} of keyspace big"))?;
+        let stalled = world.advice("stalled_range", &format!("range {eu} of keyspace big"))?;
+        let ranges = stalled.run("range list", &[])?;
+        ensure!(ranges.contains("m5 is down"), "{ranges}");
         for node in 0..4 {
             ensure!(world.run(node, OWNER, "put s 0; put u 0; del s v")? == "2");
         }
@@ -213,6 +221,7 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         world.has_values(0, "1 2 3 4")?;
         world.shows(0, OWNER, "put eu/k 5", "OK")?;
         world.has_values(3, "1 5 3 4")?;
+        stalled.wait_for_end()?;
 
         // The last replica of the range is lost, too.
         world.cluster.servers[3].kill()?;
@@ -232,7 +241,8 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         let refill = "backup restore big --lost-ranges --from @backup --yes";
         refused(world.administer(refill), "passes the constraints region=eu")?;
         world.administer("keyspace rule remove big eu/")?;
-        world.administer(refill)?;
+        let backup = format!("--from={}", world.files.path("backup").display());
+        world.advice("lost_range", &lost)?.follow("--lost-ranges", &["KEYSPACE=big", &backup, "--yes"])?;
         world.has_values(1, "1 2 6 4")?;
         refused(world.run(0, OWNER, "get eu/leased --rev 5"), "compacted")?;
         refused(world.administer(refill), "has no lost range")?;
@@ -281,7 +291,7 @@ fn a_lost_range_continues_empty() {
             "backup restore big --lost-ranges",
         )?;
         world.administer("keyspace rule remove big eu/")?;
-        world.administer("range discard-lost --yes --keyspace big")?;
+        world.advice("lost_range", "keyspace big")?.follow("discard-lost", &["KEYSPACE=big", "--yes"])?;
         world.has_values(1, "1 3 4")?;
         world.run(2, OWNER, "put eu/k 5")?;
         world.has_values(0, "1 5 3 4")

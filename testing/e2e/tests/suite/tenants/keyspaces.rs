@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::ports;
@@ -164,10 +165,12 @@ fn a_quota_stops_only_its_own_keyspace() {
         }
 
         // The tenant recovers as with etcd.
+        let advice = Advice::wait(&main, "over_quota", "keyspace a")?;
         let revision = &json(etcdctl(&a, "del k -w json"))?["header"]["revision"];
         etcdctl(&a, &format!("compaction {revision} --physical"))?;
-        let recovered = || run(&a, &format!("alarm disarm; {large}")).ok();
-        wait_for("space", TIMEOUT, recovered).map(drop)
+        let recovered = || advice.run("alarm disarm", &[]).and_then(|_| run(&a, &large)).ok();
+        wait_for("space", TIMEOUT, recovered)?;
+        advice.wait_for_end()
     })());
 }
 

@@ -1,10 +1,11 @@
 //! A job or a mirror that crashes nodes is paused in the whole cluster, and a stuck thread is a problem.
 
 use anyhow::{Result, ensure};
+use e2e::advice::Advice;
 use e2e::consul::Site;
 use e2e::follow::{Migration, eventually, fails};
 use e2e::server::Server;
-use e2e::shell::{json, run};
+use e2e::shell::json;
 
 use crate::tenants::quarantined_replicas::status;
 use crate::tenants::shards::Frozen;
@@ -49,8 +50,7 @@ fn a_mirror_is_paused_on_all_nodes_until_a_retry() -> Result<()> {
     }
     eventually("etcd's API", || site.run("put --keyspace shop key value"))?;
 
-    site.run("keyspace retry shop")?;
-    status(&third, "is paused", false)?;
+    Advice::wait(&third, "job_paused", "keyspace shop")?.follow("keyspace retry", &[])?;
     for node in 0..3 {
         ensure!(eventually("the services", || list(&site, node))?[0]["ServiceName"] == "web");
     }
@@ -79,7 +79,7 @@ fn a_paused_job_copies_nothing_but_can_still_take_over() -> Result<()> {
         ensure!(both.job()?["state"] == "paused");
         fails(both.promote(""), "keyspace retry")?;
         both.target.run(None, "put key second")?;
-        run(&third, &format!("keyspace retry {}", both.target.keyspace))?;
+        Advice::wait(&third, "job_paused", &owner)?.follow("keyspace retry", &[])?;
         both.wait_for_copy(3)?;
 
         pause(both)?;

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use client::{Client, Config, Delete, Put};
+use e2e::advice::Advice;
 use e2e::cluster::Cluster;
 use e2e::rpc::block_on;
 use e2e::server::{Server, wait_for};
@@ -80,7 +81,7 @@ fn the_other_replicas_serve_until_a_retry() {
                         == format!("z\n{round}")
                 );
             }
-            run(&first, &format!("keyspace retry {name}"))?;
+            Advice::wait(&first, "quarantined_replicas", name)?.follow("keyspace retry", &[])?;
             status(&second, "quarantined", false)?;
         }
         // The second node must take part in each quorum again.
@@ -97,6 +98,13 @@ fn a_quarantined_keyspace_keeps_its_data_and_can_be_deleted() {
         let mut cluster = Cluster::start(&quorate()?, 1)?;
         let endpoint = cluster.endpoints();
         run(&endpoint, "keyspace create bad good; put k v --keyspace bad")?;
+        let store = cluster.file("store");
+        std::fs::create_dir(&store)?;
+        run(&endpoint, &format!("backup enable file://{} --keyspace bad", store.display()))?;
+        eventually(&endpoint, "backup restore bad --as probe")?;
+        let moment = humantime::format_rfc3339_millis(std::time::SystemTime::now());
+        run(&endpoint, "put harm v --keyspace bad")?;
+        eventually(&endpoint, "backup restore bad --as second-probe --rev 3")?;
         for remedy in ["keyspace retry bad; get k --keyspace bad", "keyspace delete bad --yes"] {
             crash_twice(&mut cluster.servers[0], &endpoint, "bad", 0)?;
             status(&endpoint, "no quorum in keyspace bad, which has quarantined replicas", true)?;
@@ -116,6 +124,9 @@ fn a_quarantined_keyspace_keeps_its_data_and_can_be_deleted() {
             ensure!(text == "k\nv" || text.starts_with("Deleted"), "{text}");
             status(&endpoint, "quarantined", false)?;
         }
+
+        run(&endpoint, &format!("backup restore bad --at {moment} --reuse-name"))?;
+        ensure!(run(&endpoint, "get a z --keyspace bad")? == "k\nv");
 
         let file = cluster.file("default.db").display().to_string();
         run(&endpoint, &format!("put k saved; snapshot save {file}; put k later"))?;

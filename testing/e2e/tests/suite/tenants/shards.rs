@@ -299,6 +299,9 @@ fn freeze_a_shard() -> Result<()> {
     page_has("/metrics/keyspaces", "quorate_keyspace_keys{keyspace=\"b\"} 1")?;
     page_has("/readyz", "[-]disk failed")?;
     ensure!(!cluster.servers[0].log_with(problem).is_empty());
+    let bundle = cluster.file("bundle.json");
+    run(&endpoints[0], &format!("debug bundle {}", bundle.display()))?;
+    ensure!(std::fs::read_to_string(bundle)?.contains(problem));
     eventually(|| run(&endpoints[0], "--keyspace b get counter"))?;
     eventually(|| run(&endpoints[0], "--keyspace a lease grant 600"))?;
     tenants.outages()?;

@@ -1,0 +1,276 @@
+//! The commands that problems and runbooks advise, for the situations that no other test causes.
+//!
+//! `docs/internals/advice.md` lists the test of each command.
+
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
+use e2e::cluster::Cluster;
+use e2e::consul::Site;
+use e2e::disk::SlowSyncs;
+use e2e::follow::{Migration, Side, eventually};
+use e2e::shell::{Running, add_node, command, converged, etcdctl, json, run};
+use e2e::tools::{Version, quorate};
+use e2e::traffic::Traffic;
+
+use crate::tenants::paused_jobs::crash;
+use crate::tenants::quarantined_replicas::crash_twice;
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn each_remedy_for_a_constrained_keyspace_ends_its_backup_problem() -> Result<()> {
+    let cluster = Cluster::start(&quorate()?.with(&["--locality=region=eu"]), 1)?;
+    let endpoint = cluster.endpoints();
+    let store = |name: &str| {
+        std::fs::create_dir(cluster.file(name))?;
+        anyhow::Ok(format!("file://{}", cluster.file(name).display()))
+    };
+    let without_backup = |name: &str| {
+        run(&endpoint, &format!("keyspace create {name} --constraint region=eu"))?;
+        Advice::wait(&endpoint, "backup", &format!("no backup of keyspace {name}"))
+    };
+    let is_backed_up = |name: &str| {
+        eventually("a backup", || run(&endpoint, &format!("backup restore {name} --as {name}2")))?;
+        run(&endpoint, &format!("keyspace delete {name}2 --yes"))
+    };
+    run(&endpoint, &format!("backup enable {}", store("all")?))?;
+    without_backup("a")?.follow("backup enable", &[&format!("URL={}", store("eu")?)])?;
+    is_backed_up("a")?;
+    without_backup("b")?.follow("backup disable", &[])?;
+    let advice = without_backup("c")?;
+    run(&endpoint, "backup enable --allow-constrained")?;
+    advice.wait_for_end()?;
+    is_backed_up("c").map(drop)
+}
+
+#[test]
+#[ignore = "night: waits until a backup is late"]
+fn a_backup_outlasts_its_store_and_continues_in_another() -> Result<()> {
+    let cluster = Cluster::start(&quorate()?, 1)?;
+    let endpoint = cluster.endpoints();
+    let [store, away, other] = ["store", "away", "other"].map(|name| cluster.file(name));
+    std::fs::create_dir(&store)?;
+    std::fs::create_dir(&other)?;
+    let restores = |name: &str, options: &str, value: &str| {
+        eventually("the backup", || {
+            run(&endpoint, &format!("backup restore default --as {name} {options}"))
+        })?;
+        ensure!(run(&endpoint, &format!("get k --keyspace {name} --print-value-only"))? == value);
+        Ok(())
+    };
+    // A file in the place of the directory fails each upload.
+    let break_store = |value: &str| {
+        std::fs::rename(&store, &away)?;
+        std::fs::write(&store, "")?;
+        run(&endpoint, &format!("put k {value}"))?;
+        Advice::wait(&endpoint, "backup", "is behind")
+    };
+    let url = format!("file://{}", store.display());
+    run(&endpoint, &format!("put k 2; backup enable {url} --interval 100ms --max-backlog 1MiB"))?;
+    restores("first", "--rev 2", "2")?;
+
+    let advice = break_store("3")?;
+    ensure!(run(&endpoint, "backup status")?.contains("ot a directory"), "the last error");
+    run(&endpoint, "backup enable --max-backlog 1GiB")?;
+    run(&endpoint, "bench put --total 40 --value-size 100kB --warm-up 0s --clients 1 --no-fill")?;
+    let revision = &json(run(&endpoint, "put k last -w json"))?["header"]["revision"];
+    run(&endpoint, &format!("compaction {revision}"))?;
+    std::fs::remove_file(&store)?;
+    std::fs::rename(&away, &store)?;
+    advice.wait_for_end()?;
+    restores("during", "--rev 3", "3")?;
+
+    let advice = break_store("moved")?;
+    run(&endpoint, &format!("backup enable file://{}", other.display()))?;
+    advice.wait_for_end()?;
+    restores("moved", "", "moved")
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn the_remedies_for_service_discovery_work() -> Result<()> {
+    let limits = "--limit=consul.state_bytes_max=10000,consul.deletions_bytes_max=1000";
+    let site = Site::start(1, &["--consul-keyspace=shop", limits])?;
+    let endpoint = site.cluster.endpoints();
+    let advice = Advice::wait(&endpoint, "discovery", "cannot serve its --consul-keyspace")?;
+    site.run("keyspace create shop")?;
+    advice.wait_for_end()?;
+
+    eventually("the services", || site.client(0).read("catalog/services"))?;
+    for number in 0..10 {
+        site.run(&format!("put /consul/nodes/{number}{} v --keyspace shop", "n".repeat(5_000)))?;
+    }
+    let advice = Advice::wait(&endpoint, "discovery", "state_bytes_max")?;
+    advice.follow("del --prefix", &["/consul/nodes/", "--keyspace=shop"])?;
+    eventually("the services", || site.client(0).read("catalog/services")).map(drop)
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn new_certificates_end_the_warnings_of_their_expiry() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let cert = |line: &str| run("unused:1", &format!("cert {line}"));
+    cert(&format!("ca --dir {} --valid-for 2d", path("old")))?;
+    cert(&format!("node m1 127.0.0.1 --dir {} --valid-for 1d", path("old")))?;
+    let flags = [
+        format!("--peer-cert-file={}", path("old/m1.crt")),
+        format!("--peer-key-file={}", path("old/m1.key")),
+        format!("--peer-trusted-ca-file={}", path("old/ca.crt")),
+    ];
+    let mut cluster = Cluster::spawn_with(&quorate()?, 1, |node| {
+        node.peer_tls = true;
+        node.program.extra.extend(flags.clone());
+    })?;
+    cluster.wait_ready()?;
+    let of_node = Advice::wait(&cluster.endpoints(), "certificate", "m1.crt")?;
+    let of_authority = Advice::wait(&cluster.endpoints(), "certificate", "ca.crt")?;
+
+    cert(&format!("ca --dir {}", path("new")))?;
+    let authorities = [std::fs::read(path("old/ca.crt"))?, std::fs::read(path("new/ca.crt"))?];
+    std::fs::write(path("old/ca.crt"), authorities.concat())?;
+    of_node.run("cert node", &["m1", "127.0.0.1", "--dir", &path("new")])?;
+    for name in ["m1.crt", "m1.key"] {
+        std::fs::rename(path(&format!("new/{name}")), path(&format!("old/{name}")))?;
+    }
+    of_node.wait_for_end()?;
+    std::fs::write(path("old/ca.crt"), &authorities[1])?;
+    of_authority.wait_for_end()
+}
+
+/// An etcd and one node.
+fn small_migration() -> Result<Migration> {
+    Ok(Migration { source: Side::etcd(Version::V37, 1, None)?, target: Side::quorate(1, None)? })
+}
+
+#[test]
+#[ignore = "night: needs etcd"]
+fn a_paused_copy_is_given_up_and_default_begins_empty() -> Result<()> {
+    small_migration()?.test(|both| {
+        both.target.use_default();
+        both.source.run(None, "put key value")?;
+        both.follow("--adopt-administrators")?;
+        let (endpoint, owner) = (both.target.urls(), format!("job {}", both.job()?["id"]));
+        for _ in 0..2 {
+            crash(&mut both.target.cluster.servers[0], &owner)?;
+        }
+        let paused = Advice::wait(&endpoint, "job_paused", "(follow)")?;
+        both.unfollow("")?;
+        paused.wait_for_end()?;
+
+        let empty = Advice::wait(&endpoint, "lost_range", "keyspace default has no data")?;
+        ensure!(empty.run("job list", &[])?.contains("follow"));
+        empty.run("keyspace create", &["TEXT=secret"])?;
+        let as_root = "put key value --user root:secret";
+        eventually("a write", || run(&endpoint, as_root))?;
+        eventually("the end of the problem", || run(&endpoint, "status --user root:secret"))
+            .map(drop)
+    })
+}
+
+#[test]
+#[ignore = "night: needs etcd"]
+fn the_remedies_for_a_frozen_source_and_for_a_thawed_one_work() -> Result<()> {
+    small_migration()?.test(|both| {
+        let (source, endpoint) = (both.source.urls(), both.target.urls());
+        both.follow("")?;
+        // A second keyspace takes over, and is then given up.
+        run(&endpoint, &format!("keyspace follow other --source {source}; keyspace promote other"))?;
+        let frozen = Advice::wait(&endpoint, "source", "keyspace prod")?;
+        let retiring = Advice::wait(&endpoint, "source", "keyspace other has taken over")?;
+        ensure!(run(&endpoint, "job list")?.contains("m1"), "the node that copies");
+
+        etcdctl(&source, "alarm disarm")?;
+        frozen.wait_for_end()?;
+        let revision = json(etcdctl(&source, "put late value -w json"))?["header"]["revision"]
+            .as_i64()
+            .context("no revision")?;
+        both.wait_for_copy(revision)?;
+
+        Advice::wait(&endpoint, "source", "not frozen")?;
+        let path = both.target.cluster.file("events");
+        let mut watch =
+            std::process::Command::new(e2e::tools::etcd_tool(Version::V37, "etcdctl")?);
+        watch.args(["--endpoints", &source, "watch", "--prefix", "", "--rev"]);
+        watch.arg(revision.to_string()).stdin(Stdio::null());
+        let _watch = Running(watch.stdout(std::fs::File::create(&path)?).spawn()?);
+        eventually("the newer write", || {
+            ensure!(std::fs::read_to_string(&path)?.contains("late"));
+            Ok(())
+        })?;
+        run(&endpoint, "keyspace unfollow other --yes")?;
+        retiring.wait_for_end()?;
+        run(&endpoint, "put key value --keyspace other").map(drop)
+    })
+}
+
+/// Runs a `node replace`, and starts the new node with the token that it prints.
+fn replace(cluster: &mut Cluster, line: &str, new: &str) -> Result<()> {
+    let path = cluster.file("printed");
+    let file = std::fs::File::create(&path)?;
+    let mut replace = command(&cluster.servers[0].settings.endpoint(), line)?;
+    replace.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+    let mut replace = Running(replace.spawn()?);
+    let token = eventually("the token", || {
+        let printed = std::fs::read_to_string(&path)?;
+        let mut words = printed.split([' ', '\n', '=']).skip_while(|word| *word != "--join-token");
+        Ok(format!("--join-token={}", words.nth(1).with_context(|| printed.clone())?))
+    })?;
+    cluster.join(cluster.joining_node(new, &[&token])?)?.wait_ready()?;
+    let printed = || std::fs::read_to_string(&path).unwrap_or_default();
+    let status = eventually("the end of the command", || replace.0.try_wait()?.context(printed()))?;
+    ensure!(status.success(), "{}", printed());
+    Ok(())
+}
+
+#[test]
+#[ignore = "night: needs a C compiler"]
+fn a_node_with_a_slow_disk_or_a_quarantined_replica_is_replaced() -> Result<()> {
+    let mut cluster = Cluster::start(&quorate()?, 1)?;
+    let first = cluster.endpoints();
+    add_node(&mut cluster, "m2", &[])?;
+    let token = format!("--join-token={}", run(&first, "node token")?);
+    let mut third = cluster.joining_node("m3", &[&token])?;
+    let slow = SlowSyncs::prepare(&mut third)?;
+    cluster.join(third)?.wait_ready()?;
+    run(&first, "keyspace create a; put k v --keyspace a")?;
+    converged(&first, |_| true)?;
+
+    let traffic = Traffic::start(std::slice::from_ref(&first), &["default"])?;
+    slow.set(true)?;
+    let advice = Advice::wait(&first, "slow_disk", "node m3")?;
+    replace(&mut cluster, advice.command("node replace")?, "m4")?;
+    advice.wait_for_end()?;
+    drop(traffic);
+
+    converged(&first, |_| true)?;
+    crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
+    let advice = Advice::wait(&first, "quarantined_replicas", "quarantined on m2")?;
+    replace(&mut cluster, "node replace m2", "m5")?;
+    advice.wait_for_end()?;
+    converged(&first, |_| true)?;
+    ensure!(run(&first, "get k --keyspace a")? == "k\nv");
+    Ok(())
+}
+
+#[test]
+#[ignore = "night, alone: saturates a core"]
+fn a_rate_limit_ends_the_saturation_by_one_key() -> Result<()> {
+    // The node shares one processor with its clients, so it cannot keep up on any machine.
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let (_, allowed) = status.split_once("Cpus_allowed_list:").context("no processors")?;
+    let processor = allowed.trim().split(['-', ',', '\n']).next().unwrap_or_default();
+    let cluster = Cluster::start(&quorate()?.under(&["taskset", "-c", processor]), 1)?;
+    let endpoint = cluster.endpoints();
+    run(&endpoint, "keyspace create hot")?;
+    let load = "bench put --keyspace hot --key-space 1 --clients 500 --duration 10m --quiet";
+    let mut load = Running(command(&endpoint, load)?.stdout(Stdio::null()).spawn()?);
+    let advice = Advice::wait(&endpoint, "saturated", "most writes go to one key")?;
+    ensure!(advice.run("top", &["--once"])?.contains("bench/"), "the key");
+    let any = Advice::wait(&endpoint, "saturated", "")?;
+    advice.run("--rate-limit", &["N=20"])?;
+    any.wait_for_end()?;
+    ensure!(load.0.try_wait()?.is_none(), "the load has ended");
+    Ok(())
+}
