@@ -81,6 +81,27 @@ groups:
         annotations:
           summary: "Keyspaces have fewer working replicas than their rules demand. See `quorate status`."
           runbook: runbooks.md#keyspaces-lack-replicas-or-violate-their-rules
+      - alert: QuorateTooFewVoters
+        expr: max by (kind) (quorate_problems{job="quorate",kind="too_few_voters"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Lost nodes were not replaced, so the cluster survives fewer failures than it was set up for. See `quorate status`."
+          runbook: runbooks.md#the-cluster-survives-less-than-it-should
+      - alert: QuorateConcentratedVoters
+        expr: max by (kind) (quorate_problems{job="quorate",kind="concentrated_voters"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The catalog would lose its quorum with one region or zone. See `quorate status`."
+          runbook: runbooks.md#the-cluster-survives-less-than-it-should
+      - alert: QuorateRefusedCertificate
+        expr: max by (kind) (quorate_problems{job="quorate",kind="refused_certificate"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A node will refuse the certificate of another one after the next restart. See `quorate status`."
+          runbook: runbooks.md#a-certificate-is-refused
       - alert: QuorateSlowDisk
         expr: quorate_problems{job="quorate",kind="slow_disk"} > 0
         for: 2m

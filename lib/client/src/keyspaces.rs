@@ -15,6 +15,15 @@ use crate::pool::{Client, Safety, call_error};
 /// The time limit for a keyspace whose replicas must receive data. It is only there because every call has one.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// What a description of keyspaces or ranges needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// It includes all earlier changes, so the catalog needs a quorum.
+    Current,
+    /// A node without a leader of the catalog answers from what it knows, and sets [`pb::Keyspace::outdated`].
+    MayBeOutdated,
+}
+
 impl Client {
     /// Creates an empty keyspace, or a copy of another one. It can be used when this call returns.
     ///
@@ -48,7 +57,21 @@ impl Client {
     /// # Errors
     /// The errors of a read. The call is rejected if the keyspace does not exist.
     pub async fn keyspace(&self, name: &str) -> crate::Result<pb::Keyspace> {
-        self.call(Safety::Read, method::GET, &pb::KeyspaceRequest { name: name.to_owned() }).await
+        self.keyspace_with(name, Freshness::Current).await
+    }
+
+    /// Like [`Client::keyspace`], with a choice of what happens without a quorum.
+    ///
+    /// # Errors
+    /// Those of that method.
+    pub async fn keyspace_with(
+        &self,
+        name: &str,
+        freshness: Freshness,
+    ) -> crate::Result<pb::Keyspace> {
+        let allow_outdated = freshness == Freshness::MayBeOutdated;
+        let request = pb::KeyspaceGetRequest { name: name.to_owned(), allow_outdated };
+        self.call(Safety::Read, method::GET, &request).await
     }
 
     /// Describes all keyspaces: `default`, and then the others in the order of their names. A long list needs several
@@ -57,7 +80,17 @@ impl Client {
     /// # Errors
     /// The errors of a read.
     pub async fn keyspaces(&self) -> crate::Result<Vec<pb::Keyspace>> {
-        let (mut all, mut request) = (Vec::new(), pb::KeyspaceListRequest::default());
+        self.keyspaces_with(Freshness::Current).await
+    }
+
+    /// Like [`Client::keyspaces`], with a choice of what happens without a quorum.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn keyspaces_with(&self, freshness: Freshness) -> crate::Result<Vec<pb::Keyspace>> {
+        let allow_outdated = freshness == Freshness::MayBeOutdated;
+        let mut request = pb::KeyspaceListRequest { after: String::new(), allow_outdated };
+        let mut all = Vec::new();
         loop {
             let page: pb::KeyspaceListResponse =
                 self.call(Safety::Read, method::LIST, &request).await?;
@@ -103,8 +136,26 @@ impl Client {
     /// # Errors
     /// The errors of a read.
     pub async fn ranges(&self, name: &str, key: Option<Bytes>) -> crate::Result<Vec<pb::Keyspace>> {
-        let (name, key) = (name.to_owned(), key.unwrap_or_default());
-        let (mut all, mut request) = (Vec::new(), pb::RangeListRequest { name, key, skip: 0 });
+        self.ranges_with(name, key, Freshness::Current).await
+    }
+
+    /// Like [`Client::ranges`], with a choice of what happens without a quorum.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn ranges_with(
+        &self,
+        name: &str,
+        key: Option<Bytes>,
+        freshness: Freshness,
+    ) -> crate::Result<Vec<pb::Keyspace>> {
+        let mut request = pb::RangeListRequest {
+            name: name.to_owned(),
+            key: key.unwrap_or_default(),
+            skip: 0,
+            allow_outdated: freshness == Freshness::MayBeOutdated,
+        };
+        let mut all = Vec::new();
         loop {
             let page: pb::RangeListResponse =
                 self.call(Safety::Read, method::RANGE_LIST, &request).await?;

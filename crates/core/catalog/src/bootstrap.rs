@@ -38,7 +38,10 @@ pub fn bootstrap_cluster(
     for InitialMember { id, name, peer_urls } in members.iter().cloned() {
         nodes::put(txn, &NodeRecord { id, name, peer_urls, votes: true, ..NodeRecord::default() })?;
     }
-    count(txn, |counts| counts.last_range = SYSTEM_RANGE.0)?;
+    count(txn, |counts| {
+        counts.last_range = SYSTEM_RANGE.0;
+        counts.expected_nodes = members.len() as u64;
+    })?;
     let mut ids: Vec<u64> = members.iter().map(|member| member.id).collect();
     ids.sort_unstable();
     let rules = Rules { replicated_on_all_members: true, ..Rules::default() };

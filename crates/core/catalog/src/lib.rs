@@ -42,6 +42,7 @@ mod bootstrap;
 mod bumps;
 mod change;
 mod events;
+mod expected_nodes;
 mod incidents;
 mod inheritance;
 mod jobs;
@@ -74,6 +75,7 @@ pub use bootstrap::{InitialMember, bootstrap_cluster, bootstrap_keyspace, contin
 pub use bumps::OWES_BUMP;
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
+pub use expected_nodes::full_members;
 pub use incidents::{Incident, IncidentRecord, Owner};
 pub use inheritance::{ConsentNeeded, Inheritance};
 pub use jobs::{
@@ -97,13 +99,14 @@ pub use ranges::{
 };
 pub use read::{Catalog, Counts, check_records};
 pub use relocation::{PeerAddress, Relocation};
-pub use safety::{Dependents, Sample};
+pub use safety::{Dependents, Margin, Sample, places};
 pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
 pub use spans::{
     BOUNDARY_BYTES_MAX, BoundaryError, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX,
     PrefixRules, check_boundaries,
 };
 pub use splits_and_merges::{
-    PIECES_MAX, SplitMergeReason, SplitMergeReport, SplitMergeRequest, SplitsAndMerges,
+    MergeRefusal, PIECES_MAX, SplitMergeReason, SplitMergeReport, SplitMergeRequest,
+    SplitsAndMerges,
 };
 pub use state::{KeyspaceState, Refusal};

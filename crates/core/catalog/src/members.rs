@@ -22,7 +22,7 @@ use sha1::{Digest, Sha1};
 
 use crate::change::Editor;
 use crate::nodes::{self, existing};
-use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, all_members};
+use crate::{Catalog as _, Facts, Limits, NodeRecord, VoteChange, all_members, expected_nodes};
 
 /// The maximum number of [former peer URLs](NodeRecord::former_peer_urls). The oldest remain, because the node has started with them.
 const FORMER_URLS_MAX: usize = 8;
@@ -109,6 +109,7 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
     if editor.facts.survey.indispensable.contains(&id) {
         return Err(Error::NodeIsIndispensable);
     }
+    expected_nodes::shrink(editor, id)?;
     row.record(editor, "is leaving: its replicas move to other nodes")?;
     let leaving_since = editor.txn.counts()?.last_event;
     nodes::put(editor.txn, &NodeRecord { is_leaving: true, leaving_since, ..row })?;
@@ -131,6 +132,7 @@ pub(crate) fn promote(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error>
     Members::of(editor)?.check_promote(id)?;
     editor.change_votes(VoteChange::AddVoter(id));
     nodes::put(editor.txn, &NodeRecord { is_learner: false, votes: true, ..row })?;
+    expected_nodes::grow(editor, id)?;
     all_members::adapt(editor.txn)
 }
 

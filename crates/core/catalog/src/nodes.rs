@@ -15,8 +15,8 @@ use crate::change::Editor;
 use crate::members::Members;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, KeyspaceChange, VoteChange, Work, all_members, events, keys, keyspaces,
-    member_id, members,
+    Catalog as _, KeyspaceChange, VoteChange, Work, all_members, events, expected_nodes, keys,
+    keyspaces, member_id, members,
 };
 
 /// Increases with each feature that all nodes must know before a cluster uses it.
@@ -235,6 +235,7 @@ pub(crate) fn publish(editor: &mut Editor<'_, '_>, publish: Publish) -> Result<(
     let node = existing(editor.txn, publish.node)?;
     let (is_new, node) = (node.name.is_empty(), node.with(publish));
     put(editor.txn, &node)?;
+    expected_nodes::grow(editor, node.id)?;
     if is_new { node.record(editor, "has joined") } else { Ok(()) }
 }
 
@@ -302,7 +303,7 @@ fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
     let (node, nodes) = (existing(editor.txn, change.id)?, editor.nodes()?);
     let will_run = |other: &Node| other.is_up() && other.duty != Duty::Draining;
     let losing = editor.facts.survey.dependents.losing_quorum(&nodes, node.id, will_run);
-    if losing.count > 0 && !change.force {
+    if !losing.is_empty() && !change.force {
         let others = nodes.iter().filter(|other| other.id != node.id && !will_run(other));
         let state = |other: &Node| if other.is_up() { "drained" } else { "down" };
         let others: Vec<_> =
@@ -317,7 +318,7 @@ fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
             |one: &Node| Node { health: Health::Steady, unheard: Vec::new(), ..one.clone() };
         let all_up: Vec<_> = nodes.iter().map(recovered).collect();
         let anyway = editor.facts.survey.dependents.losing_quorum(&all_up, node.id, |_| true);
-        let advice = match others.is_empty() || anyway.count == losing.count {
+        let advice = match others.is_empty() || anyway == losing {
             _ if has_broken_link => "First repair the broken links (`quorate status`)".to_owned(),
             true => "Give them three replicas first".to_owned(),
             false => format!("First bring back the other nodes ({})", others.join(", ")),
@@ -347,6 +348,7 @@ fn resume(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
         node.record(editor, what)?;
     }
     put(editor.txn, &NodeRecord { is_draining: false, is_leaving: false, ..node })?;
+    expected_nodes::grow(editor, id)?;
     all_members::adapt(editor.txn)
 }
 
@@ -355,7 +357,7 @@ fn decommission(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), 
     let losing = editor.facts.survey.dependents.losing_replicas(&editor.nodes()?, node.id);
     // If the node cannot leave at all, let the removal fail with its more helpful error.
     let is_possible = !editor.facts.survey.indispensable.contains(&node.id);
-    if losing.count > 0 && is_possible && !change.force {
+    if !losing.is_empty() && is_possible && !change.force {
         return Err(Error::Unsafe(format!(
             "no node can take the replicas of {losing}. Add a node first (`quorate node replace`), or accept fewer \
              replicas with --force"

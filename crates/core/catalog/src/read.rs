@@ -50,6 +50,9 @@ pub struct Counts {
     /// The id of this cluster, if it is a [copy](crate::Relocation::copy) of another one.
     #[prost(fixed64, optional, tag = "10")]
     pub copy: Option<u64>,
+    /// The number of nodes that the cluster was set up with. Lost nodes still count.
+    #[prost(uint64, tag = "11")]
+    pub expected_nodes: u64,
 }
 
 impl Counts {

@@ -1,4 +1,4 @@
-//! Which keyspaces depend on a node: whether it can stop, and whether it can leave.
+//! Which keyspaces depend on a node: whether it can stop, and whether it can leave. Also which failures all of them survive.
 //!
 //! Reading all descriptors would take too long for a transaction. So a worker thread groups them by their nodes, and the transaction checks
 //! the groups against the current nodes. Two concurrent requests cannot both pass by mistake, because the second one sees the change of the
@@ -9,13 +9,13 @@ use std::fmt;
 
 use placement::{Duty, Node, ReplicaState, Rules};
 
-use crate::{Keyspace, KeyspacePhase, Placed, RangeDescriptor, SYSTEM_KEYSPACE};
+use crate::{Keyspace, KeyspacePhase, Placed, RangeDescriptor};
 
 /// The number of names in a [`Sample`].
 const NAMES_MAX: usize = 5;
 
 /// A number of keyspaces, with the names of some. It is shown as `keyspace a`, or `7 keyspaces (a, b, c, d, e, ...)`. A split
-/// keyspace is shown with the ranges that are concerned: `keyspace big (ranges 8, 11)`.
+/// keyspace is shown with the ranges that are concerned: `keyspace big (ranges 8, 11)`. The catalog is named apart from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
     /// The number of keyspaces.
@@ -24,9 +24,16 @@ pub struct Sample {
     pub names: Vec<String>,
     /// The ranges of the split keyspaces.
     ranges: BTreeMap<String, BTreeSet<u64>>,
+    has_catalog: bool,
 }
 
 impl Sample {
+    /// Whether it has neither a keyspace nor the catalog.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0 && !self.has_catalog
+    }
+
     /// Adds a keyspace.
     pub fn add(&mut self, name: &str) {
         self.count += 1;
@@ -74,8 +81,47 @@ impl fmt::Display for Sample {
         let more = if self.count > self.names.len() as u64 { ", ..." } else { "" };
         let names: Vec<_> = self.names.iter().map(|name| self.label(name)).collect();
         match self.count {
+            0 if self.has_catalog => return f.write_str("the catalog"),
+            _ if self.has_catalog => f.write_str("the catalog and ")?,
+            _ => {}
+        }
+        match self.count {
             1 => write!(f, "keyspace {}", names.join("")),
             count => write!(f, "{count} keyspaces ({}{more})", names.join(", ")),
+        }
+    }
+}
+
+/// The further failures after which the catalog and all keyspaces still have a quorum. It is shown as a sentence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Margin {
+    /// Any this many nodes may fail.
+    pub nodes: usize,
+    /// The keys of the tiers of which any one may fail instead, the widest first.
+    pub tiers: Vec<String>,
+    /// The widest tier in which the nodes differ, if it is not among `tiers`.
+    weak_tier: Option<String>,
+    /// What the loss of one more node than `nodes` can stop.
+    weakest: Sample,
+    has_one_node: bool,
+}
+
+impl fmt::Display for Margin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.nodes {
+            0 if self.has_one_node => {
+                return f.write_str("The only node has the only copy of the data.");
+            }
+            0 => return write!(f, "The loss of one node can stop {}.", self.weakest),
+            1 => f.write_str("The cluster survives the loss of any one node")?,
+            count => write!(f, "The cluster survives the loss of any {count} nodes")?,
+        }
+        if let Some(tier) = self.tiers.first() {
+            write!(f, ", or of any one {tier}")?;
+        }
+        match &self.weak_tier {
+            Some(tier) => write!(f, ". The loss of one {tier} can stop it, or some keyspaces."),
+            None => f.write_str("."),
         }
     }
 }
@@ -124,8 +170,8 @@ impl Dependents {
         self.0.entry(group).or_default().add_range(keyspace, range);
     }
 
-    /// The keyspaces that need the node `id` for a quorum: as a voter, or as the relay of a broken link. The catalog counts as
-    /// one. Of the other nodes, only those that `will_run` count. A node that is down is not needed.
+    /// The keyspaces that need the node `id` for a quorum: as a voter, or as the relay of a broken link. This includes the
+    /// catalog. Of the other nodes, only those that `will_run` count. A node that is down is not needed.
     #[must_use]
     pub fn losing_quorum(&self, nodes: &[Node], id: u64, will_run: fn(&Node) -> bool) -> Sample {
         let running = |stopped| {
@@ -151,10 +197,36 @@ impl Dependents {
             loses(&group.voters, &group.quarantined) || loses(&group.wanted, &group.quarantined)
         });
         let voters = nodes.iter().filter(|node| node.is_voter).map(|node| node.id);
-        if loses(&voters.collect::<Vec<_>>(), &[]) {
-            sample.add(SYSTEM_KEYSPACE);
-        }
+        sample.has_catalog = loses(&voters.collect::<Vec<_>>(), &[]);
         sample
+    }
+
+    /// What the cluster survives in addition to the nodes that are down. `None` if the catalog or a range has no quorum now.
+    #[must_use]
+    pub fn margin(&self, nodes: &[Node]) -> Option<Margin> {
+        let by_id: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node)).collect();
+        let quorum_of = |group: &Group| {
+            let voters = group.voters.iter().filter_map(|id| by_id.get(id).copied());
+            Voters::new(voters, &group.quarantined)
+        };
+        let catalog = Voters::new(nodes.iter().filter(|node| node.is_voter), &[]);
+        let ranges: Vec<_> = self.0.keys().map(quorum_of).collect();
+        let all = || ranges.iter().chain([&catalog]);
+        // `None` is less than any number.
+        let spare = all().map(Voters::spare).min()??;
+        let mut weakest = self.sample(|group| quorum_of(group).spare() == Some(spare));
+        weakest.has_catalog = catalog.spare() == Some(spare);
+
+        let mut tiers = Vec::new();
+        let mut weak_tier = None;
+        for (key, places) in places(nodes.iter().filter(|node| !node.name.is_empty())) {
+            if all().all(|voters| voters.survive(key)) {
+                tiers.push(key.to_owned());
+            } else if places > 1 && weak_tier.is_none() {
+                weak_tier = Some(key.to_owned());
+            }
+        }
+        Some(Margin { nodes: spare, tiers, weak_tier, weakest, has_one_node: nodes.len() == 1 })
     }
 
     /// The keyspaces that would have fewer replicas if the node `id` left, together with the nodes that are leaving.
@@ -179,6 +251,43 @@ impl Dependents {
         self.0.iter().filter(|(group, _)| matches(group)).for_each(|(_, own)| all.merge(own));
         all
     }
+}
+
+/// The voters of one range.
+struct Voters<'a> {
+    working: Vec<&'a Node>,
+    quorum: usize,
+}
+
+impl<'a> Voters<'a> {
+    fn new(all: impl Iterator<Item = &'a Node> + Clone, quarantined: &[u64]) -> Self {
+        let quorum = all.clone().count() / 2 + 1;
+        let working = all.filter(|node| node.is_up() && !quarantined.contains(&node.id)).collect();
+        Self { working, quorum }
+    }
+
+    /// How many more of them may fail. `None` if they have no quorum.
+    fn spare(&self) -> Option<usize> {
+        self.working.len().checked_sub(self.quorum)
+    }
+
+    /// Whether they keep their quorum without any one tier that has this key.
+    fn survive(&self, key: &str) -> bool {
+        self.working.iter().all(|lost| {
+            let others = self.working.iter().filter(|one| one.tiers_to(key) != lost.tiers_to(key));
+            others.count() >= self.quorum
+        })
+    }
+}
+
+/// The keys of the tiers that all these nodes have, the widest first. Each comes with the number of its different tiers, or *places*.
+pub fn places<'a>(nodes: impl Iterator<Item = &'a Node> + Clone) -> Vec<(&'a str, usize)> {
+    let Some(first) = nodes.clone().next() else { return Vec::new() };
+    let with_count = |key| {
+        let all: Option<BTreeSet<_>> = nodes.clone().map(|node| node.tiers_to(key)).collect();
+        Some((key, all?.len()))
+    };
+    first.tier_keys().filter_map(with_count).collect()
 }
 
 /// Returns, for each of these nodes, the nodes that it reaches directly or through one relay among them. Each node reaches itself.

@@ -86,9 +86,15 @@ pub struct SettingsChange {
     /// The new default quota, if it changes.
     #[prost(message, optional, tag = "5")]
     pub default_quota: Option<DefaultQuota>,
+    /// The new [`Counts::expected_nodes`](crate::Counts::expected_nodes), if it changes. 0 is the present number of nodes.
+    #[prost(uint32, optional, tag = "20")]
+    pub expected_nodes: Option<u32>,
 }
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Result<(), Error> {
+    if let Some(expected) = change.expected_nodes {
+        crate::expected_nodes::set(editor, expected)?;
+    }
     let (mut settings, mut changes) = (editor.txn.settings()?, Vec::new());
     if let Some(is_paused) = change.is_paused.filter(|&new| new != settings.is_paused) {
         settings.is_paused = is_paused;

@@ -33,7 +33,8 @@ impl Misfit {
 }
 
 /// The number of replicas that the range may lose without losing its quorum.
-pub(crate) fn spare(replicas: usize) -> usize {
+#[must_use]
+pub fn spare(replicas: usize) -> usize {
     replicas.saturating_sub(1) / 2
 }
 

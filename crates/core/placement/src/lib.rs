@@ -33,6 +33,7 @@ mod split;
 mod tests;
 mod voters;
 
+pub use fit::spare;
 pub use manual::move_manually;
 pub use node::{Disk, Duty, Health, Node};
 pub use plan::{Range, first_placement, plan, plan_leaders};
@@ -40,4 +41,4 @@ pub use problems::{Problem, problems};
 pub use range::{FIRST_REPLICA_ID, Placement, Reason, Replica, ReplicaState};
 pub use rules::{REPLICAS_MAX, Rules, check_locality};
 pub use split::Role;
-pub use voters::{VoterChange, plan_voters};
+pub use voters::{VOTERS_MAX, VoterChange, plan_voters};

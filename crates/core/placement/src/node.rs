@@ -109,9 +109,15 @@ impl Node {
     }
 
     /// The tier with this key, such as `zone=b` for `zone`, and all wider ones. Two regions may both have a zone `b`.
-    pub(crate) fn tiers_to(&self, key: &str) -> Option<&[String]> {
+    #[must_use]
+    pub fn tiers_to(&self, key: &str) -> Option<&[String]> {
         let has_key = |tier: &String| tier.split_once('=').is_some_and(|(own, _)| own == key);
         Some(&self.locality[..=self.locality.iter().position(has_key)?])
+    }
+
+    /// The keys of its tiers, the widest first.
+    pub fn tier_keys(&self) -> impl Iterator<Item = &str> {
+        self.locality.iter().filter_map(|tier| Some(tier.split_once('=')?.0))
     }
 
     /// The number of tiers that two nodes share, from the widest on.

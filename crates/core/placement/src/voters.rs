@@ -8,6 +8,9 @@ use std::collections::BTreeSet;
 use crate::fit::{Misfit, exchange};
 use crate::{Duty, Health, Node, Rules};
 
+/// The highest number of voters that the cluster chooses by itself.
+pub const VOTERS_MAX: usize = 5;
+
 /// A change of one node's role in the system range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoterChange {
@@ -45,7 +48,7 @@ fn goal(nodes: &[&Node], usual: usize, wanted: &BTreeSet<String>) -> (usize, BTr
     let (mut target, mut tiers) = (usual, BTreeSet::new());
     for (_, tier) in known {
         tiers.insert(tier.clone());
-        let mut counts = [usual, 5, 3].into_iter().filter(|&count| count <= usual);
+        let mut counts = [usual, VOTERS_MAX, 3].into_iter().filter(|&count| count <= usual);
         match counts.find(|&count| can_survive(nodes.to_vec(), count, &tiers)) {
             Some(count) => target = count,
             None => drop(tiers.remove(tier)),
@@ -64,7 +67,7 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
     let has_grown = nodes.iter().any(|node| node.has_joined);
     let usual = match alive.clone().count() {
         count if !has_grown => count,
-        5.. => 5,
+        VOTERS_MAX.. => VOTERS_MAX,
         count => count.min(3),
     };
     let (target, tiers) = &goal(&alive.clone().collect::<Vec<_>>(), usual, tiers);

@@ -38,7 +38,7 @@ pub(crate) async fn check(
         {
             let text = format!(
                 "quorate: keyspace {} needs commit-wait, but the clock of node {} {problem}. Synchronize it with chrony, or declare a \
-                 bound with `quorate start --clock-error`. `quorate status` shows all clocks",
+                 bound with `quorate start --clock-error`. `quorate status --all` shows all clocks",
                 api::audit::short(&change.name),
                 node.label()
             );

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
+use std::time::Duration;
 
 use api::audit::short;
 use api::forward::{Outgoing, Route, Target};
@@ -22,6 +23,9 @@ use serde_json::{Value, json};
 use crate::peer::{RANGES_AT_ONCE, REPORT_TIMEOUT};
 use crate::ports;
 use crate::ranges::{as_planned, describe_catalog, describe_keyspaces as describe};
+
+/// How often a call that waits for the leader of the catalog checks whether there still is one.
+const LEADER_POLL: Duration = Duration::from_millis(50);
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
 pub(crate) async fn administer(
@@ -43,6 +47,49 @@ pub(crate) async fn administer_locally(
     assert!(context.keyspace.is_catalog(), "other keyspaces do not serve these calls");
     context.require(Need::Root).await?;
     Ok(handle.clone())
+}
+
+/// Like [`administer`], for a call that only reads. If the caller allows it, a node that has no leader of the catalog, or loses it
+/// meanwhile, continues with what it knows. The result then says so.
+pub(crate) async fn administer_reading(
+    context: &Context,
+    arguments: Option<Value>,
+    allow_outdated: bool,
+) -> Result<(Handle, Option<pb::Outdated>), Failure> {
+    context.audit(|| arguments);
+    let node = &context.keyspace.node;
+    let is_leaderless = || allow_outdated && node.range_status().leader.is_none();
+    let loses_leader = async {
+        while !is_leaderless() {
+            tokio::time::sleep(LEADER_POLL).await;
+        }
+    };
+    let is_current = tokio::select! {
+        biased;
+        () = loses_leader => false,
+        view = linearizable_view(&context.keyspace) => match view {
+            Ok(_) => true,
+            Err(_) if is_leaderless() => false,
+            Err(failure) => return Err(failure),
+        },
+    };
+    let handle = administer_locally(context, None).await?;
+    if is_current {
+        return Ok((handle, None));
+    }
+    let pb::Observer { name, catalog_age_s, .. } = crate::status::observer(&handle);
+    Ok((handle, Some(pb::Outdated { node: name, age_s: catalog_age_s.unwrap_or(0) })))
+}
+
+/// Adds the result of [`administer_reading`] to descriptions.
+pub(crate) fn marked(
+    mut all: Vec<pb::Keyspace>,
+    outdated: Option<&pb::Outdated>,
+) -> Vec<pb::Keyspace> {
+    for one in &mut all {
+        one.outdated = outdated.cloned();
+    }
+    all
 }
 
 pub(crate) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
@@ -220,36 +267,38 @@ pub(crate) async fn describe_loaded(
 
 pub(crate) async fn get(
     context: Rc<Context>,
-    request: pb::KeyspaceRequest,
+    request: pb::KeyspaceGetRequest,
 ) -> Result<pb::Keyspace, Failure> {
-    let (handle, _) = administer(&context, None).await?;
+    let (handle, outdated) = administer_reading(&context, None, request.allow_outdated).await?;
     if request.name == SYSTEM_KEYSPACE {
-        return Ok(describe_catalog(&context.api, &handle).await);
+        return Ok(pb::Keyspace { outdated, ..describe_catalog(&context.api, &handle).await });
     }
     let mut keyspace =
         crate::ranges::describe_boundaries(&context.api, &handle, &request.name).await?;
     // The timelines are optional, because an operator needs the rest of the description most when no replica answers.
-    if keyspace.is_ready && keyspace.revision > 0 {
+    let would_wait = outdated.is_some() && keyspace.leader == 0;
+    if keyspace.is_ready && keyspace.revision > 0 && !would_wait {
         let replica = api::Dispatcher::of_node(&context.api, &request.name);
         if let Ok(Ok(found)) = tokio::time::timeout(REPORT_TIMEOUT, replica.timelines()).await {
             keyspace.timelines = found.timelines;
         }
     }
-    Ok(keyspace)
+    Ok(pb::Keyspace { outdated, ..keyspace })
 }
 
 pub(crate) async fn list(
     context: Rc<Context>,
     request: pb::KeyspaceListRequest,
 ) -> Result<pb::KeyspaceListResponse, Failure> {
-    let (handle, _) = administer(&context, None).await?;
+    let (handle, outdated) = administer_reading(&context, None, request.allow_outdated).await?;
     let mut page = handle.view().keyspaces_after(&request.after, RANGES_AT_ONCE)?;
     let next = page.get(RANGES_AT_ONCE - 1).map(|last| last.name.clone()).unwrap_or_default();
     page.retain(|keyspace| keyspace.name != DEFAULT_KEYSPACE);
     let first = request.after.is_empty().then(|| find(&handle, DEFAULT_KEYSPACE));
     let others = page.into_iter().map(|keyspace| with_range(&handle, keyspace));
     let page = first.into_iter().chain(others).collect::<Result<_, _>>()?;
-    Ok(pb::KeyspaceListResponse { keyspaces: describe(&context.api, &handle, page).await?, next })
+    let keyspaces = marked(describe(&context.api, &handle, page).await?, outdated.as_ref());
+    Ok(pb::KeyspaceListResponse { keyspaces, next })
 }
 
 pub(crate) async fn update(

@@ -46,7 +46,10 @@ struct Survey {
 
 fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
     let mut survey = Survey::default();
-    for placed in view.all_placed()? {
+    let ranges = view.all_placed()?;
+    survey.counts.margin = status::margin(&ranges, nodes);
+    survey.counts.has_backup_target = !catalog::Backups::of(view)?.targets.is_empty();
+    for placed in ranges {
         let placement = &placed.range.placement;
         for replica in placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed)
         {
@@ -56,6 +59,7 @@ fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
         let is_troubled = !placed.problems(placement.leader, nodes).is_empty();
         let counts = &mut survey.counts;
         counts.keyspaces += u64::from(placed.range.sequencer().is_none());
+        counts.has_commit_wait |= placed.keyspace.settings.commit_wait();
         counts.moving += u64::from(placement.is_moving());
         counts.troubled += u64::from(is_troubled);
         counts.under_replicated += u64::from(is_ready && placed.lacks_replicas(nodes));
@@ -228,14 +232,20 @@ pub(crate) async fn placement(
     context: Rc<Context>,
     request: pb::PlacementSettings,
 ) -> Result<pb::PlacementSettings, Failure> {
-    let pb::PlacementSettings { is_paused, dead_after_ms, endangered_after_ms, stalled_after_ms } =
-        request;
+    let pb::PlacementSettings {
+        is_paused,
+        dead_after_ms,
+        endangered_after_ms,
+        stalled_after_ms,
+        expected_nodes,
+    } = request;
     if request != pb::PlacementSettings::default() {
         let arguments = json!({
             "is_paused": is_paused,
             "dead_after_ms": dead_after_ms,
             "endangered_after_ms": endangered_after_ms,
             "stalled_after_ms": stalled_after_ms,
+            "expected_nodes": expected_nodes,
         });
         let (handle, caller) = administer(&context, Some(arguments)).await?;
         let shortest = PATIENCE_MIN_TIMEOUTS * handle.election_timeout();
@@ -256,6 +266,7 @@ pub(crate) async fn placement(
             dead_after_ms,
             endangered_after_ms,
             stalled_after_ms,
+            expected_nodes,
             default_quota: None,
         };
         handle.execute_as(Command::new(caller, change.into())).await?;
@@ -269,6 +280,7 @@ pub(crate) async fn placement(
         dead_after_ms: ms(patience.dead_after),
         endangered_after_ms: ms(patience.endangered_after),
         stalled_after_ms: ms(patience.stalled_after),
+        expected_nodes: handle.view().counts()?.expected_nodes.try_into().ok(),
     })
 }
 

@@ -184,6 +184,7 @@ fn summarize(
     let problems = fresh.flat_map(|report| &report.content.problems);
     pb::OverviewResponse {
         observer: Some(observer),
+        margin: status::margin(&census.ranges, &all),
         problems: status::merge_problems(status::own_problems(handle), problems),
         nodes: nodes.into_iter().map(describe).collect(),
         history: history::chart(&histories, end_s, request.window_s.into()),

@@ -16,7 +16,7 @@ use placement::{Node, ReplicaState};
 use proto::quoratepb as pb;
 use serde_json::json;
 
-use crate::keyspaces::{administer, find};
+use crate::keyspaces::{administer, administer_reading, find, marked};
 use crate::peer::{self, RANGES_AT_ONCE};
 
 /// The description of a keyspace has at most this many problems of its data ranges.
@@ -26,11 +26,12 @@ const FAILING_RANGES_MAX: usize = 16;
 
 pub(crate) async fn list(
     context: Rc<Context>,
-    pb::RangeListRequest { name, key, skip }: pb::RangeListRequest,
+    pb::RangeListRequest { name, key, skip, allow_outdated }: pb::RangeListRequest,
 ) -> Result<pb::RangeListResponse, Failure> {
-    let (handle, _) = administer(&context, None).await?;
+    let (handle, outdated) = administer_reading(&context, None, allow_outdated).await?;
     if name == SYSTEM_KEYSPACE {
-        let ranges = vec![describe_catalog(&context.api, &handle).await];
+        let ranges =
+            vec![pb::Keyspace { outdated, ..describe_catalog(&context.api, &handle).await }];
         return Ok(pb::RangeListResponse { ranges, next: 0 });
     }
     let view = handle.view();
@@ -44,7 +45,8 @@ pub(crate) async fn list(
     let page = all.into_iter().skip(skip as usize).take(RANGES_AT_ONCE);
     let page = page.map(|range| Placed { keyspace: keyspace.clone(), range }).collect();
     let next = end.and_then(|end| end.try_into().ok()).unwrap_or(0);
-    Ok(pb::RangeListResponse { ranges: describe(&context.api, &handle, page).await, next })
+    let ranges = marked(describe(&context.api, &handle, page).await, outdated.as_ref());
+    Ok(pb::RangeListResponse { ranges, next })
 }
 
 pub(crate) async fn begin_move(
@@ -106,6 +108,7 @@ pub(crate) async fn describe_boundaries(
             .iter()
             .map(|request| request.key.clone())
             .collect(),
+        refused_merge: keyspace.splits_and_merges.refused_merge.clone(),
         queue_waits_for: keyspace
             .split_or_merge_waits_for(&view, &handle.nodes())?
             .unwrap_or_default(),

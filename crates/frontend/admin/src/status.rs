@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use api::pool::run_blocking;
 use api::{Context, Failure};
-use catalog::{Catalog as _, Dependents};
+use catalog::{Catalog as _, Dependents, Placed};
 use keyspace::Error;
 use node::{Handle, ProblemKind};
 use placement::{Duty, Health, Node};
@@ -75,6 +75,21 @@ pub(crate) fn observer(handle: &Handle) -> pb::Observer {
     }
 }
 
+/// What a cluster with these ranges survives.
+pub(crate) fn margin(ranges: &[Placed], nodes: &[Node]) -> Option<pb::Margin> {
+    let mut dependents = Dependents::default();
+    for placed in ranges {
+        dependents.add(placed);
+    }
+    let margin = dependents.margin(nodes)?;
+    let text = margin.to_string();
+    Some(pb::Margin {
+        nodes: margin.nodes.try_into().unwrap_or(u32::MAX),
+        tiers: margin.tiers,
+        text,
+    })
+}
+
 pub(crate) async fn events(
     context: Rc<Context>,
     request: pb::EventListRequest,
@@ -125,7 +140,8 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
     });
     let losing = losing.await??;
     let others = others.replacen(',', ":", 1);
-    Ok((losing.count > 0).then(|| format!("without {name}, {losing} would have no quorum{others}")))
+    Ok((!losing.is_empty())
+        .then(|| format!("without {name}, {losing} would have no quorum{others}")))
 }
 
 pub(crate) async fn can_stop(

@@ -36,6 +36,7 @@ mod gateway;
 mod grpc;
 mod http;
 mod listen;
+mod peer_certificates;
 mod ports;
 mod request;
 mod server;

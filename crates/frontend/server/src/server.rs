@@ -253,6 +253,7 @@ impl Acceptor {
             tokio::task::spawn_local(
                 Arc::clone(&resources.certificates).follow(resources.tls.clone(), node.clone()),
             );
+            tokio::task::spawn_local(crate::peer_certificates::follow(node.clone()));
             let watched = node.clone();
             tokio::task::spawn_local(async move {
                 watched.watchdog().run(&watched, api::process::allocated_bytes).await

@@ -33,6 +33,7 @@ use verify::{Verifier, explained};
 pub use ciphers::{CipherSuiteError, CipherSuites, UnknownVersion, Version, Versions};
 pub use expiry::{Expiry, ExpiryWarnings};
 pub use issue::{Authority, IssueError, Issued, Purpose, self_signed};
+pub use verify::Rejection;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use x509::fuzzing;

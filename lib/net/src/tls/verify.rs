@@ -10,7 +10,10 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
+    SignatureScheme,
+};
 use webpki::{CertRevocationList, OwnedCertRevocationList};
 
 use super::x509::{Certificate, Reason, Refusal, Trusted, Usage, algorithms};
@@ -28,6 +31,40 @@ pub(super) async fn explained<T>(handshake: impl Future<Output = io::Result<T>>)
         None => error,
     };
     REFUSAL.scope(Cell::new(None), async { handshake.await.map_err(explain) }).await
+}
+
+/// Which end of a connection has refused the certificate of the other one, and why.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// This process has refused it.
+    Here(String),
+    /// The other end has refused it.
+    There(String),
+}
+
+impl Rejection {
+    /// Examines an error of a handshake, or of the first read: with TLS 1.3, a client only learns then that it was refused. Returns `None`
+    /// if no certificate is the cause.
+    #[must_use]
+    pub fn of(error: &io::Error) -> Option<Self> {
+        let cause = error.get_ref()?;
+        if let Some(refusal) = cause.downcast_ref::<Refusal>() {
+            return Some(Self::Here(refusal.to_string()));
+        }
+        let Error::AlertReceived(alert) = cause.downcast_ref::<Error>()? else { return None };
+        let reason = match alert {
+            AlertDescription::UnknownCA => "its authority is not trusted there",
+            AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
+            AlertDescription::CertificateRevoked => "it is revoked",
+            AlertDescription::AccessDenied => "its name is not allowed there",
+            AlertDescription::UnsupportedCertificate => "it is not issued for this use",
+            AlertDescription::BadCertificate
+            | AlertDescription::CertificateUnknown
+            | AlertDescription::DecodeError => "the log there has the reason",
+            _ => return None,
+        };
+        Some(Self::There(reason.to_owned()))
+    }
 }
 
 fn refused(refusal: Refusal) -> Error {

@@ -464,6 +464,32 @@ pub struct Keyspace {
     /// Its timeline, and then the ancestors of that. Only KeyspaceGet returns them, and only if a replica answers.
     #[prost(message, repeated, tag = "34")]
     pub timelines: ::prost::alloc::vec::Vec<Timeline>,
+    /// Present if the node that has answered has no leader of the catalog. Only a request with allow_outdated gets such an answer.
+    #[prost(message, optional, tag = "50")]
+    pub outdated: ::core::option::Option<Outdated>,
+    /// Its last merge that an operator has asked for, if that was refused. Only KeyspaceGet returns it.
+    #[prost(message, optional, tag = "51")]
+    pub refused_merge: ::core::option::Option<RefusedMerge>,
+}
+/// An answer comes from an old copy of the catalog.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Outdated {
+    /// The name of the node that has answered.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// For how long it has had no leader of the catalog.
+    #[prost(uint64, tag = "2")]
+    pub age_s: u64,
+}
+/// A merge that has not happened.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedMerge {
+    /// The boundary, which remains.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Why, and what to do.
+    #[prost(string, tag = "2")]
+    pub cause: ::prost::alloc::string::String,
 }
 /// How far the continuous backup of a keyspace has come.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -699,12 +725,25 @@ pub struct KeyspaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
+/// Asks for the description of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceGetRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether a node without a leader of the catalog answers from what it knows. See Keyspace.outdated.
+    #[prost(bool, tag = "2")]
+    pub allow_outdated: bool,
+}
 /// Lists keyspaces in the order of their names. The first page begins with "default".
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceListRequest {
     /// The field next of the previous response. Empty for the first page.
     #[prost(string, tag = "1")]
     pub after: ::prost::alloc::string::String,
+    /// See KeyspaceGetRequest.
+    #[prost(bool, tag = "2")]
+    pub allow_outdated: bool,
 }
 /// A page of the list.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -747,6 +786,9 @@ pub struct RangeListRequest {
     /// The field next of the previous response. 0 for the first page.
     #[prost(uint32, tag = "3")]
     pub skip: u32,
+    /// See KeyspaceGetRequest.
+    #[prost(bool, tag = "4")]
+    pub allow_outdated: bool,
 }
 /// A page of the list.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1019,6 +1061,28 @@ pub struct NodeListResponse {
     /// The id of the cluster. The one in etcd's headers also depends on the timeline of the keyspace.
     #[prost(fixed64, tag = "22")]
     pub cluster_id: u64,
+    /// What the cluster survives now. Absent if the catalog or a keyspace has no quorum.
+    #[prost(message, optional, tag = "30")]
+    pub margin: ::core::option::Option<Margin>,
+    /// Whether any keyspace has commit-wait, so that the errors of the clocks matter.
+    #[prost(bool, tag = "31")]
+    pub has_commit_wait: bool,
+    /// Whether any target for backups is configured.
+    #[prost(bool, tag = "32")]
+    pub has_backup_target: bool,
+}
+/// The further failures after which the catalog and all keyspaces still have a quorum.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Margin {
+    /// Any this many nodes may fail.
+    #[prost(uint32, tag = "1")]
+    pub nodes: u32,
+    /// The keys of the tiers, such as "region", of which any one may fail instead. The widest is the first.
+    #[prost(string, repeated, tag = "2")]
+    pub tiers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The same as a sentence.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
 }
 /// The age of one backup.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1123,6 +1187,10 @@ pub struct PlacementSettings {
     /// After this time without progress, a move is cancelled.
     #[prost(uint64, optional, tag = "4")]
     pub stalled_after_ms: ::core::option::Option<u64>,
+    /// The number of nodes that the cluster was set up with. It is a problem if fewer nodes survive fewer failures. The number grows
+    /// when nodes join, and shrinks when a running node is removed. Its default is the present number of nodes.
+    #[prost(uint32, optional, tag = "10")]
+    pub expected_nodes: ::core::option::Option<u32>,
 }
 /// Names a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1941,6 +2009,9 @@ pub struct OverviewResponse {
     /// The time between two points, unless some are missing.
     #[prost(uint32, tag = "8")]
     pub step_s: u32,
+    /// What the cluster survives now. Absent if the catalog or a keyspace has no quorum.
+    #[prost(message, optional, tag = "30")]
+    pub margin: ::core::option::Option<Margin>,
 }
 /// A node, and the age of its numbers.
 #[derive(Clone, PartialEq, ::prost::Message)]

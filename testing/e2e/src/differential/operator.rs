@@ -76,7 +76,8 @@ async fn act(
 ) -> Result<()> {
     let (name, key) =
         (keyspace.to_owned(), bytes::Bytes::from(boundaries[rng.index(boundaries.len())]));
-    let request = pb::RangeListRequest { name: name.clone(), key: key.clone(), skip: 0 };
+    let request =
+        pb::RangeListRequest { name: name.clone(), key: key.clone(), ..Default::default() };
     let range = client
         .call::<_, pb::RangeListResponse>(keyspaces::RANGE_LIST, &request)
         .await?

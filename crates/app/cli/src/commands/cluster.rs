@@ -21,6 +21,7 @@ Examples:
   quorate cluster update --default-quota 2GiB
   quorate cluster update --dead-after 30m        before long maintenance
   quorate cluster update --dead-after 0s         back to the default
+  quorate cluster update --expected-nodes 3      lost nodes will not be replaced
   quorate cluster update --placement paused
   quorate cluster recover                        which keyspaces have no quorum?")]
 pub(crate) enum ClusterCommand {
@@ -48,6 +49,10 @@ pub(crate) struct UpdateArgs {
     /// Cancel a move that has made no progress for this time; 0s for the default [default: dead-after]
     #[arg(long, value_name = "TIME", value_parser = text::parse_duration)]
     stalled_after: Option<Duration>,
+    /// Warn while the cluster survives fewer failures than this many nodes would; 0 for the present number. It grows when nodes join, and
+    /// shrinks when a running node is removed
+    #[arg(long, value_name = "N")]
+    expected_nodes: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -96,6 +101,7 @@ impl UpdateArgs {
             dead_after_ms: self.dead_after.map(ms),
             endangered_after_ms: self.endangered_after.map(ms),
             stalled_after_ms: self.stalled_after.map(ms),
+            expected_nodes: self.expected_nodes,
         };
         // The cluster may refuse a time, but accepts each default. In this order, a refused command changes nothing.
         let placement = client.placement(&placement).await?;

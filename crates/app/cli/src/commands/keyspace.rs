@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::Client;
+use client::keyspaces::Freshness;
 use proto::quoratepb as pb;
 use tokio::task::JoinSet;
 
@@ -13,6 +14,7 @@ use super::{Cluster, job, restore, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::json::{Object, list};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
+use crate::print::status::warn_if_outdated;
 use crate::print::text::parse_size;
 use crate::print::{Format, Style, print, print_outcome, print_text, text};
 
@@ -177,7 +179,7 @@ pub(crate) struct SettingArgs {
     #[arg(long, value_name = "CIDR,...", hide_short_help = true)]
     check_networks: Option<String>,
     /// Make reads and restores at one time consistent across all keyspaces with this option. Each write then takes at least twice
-    /// the clock error in `quorate status` [default for a new keyspace: false, or as in the original of a copy or a backup]
+    /// the clock error in `quorate status --all` [default for a new keyspace: false, or as in the original of a copy or a backup]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     commit_wait: Option<bool>,
 }
@@ -247,10 +249,11 @@ impl KeyspaceCommand {
         let Cluster { client, style } = cluster;
         let (verb, keyspaces) = match self {
             Self::Follow(command) => return command.run(cluster).await,
-            Self::List => return print(&KeyspaceList(client.keyspaces().await?), *style),
+            Self::List => return print(&KeyspaceList(known(client).await?), *style),
             Self::Show { name } => {
-                let (keyspace, nodes) =
-                    (client.keyspace(&name).await?, super::node::list(client).await?.nodes);
+                let keyspace = client.keyspace_with(&name, Freshness::MayBeOutdated).await?;
+                warn_if_outdated(std::slice::from_ref(&keyspace));
+                let nodes = super::node::list(client).await?.nodes;
                 return print(&KeyspaceDetails { keyspace, nodes }, *style);
             }
             Self::Delete { names, confirmation } => {
@@ -293,6 +296,13 @@ impl KeyspaceCommand {
         };
         print_changed(keyspaces, verb, *style)
     }
+}
+
+/// All keyspaces, for a command that only shows them. Without a quorum, it warns and returns those that the node knows.
+pub(super) async fn known(client: &Client) -> Result<Vec<pb::Keyspace>> {
+    let keyspaces = client.keyspaces_with(Freshness::MayBeOutdated).await?;
+    warn_if_outdated(&keyspaces);
+    Ok(keyspaces)
 }
 
 /// Prints the result of a command that has created or changed keyspaces.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::builder::TypedValueParser as _;
 use client::Client;
+use client::keyspaces::Freshness::MayBeOutdated;
 use proto::quoratepb as pb;
 
 use super::confirm::Confirmation;
@@ -16,6 +17,7 @@ use super::{Cluster, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::node::RangeList;
 use crate::print::print;
+use crate::print::status::warn_if_outdated;
 
 /// How often a command checks its range.
 const POLL: Duration = Duration::from_millis(100);
@@ -154,15 +156,18 @@ impl RangeCommand {
 }
 
 async fn list(client: &Client, selected: Option<&str>) -> client::Result<Vec<pb::Keyspace>> {
-    let mut all = client.ranges(selected.unwrap_or(catalog::SYSTEM_KEYSPACE), None).await?;
+    let mut all = client
+        .ranges_with(selected.unwrap_or(catalog::SYSTEM_KEYSPACE), None, MayBeOutdated)
+        .await?;
     if selected.is_none() {
-        for keyspace in client.keyspaces().await? {
+        for keyspace in client.keyspaces_with(MayBeOutdated).await? {
             match keyspace.data_ranges {
                 0 => all.push(keyspace),
-                _ => all.extend(client.ranges(&keyspace.name, None).await?),
+                _ => all.extend(client.ranges_with(&keyspace.name, None, MayBeOutdated).await?),
             }
         }
     }
+    warn_if_outdated(&all);
     Ok(all)
 }
 
@@ -201,20 +206,20 @@ async fn split(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspa
 }
 
 async fn merge(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspace>> {
+    let mut refused = None;
     for attempt in 0..MERGE_ATTEMPTS {
         tokio::time::sleep(Duration::from_secs(attempt)).await;
         let queued = client.range_merge(name, key.clone()).await?;
-        if !follow_queue(client, queued, std::slice::from_ref(&key)).await?.split_at.contains(&key)
-        {
+        let keyspace = follow_queue(client, queued, std::slice::from_ref(&key)).await?;
+        if !keyspace.split_at.contains(&key) {
             return Ok(client.ranges(name, Some(key)).await?);
         }
+        refused = keyspace.refused_merge.filter(|refused| refused.key == key);
     }
-    Err(Exit::failed(format!(
-        "the range at {} is not idle, or `quorate status` shows a full disk or a lost range. A merge needs a compaction at a \
-         later revision than that of the range's last write: put a key into another range, and compact at that revision. If the keyspace has a \
-         continuous backup, the merge also waits until the backup has stored that revision",
-        mvcc::shown_key(&key)
-    )))
+    Err(Exit::failed(match refused {
+        Some(refused) => refused.cause,
+        None => format!("the merge at {} was dropped: see `quorate events`", mvcc::shown_key(&key)),
+    }))
 }
 
 /// Waits until a keyspace has the boundaries for which splits were queued.

@@ -87,15 +87,17 @@ impl RecoverArgs {
         };
         let down = down.map(name).collect::<Vec<_>>().join(",");
         let keyspaces = |counts: fn(&&pb::Recovery) -> bool| {
-            ranges.iter().filter(counts).map(|one| &one.keyspace).collect::<BTreeSet<_>>().len()
+            let names: BTreeSet<_> =
+                ranges.iter().filter(counts).map(|one| &*one.keyspace).collect();
+            Concerned::of(&names)
         };
-        let count = keyspaces(|_| true);
+        let stopped = keyspaces(|_| true);
         let forced = keyspaces(|range| range.node != 0);
         let has_lost_ranges = ranges.iter().any(|range| range.node == 0);
-        if request.dry_run && count > 0 {
+        if request.dry_run && !ranges.is_empty() {
             waiting("reading the backups", forks::compare_with_backups(client, &ranges, None))
                 .await;
-        } else if count > 0 {
+        } else if !ranges.is_empty() {
             wait_until_no_outage_is_reported(client).await;
             waiting(
                 "reading the backups",
@@ -107,18 +109,19 @@ impl RecoverArgs {
                 forks::warn_of_random_bump(client, &last.keyspace).await;
             }
         }
+        let count = ranges.len();
         print(&RecoveryList { ranges, nodes }, *style)?;
         match (request.dry_run, count) {
             (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
             (true, _) if down.is_empty() => eprintln!(
-                "Keyspaces without a quorum: {count}, although all nodes respond. `quorate cluster recover --lost` continues an \
+                "Keyspaces without a quorum: {stopped}, although all nodes respond. `quorate cluster recover --lost` continues an \
                  interrupted recovery. For ranges without any replica, `quorate status` has the next step."
             ),
             (true, _) => eprintln!(
-                "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate cluster recover \
+                "Keyspaces without a quorum: {stopped}. If the unreachable nodes are lost for ever, run `quorate cluster recover \
                  --lost {down}`. Writes that only they had will be lost, including new guards and changes of users."
             ),
-            (false, _) if forced == 0 => {
+            (false, _) if forced == Concerned::default() => {
                 eprintln!("No keyspace had to continue from a single replica.")
             }
             (false, _) => eprintln!(
@@ -127,6 +130,26 @@ impl RecoverArgs {
             ),
         }
         if has_lost_ranges && !request.dry_run { Err(lost_ranges(client).await?) } else { Ok(()) }
+    }
+}
+
+/// A number of keyspaces, apart from the catalog.
+#[derive(Default, PartialEq, Eq)]
+struct Concerned {
+    keyspaces: usize,
+    has_catalog: bool,
+}
+
+impl Concerned {
+    fn of(names: &BTreeSet<&str>) -> Self {
+        let has_catalog = names.contains(catalog::SYSTEM_KEYSPACE);
+        Self { keyspaces: names.len() - usize::from(has_catalog), has_catalog }
+    }
+}
+
+impl std::fmt::Display for Concerned {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}{}", self.keyspaces, if self.has_catalog { ", and the catalog" } else { "" })
     }
 }
 

@@ -10,7 +10,7 @@ use super::inspect::InspectArgs;
 use crate::exit::{Exit, Result};
 use crate::print::json::{self, Json, Object, list};
 use crate::print::settings::placement_object;
-use crate::print::status::{EventList, Status, event_object, outdated, problem_object};
+use crate::print::status::{EventList, FullStatus, Status, event_object, outdated, problem_object};
 use crate::print::{Show as _, job::JobList, keyspace, print, print_outcome};
 
 /// How often `events --follow` asks for new events.
@@ -19,16 +19,21 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of events that the cluster keeps, and sends at once.
 const EVENTS_MAX: u32 = 1000;
 
-/// Show what is wrong with the cluster, since when, and what to do
+/// Show what is wrong with the cluster, what to do, and which failures it survives
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 The command also works without a quorum. It exits with 7 if some keyspace refuses reads or writes.
-It also shows how busy each core thread of each node was in the last second.
+It shows the errors of the clocks if a keyspace has commit-wait, and the load of the core threads if one is busy.
 
 Examples:
   quorate status
+  quorate status --all
   quorate status -w json")]
-pub(crate) struct StatusArgs {}
+pub(crate) struct StatusArgs {
+    /// Always show the errors of the clocks, and the load of the core threads in the last second
+    #[arg(long)]
+    all: bool,
+}
 
 impl StatusArgs {
     /// Runs the command.
@@ -37,8 +42,12 @@ impl StatusArgs {
     /// If the request fails, or a problem is critical.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let status = Status(super::waiting("asking all nodes", super::node::list(client)).await?);
-        print(&status, *style)?;
         let is_critical = status.0.problems.iter().any(|problem| problem.is_critical);
+        if self.all {
+            print(&FullStatus(status), *style)?;
+        } else {
+            print(&status, *style)?;
+        }
         if is_critical { Err(Exit::negative_result()) } else { Ok(()) }
     }
 }

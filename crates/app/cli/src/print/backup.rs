@@ -51,7 +51,8 @@ pub(crate) fn status(targets: &[pb::BackupTarget], keyspaces: &[pb::Keyspace]) -
         text,
         object: Object::default()
             .with("targets", list(targets.iter().map(target_object)))
-            .with("keyspaces", list(objects)),
+            .with("keyspaces", list(objects))
+            .with_nonzero("is_outdated", keyspaces.iter().any(|one| one.outdated.is_some())),
     }
 }
 
@@ -216,8 +217,9 @@ impl Report {
         let mut verified = Vec::new();
         for pb::BackupVerified { keyspace, objects, bytes, revision, keys } in all {
             text += &format!(
-                "{keyspace} is intact: {objects} objects with {}, and {keys} keys at revision {revision}\n",
-                text::size(bytes)
+                "{keyspace} is intact: {objects} objects with {}, and {} at revision {revision}\n",
+                text::size(bytes),
+                text::counted(keys, "key")
             );
             let object = Object::default()
                 .with("keyspace", keyspace)

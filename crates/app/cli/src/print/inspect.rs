@@ -70,7 +70,11 @@ pub(crate) fn summary(
         format!("{} of records are needed{torn}\n", size(log.live_bytes)),
         format!("engine  {} files, {}; ", files.len(), size(disk_bytes)),
         format!("{} before compression\n", size(row_bytes)),
-        format!("ranges  {}, with {keys} keys in their flushed states\n", live().count()),
+        format!(
+            "ranges  {}, with {} in their flushed states\n",
+            live().count(),
+            text::counted(keys, "key")
+        ),
     ];
     let object = Object::default()
         .with("cluster_id", json::id(cluster))

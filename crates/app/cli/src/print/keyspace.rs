@@ -174,6 +174,7 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
             keyspace.backup.as_ref().filter(|backup| !backup.url.is_empty()).map(backup_object),
         )
         .with_nonzero("follows", keyspace.follows.as_str())
+        .with_nonzero("is_outdated", keyspace.outdated.is_some())
         .with("is_manual", keyspace.is_manual)
         .with("joining", json::ids(&keyspace.joining))
         .with("leaving", json::ids(&keyspace.leaving))

@@ -22,6 +22,7 @@ pub(crate) fn placement_object(settings: &PlacementSettings) -> Object {
         .with("dead_after_ms", settings.dead_after_ms())
         .with("endangered_after_ms", settings.endangered_after_ms())
         .with("stalled_after_ms", settings.stalled_after_ms())
+        .with("expected_nodes", settings.expected_nodes())
 }
 
 fn placement_state(settings: &PlacementSettings) -> &'static str {
@@ -57,6 +58,7 @@ impl Show for ClusterSettings {
             ("dead-after", time(placement.dead_after_ms())),
             ("endangered-after", time(placement.endangered_after_ms())),
             ("stalled-after", time(placement.stalled_after_ms())),
+            ("expected-nodes", placement.expected_nodes().to_string()),
         ];
         let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         for (name, value) in lines {

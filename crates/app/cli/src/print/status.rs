@@ -3,14 +3,22 @@
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
-use proto::quoratepb::{Event, NodeListResponse, Observer, Problem};
+use proto::quoratepb::{
+    Event, Keyspace, Margin, NodeListResponse, Observer, Outdated, Problem,
+};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, node_object, write_all};
 use super::{Show, Style, clocks, shards, text};
 
-/// The output of `quorate status`.
+/// The output of `quorate status`. Its text has only what concerns this cluster.
 pub(crate) struct Status(pub(crate) NodeListResponse);
+
+/// The output of `quorate status --all`.
+pub(crate) struct FullStatus(pub(crate) Status);
+
+/// The status shows the load of the core threads if one of them is this busy.
+const BUSY_PERCENT: u32 = 50;
 
 /// Events, one on each line.
 pub(crate) struct EventList(pub(crate) Vec<Event>);
@@ -37,10 +45,29 @@ pub(crate) fn problem_object(problem: &Problem) -> Object {
 
 /// A sentence if the copy of the catalog on this node may be outdated.
 pub(crate) fn outdated(observer: &Observer) -> Option<String> {
-    let (name, age) = (&observer.name, seconds(observer.catalog_age_s?));
-    Some(format!(
+    Some(outdated_sentence(&observer.name, observer.catalog_age_s?))
+}
+
+fn outdated_sentence(name: &str, age_s: u64) -> String {
+    let age = seconds(age_s);
+    format!(
         "{name} has had no leader of the catalog for {age}, so its list of nodes and keyspaces is that old."
-    ))
+    )
+}
+
+/// Says on stderr if a node without a quorum has described some of these keyspaces or ranges.
+pub(crate) fn warn_if_outdated(keyspaces: &[Keyspace]) {
+    if let Some(Outdated { node, age_s }) = keyspaces.iter().find_map(|one| one.outdated.as_ref()) {
+        let sentence = outdated_sentence(node, *age_s);
+        eprintln!("Warning: {sentence} The numbers come from the nodes that it reaches.");
+    }
+}
+
+fn margin_object(margin: &Margin) -> Object {
+    Object::default()
+        .with("nodes", margin.nodes)
+        .with("tiers", list(margin.tiers.iter().map(String::as_str)))
+        .with("text", margin.text.as_str())
 }
 
 /// The problems with their start and their remedy, and what may be missing in the list.
@@ -83,10 +110,12 @@ fn backups(cluster: &NodeListResponse) -> String {
     if *backed_up == 0 {
         // Only leaders report backups. An operator who has lost the quorum must not conclude that there are none.
         let has_no_quorum = observer.as_ref().is_some_and(|one| one.catalog_age_s.is_some());
-        let sentence = if has_no_quorum {
+        let sentence = if !cluster.has_backup_target {
+            "No backup is set up: see `quorate backup enable --help`."
+        } else if has_no_quorum {
             "Without a quorum, the backups are unknown: `quorate backup list --from URL` needs no cluster."
         } else {
-            "No keyspace reports a backup: see `quorate backup --help`."
+            "No keyspace reports a backup: see `quorate backup status`."
         };
         return format!("{sentence}\n\n");
     }
@@ -121,32 +150,63 @@ impl Status {
                         .with("age_ms", one.age_ms)
                 })),
             )
+            .with(
+                "margin",
+                cluster.margin.as_ref().map_or(Json::Null, |one| margin_object(one).into()),
+            )
             .with("problems", list(cluster.problems.iter().map(problem_object)))
             .with("nodes", list(cluster.nodes.iter().map(node_object)))
+    }
+
+    fn write_text(&self, shows_all: bool, out: &mut String) {
+        let NodeListResponse { nodes, keyspaces, moving, problems, observer, margin, .. } = &self.0;
+        let up = nodes.iter().filter(|node| node.health == "up").count();
+        let _ = write!(out, "nodes up: {up} of {}  keyspaces: {keyspaces}", nodes.len());
+        if nodes.len() > 1 {
+            let Observer { name, time_s, .. } = observer.clone().unwrap_or_default();
+            let _ = write!(out, "  moving: {moving}  (seen by {name} at {})", date(time_s));
+        }
+        *out += "\n\n";
+        if problems.is_empty() {
+            *out += "No problems.\n";
+        }
+        write_problems(&self.0, out);
+        if let Some(margin) = margin {
+            let _ = writeln!(out, "{}", margin.text);
+        }
+        *out += &backups(&self.0);
+        if shows_all
+            || self.0.has_commit_wait
+            || problems.iter().any(|one| one.kind == "wrong_clock")
+        {
+            *out += &clocks::table(nodes);
+        }
+        let mut threads = nodes.iter().flat_map(|node| &node.core_threads);
+        if shows_all || threads.any(|load| load.is_stalled || load.busy_percent >= BUSY_PERCENT) {
+            *out += &shards::table(nodes);
+        }
+        out.truncate(out.trim_end().len());
+        out.push('\n');
+    }
+}
+
+impl Show for FullStatus {
+    fn simple(&self, _: Style, out: &mut String) {
+        self.0.write_text(true, out);
+    }
+
+    fn fields(&self, style: Style, out: &mut String) {
+        self.0.fields(style, out);
+    }
+
+    fn json(&self, style: Style) -> Json {
+        self.0.json(style)
     }
 }
 
 impl Show for Status {
     fn simple(&self, _: Style, out: &mut String) {
-        let NodeListResponse { nodes, keyspaces, moving, problems, observer, .. } = &self.0;
-        let Observer { name, time_s, .. } = observer.clone().unwrap_or_default();
-        let up = nodes.iter().filter(|node| node.health == "up").count();
-        let _ = writeln!(
-            out,
-            "nodes up: {up} of {}  keyspaces: {keyspaces}  moving: {moving}  (seen by {name} at {})\n",
-            nodes.len(),
-            date(time_s)
-        );
-        if problems.is_empty() {
-            *out += "No problems.\n";
-        }
-        write_problems(&self.0, out);
-        if !out.ends_with("\n\n") {
-            out.push('\n');
-        }
-        *out += &backups(&self.0);
-        *out += &clocks::table(nodes);
-        *out += &shards::table(nodes);
+        self.write_text(false, out);
     }
 
     fn fields(&self, _: Style, out: &mut String) {
@@ -190,9 +250,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn clocks_and_threads_appear_only_if_they_matter() {
+        use proto::quoratepb::{CoreThreadLoad, Node};
+        let text = |has_commit_wait, busy_percent, shows_all| {
+            let core_threads = vec![CoreThreadLoad { busy_percent, ..CoreThreadLoad::default() }];
+            let node =
+                Node { version: "1".into(), health: "up".into(), core_threads, ..Node::default() };
+            let cluster = NodeListResponse {
+                nodes: vec![node],
+                keyspaces: 1,
+                has_commit_wait,
+                ..NodeListResponse::default()
+            };
+            let mut out = String::new();
+            Status(cluster).write_text(shows_all, &mut out);
+            out
+        };
+        assert_eq!(
+            text(false, 3, false),
+            "nodes up: 1 of 1  keyspaces: 1\n\nNo problems.\nNo backup is set up: see `quorate backup enable --help`.\n"
+        );
+        let shown = |text: String| (text.contains("clock"), text.contains("THREAD 0"));
+        assert_eq!(shown(text(true, 3, false)), (true, false));
+        assert_eq!(shown(text(false, BUSY_PERCENT, false)), (false, true));
+        assert_eq!(shown(text(false, 3, true)), (true, true));
+    }
+
+    #[test]
     fn a_node_without_a_quorum_does_not_deny_the_backups() {
         let cluster = |catalog_age_s| NodeListResponse {
             observer: Some(Observer { catalog_age_s, ..Observer::default() }),
+            has_backup_target: true,
             ..NodeListResponse::default()
         };
         assert!(backups(&cluster(None)).starts_with("No keyspace reports a backup"));

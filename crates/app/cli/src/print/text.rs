@@ -182,6 +182,11 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     out + &line(["└", "┴", "┘"])
 }
 
+/// For example `1 key` or `2 keys`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,6 +25,7 @@ use multiraft::RangeId;
 use mvcc::shown_key;
 use placement::{Disk, Duty, Node, Placement};
 use prost::Message;
+use proto::quoratepb::RefusedMerge;
 
 pub use self::requests::{PIECES_MAX, SplitMergeReason, SplitMergeRequest};
 pub(crate) use self::requests::{enqueue, request};
@@ -59,6 +60,47 @@ pub struct SplitsAndMerges {
     /// The part of the keys that the running merge has copied, in percent.
     #[prost(uint64, tag = "7")]
     pub copied_percent: u64,
+    /// The last merge that an operator has asked for, if the sequencer has refused it.
+    #[prost(message, optional, tag = "8")]
+    pub refused_merge: Option<RefusedMerge>,
+}
+
+/// Why a sequencer has refused a merge. It reports the first of these causes that it finds after its decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum MergeRefusal {
+    /// One of the two ranges has lost all its replicas.
+    LostRange = 0,
+    /// A node of the left range has a full disk.
+    FullDisk = 1,
+    /// The keyspace is not compacted beyond the last write of the right range.
+    History = 2,
+    /// A backup still needs the history of the right range.
+    Backup = 3,
+    /// No lasting cause is left. Usually the right range had a write in flight.
+    Interrupted = 4,
+}
+
+impl MergeRefusal {
+    /// The cause and its remedy, to follow the word "because".
+    fn describe(self, change: &LayoutChange, written_at: i64) -> String {
+        let LayoutChange { left, right, .. } = change;
+        match self {
+            Self::LostRange => {
+                "one of them has lost all its replicas: see `quorate status`".to_owned()
+            }
+            Self::FullDisk => {
+                format!("a node of range {left} has a full disk: see `quorate status`")
+            }
+            Self::History => format!(
+                "range {right} still has history: its last write has the revision {written_at}. Compact the keyspace at a later \
+                 revision. If there is none yet, first put a key into another range"
+            ),
+            Self::Backup => format!(
+                "the backup has not stored the history of range {right} yet: see `quorate backup status`"
+            ),
+            Self::Interrupted => format!("range {right} was in use: try again"),
+        }
+    }
 }
 
 impl SplitsAndMerges {
@@ -97,9 +139,12 @@ pub struct SplitMergeReport {
     /// The node that is prepared, or 0 in the report of a leader.
     #[prost(fixed64, tag = "2")]
     pub prepared: u64,
-    /// Whether the sequencer has refused the merge.
-    #[prost(bool, tag = "3")]
-    pub is_refused: bool,
+    /// Present if the sequencer has refused the merge.
+    #[prost(enumeration = "MergeRefusal", optional, tag = "3")]
+    pub refusal: Option<i32>,
+    /// With a refusal: the revision of the last write to the right range.
+    #[prost(int64, tag = "6")]
+    pub written_at: i64,
     /// See [`Keyspace::recoveries`]. A later recovery may have lost the result.
     #[prost(uint64, tag = "4")]
     pub recoveries: u64,
@@ -312,7 +357,7 @@ pub(crate) fn report(
             keyspace.splits_and_merges.copied_percent =
                 keyspace.splits_and_merges.copied_percent.max(percent.min(100));
         } else if report.prepared == 0 && report.recoveries == keyspace.recoveries {
-            end(editor, &mut keyspace, report.is_refused)?;
+            end(editor, &mut keyspace, report)?;
         }
     }
     advance(editor, &mut keyspace)?;
@@ -322,7 +367,7 @@ pub(crate) fn report(
 fn end(
     editor: &mut Editor<'_, '_>,
     keyspace: &mut Keyspace,
-    is_refused: bool,
+    report: SplitMergeReport,
 ) -> Result<(), Error> {
     let (Some(change), Some(request)) =
         (keyspace.splits_and_merges.stop(), keyspace.splits_and_merges.queue.first().cloned())
@@ -331,10 +376,12 @@ fn end(
     };
     let (LayoutChange { left, right, is_merge, .. }, key) =
         (change.clone(), shown_key(&change.key));
+    let is_refused = is_merge && report.refusal.is_some();
     let what = match is_merge {
-        true if is_refused => format!(
-            "range {right} is not merged into range {left}, because it is not idle, a backup still needs its history, or the nodes cannot copy its keys"
-        ),
+        true if is_refused => {
+            let cause = report.refusal().describe(&change, report.written_at);
+            format!("range {right} is not merged into range {left}, because {cause}")
+        }
         true => {
             format!("range {right} is merged into range {left}, which removes the boundary {key}")
         }
@@ -346,8 +393,11 @@ fn end(
     if !change.key.is_empty() {
         keyspace.splits_and_merges.queue.remove(0);
     }
-    if !(is_merge && is_refused) {
+    if !is_refused {
         change_spans(editor.txn, keyspace, &change)?;
+    } else if !request.reason().is_automatic() {
+        keyspace.splits_and_merges.refused_merge =
+            Some(RefusedMerge { key: change.key.clone(), cause: what.clone() });
     }
     events::record(
         editor,

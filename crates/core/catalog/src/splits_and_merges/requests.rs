@@ -242,6 +242,9 @@ pub(crate) fn request(
         return Err(Error::Unsafe(format!("no range begins at {key}: see `quorate range list`")));
     }
     editor.require_upgrade()?;
+    if !request.reason().is_automatic() {
+        keyspace.splits_and_merges.refused_merge.take_if(|refused| refused.key == request.key);
+    }
     let further_keys = std::mem::take(&mut request.further_keys);
     enqueue(editor.txn, &mut keyspace, request.clone())?;
     for key in further_keys.into_iter().take(PIECES_MAX - 2) {

@@ -62,13 +62,76 @@ fn the_relay_of_a_broken_link_is_needed_and_so_is_the_last_replica() {
     let mut nodes = [LEADER, 8, 9].map(node);
     let needed = |nodes: &[placement::Node]| {
         [LEADER, 8, 9]
-            .map(|id| dependents.losing_quorum(nodes, id, placement::Node::is_up).count > 0)
+            .map(|id| dependents.losing_quorum(nodes, id, placement::Node::is_up))
+            .map(|losing| !losing.is_empty())
     };
     assert_eq!(needed(&nodes), [false; 3]);
     nodes[1].unheard = vec![9];
     assert_eq!(needed(&nodes), [true, false, false]);
     (nodes[1].health, nodes[2].health) = (placement::Health::Down, placement::Health::Down);
     assert_eq!(needed(&nodes), [true, false, false]);
+}
+
+#[test]
+fn the_margin_is_that_of_the_weakest_range_and_the_catalog_is_no_keyspace() {
+    let view = cluster(&[LEADER, 8, 9], Limits::default()).view();
+    let mut dependents = Dependents::default();
+    view.all_placed().unwrap().iter().for_each(|placed| dependents.add(placed));
+    // `default` is on the first three nodes, and all five vote in the catalog.
+    let nodes = |regions: &str| -> Vec<_> {
+        let node = |(id, region)| placement::Node {
+            id,
+            name: format!("m{id}"),
+            locality: vec![format!("region={region}"), format!("zone={id}")],
+            is_voter: true,
+            ..Default::default()
+        };
+        (LEADER..).zip(regions.chars()).map(node).collect()
+    };
+    let text = |nodes: &[placement::Node]| dependents.margin(nodes).map(|one| one.to_string());
+    let survives = "The cluster survives the loss of any one node, or of any one";
+    assert_eq!(text(&nodes("abcab")), Some(format!("{survives} region.")));
+    assert_eq!(text(&nodes("aaaaa")), Some(format!("{survives} zone.")));
+    for regions in ["abcaa", "aabbc"] {
+        assert!(text(&nodes(regions)).unwrap().contains("The loss of one region can stop"));
+    }
+
+    let mut nodes = nodes("abcab");
+    nodes[0].health = placement::Health::Down;
+    assert_eq!(text(&nodes).unwrap(), "The loss of one node can stop keyspace default.");
+    nodes[4].health = placement::Health::Down;
+    let both = "the catalog and keyspace default";
+    assert_eq!(text(&nodes), Some(format!("The loss of one node can stop {both}.")));
+    assert_eq!(dependents.losing_quorum(&nodes, 8, placement::Node::is_up).to_string(), both);
+    assert_eq!(
+        dependents.losing_quorum(&nodes, 10, placement::Node::is_up).to_string(),
+        "the catalog"
+    );
+    nodes[1].health = placement::Health::Down;
+    assert_eq!(text(&nodes), None);
+}
+
+#[test]
+fn only_the_removal_of_a_running_node_lowers_the_expected_nodes() {
+    let nodes = [LEADER, 8, 9, 10, 11];
+    let mut leader = cluster(&nodes, Limits::default());
+    let expected = |leader: &Leader| leader.view().counts().unwrap().expected_nodes;
+    assert_eq!(expected(&leader), 5);
+    survey(&mut leader, &nodes);
+    ask(&mut leader, NodeAction::Decommission, 11, true).unwrap();
+    assert_eq!(expected(&leader), 4);
+    ask(&mut leader, NodeAction::Resume, 11, false).unwrap();
+    assert_eq!(expected(&leader), 5);
+
+    survey(&mut leader, &nodes[..4]);
+    ask(&mut leader, NodeAction::Decommission, 11, true).unwrap();
+    assert_eq!(expected(&leader), 5);
+    ask(&mut leader, NodeAction::Decommission, 10, true).unwrap();
+    assert_eq!(expected(&leader), 5, "the lost node is still missing");
+    leader
+        .request(catalog::SettingsChange { expected_nodes: Some(0), ..Default::default() })
+        .unwrap();
+    assert_eq!(expected(&leader), 3);
 }
 
 #[test]

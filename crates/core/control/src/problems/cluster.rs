@@ -14,7 +14,7 @@ use super::{Problem, ProblemKind};
 use crate::reports::StalledShards;
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 12] = [
+pub(super) const KINDS: [ProblemKind; 14] = [
     ProblemKind::JobPaused,
     ProblemKind::LostRange,
     ProblemKind::NoQuorum,
@@ -25,6 +25,8 @@ pub(super) const KINDS: [ProblemKind; 12] = [
     ProblemKind::QuarantinedReplicas,
     ProblemKind::NodeDown,
     ProblemKind::TooFewReplicas,
+    ProblemKind::TooFewVoters,
+    ProblemKind::ConcentratedVoters,
     ProblemKind::Source,
     ProblemKind::ViolatedRules,
 ];
@@ -233,6 +235,8 @@ pub(super) fn find(
     }
     let mut problems = findings.into_problems(&nodes);
     problems.extend(paused);
+    problems.extend(super::margin::too_few_voters(&nodes, catalog.counts()?.expected_nodes));
+    problems.extend(super::margin::concentrated_voters(&nodes));
     problems.extend(super::sources::find(catalog)?);
     // Check separately whether `default` has no range at all, because no descriptor shows that.
     if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?

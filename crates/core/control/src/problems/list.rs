@@ -65,6 +65,12 @@ kinds! {
     NodeDown = "node_down",
     /// Some keyspaces have fewer working replicas than their rules demand.
     TooFewReplicas = "too_few_replicas",
+    /// Lost nodes were removed and not replaced, so the cluster survives fewer failures than it was set up for.
+    TooFewVoters = "too_few_voters",
+    /// The nodes are in three or more regions or zones, but the catalog would lose its quorum with one of them.
+    ConcentratedVoters = "concentrated_voters",
+    /// A node refuses the certificate of another one for new connections. Their present connections still work.
+    RefusedCertificate = "refused_certificate",
     /// The backup of a keyspace that this node leads is behind, has a gap, or is prevented by its rules.
     Backup = "backup",
     /// A keyspace does not keep up with its source, or has taken over from one that still runs.
@@ -100,8 +106,8 @@ impl ProblemKind {
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{
-            JobPaused, NodeDown, PlacementPaused, QuarantinedReplicas, Source, TooFewReplicas,
-            ViolatedRules,
+            ConcentratedVoters, JobPaused, NodeDown, PlacementPaused, QuarantinedReplicas, Source,
+            TooFewReplicas, TooFewVoters, ViolatedRules,
         };
         self.is_critical()
             || matches!(
@@ -110,6 +116,8 @@ impl ProblemKind {
                     | JobPaused
                     | NodeDown
                     | TooFewReplicas
+                    | TooFewVoters
+                    | ConcentratedVoters
                     | Source
                     | ViolatedRules
                     | PlacementPaused

@@ -5,6 +5,7 @@
 
 mod cluster;
 pub(crate) mod list;
+mod margin;
 mod objections;
 mod sources;
 

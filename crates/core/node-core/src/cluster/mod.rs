@@ -137,12 +137,19 @@ impl<E: Engine> Shard<E> {
 
     /// Returns whether the range needs no further check.
     fn take_step(&mut self, now: Duration, range: RangeId) -> Result<bool, Fatal> {
+        let has_clock_jumped = self.moves.after_clock_jump.remove(&range);
         let Some(placed) = self.placed(range)? else { return Ok(true) };
         if placed.range.recovery.is_some() {
             return self.recover_range(now, &placed, None);
         }
-        // A new leader may have a better clock than the one that has reported the refusal.
-        if placed.range.refusal().depends_on_clock() && self.ranges.led.contains(&range) {
+        // Only a range that is awake reports whether it refuses writes for its clock. A hibernating one would be `ready` until a write
+        // fails. And a new leader may have a better clock than the one that has reported a refusal.
+        let may_refuse = placed.keyspace.settings.commit_wait()
+            && placed.range.sequencer().is_none()
+            && (has_clock_jumped || !self.shared.node.nodes.has_clock(self.shared.config.node));
+        if (may_refuse || placed.range.refusal().depends_on_clock())
+            && self.ranges.led.contains(&range)
+        {
             self.wake(now, range)?;
         }
         let has_forked = self.fork_copy(now, &placed)?;

@@ -48,6 +48,8 @@ const LAG_ENTRIES_MAX: u64 = 100;
 pub(crate) struct Moves {
     /// The ranges that this member leads, and that may differ from their placements.
     pub(crate) unconverged: BTreeSet<RangeId>,
+    /// Those of them that this member has led when its clock jumped.
+    pub(crate) after_clock_jump: BTreeSet<RangeId>,
     pub(crate) stalls: super::stalls::Stalls,
     /// The moves that were slow at the last check.
     pub(crate) stalled: Vec<control::Problem>,

@@ -416,6 +416,10 @@ impl<E: Engine> Shard<E> {
         if new.nodes != old.nodes {
             self.moves.unconverged.extend(&self.ranges.led);
         }
+        if new.clock_jumps != old.clock_jumps {
+            self.moves.unconverged.extend(&self.ranges.led);
+            self.moves.after_clock_jump.clone_from(&self.ranges.led);
+        }
         if new.relays != old.relays {
             self.handle_relays(now);
         }

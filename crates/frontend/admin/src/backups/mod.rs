@@ -75,10 +75,7 @@ async fn read_as_administrator(
     context: &Context,
     arguments: Option<serde_json::Value>,
 ) -> Result<Handle, Failure> {
-    match context.keyspace.node.range_status().leader {
-        Some(_) => Ok(administer(context, arguments).await?.0),
-        None => crate::keyspaces::administer_locally(context, arguments).await,
-    }
+    Ok(crate::keyspaces::administer_reading(context, arguments, true).await?.0)
 }
 
 /// The target to which a keyspace with this name is backed up now.

@@ -20,6 +20,7 @@ export function OverviewPage({ cluster, windowS, setWindowS }) {
   return html`
     <${Heading} title="Overview"><${WindowChoice} value=${windowS} onChange=${setWindowS} /><//>
     <${Problems} problems=${cluster.problems} nowS=${observer.time_s} stale=${stale} />
+    ${cluster.margin && html`<p class="soft margin">${cluster.margin.text}</p>`}
     ${settings.is_demo && !cluster.problems && html`<p class="notice">
       These are real nodes under load. <a href=${link('cluster')}>Stop one on the cluster map</a>, and see the others take over.
     </p>`}

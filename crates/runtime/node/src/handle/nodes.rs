@@ -96,6 +96,14 @@ impl Handle {
         self.shared.member.dial_frontend(NodeId(node)).await
     }
 
+    /// Tries whether a new connection to another node would fail because of a certificate.
+    ///
+    /// # Errors
+    /// If the connection fails for another reason.
+    pub async fn try_certificates(&self, node: u64) -> io::Result<Option<net::tls::Rejection>> {
+        self.shared.member.try_certificates(NodeId(node)).await
+    }
+
     /// When the certificates for connections with other members expire. Reads the files that have changed.
     #[must_use]
     pub fn peer_certificate_expiries(&self) -> Vec<net::tls::Expiry> {

@@ -100,6 +100,9 @@ pub(crate) struct Welcome {
     /// For [`Purpose::Bootstrap`].
     #[prost(message, optional, tag = "8")]
     pub(crate) answer: Option<Signed>,
+    /// Whether the certificate of the caller is the reason for the refusal.
+    #[prost(bool, tag = "10")]
+    pub(crate) refuses_certificate: bool,
 }
 
 /// An entry of the member list for a new member.

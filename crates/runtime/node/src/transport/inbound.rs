@@ -120,12 +120,15 @@ impl PeerListener {
         let Member { cluster_id, node, ref verifier, .. } = *self.own;
         let mut welcome = Welcome { cluster_id, from: verifier.own, ..Default::default() };
         let refusal = hello::refusal(&hello, cluster_id, node);
-        if let Some(refusal) = of_tenant(&stream).or(refusal) {
+        let of_tenant = of_tenant(&stream);
+        welcome.refuses_certificate = of_tenant.is_some();
+        if let Some(refusal) = of_tenant.or(refusal) {
             tracing::warn!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
         } else if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
             tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
+            welcome.refuses_certificate = true;
             // The member may have moved, so refresh the address list. Other purposes must not do this, or two nodes could keep asking each
             // other.
             if hello.purpose() == Purpose::Messages {

@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError};
 use catalog::PeerAddress;
 use control::{Objection, Process};
 use net::Stream;
+use net::tls::Rejection;
 
 use super::hello::{Hello, HelloError, Purpose, Welcome};
 use super::{Links, Verifier, outbound};
@@ -101,6 +102,25 @@ impl Member {
             }
         }
         self.verifier.objection(caller).await
+    }
+
+    /// Opens a connection to a peer only to see whether both accept the present certificates. Returns `None` if they do, or use no TLS.
+    pub(crate) async fn try_certificates(&self, peer: NodeId) -> io::Result<Option<Rejection>> {
+        let urls = self.verifier.urls(peer).unwrap_or_default();
+        if !urls.iter().any(|url| url.tls) {
+            return Ok(None);
+        }
+        let hello = self.hello(peer, Purpose::Identify);
+        match outbound::dial(&self.links, &urls, &hello, |_| true).await {
+            Ok((_, welcome)) => match welcome.check() {
+                Err(HelloError::Refused(reason)) if welcome.refuses_certificate => {
+                    Ok(Some(Rejection::There(reason)))
+                }
+                _ => Ok(None),
+            },
+            Err(HelloError::Io(error)) => Rejection::of(&error).map(Some).ok_or(error),
+            Err(other) => Err(io::Error::other(other)),
+        }
     }
 
     /// Requests the address list from the process at the URLs of a peer, even if another member has replaced the peer there. Returns an

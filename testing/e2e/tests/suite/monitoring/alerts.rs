@@ -456,6 +456,37 @@ fn an_expiring_certificate_and_wrong_data_fire_their_alerts() {
 
 #[test]
 #[ignore = "night: needs Prometheus"]
+fn each_loss_of_margin_fires_its_alert() -> Result<()> {
+    let files = Files::new()?;
+    let mut program = quorate()?.with(&["--cert-expiry-warning=1h"]);
+    program.extra.extend(files.flags(
+        "--peer-cert-file=@server.crt --peer-key-file=@server.key --peer-trusted-ca-file=@ca.crt",
+    ));
+    let mut regions = "bcaa".chars();
+    let mut cluster = Cluster::spawn_with(&program, 4, |node| {
+        node.peer_tls = true;
+        node.program.extra.extend(regions.next().map(|one| format!("--locality=region={one}")));
+    })?;
+    cluster.wait_ready()?;
+    let alerts = ProblemAlerts::start(&cluster)?;
+    let first = cluster.servers[0].settings.endpoint();
+    alerts.fire(&["concentrated_voters"])?;
+    run(&first, "keyspace update default --survive region")?;
+    alerts.fire(&[])?;
+
+    files.issue("server", &["elsewhere.example"])?;
+    alerts.fire(&["refused_certificate"])?;
+    files.issue("server", &["127.0.0.1"])?;
+    alerts.fire(&[])?;
+
+    run(&first, "cluster update --expected-nodes 5")?;
+    alerts.fire(&["too_few_voters"])?;
+    run(&first, "cluster update --expected-nodes 4")?;
+    alerts.fire(&[])
+}
+
+#[test]
+#[ignore = "night: needs Prometheus"]
 fn promtool_accepts_the_metrics() {
     use std::io::Write as _;
 

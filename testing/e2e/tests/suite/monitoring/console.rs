@@ -184,6 +184,7 @@ fn lose_three_of_five() -> Result<Duration> {
     let mut site = Site::start(5)?;
     let visitor = site.visit("root", "default", "")?;
     visitor.sees(".notice", "No problems")?;
+    visitor.sees(".margin", "survives the loss of any one node")?;
     site.cluster.servers[4].kill()?;
     let killed_at = Instant::now();
     visitor.sees("[data-kind=node_down]", "m5")?;

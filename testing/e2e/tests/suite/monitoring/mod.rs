@@ -5,5 +5,6 @@ mod alerts;
 mod attribution;
 mod console;
 mod health;
+mod margin;
 mod remedies;
 mod status;

@@ -167,7 +167,7 @@ fn change_the_counts() -> Result<()> {
         }
         eventually(|| site.shows_loads(counts))?;
     }
-    println!("{}", wait_for_text("THREAD 0", || site.administer("status"))?);
+    println!("{}", wait_for_text("THREAD 0", || site.administer("status --all"))?);
     println!(
         "{}",
         wait_for_text("3 on m1, 0 on m2, 1 on m3", || site.administer("keyspace show big"))?

@@ -172,8 +172,9 @@ pub(super) async fn disable(
 }
 
 pub(super) async fn status(Cluster { client, style }: &Cluster, only: Option<&str>) -> Result<()> {
-    let targets = client.backup_targets(only).await?;
-    print(&backup::status(&targets, &keyspaces(client, only).await?), *style)
+    let mut keyspaces = crate::commands::keyspace::known(client).await?;
+    keyspaces.retain(|keyspace| only.is_none_or(|name| name == keyspace.name));
+    print(&backup::status(&client.backup_targets(only).await?, &keyspaces), *style)
 }
 
 pub(super) async fn keyspaces(client: &Client, only: Option<&str>) -> Result<Vec<pb::Keyspace>> {

@@ -26,7 +26,7 @@ mod saturation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catalog::{Catalog as _, Keyspace, Placed, RangeStep, SplitMergeReport};
+use catalog::{Catalog as _, Keyspace, MergeRefusal, Placed, RangeStep, SplitMergeReport};
 use keyspace::split::{LayoutChange, RangeRow, Totals};
 use keyspace::timelines::Fork;
 use keyspace::{Error, Request};
@@ -194,7 +194,11 @@ impl<E: Engine> Shard<E> {
                     self.moves.report(range, 0, RangeStep::SplitOrMerge(report));
                     return Ok(false);
                 }
-                Progress::MergeDecided { is_accepted } => report.is_refused = !is_accepted,
+                Progress::MergeAccepted => {}
+                Progress::MergeRefused { cause, written_at } => {
+                    report.set_refusal(cause);
+                    report.written_at = written_at;
+                }
             }
         } else {
             return Ok(true);
@@ -265,8 +269,11 @@ enum Progress {
     MergeCopies {
         percent: u64,
     },
-    MergeDecided {
-        is_accepted: bool,
+    MergeAccepted,
+    /// `written_at` is the revision of the last write to the right range.
+    MergeRefused {
+        cause: MergeRefusal,
+        written_at: i64,
     },
 }
 
@@ -274,8 +281,9 @@ enum Progress {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MergeObstacle {
     LeftIsLost,
+    RightIsLost,
     /// A full node cannot take more keys, and its ranges cannot move away during the merge.
-    RightIsLostOrDiskIsFull,
+    DiskIsFull,
     /// The right range applies a compaction only after a delay. Until then it has events, and would refuse the merge.
     RightAwaitsCompaction,
 }
@@ -297,12 +305,34 @@ fn merge_obstacle(
     }
     let row = RangeRow::of(state, merge.right())?;
     let is_full = |node: &Node| node.disk == Disk::Full && left.on(node.id).is_some();
-    if right.is_lost(nodes) || nodes.iter().any(is_full) {
-        return Ok(Some(MergeObstacle::RightIsLostOrDiskIsFull));
+    if right.is_lost(nodes) {
+        return Ok(Some(MergeObstacle::RightIsLost));
+    }
+    if nodes.iter().any(is_full) {
+        return Ok(Some(MergeObstacle::DiskIsFull));
     }
     let loses_all_events = row.revision < state.protected_from().0;
     let must_wait = loses_all_events && row.needs_compaction(state);
     Ok(must_wait.then_some(MergeObstacle::RightAwaitsCompaction))
+}
+
+/// Finds out why a merge was refused. The sequencer does not store the cause, so that it needs no protocol with the right range.
+fn refused_merge(
+    catalog: &View,
+    state: &View,
+    nodes: &[Node],
+    merge: &LayoutChange,
+) -> Result<Progress, Error> {
+    let written_at = RangeRow::of(state, merge.right())?.revision;
+    let cause = match merge_obstacle(catalog, state, nodes, merge)? {
+        Some(MergeObstacle::LeftIsLost | MergeObstacle::RightIsLost) => MergeRefusal::LostRange,
+        Some(MergeObstacle::DiskIsFull) => MergeRefusal::FullDisk,
+        _ if written_at == 0 => MergeRefusal::Interrupted,
+        _ if written_at >= state.compacted().0 => MergeRefusal::History,
+        _ if written_at >= state.protected_from().0 => MergeRefusal::Backup,
+        _ => MergeRefusal::Interrupted,
+    };
+    Ok(Progress::MergeRefused { cause, written_at })
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -364,8 +394,12 @@ impl<E: Engine> Turn<'_, E> {
         }
 
         // 2. The catalog waits for the result of a merge.
-        if decided.is_some_and(|change| change.is_merge) {
-            return Ok(Progress::MergeDecided { is_accepted: accepted.is_some() });
+        let nodes = &self.shared.node.nodes.all;
+        if let Some(merge) = decided.filter(|change| change.is_merge) {
+            return match accepted {
+                Some(_) => Ok(Progress::MergeAccepted),
+                None => refused_merge(catalog, &self.group.machine.view(), nodes, merge),
+            };
         }
 
         // 3. The next change begins, or the next step of a merge.
@@ -374,7 +408,6 @@ impl<E: Engine> Turn<'_, E> {
         else {
             return Ok(Progress::Rests);
         };
-        let nodes = &self.shared.node.nodes.all;
         let obstacle = merge_obstacle(catalog, &self.group.machine.view(), nodes, change)?;
         if obstacle == Some(MergeObstacle::LeftIsLost) {
             // A lost range never answers. The old layout with the new number refuses the merge.
@@ -387,7 +420,7 @@ impl<E: Engine> Turn<'_, E> {
         let progress =
             sequencer.coordinator.merge_progress().filter(|one| one.number == change.number);
         if let Some(mut txn) = self.group.machine.change_layout(change)? {
-            if obstacle == Some(MergeObstacle::RightIsLostOrDiskIsFull) {
+            if matches!(obstacle, Some(MergeObstacle::RightIsLost | MergeObstacle::DiskIsFull)) {
                 txn.refuse_merge();
             }
             self.coordinate(now, txn, Origin::None, None);
