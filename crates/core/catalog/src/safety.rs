@@ -99,8 +99,8 @@ pub struct Margin {
     pub nodes: usize,
     /// The keys of the tiers of which any one may fail instead, the widest first.
     pub tiers: Vec<String>,
-    /// The widest tier in which the nodes differ, if it is not among `tiers`.
-    weak_tier: Option<String>,
+    /// The widest tier in which the nodes differ and that is not among `tiers`, and what its loss can stop.
+    weak_tier: Option<(String, Sample)>,
     /// What the loss of one more node than `nodes` can stop.
     weakest: Sample,
     has_one_node: bool,
@@ -120,7 +120,7 @@ impl fmt::Display for Margin {
             write!(f, ", or of any one {tier}")?;
         }
         match &self.weak_tier {
-            Some(tier) => write!(f, ". The loss of one {tier} can stop it, or some keyspaces."),
+            Some((tier, stopped)) => write!(f, ". The loss of one {tier} can stop {stopped}."),
             None => f.write_str("."),
         }
     }
@@ -223,7 +223,9 @@ impl Dependents {
             if all().all(|voters| voters.survive(key)) {
                 tiers.push(key.to_owned());
             } else if places > 1 && weak_tier.is_none() {
-                weak_tier = Some(key.to_owned());
+                let mut stopped = self.sample(|group| !quorum_of(group).survive(key));
+                stopped.has_catalog = !catalog.survive(key);
+                weak_tier = Some((key.to_owned(), stopped));
             }
         }
         Some(Margin { nodes: spare, tiers, weak_tier, weakest, has_one_node: nodes.len() == 1 })

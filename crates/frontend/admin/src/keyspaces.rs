@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
-use std::time::Duration;
 
 use api::audit::short;
 use api::forward::{Outgoing, Route, Target};
@@ -23,9 +22,6 @@ use serde_json::{Value, json};
 use crate::peer::{RANGES_AT_ONCE, REPORT_TIMEOUT};
 use crate::ports;
 use crate::ranges::{as_planned, describe_catalog, describe_keyspaces as describe};
-
-/// How often a call that waits for the leader of the catalog checks whether there still is one.
-const LEADER_POLL: Duration = Duration::from_millis(50);
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
 pub(crate) async fn administer(
@@ -56,23 +52,11 @@ pub(crate) async fn administer_reading(
     arguments: Option<Value>,
     allow_outdated: bool,
 ) -> Result<(Handle, Option<pb::Outdated>), Failure> {
+    if !allow_outdated {
+        return Ok((administer(context, arguments).await?.0, None));
+    }
     context.audit(|| arguments);
-    let node = &context.keyspace.node;
-    let is_leaderless = || allow_outdated && node.range_status().leader.is_none();
-    let loses_leader = async {
-        while !is_leaderless() {
-            tokio::time::sleep(LEADER_POLL).await;
-        }
-    };
-    let is_current = tokio::select! {
-        biased;
-        () = loses_leader => false,
-        view = linearizable_view(&context.keyspace) => match view {
-            Ok(_) => true,
-            Err(_) if is_leaderless() => false,
-            Err(failure) => return Err(failure),
-        },
-    };
+    let is_current = api::view_unless_leaderless(&context.keyspace).await?.is_some();
     let handle = administer_locally(context, None).await?;
     if is_current {
         return Ok((handle, None));

@@ -102,7 +102,7 @@ pub use protocol::{
     LocalFuture, MessageSender, OpenStream, RequestStream, Requests, Responder, ResponseStream,
     Stalled,
 };
-pub use read_index::{confirmed_view, linearizable_view};
+pub use read_index::{confirmed_view, linearizable_view, view_unless_leaderless};
 pub use server::ApiServer;
 pub use service::auth::hash as hash_password;
 pub use service::times::commit_wait_of;

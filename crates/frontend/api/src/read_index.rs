@@ -131,6 +131,25 @@ pub async fn linearizable_view(keyspace: &Rc<Keyspace>) -> Result<View, Failure>
     Ok(confirmed_view(keyspace).await?)
 }
 
+/// Like [`linearizable_view`], but returns `None` if the keyspace has no leader, or loses it meanwhile.
+pub async fn view_unless_leaderless(keyspace: &Rc<Keyspace>) -> Result<Option<View>, Failure> {
+    /// How often to check for the leader.
+    const LEADER_POLL: Duration = Duration::from_millis(50);
+    let loses_leader = async {
+        while keyspace.has_leader() {
+            tokio::time::sleep(LEADER_POLL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = loses_leader => Ok(None),
+        view = linearizable_view(keyspace) => match view {
+            Err(_) if !keyspace.has_leader() => Ok(None),
+            view => view.map(Some),
+        },
+    }
+}
+
 /// Returns a view for a linearizable read, or the error of the node.
 pub async fn confirmed_view(keyspace: &Rc<Keyspace>) -> Result<View, Error> {
     join_batch(keyspace).outcome().await?;

@@ -92,8 +92,8 @@ impl MergeRefusal {
                 format!("a node of range {left} has a full disk: see `quorate status`")
             }
             Self::History => format!(
-                "range {right} still has history: its last write has the revision {written_at}. Compact the keyspace at a later \
-                 revision. If there is none yet, first put a key into another range"
+                "range {right} still has history. Compact the keyspace at a later revision than that of the range's last write, which \
+                 is at most {written_at}. If there is no later one yet, first put a key into another range"
             ),
             Self::Backup => format!(
                 "the backup has not stored the history of range {right} yet: see `quorate backup status`"
@@ -142,7 +142,7 @@ pub struct SplitMergeReport {
     /// Present if the sequencer has refused the merge.
     #[prost(enumeration = "MergeRefusal", optional, tag = "3")]
     pub refusal: Option<i32>,
-    /// With a refusal: the revision of the last write to the right range.
+    /// With a refusal: the revision of the last write to the right range, or a later one if a split has created the range since.
     #[prost(int64, tag = "6")]
     pub written_at: i64,
     /// See [`Keyspace::recoveries`]. A later recovery may have lost the result.

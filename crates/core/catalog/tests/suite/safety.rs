@@ -92,8 +92,9 @@ fn the_margin_is_that_of_the_weakest_range_and_the_catalog_is_no_keyspace() {
     let survives = "The cluster survives the loss of any one node, or of any one";
     assert_eq!(text(&nodes("abcab")), Some(format!("{survives} region.")));
     assert_eq!(text(&nodes("aaaaa")), Some(format!("{survives} zone.")));
-    for regions in ["abcaa", "aabbc"] {
-        assert!(text(&nodes(regions)).unwrap().contains("The loss of one region can stop"));
+    for (regions, stopped) in [("abcaa", "the catalog"), ("aabbc", "keyspace default")] {
+        let end = format!("The loss of one region can stop {stopped}.");
+        assert!(text(&nodes(regions)).unwrap().ends_with(&end));
     }
 
     let mut nodes = nodes("abcab");

@@ -23,7 +23,7 @@ pub(super) fn too_few_voters(nodes: &[Node], expected: u64) -> Option<Problem> {
         return None;
     }
     let text = format!(
-        "the cluster was set up with {expected} nodes and has {members}, so it survives the loss of {} instead of {wanted}",
+        "the cluster was set up with {expected} nodes and has {members}, so the number of nodes that may fail is {} instead of {wanted}",
         spare(members)
     );
     let remedy = format!(
@@ -51,7 +51,7 @@ pub(super) fn concentrated_voters(nodes: &[Node]) -> Option<Problem> {
     }
     let text = format!(
         "{there} of the {all} voters of the catalog are in {}, so the catalog would not survive the loss of that {key}, although \
-         the nodes are in {count}",
+         the nodes are in {count} of them",
         place.join(",")
     );
     let remedy = format!(

@@ -12,7 +12,7 @@ use super::requests;
 use crate::auth::{self, Passwords};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::read_index::linearizable_view;
+use crate::read_index::{linearizable_view, view_unless_leaderless};
 
 pub(crate) async fn authenticate(
     context: Rc<Context>,
@@ -22,9 +22,11 @@ pub(crate) async fn authenticate(
     let keyspace = &context.keyspace;
     // Skip the linearizable read, because an administrator must be able to log in and see the status without a quorum. Calls that need a
     // quorum check the user again.
-    let needs_no_quorum = keyspace.is_catalog() && !keyspace.has_leader();
-    let view =
-        if needs_no_quorum { keyspace.node.view() } else { linearizable_view(keyspace).await? };
+    let view = if keyspace.is_catalog() {
+        view_unless_leaderless(keyspace).await?.unwrap_or_else(|| keyspace.node.view())
+    } else {
+        linearizable_view(keyspace).await?
+    };
     let login = keyspace::login(&view, &request.name)?;
     let passwords = &keyspace.authenticator.passwords;
     let from = sender(&context);

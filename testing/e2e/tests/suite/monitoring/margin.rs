@@ -14,6 +14,8 @@ use tempfile::TempDir;
 struct Site {
     cluster: Cluster,
     certs: TempDir,
+    /// The index of the node that receives the commands.
+    asked: usize,
 }
 
 /// Runs `quorate cert` for a directory below `certs`.
@@ -65,7 +67,7 @@ impl Site {
             node.program.extra.push(format!("--locality=region={region}"));
             secure(&certs, node).expect("certificates");
         })?;
-        let site = Self { cluster, certs };
+        let site = Self { cluster, certs, asked: 0 };
         let all_have_started =
             || site.run("member list").ok().filter(|all| !all.contains("unstarted"));
         wait_for("the cluster", TIMEOUT, all_have_started)?;
@@ -81,9 +83,9 @@ impl Site {
         Ok(site)
     }
 
-    /// Runs a command as the administrator at the first node.
+    /// Runs a command as the administrator.
     fn run(&self, line: &str) -> Result<String> {
-        let mut command = command(&self.cluster.servers[0].settings.client_url(), line)?;
+        let mut command = command(&self.cluster.servers[self.asked].settings.client_url(), line)?;
         output(
             command
                 .args(["--user=root:secret", "--cacert"])
@@ -124,6 +126,7 @@ fn the_first_status_has_only_what_concerns_one_node() -> Result<()> {
 fn lists_answer_without_a_quorum_and_a_recovered_cluster_warns_until_it_has_grown() -> Result<()> {
     let mut site = Site::start("aaaaa")?;
     site.run("keyspace update shop --replicas 5")?;
+    std::fs::create_dir(site.cluster.file("backups"))?;
     site.run(&format!("backup enable file://{}", site.cluster.file("backups").display()))?;
     site.shows("status", &["No problems.", "moving: 0", "survives the loss of any 2 nodes."])?;
     ensure!(!site.run("keyspace list")?.contains("Warning"));
@@ -144,14 +147,15 @@ fn lists_answer_without_a_quorum_and_a_recovered_cluster_warns_until_it_has_grow
         let printed = site.run(line)?;
         println!("$ quorate {line} # {:?}\n{printed}\n", began.elapsed());
         ensure!(printed.contains(text) && printed.contains("m1 has had no leader of the catalog"));
+        ensure!(began.elapsed() < Duration::from_secs(9), "a step has waited for its timeout");
     }
     let status = site.shows("status", &["the catalog has no quorum"])?;
     ensure!(!status.contains("survives"), "{status}");
     site.shows("recover", &["Keyspaces without a quorum: 2, and the catalog."])?;
 
     site.run("recover --lost m3,m4,m5")?;
-    site.run("keyspace update shop --replicas 0")?;
-    let warning = "set up with 5 nodes and has 2, so it survives the loss of 0 instead of 2";
+    let warning =
+        "set up with 5 nodes and has 2, so the number of nodes that may fail is 0 instead of 2";
     site.shows(
         "status",
         &[warning, "add 3 more", "one node can stop the catalog and 2 keyspaces"],
@@ -188,7 +192,7 @@ fn a_catalog_in_one_of_three_regions_survives_it_after_the_advised_command() -> 
     let mut site = Site::start("bcaaa")?;
     let advice = "keyspace update default --survive region";
     let warning = "3 of the 5 voters of the catalog are in region=a";
-    site.shows("status", &[warning, advice, "The loss of one region can stop"])?;
+    site.shows("status", &[warning, advice, "one region can stop the catalog"])?;
     site.run(advice)?;
     site.shows("status", &["No problems.", "moving: 0", "any one node, or of any one region."])?;
     for server in &mut site.cluster.servers[2..] {
@@ -209,6 +213,8 @@ fn a_certificate_that_peers_will_refuse_is_reported_before_a_restart() -> Result
     cert(&site.certs, "old", "node m3 elsewhere.example")?;
     install(&site.certs, "old", "m3")?;
     site.shows("status", &[warning, "nodes up: 3 of 3", "quorate cert node"])?;
+    site.asked = 2;
+    site.shows("status", &[warning, "is not valid for the peer URLs"])?;
     cert(&site.certs, "old", "node m3 127.0.0.1")?;
     install(&site.certs, "old", "m3")?;
     site.shows("status", &["No problems."])?;
@@ -219,7 +225,9 @@ fn a_certificate_that_peers_will_refuse_is_reported_before_a_restart() -> Result
     trust(&site.certs, "m3", &["old", "new"])?;
     cert(&site.certs, "new", "node m3 127.0.0.1")?;
     install(&site.certs, "new", "m3")?;
-    site.shows("status", &[&format!("node m2 {warning}"), "trust bundle of m2"])?;
+    site.shows("status", &[&format!("node m2 {warning}"), "its authority is not trusted there"])?;
+    site.asked = 1;
+    site.shows("status", &[&format!("node m2 {warning}"), "was not signed", "trust bundle of m2"])?;
     trust(&site.certs, "m2", &["old", "new"])?;
     site.shows("status", &["No problems."])?;
 

@@ -76,10 +76,7 @@ fn clients_notice_neither_splits_nor_merges() {
             traffic.advance(50)?;
             big(&cluster, &format!("range split --yes {key}"))?;
         }
-        refused(
-            big(&cluster, "range merge ~/"),
-            "still has history: its last write has the revision 2.",
-        )?;
+        refused(big(&cluster, "range merge ~/"), "still has history")?;
         refused(big(&cluster, "range merge x"), "no range begins")?;
         let bundle = tempfile::NamedTempFile::new()?;
         run(&cluster.endpoints(), &format!("debug bundle {}", bundle.path().display()))?;

@@ -270,7 +270,7 @@ enum Progress {
         percent: u64,
     },
     MergeAccepted,
-    /// `written_at` is the revision of the last write to the right range.
+    /// See [`SplitMergeReport::written_at`].
     MergeRefused {
         cause: MergeRefusal,
         written_at: i64,
