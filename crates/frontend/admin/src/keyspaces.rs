@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
+use std::time::Duration;
 
 use api::audit::short;
 use api::forward::{Outgoing, Route, Target};
@@ -22,6 +23,10 @@ use serde_json::{Value, json};
 use crate::peer::{RANGES_AT_ONCE, REPORT_TIMEOUT};
 use crate::ports;
 use crate::ranges::{as_planned, describe_catalog, describe_keyspaces as describe};
+
+/// A call that accepts an outdated answer still waits for an election, until the catalog has had no leader for this many election timeouts.
+const ELECTION_TIMEOUTS_MAX: u32 = 2;
+const ELECTION_POLL: Duration = Duration::from_millis(50);
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
 pub(crate) async fn administer(
@@ -56,13 +61,20 @@ pub(crate) async fn administer_reading(
         return Ok((administer(context, arguments).await?.0, None));
     }
     context.audit(|| arguments);
-    let is_current = api::view_unless_leaderless(&context.keyspace).await?.is_some();
-    let handle = administer_locally(context, None).await?;
-    if is_current {
-        return Ok((handle, None));
+    let node = &context.keyspace.node;
+    let patience = ELECTION_TIMEOUTS_MAX * node.election_timeout();
+    let mut noticed_at = None;
+    let mut outdated = None;
+    while api::view_unless_leaderless(&context.keyspace).await?.is_none() {
+        let noticed_at = *noticed_at.get_or_insert(node.now());
+        let age = node.now().saturating_sub(node.status().catalog_lost_at.unwrap_or(noticed_at));
+        if age >= patience {
+            outdated = Some(pb::Outdated { node: node.label(), age_s: age.as_secs() });
+            break;
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
     }
-    let pb::Observer { name, catalog_age_s, .. } = crate::status::observer(&handle);
-    Ok((handle, Some(pb::Outdated { node: name, age_s: catalog_age_s.unwrap_or(0) })))
+    Ok((administer_locally(context, None).await?, outdated))
 }
 
 /// Adds the result of [`administer_reading`] to descriptions.

@@ -249,10 +249,10 @@ impl KeyspaceCommand {
         let Cluster { client, style } = cluster;
         let (verb, keyspaces) = match self {
             Self::Follow(command) => return command.run(cluster).await,
-            Self::List => return print(&KeyspaceList(known(client).await?), *style),
+            Self::List => return print(&KeyspaceList(known(client, *style).await?), *style),
             Self::Show { name } => {
                 let keyspace = client.keyspace_with(&name, Freshness::MayBeOutdated).await?;
-                warn_if_outdated(std::slice::from_ref(&keyspace));
+                warn_if_outdated(std::slice::from_ref(&keyspace), *style);
                 let nodes = super::node::list(client).await?.nodes;
                 return print(&KeyspaceDetails { keyspace, nodes }, *style);
             }
@@ -299,9 +299,9 @@ impl KeyspaceCommand {
 }
 
 /// All keyspaces, for a command that only shows them. Without a quorum, it warns and returns those that the node knows.
-pub(super) async fn known(client: &Client) -> Result<Vec<pb::Keyspace>> {
+pub(super) async fn known(client: &Client, style: Style) -> Result<Vec<pb::Keyspace>> {
     let keyspaces = client.keyspaces_with(Freshness::MayBeOutdated).await?;
-    warn_if_outdated(&keyspaces);
+    warn_if_outdated(&keyspaces, style);
     Ok(keyspaces)
 }
 

@@ -161,7 +161,7 @@ async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> R
         ..Default::default()
     };
     send(&client, first, &view).await?;
-    eprintln!("The keys {} are those of the snapshot now: {} keys.", span(range), view.live_keys());
+    eprintln!("The keys {} are those of the snapshot now: {}.", span(range), crate::print::text::counted(view.live_keys(), "key"));
     if leased > 0 {
         eprintln!("Left out {leased} keys with a lease, which may have ended since.");
     }

@@ -119,6 +119,7 @@ impl RangeCommand {
         let ranges = match self {
             Self::List { node, unconverged } => {
                 let (id, mut ranges) = (id_of(node)?, list(client, selected).await?);
+                warn_if_outdated(&ranges, *style);
                 ranges.retain(|one| {
                     id == 0
                         || [&one.voters, &one.learners, &one.joining]
@@ -167,7 +168,6 @@ async fn list(client: &Client, selected: Option<&str>) -> client::Result<Vec<pb:
             }
         }
     }
-    warn_if_outdated(&all);
     Ok(all)
 }
 

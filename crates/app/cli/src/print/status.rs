@@ -9,7 +9,7 @@ use proto::quoratepb::{
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, node_object, write_all};
-use super::{Show, Style, clocks, shards, text};
+use super::{Format, Show, Style, clocks, shards, text};
 
 /// The output of `quorate status`. Its text has only what concerns this cluster.
 pub(crate) struct Status(pub(crate) NodeListResponse);
@@ -55,8 +55,11 @@ fn outdated_sentence(name: &str, age_s: u64) -> String {
     )
 }
 
-/// Says on stderr if a node without a quorum has described some of these keyspaces or ranges.
-pub(crate) fn warn_if_outdated(keyspaces: &[Keyspace]) {
+/// Says on stderr if a node without a quorum has described some of these keyspaces or ranges. JSON has a field instead.
+pub(crate) fn warn_if_outdated(keyspaces: &[Keyspace], style: Style) {
+    if style.format == Format::Json {
+        return;
+    }
     if let Some(Outdated { node, age_s }) = keyspaces.iter().find_map(|one| one.outdated.as_ref()) {
         let sentence = outdated_sentence(node, *age_s);
         eprintln!("Warning: {sentence} The numbers come from the nodes that it reaches.");
@@ -175,10 +178,9 @@ impl Status {
             let _ = writeln!(out, "{}", margin.text);
         }
         *out += &backups(&self.0);
-        if shows_all
-            || self.0.has_commit_wait
-            || problems.iter().any(|one| one.kind == "wrong_clock")
-        {
+        let has_wrong_clock = problems.iter().any(|one| one.kind == "wrong_clock")
+            || nodes.iter().filter_map(|node| node.clock).any(|clock| clock.exceeds_clock_offset);
+        if shows_all || self.0.has_commit_wait || has_wrong_clock {
             *out += &clocks::table(nodes);
         }
         let mut threads = nodes.iter().flat_map(|node| &node.core_threads);

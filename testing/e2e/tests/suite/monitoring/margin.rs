@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::disk::SlowSyncs;
 use e2e::server::{Settings, http_get, wait_for};
-use e2e::shell::{TIMEOUT, command, output, refused, run};
+use e2e::shell::{TIMEOUT, command, json, output, refused, run};
 use e2e::tools::quorate;
 use tempfile::TempDir;
 
@@ -138,7 +138,6 @@ fn lists_answer_without_a_quorum_and_a_recovered_cluster_warns_until_it_has_grow
     for (line, text) in [
         ("keyspace list", "shop"),
         ("keyspace show shop", "and a sequencer"),
-        ("keyspace show default -w json", "\"is_outdated\":true"),
         ("range list", "shop"),
         ("range list --keyspace shop", "\"m\""),
         ("backup status", "Target of the cluster"),
@@ -148,6 +147,9 @@ fn lists_answer_without_a_quorum_and_a_recovered_cluster_warns_until_it_has_grow
         println!("$ quorate {line} # {:?}\n{printed}\n", began.elapsed());
         ensure!(printed.contains(text) && printed.contains("m1 has had no leader of the catalog"));
         ensure!(began.elapsed() < Duration::from_secs(9), "a step has waited for its timeout");
+    }
+    for line in ["keyspace show default -w json", "backup status -w json"] {
+        ensure!(json(site.run(line))?["is_outdated"] == true, "{line}");
     }
     let status = site.shows("status", &["the catalog has no quorum"])?;
     ensure!(!status.contains("survives"), "{status}");

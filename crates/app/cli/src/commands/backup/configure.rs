@@ -172,7 +172,7 @@ pub(super) async fn disable(
 }
 
 pub(super) async fn status(Cluster { client, style }: &Cluster, only: Option<&str>) -> Result<()> {
-    let mut keyspaces = crate::commands::keyspace::known(client).await?;
+    let mut keyspaces = crate::commands::keyspace::known(client, *style).await?;
     keyspaces.retain(|keyspace| only.is_none_or(|name| name == keyspace.name));
     print(&backup::status(&client.backup_targets(only).await?, &keyspaces), *style)
 }
