@@ -1,4 +1,5 @@
-# Alert rules for Prometheus. They expect a job named `quorate` with one target for each member. The links in `runbook` are
+# Alert rules for Prometheus. They expect a job named `quorate` with one target for each member, and a job named
+# `quorate-keyspaces` for the path /metrics/keyspaces of the same targets. The links in `runbook` are
 # relative to the documentation: docs/guides/ in the repository, /usr/share/doc/quorate/ in the Debian package.
 groups:
   # One alert for each kind of problem. `quorate status` has the start and the remedy. Alerts about keyspaces have the label
@@ -125,6 +126,15 @@ groups:
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} uses more than 80 % of its quota. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-at-its-quota
+      - alert: QuorateRateLimited
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="rate_limited"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="rate_limited"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rate limit of keyspace {{ $labels.keyspace }} keeps refusing calls. See `quorate status`."
+          runbook: runbooks.md#a-keyspace-exceeds-its-rate-limit
       - alert: QuorateLostData
         expr: max by (kind) (quorate_problems{job="quorate",kind="lost_data"}) > 0
         labels: {severity: critical}
@@ -315,15 +325,25 @@ groups:
         annotations:
           summary: "Core thread {{ $labels.core_thread }} of {{ $labels.instance }} is busy {{ $value | humanizePercentage }} of the time, so its keyspaces wait."
           runbook: operations.md#core-threads
+      # The other causes are the quotas and limits of keyspaces, and mistakes of clients.
       - alert: QuorateCallsFail
         expr: >-
-          sum by (instance) (rate(grpc_server_handled_total{job="quorate",grpc_type="unary",grpc_code=~"Internal|Unavailable|DataLoss|DeadlineExceeded|ResourceExhausted"}[5m]))
+          sum by (instance) (rate(quorate_server_call_errors_total{job="quorate",cause=~"unavailable|timeout|overload|internal"}[5m]))
           / sum by (instance) (rate(grpc_server_handled_total{job="quorate",grpc_type="unary"}[5m])) > 0.01
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.instance }} fail."
-          runbook: operations.md#log
+          runbook: runbooks.md#calls-fail
+      - alert: QuorateKeyspaceCallsFail
+        expr: >-
+          sum by (keyspace) (rate(quorate_keyspace_call_errors_total{job="quorate-keyspaces",cause=~"unavailable|timeout|overload|internal"}[5m]))
+          / sum by (keyspace) (rate(quorate_keyspace_client_calls_total{job="quorate-keyspaces"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster fails to serve {{ $value | humanizePercentage }} of the calls in keyspace {{ $labels.keyspace }}."
+          runbook: runbooks.md#calls-fail
       - alert: QuorateMemberCorrupt
         expr: max(quorate_corrupt_members{job="quorate"}) > 0
         labels: {severity: critical}

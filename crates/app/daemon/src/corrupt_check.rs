@@ -55,6 +55,7 @@ async fn check_range(catalog: &Handle, range: &RangeDescriptor) -> Result<Outcom
         _ => {
             let range = range.id().0;
             tracing::warn!(
+                keyspace = DEFAULT_KEYSPACE,
                 range,
                 "skipped the initial corruption check, because there is no leader"
             );
@@ -94,7 +95,12 @@ async fn verdict(handle: &Handle, replica: u64) -> Result<Outcome> {
         let own = check.hashes.get(&replica);
         let equal = check.hashes.values().filter(|hash| Some(*hash) == own).count();
         if equal > 1 && !check.is_unclear {
-            tracing::info!(range, members = equal, "the data is equal on this member and others");
+            tracing::info!(
+                keyspace = DEFAULT_KEYSPACE,
+                range,
+                members = equal,
+                "the data is equal on this member and others"
+            );
             return Ok(Outcome::Done);
         }
         // Without a leader, the hash of this node would never arrive.

@@ -3,9 +3,10 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use api::monitor::unix_time;
+use api::monitor::{history, keyspaces, unix_time};
+use api::pool::run_blocking;
 use api::{Call, Context, Failure};
-use catalog::Placed;
+use catalog::{KeyspaceId, Placed};
 use keyspace::{Error, Need};
 use node::Handle;
 use proto::quoratepb as pb;
@@ -21,6 +22,9 @@ use crate::state::Admin;
 const TOP: usize = 10;
 /// The number of samples that a call collects from all nodes together.
 const SAMPLES_MAX: u32 = 12_000;
+
+/// The history ends this long ago, so that all nodes have its last point.
+const HISTORY_DELAY_S: u64 = 1;
 
 pub(crate) async fn activity(
     admin: Arc<Admin>,
@@ -46,7 +50,12 @@ pub(crate) async fn activity(
     let limit =
         SAMPLES_MAX / u32::try_from(first.range.placement.replicas.len().max(1)).unwrap_or(1);
     let asked = nodes.iter().filter(|node| node.is_up());
-    let asked = asked.map(|node| (node.id, pb::PeerSamplesRequest { keyspace, start_s, limit }));
+    let window_s = u64::from(request.window_s).min(keyspaces::HISTORY_MAX_S);
+    let step_s = history::keyspace_chart_step_s(window_s);
+    let end_s = now.as_secs().saturating_sub(HISTORY_DELAY_S);
+    let history_after_s = end_s.saturating_sub(window_s + step_s);
+    let question = pb::PeerSamplesRequest { keyspace, start_s, limit, history_after_s };
+    let asked = asked.map(|node| (node.id, question));
     let (census, responses) = tokio::join!(
         overview::census(admin, api, &handle),
         peer::ask::<_, pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
@@ -56,12 +65,18 @@ pub(crate) async fn activity(
         let serving = first.range.placement.serving().map(|replica| replica.node);
         let missing =
             serving.filter(|node| !responses.get(node).is_some_and(Result::is_ok)).collect();
-        let samples: Vec<_> =
-            responses.into_values().flatten().flat_map(|one| one.samples).collect();
+        let mut samples = Vec::new();
+        let mut points = Vec::new();
+        for response in responses.into_values().flatten() {
+            samples.extend(response.samples);
+            points.extend(response.history);
+        }
         pb::ActivityResponse {
             missing,
             busiest_keys: heat::rank(&samples, now, TOP),
             heat: columns.fill(&samples),
+            history: history::keyspace_chart(&points, end_s, window_s),
+            history_step_s: step_s.try_into().unwrap_or(u32::MAX),
             start_s,
             step_s: columns.step_s.try_into().unwrap_or(u32::MAX),
             ..describe(&handle, &census, &first, request.skip as usize)
@@ -78,8 +93,8 @@ fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb
     let nodes = handle.nodes();
     let nodes = nodes.iter().filter(|node| first.range.placement.on(node.id).is_some());
     pb::ActivityResponse {
-        keyspace: Some(overview::describe(handle, &(first, figures))),
-        ranges: page.map(|one| overview::describe(handle, one)).collect(),
+        keyspace: Some(overview::describe(handle, census, &(first, figures))),
+        ranges: page.map(|one| overview::describe(handle, census, one)).collect(),
         nodes: nodes
             .map(|node| pb::Node { id: node.id, name: node.label(), ..Default::default() })
             .collect(),
@@ -89,9 +104,12 @@ fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb
 
 pub(crate) async fn own_samples(
     context: Rc<Context>,
-    pb::PeerSamplesRequest { keyspace, start_s, limit }: pb::PeerSamplesRequest,
+    pb::PeerSamplesRequest { keyspace, start_s, limit, history_after_s }: pb::PeerSamplesRequest,
 ) -> Result<pb::PeerSamplesResponse, Failure> {
     peer::node_of(&context)?;
     let samples = context.api.monitor.samples().of(keyspace, start_s, limit as usize);
-    Ok(pb::PeerSamplesResponse { samples })
+    let calls = Arc::clone(&context.api.monitor.keyspaces);
+    let history =
+        run_blocking(move || calls.history(KeyspaceId(keyspace), history_after_s)).await?;
+    Ok(pb::PeerSamplesResponse { samples, history })
 }

@@ -42,7 +42,7 @@ pub(crate) async fn bundle(
         status::events(own(), pb::EventListRequest { after: None, limit: u32::MAX }).await?.events;
     let describe = move || {
         let first = overview::select(&handle, &census, |one| one.range.sequencer().is_none());
-        first.iter().map(|one| overview::describe(&handle, one)).collect::<Vec<_>>()
+        first.iter().map(|one| overview::describe(&handle, &census, one)).collect::<Vec<_>>()
     };
     let mut ranges = run_blocking(describe).await?;
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use api::monitor::history::History;
 use catalog::Placed;
+use node::ProblemKind;
 use placement::Node;
 use proto::quoratepb::{PeerCensusRequest, PeerCensusResponse, ReplicaFigures};
 
@@ -108,6 +109,15 @@ impl Census {
         }
         let report = self.reports.get(&node.id)?;
         (self.asked_at < Some(report.received_at + self.interval() + STALE_AFTER)).then_some(report)
+    }
+
+    /// Whether a node reports that the rate limit of this keyspace keeps refusing calls.
+    pub(crate) fn is_rate_limited(&self, nodes: &[Node], name: &str) -> bool {
+        let reports = nodes.iter().filter_map(|node| self.fresh(node));
+        reports.flat_map(|report| &report.content.problems).any(|problem| {
+            problem.kind == ProblemKind::RateLimited.name()
+                && problem.keyspaces.iter().any(|one| one == name)
+        })
     }
 
     /// Returns the figures of each of the [`Census::ranges`], in the same order. If no node reports that it leads a range, and the leader

@@ -69,7 +69,9 @@ impl Administration for Admin {
             AdminCall::Bundle => {
                 Handler::unary(|context, request| bundle::bundle(self, context, request))
             }
-            AdminCall::PeerCensus => Handler::unary(overview::report),
+            AdminCall::PeerCensus => {
+                Handler::unary(|context, request| overview::report(self, context, request))
+            }
             AdminCall::PeerSamples => Handler::unary(activity::own_samples),
             AdminCall::ClientClose => Handler::unary(clients::close),
             AdminCall::PeerLags => Handler::unary(clients::own_lags),

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use api::budget::{Budget, TenantUsage};
+use api::monitor::keyspaces::KeyspaceCalls;
 use catalog::{Catalog as _, Placed};
 use keyspace::Error;
 use node::{Handle, RangeId, RangeReport};
@@ -48,8 +50,12 @@ const GAUGES: [Definition; 11] = [
     ("client_memory_bytes", "The memory of its connections on this node", |row| row.usage.bytes),
 ];
 
-/// The metrics of all keyspaces that have a replica on this node.
-pub async fn text(node: &Handle, budget: &Budget) -> Result<String, Error> {
+/// The metrics of all keyspaces that have a replica or clients on this node.
+pub async fn text(
+    node: &Handle,
+    budget: &Budget,
+    calls: Arc<KeyspaceCalls>,
+) -> Result<String, Error> {
     let own = node.member_id();
     let catalog = node.catalog().view();
     let read = tokio::task::spawn_blocking(move || catalog.all_placed());
@@ -73,7 +79,9 @@ pub async fn text(node: &Handle, budget: &Budget) -> Result<String, Error> {
     };
     let rows = keyspaces.into_iter().zip(peer::describe(node, &ranges).await?).map(row);
     let rows: Vec<Row> = rows.filter(|row| row.report.last.is_some()).collect();
-    tokio::task::spawn_blocking(move || format(&rows)).await.map_err(|_| Error::Stopped)
+    let catalog = node.catalog();
+    let page = move || calls.metrics(&catalog) + &format(&rows);
+    tokio::task::spawn_blocking(page).await.map_err(|_| Error::Stopped)
 }
 
 fn format(rows: &[Row]) -> String {

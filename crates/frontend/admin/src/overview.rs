@@ -85,6 +85,7 @@ async fn renew(admin: &Arc<Admin>, api: &Rc<Api>, handle: &Handle) -> Result<(),
 }
 
 pub(crate) async fn report(
+    admin: Arc<Admin>,
     context: Rc<Context>,
     request: pb::PeerCensusRequest,
 ) -> Result<pb::PeerCensusResponse, Failure> {
@@ -126,6 +127,7 @@ pub(crate) async fn report(
         links: nodes.iter().filter(|node| node.id != own).map(link).collect(),
         history: context.api.monitor.history().after(request.after_s).collect(),
         replicas,
+        certificates: admin.certificates().clone(),
     })
 }
 
@@ -168,6 +170,7 @@ fn summarize(
             node: Some(nodes::describe_node(node, pb::Node { replicas, leaders, ..own })),
             age_s: report.and_then(|report| report.received_at.elapsed().as_secs().try_into().ok()),
             is_stale: fresh.is_none(),
+            certificates: report.map(|one| one.content.certificates.clone()).unwrap_or_default(),
             links: match fresh {
                 Some(report) if request.links => report.content.links.clone(),
                 _ => Default::default(),
@@ -211,6 +214,9 @@ pub(crate) async fn search(
                 all.sort_by_key(|(_, figures)| Reverse(figures.newest.size_bytes))
             }
             pb::RangeOrder::Load => all.sort_by_key(|(_, figures)| Reverse(figures.calls_per_s)),
+            pb::RangeOrder::BackupAge => {
+                all.sort_by_cached_key(|one| Reverse(backup_lack_ms(&handle, one)));
+            }
             pb::RangeOrder::Change => {
                 all.sort_by_cached_key(|(Placed { keyspace, range }, figures)| {
                     (figures.leader != 0, !range.placement.is_moving(), !keyspace.is_split())
@@ -220,7 +226,7 @@ pub(crate) async fn search(
         let limit =
             Some(request.limit as usize).filter(|limit| (1..RANGES_AT_ONCE).contains(limit));
         let page = all.iter().skip(request.skip as usize).take(limit.unwrap_or(RANGES_AT_ONCE));
-        let mut ranges: Vec<_> = page.map(|one| describe(&handle, one)).collect();
+        let mut ranges: Vec<_> = page.map(|one| describe(&handle, &census, one)).collect();
         if !request.data_ranges {
             for one in &mut ranges {
                 ranges::add_data_problems(&handle, one);
@@ -229,6 +235,19 @@ pub(crate) async fn search(
         pb::RangeSearchResponse { ranges, total: all.len().try_into().unwrap_or(u32::MAX) }
     };
     run_blocking(search).await
+}
+
+/// For how long the backup of a keyspace has lacked a change. It is the maximum if the keyspace has a target, but no backup is known to
+/// exist. `None` without a target.
+fn backup_lack_ms(handle: &Handle, (placed, figures): &(&Placed, RangeFigures)) -> Option<u64> {
+    let backups = catalog::Backups::of_keyspace(&handle.view(), &placed.keyspace).ok()?;
+    match backups.coverage(&placed.keyspace) {
+        catalog::Coverage::Off => None,
+        catalog::Coverage::Target(_) if figures.newest.backup_revision > 0 => {
+            Some(figures.newest.backup_age_ms.unwrap_or(u64::MAX))
+        }
+        catalog::Coverage::Target(_) | catalog::Coverage::Constrained => Some(u64::MAX),
+    }
 }
 
 /// Some ranges of a census with their figures.
@@ -243,6 +262,7 @@ pub(crate) fn select<'a>(
 
 pub(crate) fn describe(
     handle: &Handle,
+    census: &Census,
     &(placed, figures): &(&Placed, RangeFigures),
 ) -> pb::Keyspace {
     let RangeFigures { leader, calls_per_s, newest, leaderless_ranges } = figures;
@@ -268,6 +288,9 @@ pub(crate) fn describe(
             (ReplicaState::Joining, _) | (_, true) => state.learners.push(replica.node),
             (_, false) => state.voters.push(replica.node),
         }
+    }
+    if census.is_rate_limited(&handle.nodes(), &placed.keyspace.name) {
+        state.set_state(pb::KeyspaceState::RateLimited);
     }
     ranges::combine(placed.clone(), state, handle)
 }

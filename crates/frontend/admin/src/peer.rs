@@ -107,6 +107,15 @@ pub(crate) async fn describe(
     Ok(reports)
 }
 
+/// The first ranges of the keyspaces whose rate limits keep refusing calls on this node.
+fn rate_limited_ranges(handle: &Handle) -> Vec<RangeId> {
+    let catalog = handle.view();
+    let problems = handle.problems();
+    let of_kind = problems.iter().filter(|one| one.kind == node::ProblemKind::RateLimited);
+    let names = of_kind.flat_map(|problem| &problem.keyspaces);
+    names.filter_map(|name| catalog.keyspace_named(name).ok()??.ranges().next()).collect()
+}
+
 pub(crate) async fn replicas(
     context: Rc<Context>,
     request: pb::PeerReplicasRequest,
@@ -117,9 +126,16 @@ pub(crate) async fn replicas(
         ids.sort_unstable();
         ids
     };
+    let rate_limited = rate_limited_ranges(&context.keyspace.node);
     let convert = |(range, report): (RangeId, RangeReport)| {
         let RangeReport { size_bytes, revision, keys, calls_per_s, has_quorum, last, .. } = report;
+        let state = if rate_limited.contains(&range) {
+            pb::KeyspaceState::RateLimited
+        } else {
+            pb::KeyspaceState::Ready
+        };
         let keyspace = pb::Keyspace {
+            state: state.into(),
             range: range.0,
             leader: report.leader.map_or(0, |node| node.0),
             voters: ids(report.voters),

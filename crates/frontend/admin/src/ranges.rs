@@ -227,10 +227,16 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
         .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
         .collect();
     let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
+    let is_rate_limited =
+        states.iter().any(|(.., one)| one.state() == pb::KeyspaceState::RateLimited);
     let best = states
         .into_iter()
         .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
-    pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
+    let mut combined = pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 };
+    if is_rate_limited {
+        combined.set_state(pb::KeyspaceState::RateLimited);
+    }
+    combined
 }
 
 /// Combines the backup configuration in the catalog with the status that the leader of the keyspace has reported.
@@ -283,9 +289,14 @@ pub(crate) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
     if placed.is_sequencer() && placed.keyspace.owes_bump() {
         problems.push(catalog::OWES_BUMP.to_owned());
     }
+    let reported_state = state.state();
     let backup = backup_status(handle, &placed, state.backup);
     let follows = followed_source(handle, &placed.keyspace).unwrap_or_default();
-    let own_state = shown_state(placed.state(&handle.nodes()));
+    let own_state = match placed.state(&handle.nodes()) {
+        // Only the replicas know whether the rate limit refuses calls.
+        KeyspaceState::Ready if placed.range.sequencer().is_none() => reported_state,
+        known => shown_state(known),
+    };
     // A sequencer shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
     let Placed { keyspace, range } = placed;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::{ApiConfig, LocalFuture};
 use node::Handle;
+use proto::quoratepb::CertificateFile;
 
 use crate::census::Census;
 use crate::ports::Ports;
@@ -17,6 +18,7 @@ pub struct Admin {
     /// The ports of keyspaces, which the server opens.
     pub ports: Arc<Ports>,
     config: Arc<ApiConfig>,
+    certificates: Mutex<Vec<CertificateFile>>,
     census: Mutex<Census>,
     /// Held by the call that renews the census, so that others wait for its result.
     pub(crate) census_turn: Arc<tokio::sync::Mutex<()>>,
@@ -28,6 +30,7 @@ impl Admin {
     pub fn new(config: ApiConfig) -> Arc<Self> {
         Arc::new(Self {
             ports: Arc::default(),
+            certificates: Mutex::default(),
             census: Census::new(config.history_retention).into(),
             census_turn: Arc::default(),
             config: Arc::new(config),
@@ -47,6 +50,11 @@ impl Admin {
             tokio::time::sleep(CENSUS_CHECK_INTERVAL).await;
             self.census().free_if_unused(Instant::now());
         }
+    }
+
+    /// The certificates that this node uses, which the server keeps current. The result holds a lock.
+    pub fn certificates(&self) -> MutexGuard<'_, Vec<CertificateFile>> {
+        self.certificates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn census(&self) -> MutexGuard<'_, Census> {

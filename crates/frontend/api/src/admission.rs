@@ -234,7 +234,7 @@ impl Context {
         if node.rate().try_admit(lane, cost) {
             return Ok(());
         }
-        self.api.metrics.rate_limited_calls.inc();
+        self.count_rate_limited();
         self.within_rate_wait(node.keyspace_name(), node.rate().admit(lane, cost)).await
     }
 
@@ -261,7 +261,20 @@ impl Context {
         let admitted = tokio::time::timeout(wait, admitted).await;
         self.began.set(Instant::now());
         self.enter(Phase::Other);
+        if admitted.is_err()
+            && let Some(counters) = self.record.of_keyspace()
+        {
+            counters.count_rate_refusal();
+        }
         admitted.map_err(|_| with_name(Error::RateLimited, keyspace))
+    }
+
+    /// Counts a request that must wait for the rate limit.
+    pub(crate) fn count_rate_limited(&self) {
+        self.api.metrics.rate_limited_calls.inc();
+        if let Some(counters) = self.record.of_keyspace() {
+            counters.count_rate_limited();
+        }
     }
 
     /// Waits until the rate limit allows a request on a stream. It never fails, because that would end the whole stream.
@@ -271,7 +284,7 @@ impl Context {
             && self.is_tenant().await
             && !node.rate().try_admit(lane, cost)
         {
-            self.api.metrics.rate_limited_calls.inc();
+            self.count_rate_limited();
             node.rate().admit(lane, cost).await;
         }
     }

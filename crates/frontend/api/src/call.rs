@@ -400,6 +400,14 @@ impl Call {
             || self.describes_clients()
     }
 
+    /// Whether an audited call of this method is an event of the cluster. Reads are not. Neither are compactions, because Kubernetes makes
+    /// so many that they would displace all other events.
+    pub(crate) fn is_event(self) -> bool {
+        use Call::{BackupList, BackupVerify, Compact, Downgrade, KeyspaceSnapshot};
+        !self.is_retryable()
+            && !matches!(self, Compact | Downgrade | KeyspaceSnapshot | BackupList | BackupVerify)
+    }
+
     /// Whether this call may wait for other clients without a time limit.
     pub(crate) fn may_wait(self) -> bool {
         matches!(self, Call::Lock | Call::Campaign) || self.kind() != Kind::Unary

@@ -57,13 +57,10 @@ impl Failure {
         [Refusal::Absent, Refusal::NoLeader].into_iter().find(|&one| *self == Self::of_refusal(one))
     }
 
-    /// Whether the cluster was unable to serve a call, in contrast to a mistake of its client.
-    pub(crate) fn is_of_server(&self) -> bool {
-        use Code::{DataLoss, DeadlineExceeded, Internal, ResourceExhausted, Unavailable};
-        matches!(
-            self.code,
-            DataLoss | DeadlineExceeded | Internal | ResourceExhausted | Unavailable
-        )
+    /// Whether a rate limit has refused the call. The message has the name of the keyspace in place of "the keyspace".
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        let text = Error::RateLimited.to_string();
+        text.split_once("the keyspace").is_some_and(|(_, rest)| self.message.ends_with(rest))
     }
 
     /// Whether this failure is `error`. It also recognizes an error that another node has returned.
@@ -105,6 +102,16 @@ impl From<BackupError> for Failure {
     }
 }
 
+impl Failure {
+    /// Converts the error of a call to the source of a keyspace, and logs what its client must not see.
+    pub(crate) fn of_source(keyspace: &str, error: CallError) -> Self {
+        if let CallError::NotSent(reason) = &error {
+            tracing::warn!(keyspace, reason, "cannot pass a call on to the source of its keyspace");
+        }
+        error.into()
+    }
+}
+
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         let is_without_effect = error.is_without_effect();
@@ -112,9 +119,8 @@ impl From<CallError> for Failure {
             CallError::Status { code, message, .. } => Failure::new(code, message),
             CallError::Lost(_) => Error::TimeoutDueToConnectionLost.into(),
             CallError::NoMemory => Error::Timeout.into(),
-            // Log the reason instead of returning it, because only administrators may see the addresses and files of a source.
-            CallError::NotSent(reason) => {
-                tracing::warn!(reason, "cannot pass a call on to the source of its keyspace");
+            // The reason is not returned, because only administrators may see the addresses and files of a source.
+            CallError::NotSent(_) => {
                 let text = "quorate: the keyspace follows a source that does not serve this node: see `quorate status`";
                 Failure::new(Code::Unavailable, text)
             }

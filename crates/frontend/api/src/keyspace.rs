@@ -403,7 +403,10 @@ impl Keyspace {
             if *drain.borrow() {
                 return;
             }
-            tracing::warn!("the subscription to commits ended; watches read the missed changes");
+            tracing::warn!(
+                keyspace = self.node.keyspace_name(),
+                "the subscription to commits ended; watches read the missed changes"
+            );
             // When the member has stopped, every subscription ends immediately. Do not retry in a busy loop.
             tokio::time::sleep(pauses.after_failure()).await;
             feed = self.subscribe();

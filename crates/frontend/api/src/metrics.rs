@@ -21,6 +21,7 @@ pub(crate) use status::StateNumbers;
 use self::status::StatusGauges;
 use crate::call::Call;
 use crate::failure::{Failure, code_name};
+use crate::monitor::cause::Cause;
 use crate::status::{RaftStatus, ReplicaStatus};
 use crate::version::{API_VERSION, CLUSTER_VERSION};
 
@@ -136,6 +137,8 @@ pub struct Metrics {
     registry: Registry,
     calls: Vec<CallCounters>,
     handled: Family<Outcome, Counter>,
+    /// For each [`Cause`].
+    errors: [Counter; Cause::NAMES.len()],
     client_versions: Family<ClientVersion, Counter>,
     versions_seen: std::sync::Mutex<Vec<String>>,
     pub(crate) received_bytes: Counter,
@@ -206,6 +209,7 @@ impl Metrics {
         Metrics {
             calls,
             handled,
+            errors: error_counters(r),
             client_versions,
             versions_seen: std::sync::Mutex::default(),
             received_bytes: counter(
@@ -346,6 +350,11 @@ impl Metrics {
         if let Some(seconds) = &counters.seconds {
             seconds.observe(took.as_secs_f64());
         }
+    }
+
+    /// Counts the cause of a unary call that has failed.
+    pub(crate) fn failed(&self, cause: Cause) {
+        self.errors[cause as usize].inc();
     }
 
     /// Counts a call by the version of its client.
@@ -506,6 +515,16 @@ fn call_counters(
         })
         .collect();
     (calls, handled)
+}
+
+fn error_counters(r: &mut Registry) -> [Counter; Cause::NAMES.len()] {
+    let family: Family<[(&'static str, &'static str); 1], Counter> = register(
+        r,
+        "quorate_server_call_errors",
+        "Unary calls that have failed, by cause",
+        Family::default(),
+    );
+    Cause::NAMES.map(|name| family.get_or_create_owned(&[("cause", name)]))
 }
 
 fn method_of(call: Call) -> Method {

@@ -312,7 +312,7 @@ impl Watches {
     fn notify<T>(&self, keyspace: &Keyspace, outcome: Result<T, ReadError>) {
         let crate::status::RaftStatus { term, cluster_id, .. } = keyspace.raft_status();
         if let Err(error) = outcome {
-            tracing::error!(%error, "watches end because the state cannot be read");
+            tracing::error!(keyspace = keyspace.node.keyspace_name(), %error, "watches end because the state cannot be read");
             let revision = keyspace.node.view().revision();
             *self.hub.borrow_mut() = Hub::new(self.config, revision, term);
             self.generation.set(self.generation.get() + 1);

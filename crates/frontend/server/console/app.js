@@ -3,6 +3,7 @@
 import { ActionDialog } from './actions.js';
 import { SYSTEM, administer, logOut, logins, settings } from './api.js';
 import { duration, plural } from './format.js';
+import { BackupsPage } from './pages/backups.js';
 import { ClientsPage } from './pages/clients.js';
 import { ClusterPage } from './pages/cluster.js';
 import { EventsPage } from './pages/events.js';
@@ -25,6 +26,7 @@ const KEY_PAGES = [['keys', 'Keys', KeysPage], ['leases', 'Leases', LeasesPage],
 const KEYSPACE_PAGE = ['keyspace', 'Keyspace', KeyspacePage];
 const CLIENTS_PAGE = ['clients', 'Clients', ClientsPage];
 const NODE_PAGE = ['node', 'Node', NodePage];
+const BACKUPS_PAGE = ['backups', 'Backups', BackupsPage];
 const EVENTS_PAGE = ['events', 'Events', EventsPage];
 
 function App() {
@@ -37,7 +39,7 @@ function App() {
 
   const tenant = settings.keyspace !== 'default' ? settings.keyspace ?? sessionStorage.tenant ?? '' : sessionStorage.tenant;
   const isTenant = tenant !== undefined;
-  const menu = isTenant ? [...KEY_PAGES, KEYSPACE_PAGE, CLIENTS_PAGE] : [...CLUSTER_PAGES, CLIENTS_PAGE, ...KEY_PAGES, EVENTS_PAGE];
+  const menu = isTenant ? [...KEY_PAGES, KEYSPACE_PAGE, CLIENTS_PAGE] : [...CLUSTER_PAGES, CLIENTS_PAGE, ...KEY_PAGES, BACKUPS_PAGE, EVENTS_PAGE];
   const [page, title, Page] = [...menu, ...(isTenant ? [] : [KEYSPACE_PAGE, NODE_PAGE])].find(([known]) => known === name) ?? menu[0];
   const keyspace = tenant ?? parameters.keyspace?.match(/^[a-z0-9-]{1,63}$/)?.[0] ?? 'default';
 

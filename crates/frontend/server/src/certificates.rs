@@ -1,15 +1,16 @@
-//! Shows in metrics and in the log when certificates expire: those in the files of this node, and those of its clients.
+//! Shows in metrics, in the console and in the log when certificates expire: those in the files of this node, and those of its clients.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use admin::Admin;
 use net::tls::{Acceptor, Certificate, Expiry, ExpiryWarnings};
 use node::{Handle, Problem, ProblemKind};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use proto::quoratepb::CertificateFile;
 
 /// How often the node looks at its files, so that the metric follows a replacement without a new connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,14 +49,19 @@ impl Certificates {
     }
 
     /// Regularly checks the files for clients and for peers.
-    pub(crate) async fn follow(self: Arc<Self>, clients: Option<Arc<Acceptor>>, node: Handle) {
+    pub(crate) async fn follow(
+        self: Arc<Self>,
+        clients: Option<Arc<Acceptor>>,
+        node: Handle,
+        admin: Arc<Admin>,
+    ) {
         let mut reported = Vec::new();
         loop {
             let of_peers = node.peer_certificate_expiries();
-            let expiring =
-                self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
-            let problems: Vec<_> =
-                expiring.iter().map(|(file, &end)| problem(&node, file, end)).collect();
+            let files = self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
+            let expiring = files.iter().filter(|file| file.expires_soon);
+            let problems: Vec<_> = expiring.map(|file| problem(&node, file)).collect();
+            *admin.certificates() = files;
             if std::mem::replace(&mut reported, problems.clone()) != problems {
                 node.set_problems(ProblemKind::Certificate, problems);
             }
@@ -63,31 +69,37 @@ impl Certificates {
         }
     }
 
-    /// Returns the files with a certificate that expires soon.
-    fn report(&self, expiries: impl Iterator<Item = Expiry>) -> BTreeMap<String, SystemTime> {
-        // Clients and peers may share a file, and only one of them may have accepted its new content.
-        let (mut first, mut expiring) = (BTreeMap::new(), BTreeMap::new());
+    /// Updates the metric, and returns the certificate of each file that expires first.
+    fn report(&self, expiries: impl Iterator<Item = Expiry>) -> Vec<CertificateFile> {
+        let mut files = Vec::new();
         for Expiry { file, certificate } in expiries {
-            let (file, end) = (file.display().to_string(), certificate.not_after());
-            if self.of_files.check(&certificate, &file, SystemTime::now()) {
-                expiring.insert(file.clone(), end);
-            }
-            first.entry(file).and_modify(|first| *first = end.min(*first)).or_insert(end);
+            let path = file.display().to_string();
+            let end = certificate.not_after().duration_since(SystemTime::UNIX_EPOCH);
+            files.push(CertificateFile {
+                expires_soon: self.of_files.check(&certificate, &path, SystemTime::now()),
+                common_name: certificate.common_name(),
+                not_after_s: end.unwrap_or_default().as_secs(),
+                path,
+            });
         }
-        for (file, end) in first {
-            let end_s = end.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        // Clients and peers may share a file, and only one of them may have accepted its new content.
+        files.sort_by_cached_key(|file| (file.path.clone(), file.not_after_s));
+        files.dedup_by(|later, first| later.path == first.path);
+        for file in &files {
             // The library does not escape the values of labels.
-            let label = file.replace(['"', '\\', '\n'], "_");
+            let label = file.path.replace(['"', '\\', '\n'], "_");
             self.expiries
                 .get_or_create(&[("file", label)])
-                .set(end_s.try_into().unwrap_or(i64::MAX));
+                .set(file.not_after_s.try_into().unwrap_or(i64::MAX));
         }
-        expiring
+        files
     }
 }
 
-fn problem(node: &Handle, file: &str, end: SystemTime) -> Problem {
-    let (own, end) = (node.label(), net::tls::date(end));
+fn problem(node: &Handle, certificate: &CertificateFile) -> Problem {
+    let own = node.label();
+    let file = &certificate.path;
+    let end = net::tls::date(SystemTime::UNIX_EPOCH + Duration::from_secs(certificate.not_after_s));
     let text = format!("a certificate in {file} on node {own} is valid only until {end}");
     let remedy = "replace the file, for example with `quorate cert node`; the node reads it without a restart";
     Problem::new(ProblemKind::Certificate, &format!("{own}:{file}"), text, remedy)

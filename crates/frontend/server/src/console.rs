@@ -46,9 +46,9 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files! {
     "index.html" "icon.svg" "theme.css" "style.css" "app.js" "api.js" "actions.js" "bytes.js" "format.js" "registry.js" "ui.js" "values.js"
-    "pages/clients.js" "pages/cluster.js" "pages/events.js" "pages/key.js" "pages/keys.js" "pages/keyspace.js" "pages/keyspaces.js"
+    "pages/backups.js" "pages/clients.js" "pages/cluster.js" "pages/events.js" "pages/key.js" "pages/keys.js" "pages/keyspace.js" "pages/keyspaces.js"
     "pages/leases.js" "pages/login.js" "pages/node.js" "pages/overview.js" "pages/services.js"
-    "parts/chart.js" "parts/heat.js" "parts/html.js" "parts/map.js" "parts/map.css" "parts/core-threads.js"
+    "parts/certificates.js" "parts/chart.js" "parts/heat.js" "parts/html.js" "parts/map.js" "parts/map.css" "parts/core-threads.js"
     "vendor/preact.js" "vendor/hooks.js" "vendor/htm.js" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
 };
 

@@ -375,7 +375,7 @@ async fn page_or_error(
         && let Ok(name) = &name
         && let Some(reason) = refusal(frontend, name, &Query(query))
     {
-        return health_page(frontend.api.keyspaces.catalog(), Some(reason));
+        return health_page(frontend.api.keyspaces.catalog(), name, Some(reason));
     }
     let opened = match name {
         Ok(name) => keyspace_of_page(frontend, client, head, (&name, path)).await,
@@ -409,7 +409,7 @@ async fn page_or_error(
             Err(failure) => error_page(StatusCode::UNAUTHORIZED, &failure.message),
         },
         (None, "/metrics/keyspaces") => {
-            Box::pin(keyspace_metrics(keyspace, client, purpose, head)).await
+            Box::pin(keyspace_metrics(frontend, keyspace, client, purpose, head)).await
         }
         (None, _) => Box::pin(metrics(keyspace, client, purpose, head)).await,
     }
@@ -485,7 +485,7 @@ async fn remote_page(
                     read.await.err().map(|failure| format!("RANGE ERROR:{}", failure.message))
                 }
             };
-            return health_page(frontend.api.keyspaces.catalog(), reason);
+            return health_page(frontend.api.keyspaces.catalog(), name, reason);
         }
         _ if path.starts_with("/livez") => (Ok(()), page(TEXT, "ok\n")),
         _ if path.starts_with("/readyz") => (read.await, page(TEXT, "ok\n")),
@@ -517,6 +517,7 @@ async fn metrics(
 
 /// `/metrics/keyspaces`. Tenants can reach the client URLs, and must not learn each other's names there.
 async fn keyspace_metrics(
+    frontend: &Frontend,
     cluster: &Rc<Keyspace>,
     client: &Client,
     purpose: Purpose,
@@ -528,7 +529,8 @@ async fn keyspace_metrics(
         let text = format!("{}; send a token, or use --listen-metrics-urls", failure.message);
         return error_page(StatusCode::UNAUTHORIZED, &text);
     }
-    match admin::metrics::text(&cluster.node, client.account.budget()).await {
+    let calls = std::sync::Arc::clone(&frontend.api.monitor.keyspaces);
+    match admin::metrics::text(&cluster.node, client.account.budget(), calls).await {
         Ok(text) => page(OPEN_METRICS, text),
         Err(error) => error_page(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
@@ -551,10 +553,11 @@ fn token(head: &Parts) -> Option<&[u8]> {
 
 /// `/health`: whether the keyspace serves its clients through this node.
 async fn health(keyspace: &Rc<Keyspace>, query: &Query<'_>) -> Response<Bytes> {
-    health_page(keyspace, unhealthy(keyspace, query).await)
+    health_page(keyspace, keyspace.node.keyspace_name(), unhealthy(keyspace, query).await)
 }
 
-fn health_page(keyspace: &Keyspace, reason: Option<String>) -> Response<Bytes> {
+/// `name` is that of the checked keyspace, which this node may not have.
+fn health_page(keyspace: &Keyspace, name: &str, reason: Option<String>) -> Response<Bytes> {
     let reason = match reason {
         None => {
             keyspace.metrics.health_success.inc();
@@ -563,7 +566,7 @@ fn health_page(keyspace: &Keyspace, reason: Option<String>) -> Response<Bytes> {
         Some(reason) => reason,
     };
     keyspace.metrics.health_failures.inc();
-    tracing::warn!(reason, "the health check failed");
+    tracing::warn!(keyspace = name, reason, "the health check failed");
     let text = serde_json::json!({ "health": "false", "reason": reason }).to_string();
     error_page(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
@@ -621,7 +624,12 @@ async fn probe_page(
         good &= result.is_ok();
     }
     if !good {
-        tracing::error!(kind, report, "health check failed");
+        tracing::error!(
+            keyspace = keyspace.node.keyspace_name(),
+            kind,
+            report,
+            "health check failed"
+        );
         return error_page(StatusCode::SERVICE_UNAVAILABLE, &report);
     }
     if !query.has("verbose") {

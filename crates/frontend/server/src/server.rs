@@ -250,9 +250,11 @@ impl Acceptor {
             let Acceptor { ports, forwarded, node, frontends, resources } = self;
             let drain = resources.api.drain.clone();
             let client_urls = resources.config.listen_client_urls.clone();
-            tokio::task::spawn_local(
-                Arc::clone(&resources.certificates).follow(resources.tls.clone(), node.clone()),
-            );
+            tokio::task::spawn_local(Arc::clone(&resources.certificates).follow(
+                resources.tls.clone(),
+                node.clone(),
+                Arc::clone(&resources.admin),
+            ));
             tokio::task::spawn_local(crate::peer_certificates::follow(node.clone()));
             let watched = node.clone();
             tokio::task::spawn_local(async move {

@@ -891,6 +891,8 @@ pub enum KeyspaceState {
     OverQuota = 7,
     /// Only reads: it has commit-wait, and its leader can give writes no time.
     NoCommitTime = 8,
+    /// Only a part of their calls: its rate limit keeps refusing the others.
+    RateLimited = 20,
 }
 impl KeyspaceState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -908,6 +910,7 @@ impl KeyspaceState {
             Self::NoSpace => "NO_SPACE",
             Self::OverQuota => "OVER_QUOTA",
             Self::NoCommitTime => "NO_COMMIT_TIME",
+            Self::RateLimited => "RATE_LIMITED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -922,6 +925,7 @@ impl KeyspaceState {
             "NO_SPACE" => Some(Self::NoSpace),
             "OVER_QUOTA" => Some(Self::OverQuota),
             "NO_COMMIT_TIME" => Some(Self::NoCommitTime),
+            "RATE_LIMITED" => Some(Self::RateLimited),
             _ => None,
         }
     }
@@ -1161,7 +1165,7 @@ pub struct Event {
     /// When it has happened, in seconds since 1970.
     #[prost(uint64, tag = "2")]
     pub time_s: u64,
-    /// "node", "keyspace", "move", "job", "settings", "problem" or "resolved".
+    /// "node", "keyspace", "move", "job", "settings", "admin", "problem" or "resolved".
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,
     /// What has happened.
@@ -2028,6 +2032,25 @@ pub struct NodeOverview {
     /// Its links to the other nodes.
     #[prost(message, repeated, tag = "4")]
     pub links: ::prost::alloc::vec::Vec<Link>,
+    /// The certificates that it uses, as of its last report.
+    #[prost(message, repeated, tag = "5")]
+    pub certificates: ::prost::alloc::vec::Vec<CertificateFile>,
+}
+/// A file of a node with certificates. If it has several, this describes the one that expires first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CertificateFile {
+    /// Its path.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// The common name of the certificate.
+    #[prost(string, tag = "2")]
+    pub common_name: ::prost::alloc::string::String,
+    /// When the certificate expires, in seconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub not_after_s: u64,
+    /// Whether that is within the time for which the node warns.
+    #[prost(bool, tag = "4")]
+    pub expires_soon: bool,
 }
 /// The direct connection to another node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2051,7 +2074,7 @@ pub struct Point {
     /// The calls that have ended.
     #[prost(double, tag = "2")]
     pub calls_per_s: f64,
-    /// Those of them that have failed, unless the request was invalid or not permitted.
+    /// Those of them that the cluster has failed to serve.
     #[prost(double, tag = "3")]
     pub failures_per_s: f64,
     /// Their median duration, rounded up by at most a quarter. For several nodes or intervals, the mean by their calls.
@@ -2063,6 +2086,9 @@ pub struct Point {
     /// The disk space of the states. A node that has stopped reporting counts with its last value.
     #[prost(uint64, tag = "6")]
     pub disk_used_bytes: u64,
+    /// The calls that a quota, a rate limit or another limit has refused.
+    #[prost(double, tag = "7")]
+    pub refusals_per_s: f64,
 }
 /// Lists keyspaces or ranges without waking them. Needs a cluster administrator.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2163,7 +2189,7 @@ pub struct ActivityRequest {
     /// Another keyspace than that of the call, which must then be "system".
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The length of the heat map. 0: only the last seconds.
+    /// The length of the heat map and of the history. 0: only the last seconds.
     #[prost(uint32, tag = "2")]
     pub window_s: u32,
     /// The number of data ranges to leave out.
@@ -2197,6 +2223,12 @@ pub struct ActivityResponse {
     /// The length of an interval.
     #[prost(uint32, tag = "9")]
     pub step_s: u32,
+    /// The calls of the keyspace in the last hour at most, the oldest first. They are counted exactly, and have no disk_used_bytes.
+    #[prost(message, repeated, tag = "10")]
+    pub history: ::prost::alloc::vec::Vec<Point>,
+    /// The time between two of these points.
+    #[prost(uint32, tag = "11")]
+    pub history_step_s: u32,
 }
 /// A key in a ranking.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2307,6 +2339,9 @@ pub struct PeerCensusResponse {
     /// Its replicas that lead, know no leader, or serve calls.
     #[prost(message, repeated, tag = "5")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaFigures>,
+    /// Its certificates.
+    #[prost(message, repeated, tag = "6")]
+    pub certificates: ::prost::alloc::vec::Vec<CertificateFile>,
 }
 /// The numbers of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2351,6 +2386,9 @@ pub struct PeerSamplesRequest {
     /// About the maximum number of samples.
     #[prost(uint32, tag = "3")]
     pub limit: u32,
+    /// The time after which the history begins.
+    #[prost(uint64, tag = "4")]
+    pub history_after_s: u64,
 }
 /// The samples.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2358,6 +2396,9 @@ pub struct PeerSamplesResponse {
     /// The samples, the oldest first.
     #[prost(message, repeated, tag = "1")]
     pub samples: ::prost::alloc::vec::Vec<Sample>,
+    /// The calls of this node's clients in the keyspace, the oldest first. An interval without calls has no point.
+    #[prost(message, repeated, tag = "2")]
+    pub history: ::prost::alloc::vec::Vec<Point>,
 }
 /// One call that stands for several.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2384,6 +2425,8 @@ pub enum RangeOrder {
     Load = 2,
     /// First those without a leader, then moving ones, and then those of split keyspaces.
     Change = 3,
+    /// First the keyspaces whose backups lack the most, and last those without a target.
+    BackupAge = 4,
 }
 impl RangeOrder {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2396,6 +2439,7 @@ impl RangeOrder {
             Self::Size => "SIZE",
             Self::Load => "LOAD",
             Self::Change => "CHANGE",
+            Self::BackupAge => "BACKUP_AGE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2405,6 +2449,7 @@ impl RangeOrder {
             "SIZE" => Some(Self::Size),
             "LOAD" => Some(Self::Load),
             "CHANGE" => Some(Self::Change),
+            "BACKUP_AGE" => Some(Self::BackupAge),
             _ => None,
         }
     }

@@ -8,7 +8,7 @@ metadata:
   {{- include "quorate.metadata" . | nindent 2 }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  # The alerts expect the job `quorate`.
+  # The alerts expect the jobs `quorate` and `quorate-keyspaces`.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:
@@ -16,13 +16,21 @@ spec:
       app.kubernetes.io/component: peers
   endpoints:
     - port: metrics
+    - port: metrics
+      path: /metrics/keyspaces
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: quorate-keyspaces}
 {{- end }}
 
 {{- if .Values.monitoring.alerts }}
 {{- /* The file is a link to the rules for all installations. Each release limits them to its own pods, and labels its alerts. */}}
 {{- $service := printf "%s-peers" $name }}
-{{- $own := printf `job="quorate",namespace=%q,service=%q` .Release.Namespace $service }}
-{{- $rules := .Files.Get "files/alerts.yaml" | replace `job="quorate"` $own | fromYaml }}
+{{- $own := printf `namespace=%q,service=%q` .Release.Namespace $service }}
+{{- $text := .Files.Get "files/alerts.yaml" }}
+{{- range list `job="quorate"` `job="quorate-keyspaces"` }}
+{{- $text = replace . (printf "%s,%s" . $own) $text }}
+{{- end }}
+{{- $rules := fromYaml $text }}
 {{- range required "files/alerts.yaml has no rules: copy the chart with `cp -rL`" $rules.groups }}
 {{- range .rules }}
 {{- $_ := set . "labels" (merge (dict "namespace" $.Release.Namespace "service" $service) .labels) }}

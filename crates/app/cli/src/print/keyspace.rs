@@ -36,8 +36,9 @@ fn shown_state(keyspace: &Keyspace) -> String {
 
 /// Whether the clients of all keys can read, and write.
 fn serves(state: KeyspaceState) -> (bool, bool) {
-    use KeyspaceState::{Corrupt, NoCommitTime, NoSpace, OverQuota, Ready};
-    (matches!(state, Ready | Corrupt | NoCommitTime | NoSpace | OverQuota), state == Ready)
+    use KeyspaceState::{Corrupt, NoCommitTime, NoSpace, OverQuota, RateLimited, Ready};
+    let writes = matches!(state, Ready | RateLimited);
+    (writes || matches!(state, Corrupt | NoCommitTime | NoSpace | OverQuota), writes)
 }
 
 /// What fails because of the state of a keyspace. Empty if nothing does.
@@ -56,6 +57,7 @@ pub(crate) fn effect(keyspace: &Keyspace) -> String {
         KeyspaceState::NoSpace => {
             "puts fail, because the disks of its nodes have no free space for it"
         }
+        KeyspaceState::RateLimited => "some calls fail, because it exceeds its rate limit",
         KeyspaceState::OverQuota => "puts fail, because it has reached its quota",
     };
     let ranges: Vec<_> = keyspace.failing_ranges.iter().map(u64::to_string).collect();

@@ -81,6 +81,8 @@ kinds! {
     BrokenLink = "broken_link",
     /// A keyspace that this node leads uses most of its quota.
     Quota = "quota",
+    /// The rate limit of a keyspace keeps refusing calls on this node.
+    RateLimited = "rate_limited",
     /// A range that this node leads is much too large, and cannot split.
     LargeRange = "large_range",
     /// A core thread of this node has been saturated for a while, so writes wait for it.
@@ -156,6 +158,11 @@ impl Problem {
             && self.subject == node
     }
 
+    /// The name of the keyspace, if the problem concerns exactly one.
+    fn only_keyspace(&self) -> Option<&str> {
+        if self.keyspaces.len() == 1 { self.keyspaces.first().map(String::as_str) } else { None }
+    }
+
     /// A problem that was just found. The list sets its time.
     pub fn new(kind: ProblemKind, subject: &str, text: String, remedy: impl Into<String>) -> Self {
         let subject = subject.to_owned();
@@ -203,7 +210,8 @@ impl ProblemList {
             if known.is_none_or(|known| kind.is_critical() && known.text != problem.text) {
                 let kind = kind.name();
                 let Problem { text, remedy, .. } = &problem;
-                tracing::warn!(kind, problem = text, remedy, "a problem has begun");
+                let keyspace = problem.only_keyspace();
+                tracing::warn!(kind, keyspace, problem = text, remedy, "a problem has begun");
                 self.note(now_s, &problem, "problem", text.clone());
             }
             self.all.entry(kind).or_default().insert(problem.subject.clone(), problem);
@@ -212,7 +220,8 @@ impl ProblemList {
             self.is_published = false;
             let kind = kind.name();
             let seconds = now_s.saturating_sub(ended.since_s);
-            tracing::info!(kind, problem = ended.text, seconds, "a problem has ended");
+            let keyspace = ended.only_keyspace();
+            tracing::info!(kind, keyspace, problem = ended.text, seconds, "a problem has ended");
             self.note(now_s, &ended, "resolved", ended.text.clone());
         }
     }

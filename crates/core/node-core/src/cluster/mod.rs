@@ -380,7 +380,12 @@ impl<E: Engine> Shard<E> {
             }
             write_batch = fork.write_batch();
         }
-        tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
+        let keyspace = placed.as_ref().map_or(catalog::SYSTEM_KEYSPACE, |one| &one.keyspace.name);
+        tracing::warn!(
+            keyspace,
+            range = range.0,
+            "removing the lost replicas of a range without a quorum"
+        );
         let is_split = placed.is_some_and(|placed| {
             placed.keyspace.is_split() || placed.keyspace.splits_and_merges.running.is_some()
         });

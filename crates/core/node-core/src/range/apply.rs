@@ -128,10 +128,21 @@ impl<E: Engine> Turn<'_, E> {
             let leader = leader.map_or(0, |node| node.0);
             let leader = format_args!("{leader:x}");
             if self.is_logged() {
-                tracing::info!(range = self.group.range.0, leader, term = term.0, "leader elected");
+                tracing::info!(
+                    keyspace = self.group.keyspace,
+                    range = self.group.range.0,
+                    leader,
+                    term = term.0,
+                    "leader elected"
+                );
             }
         } else if leader.is_none() && self.group.leader.is_some() && self.is_logged() {
-            tracing::warn!(range = self.group.range.0, term = term.0, "leader lost");
+            tracing::warn!(
+                keyspace = self.group.keyspace,
+                range = self.group.range.0,
+                term = term.0,
+                "leader lost"
+            );
         }
     }
 

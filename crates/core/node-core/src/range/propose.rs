@@ -161,6 +161,7 @@ impl<E: Engine> Turn<'_, E> {
         let bytes_max = self.shared.config.entry_bytes_max;
         if bytes > bytes_max {
             tracing::error!(
+                keyspace = self.group.keyspace,
                 bytes,
                 bytes_max,
                 "rejected an entry that exceeds the limit of the log"

@@ -163,7 +163,12 @@ impl<E: Engine> Turn<'_, E> {
         if self.is_logged() {
             let to = self.node_of(to).0;
             let to = format_args!("{to:x}");
-            tracing::warn!(to, "{reason}: transferring leadership");
+            tracing::warn!(
+                keyspace = self.group.keyspace,
+                range = self.group.range.0,
+                to,
+                "{reason}: transferring leadership"
+            );
         }
         self.group.handed_over = Some(HandedOver::again(self.group.handed_over, now));
         self.group.transfers.push((Origin::None, to));

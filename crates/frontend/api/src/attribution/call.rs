@@ -16,6 +16,7 @@ use crate::budget::{Account, lock};
 use crate::call::{Call, Method};
 use crate::failure::{Failure, code_name};
 use crate::message::decoder_of;
+use crate::monitor::keyspaces::Counters;
 use crate::monitor::unix_time;
 
 /// What is known about a running call.
@@ -41,6 +42,11 @@ impl CallRecord {
 
     pub(crate) fn usage(&self) -> Option<&Arc<Usage>> {
         self.usage.as_ref()
+    }
+
+    /// The counters of the call's keyspace.
+    pub(crate) fn of_keyspace(&self) -> Option<&Counters> {
+        self.usage.as_ref()?.of_keyspace.get().map(Arc::as_ref)
     }
 
     /// Records that the only request of the call has arrived.

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use catalog::KeyspaceId;
@@ -18,6 +18,7 @@ use proto::quoratepb as pb;
 use super::ledger::{self, Ledger};
 use super::{Requester, Scope, TEXT_BYTES_MAX, whole};
 use crate::budget::{Account, lock};
+use crate::monitor::keyspaces::Counters;
 use crate::monitor::unix_time;
 
 /// The maximum number of keyspaces that are tracked for one connection. At this limit, the keyspaces without a running call are dropped.
@@ -56,6 +57,8 @@ pub(crate) struct Tracker {
 pub(crate) struct Usage {
     keyspace: KeyspaceId,
     keyspace_name: Arc<str>,
+    /// The counters that all connections share in this keyspace. They are here, so that a call need not look them up.
+    pub(crate) of_keyspace: OnceLock<Arc<Counters>>,
     calls: Counter,
     written_bytes: Counter,
     read_bytes: Counter,
@@ -287,6 +290,7 @@ impl Tracker {
         let usage = Arc::new(Usage {
             keyspace,
             keyspace_name: Arc::clone(&keyspace_name),
+            of_keyspace: OnceLock::new(),
             calls: Counter::default(),
             written_bytes: Counter::default(),
             read_bytes: Counter::default(),

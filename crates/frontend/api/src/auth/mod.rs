@@ -285,6 +285,7 @@ pub(crate) async fn prepare_logins(keyspace: &Keyspace) {
         && let Err(failure) = token_key(keyspace).await
     {
         tracing::warn!(
+            keyspace = keyspace.node.keyspace_name(),
             error = %failure.message,
             "the next login needs a quorum to create the key for tokens"
         );

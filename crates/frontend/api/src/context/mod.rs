@@ -28,7 +28,7 @@ use crate::attribution::CallRecord;
 use crate::attribution::phases::Phase;
 use crate::audit::AuditRecord;
 use crate::budget::{Charge, Meter};
-use crate::call::{Call, CallHead, CallOptions, Method};
+use crate::call::{Call, CallHead, CallOptions, Kind, Method};
 use crate::client::Client;
 use crate::failure::{Failure, code_name};
 use crate::follow::calls::{SourceCall, goes_to_source};
@@ -36,6 +36,7 @@ use crate::follow::gates::SourceGate;
 use crate::forward::{Attempt, Outgoing, Route, Target};
 use crate::keyspace::Keyspace;
 use crate::message::{decode, decode_response, encode};
+use crate::monitor::cause::Cause;
 use crate::protocol::{OpenStream, RequestStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
 
@@ -210,6 +211,12 @@ impl Context {
             // of these calls concern this particular node.
             Err(_) if self.call.concerns_cluster() => {}
             Err(failure) if self.may_forward(&failure) => self.remote = Some(name),
+            Err(failure) if failure.code == Code::Unavailable => {
+                // The tenant has had no service, so the failure counts for its keyspace.
+                self.remote = Some(name);
+                self.count_call();
+                return Err(failure);
+            }
             opened => self.keyspace = opened?,
         }
         Ok(())
@@ -230,19 +237,26 @@ impl Context {
         Some(SourceCall { context: self, gate: self.gate.as_deref()? })
     }
 
+    /// The name of the keyspace that the call is for, even if another node serves it.
+    pub(crate) fn keyspace_name(&self) -> &str {
+        self.remote.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name())
+    }
+
     /// Counts the call for its connection and its keyspace.
     fn count_call(&mut self) {
         if self.client.is_node {
             return;
         }
         let node = &self.keyspace.node;
-        let name = self.remote.as_deref().unwrap_or_else(|| node.keyspace_name());
+        let name = self.keyspace_name();
         let usage = self.client.tracker.find(name).or_else(|| {
             let id = match self.remote {
                 Some(_) => node.view().keyspace_named(name).ok()??.id(),
                 None => node.keyspace_id(),
             };
-            Some(self.client.tracker.begin(id, name))
+            let usage = self.client.tracker.begin(id, name);
+            usage.of_keyspace.get_or_init(|| self.api.monitor.keyspaces.counters(id, name));
+            Some(usage)
         });
         if let Some(usage) = usage {
             self.record.count_for(usage);
@@ -356,7 +370,7 @@ impl Context {
 
     /// Describes this call for forwarding to another node that serves its keyspace.
     pub(crate) fn outgoing(&self) -> Outgoing<'_> {
-        let name = self.remote.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name());
+        let name = self.keyspace_name();
         let left = |timeout: Duration| timeout.saturating_sub(self.began.get().elapsed());
         let options =
             CallOptions { timeout: self.options.timeout.map(left), ..self.options.clone() };
@@ -480,7 +494,7 @@ impl Context {
 
     /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
     pub fn audit(&self, arguments: impl FnOnce() -> Option<serde_json::Value>) {
-        if self.api.config.audit.is_some()
+        if (self.api.config.audit.is_some() || self.is_event())
             && let Some(arguments) = arguments()
         {
             let method = self.call.names().1;
@@ -490,6 +504,15 @@ impl Context {
                 AuditRecord { keyspace, method, arguments, peer, ..AuditRecord::default() };
             *self.audit.borrow_mut() = Some(Box::new(record));
         }
+    }
+
+    /// Whether this call becomes an event of the cluster, if it is administrative and succeeds. The calls of a tenant do not, so that it
+    /// cannot displace the events of the operators.
+    fn is_event(&self) -> bool {
+        self.call.is_event()
+            && self.keyspace.is_reserved()
+            && !self.is_remote()
+            && !self.client.is_node
     }
 
     /// Waits until there is memory for a read that `meter` has refused.
@@ -511,23 +534,13 @@ impl Context {
             self.record.count_written();
         }
         // Unlike the log of slow requests, the list of slow calls includes the time spent waiting for a rate limit or another node.
-        let is_slow = self.record.phases.elapsed(now) > self.api.config.slow_request;
-        if is_slow && !self.may_wait() && !self.call.is_extension() {
+        let elapsed = self.record.phases.elapsed(now);
+        if elapsed > self.api.config.slow_request && !self.may_wait() && !self.call.is_extension() {
             self.record.note_slow(&self.api.attribution, &self.client.account, now, failed);
         }
-        self.api.metrics.handled(self.call, failed, took);
-        let is_of_local_client = !self.client.is_forwarded && !self.client.is_node;
-        if is_of_local_client && !self.call.may_wait() && !self.call.is_extension() {
-            // A late cancellation counts as an error, because a client with a short timeout disconnects before the call itself fails.
-            let is_late = took > self.api.config.slow_request;
-            let is_error =
-                |one: &Failure| one.is_of_server() || (one.code == Code::Canceled && is_late);
-            self.api.monitor.calls.count(took, failed.is_some_and(is_error));
-        }
-        if let (Some(record), Some(log)) = (self.audit.take(), &self.api.config.audit) {
-            let code = code_name(failed.map(|failure| failure.code));
-            let error = failed.map(|failure| failure.message.to_string());
-            log.record(AuditRecord { code, error, ..*record });
+        self.count_end(failed, took, elapsed);
+        if let Some(record) = self.audit.take() {
+            self.record_administration(*record, failed);
         }
         if failed.is_some_and(|failure| failure.is(Error::ConnectionOutdated)) {
             self.client.age.end();
@@ -539,7 +552,8 @@ impl Context {
             let error: String = failure.message.chars().take(1000).collect();
             let path = self.call.path();
             let peer = self.peer();
-            tracing::warn!(path, %peer, code = ?failure.code, error, "call failed");
+            let keyspace = self.keyspace_name();
+            tracing::warn!(keyspace, path, %peer, code = ?failure.code, error, "call failed");
         }
         // A forwarded call is not logged here: only the serving node knows whether it was slow because of a rate limit.
         let may_wait = self.may_wait() || self.remote.is_some();
@@ -548,10 +562,45 @@ impl Context {
         }
     }
 
+    /// `elapsed` is the time for which the client has waited. `took` excludes the wait for a rate limit.
+    fn count_end(&self, failed: Option<&Failure>, took: Duration, elapsed: Duration) {
+        let Api { metrics, monitor, config, .. } = &*self.api;
+        metrics.handled(self.call, failed, took);
+        let cause = failed
+            .map(|failure| Cause::of(failure, took > config.slow_request && !self.call.may_wait()));
+        if let Some(cause) = cause
+            && self.call.kind() == Kind::Unary
+        {
+            metrics.failed(cause);
+        }
+        if self.client.is_forwarded || self.client.is_node || self.call.is_extension() {
+            return;
+        }
+        if !self.call.may_wait() {
+            monitor.calls.count(took, cause);
+        }
+        if let Some(counters) = self.record.of_keyspace() {
+            counters.count(self.call, elapsed, cause);
+        }
+    }
+
+    /// Records the end of an administrative call in the audit log, and as an event.
+    fn record_administration(&self, record: AuditRecord, failed: Option<&Failure>) {
+        if failed.is_none() && self.is_event() {
+            self.api.monitor.changes.add(&record);
+        }
+        if let Some(log) = &self.api.config.audit {
+            let code = code_name(failed.map(|failure| failure.code));
+            let error = failed.map(|failure| failure.message.to_string());
+            log.record(AuditRecord { code, error, ..record });
+        }
+    }
+
     /// Counts and logs a slow call.
     fn report_slow(&self, took: Duration, failed: Option<&Failure>) {
         self.api.metrics.slow_requests.inc();
         tracing::warn!(
+            keyspace = self.keyspace_name(),
             path = self.call.path(),
             peer = %self.peer(),
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),

@@ -111,7 +111,7 @@ impl SourceCall<'_> {
             (true, false) => (Cost::NONE, Cost::CALL),
         };
         if is_limited && rate.limit().is_some() && !rate.try_admit(Lane::Calls, before) {
-            context.api.metrics.rate_limited_calls.inc();
+            context.count_rate_limited();
             context.within_rate_wait(name, rate.admit(Lane::Calls, before)).await?;
         }
         context.enter(Phase::OtherNode);
@@ -122,7 +122,7 @@ impl SourceCall<'_> {
             }
             rate.charge(Lane::Calls, after + Cost::of_bytes(request.len()));
         }
-        Ok(outcome?)
+        outcome.map_err(|error| Failure::of_source(name, error))
     }
 
     pub(crate) fn token(&self) -> Option<&[u8]> {

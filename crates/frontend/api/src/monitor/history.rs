@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use proto::quoratepb::Point;
 
+use super::cause::Cause;
+use super::keyspaces;
+
 /// The time between two points of a node.
 pub(crate) const STEP_S: u64 = 2;
 /// About the number of points in a chart.
@@ -17,21 +20,24 @@ const BUCKETS: usize = 128;
 pub(crate) struct CallTimes {
     buckets: [AtomicU32; BUCKETS],
     failures: AtomicU32,
+    refusals: AtomicU32,
 }
 
 impl Default for CallTimes {
     fn default() -> Self {
-        Self { buckets: std::array::from_fn(|_| 0.into()), failures: 0.into() }
+        Self { buckets: std::array::from_fn(|_| 0.into()), failures: 0.into(), refusals: 0.into() }
     }
 }
 
 impl CallTimes {
-    pub(crate) fn count(&self, took: Duration, has_failed: bool) {
+    pub(crate) fn count(&self, took: Duration, cause: Option<Cause>) {
         let us = u32::try_from(took.as_micros()).unwrap_or(u32::MAX).max(4);
         let shift = us.ilog2() - 2;
         self.buckets[(4 * shift + (us >> shift) % 4) as usize].fetch_add(1, Relaxed);
-        if has_failed {
+        if cause.is_some_and(Cause::is_of_server) {
             self.failures.fetch_add(1, Relaxed);
+        } else if cause.is_some_and(Cause::is_refusal) {
+            self.refusals.fetch_add(1, Relaxed);
         }
     }
 
@@ -50,6 +56,7 @@ impl CallTimes {
             time_s,
             calls_per_s: calls / seconds,
             failures_per_s: f64::from(self.failures.swap(0, Relaxed)) / seconds,
+            refusals_per_s: f64::from(self.refusals.swap(0, Relaxed)) / seconds,
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
             disk_used_bytes,
@@ -109,10 +116,7 @@ pub fn chart(nodes: &[&History], end_s: u64, window_s: u64) -> Vec<Point> {
             let sum = all.entry(time_of(&together[0])).or_default();
             let count = together.len() as f64;
             for point in together {
-                sum.calls_per_s += point.calls_per_s / count;
-                sum.failures_per_s += point.failures_per_s / count;
-                sum.p50_us += point.p50_us * point.calls_per_s / count;
-                sum.p99_us = sum.p99_us.max(point.p99_us);
+                add(sum, point, count);
             }
         }
     }
@@ -132,6 +136,38 @@ pub fn chart(nodes: &[&History], end_s: u64, window_s: u64) -> Vec<Point> {
     all.into_iter().map(complete).collect()
 }
 
+/// Adds one of the `count` points that a node has in the interval of `sum`. The median remains multiplied by the calls.
+fn add(sum: &mut Point, point: &Point, count: f64) {
+    sum.calls_per_s += point.calls_per_s / count;
+    sum.failures_per_s += point.failures_per_s / count;
+    sum.refusals_per_s += point.refusals_per_s / count;
+    sum.p50_us += point.p50_us * point.calls_per_s / count;
+    sum.p99_us = sum.p99_us.max(point.p99_us);
+}
+
+/// The time between the points of a keyspace's chart of this length.
+pub fn keyspace_chart_step_s(window_s: u64) -> u64 {
+    chart_step_s(window_s).next_multiple_of(keyspaces::STEP_S)
+}
+
+/// Combines the points that all nodes have for a keyspace. The chart has each complete interval in the `window_s` up to `end_s`, also those
+/// without calls.
+pub fn keyspace_chart(points: &[Point], end_s: u64, window_s: u64) -> Vec<Point> {
+    let step_s = keyspace_chart_step_s(window_s);
+    let mut all = BTreeMap::new();
+    for number in end_s.saturating_sub(window_s) / step_s + 1..=end_s / step_s {
+        all.insert(number, Point { time_s: number * step_s, ..Point::default() });
+    }
+    for point in points {
+        if let Some(sum) = all.get_mut(&point.time_s.div_ceil(step_s)) {
+            add(sum, point, (step_s / keyspaces::STEP_S) as f64);
+        }
+    }
+    let complete =
+        |sum: Point| Point { p50_us: sum.p50_us / sum.calls_per_s.max(f64::EPSILON), ..sum };
+    all.into_values().map(complete).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,12 +182,24 @@ mod tests {
     #[test]
     fn quantiles_are_at_most_a_quarter_too_high() {
         let times = CallTimes::default();
-        (1..=1000).for_each(|ms| times.count(Duration::from_millis(ms), ms > 990));
-        [Duration::ZERO, Duration::MAX].into_iter().for_each(|took| times.count(took, false));
+        (1..=1000).for_each(|ms| {
+            times.count(Duration::from_millis(ms), (ms > 990).then_some(Cause::Timeout))
+        });
+        [Duration::ZERO, Duration::MAX]
+            .into_iter()
+            .for_each(|took| times.count(took, Some(Cause::Invalid)));
         let point = times.take_point(0, Duration::from_secs(2), 0);
         assert_eq!((point.calls_per_s, point.failures_per_s), (501.0, 5.0));
         assert!((500e3..625e3).contains(&point.p50_us) && (990e3..1240e3).contains(&point.p99_us));
         assert_eq!(times.take_point(0, Duration::ZERO, 0), Point::default());
+    }
+
+    #[test]
+    fn the_chart_of_a_keyspace_adds_nodes_and_counts_idle_steps() {
+        let point = |time_s| Point { time_s, calls_per_s: 6.0, p50_us: 8.0, ..Point::default() };
+        let chart = keyspace_chart(&[7180, 7200, 7200, 7210, u64::MAX].map(point), 7215, 3600);
+        assert_eq!((chart.len(), chart[118].calls_per_s), (120, 0.0));
+        assert_eq!(chart[119], point(7200));
     }
 
     #[test]

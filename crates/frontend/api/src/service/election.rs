@@ -51,10 +51,11 @@ pub(crate) async fn campaign(
         // As in etcd, return the header from joining the queue, although a new value was written at a later revision.
         Ok(entry.header)
     };
+    let keyspace = context.keyspace_name().to_owned();
     let undoing = Rc::clone(&context);
     let withdrawn = leader.clone();
     let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.key.clone(), withdrawn.rev);
-    let header = session::run_or_undo(work, undo).await?;
+    let header = session::run_or_undo(keyspace, work, undo).await?;
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
 

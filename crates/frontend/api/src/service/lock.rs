@@ -21,6 +21,7 @@ pub(crate) async fn lock(
         return Ok(LockResponse { header: entry.header, key });
     }
     let working = Rc::clone(&context);
+    let keyspace = context.keyspace_name().to_owned();
     let undoing = Rc::clone(&context);
     let held = key.clone();
     let withdrawn = key.clone();
@@ -35,7 +36,7 @@ pub(crate) async fn lock(
         Ok(entry.header)
     };
     let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.clone(), entry.revision);
-    let header = session::run_or_undo(work, undo).await?;
+    let header = session::run_or_undo(keyspace, work, undo).await?;
     Ok(LockResponse { header, key })
 }
 

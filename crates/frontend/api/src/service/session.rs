@@ -198,6 +198,7 @@ impl Watch {
 /// - If the client has disconnected, `undo` runs only once. A retry could remove the entry after the client has come
 ///   back and continued to use it.
 pub(crate) async fn run_or_undo<T: 'static, U: Future<Output = Result<(), Failure>>>(
+    keyspace: String,
     work: impl Future<Output = Result<T, Failure>> + 'static,
     undo: impl Fn() -> U + 'static,
 ) -> Result<T, Failure> {
@@ -210,7 +211,7 @@ pub(crate) async fn run_or_undo<T: 'static, U: Future<Output = Result<(), Failur
         let is_delivered = match outcome {
             Some(Ok(done)) => sender.send(Ok(done)).is_ok(),
             Some(Err(failure)) => {
-                retry_undo(undo, &sender).await;
+                retry_undo(&keyspace, undo, &sender).await;
                 let _ = sender.send(Err(failure));
                 return;
             }
@@ -218,7 +219,7 @@ pub(crate) async fn run_or_undo<T: 'static, U: Future<Output = Result<(), Failur
         };
         if !is_delivered && let Err(failure) = undo().await {
             // The key will disappear with its lease.
-            tracing::debug!(error = %failure.message, "removing an entry from a queue failed");
+            tracing::debug!(keyspace, error = %failure.message, "removing an entry from a queue failed");
         }
     });
     receiver.await.unwrap_or_else(|_| Err(Error::Stopped.into()))
@@ -230,12 +231,13 @@ const UNDO_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
 
 /// Runs `undo` until it succeeds, the client disconnects, or the timeout is over.
 async fn retry_undo<T, U: Future<Output = Result<(), Failure>>>(
+    keyspace: &str,
     undo: impl Fn() -> U,
     sender: &oneshot::Sender<T>,
 ) {
     let undone = retry::within(UNDO_BACKOFF, UNDO_TIMEOUT, undo, |_| !sender.is_closed());
     if let Err(failure) = undone.await {
-        tracing::warn!(error = %failure.message, "removing an entry from a queue failed");
+        tracing::warn!(keyspace, error = %failure.message, "removing an entry from a queue failed");
     }
 }
 
@@ -335,11 +337,11 @@ mod tests {
         let undo = || std::future::ready(Err(Error::NoLeader.into()));
         let (sender, receiver) = oneshot::channel::<()>();
         let began = tokio::time::Instant::now();
-        retry_undo(undo, &sender).await;
+        retry_undo("a", undo, &sender).await;
         let took = began.elapsed();
         assert!((UNDO_TIMEOUT..UNDO_TIMEOUT + 2 * UNDO_BACKOFF.max()).contains(&took));
         drop(receiver);
-        retry_undo(undo, &sender).await;
+        retry_undo("a", undo, &sender).await;
         assert_eq!(began.elapsed(), took);
     }
 
@@ -352,7 +354,8 @@ mod tests {
             std::future::ready(if is_first { Err(Error::NoLeader.into()) } else { Ok(()) })
         };
         let work = async { Err::<(), _>(Error::Timeout.into()) };
-        let outcome = tokio::task::LocalSet::new().run_until(run_or_undo(work, undo)).await;
+        let outcome =
+            tokio::task::LocalSet::new().run_until(run_or_undo("a".into(), work, undo)).await;
         assert_eq!(outcome, Err(Error::Timeout.into()));
         assert_eq!(attempts.get(), 2);
     }

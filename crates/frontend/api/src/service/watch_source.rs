@@ -28,8 +28,10 @@ pub(super) async fn serve(session: &Session<'_>, call: SourceCall<'_>) -> Result
     let open = async |connection: &Rc<dyn Connection>, credentials| {
         Ok((Rc::clone(connection), connection.stream(call.head(credentials))))
     };
+    let name = context.keyspace_name();
+    let opened = gate.pass(CallKind::Lasting, call.token(), open).await;
     let Some((connection, (requests, mut responses))) =
-        gate.pass(CallKind::Lasting, call.token(), open).await?
+        opened.map_err(|error| Failure::of_source(name, error))?
     else {
         return Ok(());
     };
@@ -41,11 +43,11 @@ pub(super) async fn serve(session: &Session<'_>, call: SourceCall<'_>) -> Result
         position = gate.cutover() => position?,
         Err(error) = &mut to_client => {
             gate.failed(&connection, &error);
-            return Err(failure_of(error));
+            return Err(failure_of(name, error));
         }
         never = relay.pass_requests(&*requests) => never,
         // End the stream if the catalog has no leader, because this node would then not learn of the cutover.
-        _ = context.keyspace.interrupted(true) => return Err(failure_of(Error::NoLeader.into())),
+        _ = context.keyspace.interrupted(true) => return Err(failure_of(name, Error::NoLeader.into())),
     };
     if let Some(last) = position.last_revision {
         tokio::select! {
@@ -78,8 +80,8 @@ pub(super) fn check_token(context: &Context, request: &WatchRequest) -> Result<(
 
 /// Converts an error of the source, and replaces the text of `Unavailable` errors. etcd's clients give up a watch after "no leader",
 /// although a retry may reach a member or a node that has a leader.
-fn failure_of(error: CallError) -> Failure {
-    match Failure::from(error) {
+fn failure_of(keyspace: &str, error: CallError) -> Failure {
+    match Failure::of_source(keyspace, error) {
         failure if failure.code == Code::Unavailable => Failure::new(
             Code::Unavailable,
             "quorate: the watch has lost the source of its keyspace: try again",

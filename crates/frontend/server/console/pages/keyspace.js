@@ -12,6 +12,7 @@ import { keyLink } from './key.js';
 import { entrySize } from './keys.js';
 import { RangeState, backupAge, quota, reported } from './keyspaces.js';
 import { Login } from './login.js';
+import { CallCharts, ProblemList } from './overview.js';
 
 const RANGES_PER_PAGE = 25;
 /** The ranking of prefixes reads at most this many pages of the tree, this often. */
@@ -27,6 +28,9 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
 
   const { keyspace: first, ranges = [], nodes = [], missing, busiest_keys: keys } = poll.data;
   const { settings = {} } = first;
+  const { history = [], history_step_s: stepS } = poll.data;
+  const chart = { points: history, events: [], endS: number(history.at(-1)?.time_s), windowS, stepS, note: missing && 'incomplete' };
+  const problems = cluster?.problems?.filter((one) => one.keyspaces?.includes(keyspace)) ?? [];
   const nameOf = namer(nodes);
   const hosts = (cluster?.nodes ?? []).map(({ node }) => node).filter((node) => node.core_threads && nodes.some(({ id }) => id === node.id));
   const mover = (range) => cluster && range.voters?.length > 1 && html`<button class="small" onClick=${() => act(moveLeader(range, nameOf))}>Move leader…</button>`;
@@ -36,14 +40,17 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
       <a href=${link('clients', { only: keyspace })}>Clients</a>
       ${cluster && html`<button onClick=${() => act(updateKeyspace(first))}>Quota and rules…</button>
         <button onClick=${() => act(splitRange(keyspace))}>Split…</button>`}
+      <${WindowChoice} value=${windowS} onChange=${setWindowS} />
     <//>
     <${Pending} poll=${poll} />
     ${(first.state || first.problems || first.leaderless_ranges || !first.leader) && html`<p><${RangeState} range=${first} nameOf=${nameOf} /></p>`}
+    ${problems.length > 0 && html`<${ProblemList} problems=${problems} nowS=${cluster.observer.time_s} />`}
     <${Figures} items=${[
       ['Keys', reported(count, 'keys')(first)], ['Size with history', reported(size, 'size_bytes')(first)], ['Quota', quota(first)],
       ['Requests', rate(first.calls_per_s)], ['Revision', reported(count, 'revision')(first)], ['Backup', backupAge(first)],
     ]} />
-    <${Card} title="Requests by key and time" tools=${html`<${WindowChoice} value=${windowS} onChange=${setWindowS} />`}>
+    <div class="columns three"><${CallCharts} chart=${chart} /></div>
+    <${Card} title="Requests by key and time">
       <${HeatMap} keyspace=${keyspace} activity=${poll.data} />
       ${missing && html`<small>The requests that ${missing.map(nameOf).sort().join(', ')} served are missing.</small>`}
     <//>

@@ -10,7 +10,7 @@ const PAGE_LENGTH = 50;
 /** The share of its quota from which a keyspace has a warning. */
 const QUOTA_WARNING = 0.8;
 
-/** For each state other than READY and INCOMPLETE: its name, and what clients get. */
+/** For each state other than READY, RATE_LIMITED and INCOMPLETE: its name, and what clients get. */
 const FAILURES = {
   LOST: ['lost', 'no replica is left'],
   QUARANTINED: ['quarantined', 'replicas have crashed their nodes, so it takes no writes'],
@@ -28,6 +28,7 @@ export function RangeState({ range, nameOf }) {
   const names = (word, ids) => (ids ? `${word} ${ids.map(nameOf).join(', ')} ` : '');
   const failure = FAILURES[range.state];
   if (range.state === 'INCOMPLETE') return state('', 'loading');
+  if (range.state === 'RATE_LIMITED') return state('warn', 'rate limited', ['its rate limit keeps refusing calls', causes].filter(Boolean).join(': '));
   if (failure) return state('bad', failure[0], [failing && `range ${failing.join(', ')}`, failure[1], causes].filter(Boolean).join(': '));
   // An election is too short to change the state.
   if (!leader) return state('warn', 'no leader', causes);

@@ -2,6 +2,7 @@
 
 import { drainNode } from '../actions.js';
 import { count, latency, namer, number, rate, sentence, size } from '../format.js';
+import { Certificates } from '../parts/certificates.js';
 import { CoreThreadList } from '../parts/core-threads.js';
 import { Badge, Bar, Card, Figures, Heading, Table, WindowChoice, html, link } from '../ui.js';
 import { Connections } from './clients.js';
@@ -53,6 +54,7 @@ export function NodePage({ cluster, id, act, windowS, setWindowS }) {
       <${CoreThreadList} threads=${node.core_threads} />
     <//>`}
     <${Charts} cluster=${cluster} events=${events} windowS=${windowS} note=${age === undefined && 'no report'} />
+    <${Certificates} nodes=${[found]} nowS=${cluster.observer.time_s} />
     <${Connections} scope=${{ cluster, node: id }} act=${act} />
     <div class="columns">
       <${Card} title="Links"><${Table} rows=${links} empty=${isStale ? 'The node has not reported them.' : 'This is the only node.'} columns=${[

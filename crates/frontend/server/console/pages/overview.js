@@ -2,6 +2,7 @@
 
 import { settings } from '../api.js';
 import { count, duration, latency, number, rate, size, time } from '../format.js';
+import { Certificates } from '../parts/certificates.js';
 import { Chart } from '../parts/chart.js';
 import { Card, Figures, Heading, Message, WindowChoice, html, link, useState } from '../ui.js';
 import { EventTable, useEvents } from './events.js';
@@ -32,18 +33,25 @@ export function OverviewPage({ cluster, windowS, setWindowS }) {
     ]} />
     <${Charts} cluster=${cluster} events=${marks} windowS=${windowS} note=${note} />
     <p class="soft">Triangles mark events. Node ${observer.name} has collected these figures${stale.length > 0 && `, but lacks ${stale.join(', ')}`}.</p>
-    <${Card} title="Latest events" tools=${html`<a href=${link('events')}>All events</a>`}><${EventTable} events=${events.slice(-5).reverse()} /><//>`;
+    <${Card} title="Latest events" tools=${html`<a href=${link('events')}>All events</a>`}><${EventTable} events=${events.slice(-5).reverse()} /><//>
+    <${Certificates} nodes=${nodes} nowS=${observer.time_s} />`;
 }
+
+const field = (name) => (point) => number(point[name]);
+const ifCalled = (name) => (point) => (point.calls_per_s ? point[name] : null);
+
+/** Three charts. The cluster has failed to serve a call, or a quota or another limit has refused it. */
+export const CallCharts = ({ chart }) => html`
+  <${Chart} ...${chart} title="Requests" format=${rate} series=${[['', field('calls_per_s')]]} />
+  <${Chart} ...${chart} title="Latency" format=${latency} least=${1000} series=${[['median', ifCalled('p50_us')], ['p99', ifCalled('p99_us')]]} />
+  <${Chart} ...${chart} title="Errors" kind=${chart.points.some(field('failures_per_s')) ? 'bad' : ''} format=${rate}
+    series=${[['failed', field('failures_per_s')], ['over a limit', field('refusals_per_s')]]} />`;
 
 /** The history of the cluster, or of the node that the overview was asked for. */
 export function Charts({ cluster: { history = [], observer, step_s: stepS }, events, windowS, note }) {
   const chart = { note, points: history, events, endS: number(observer.time_s), windowS, stepS };
-  const field = (name) => (point) => number(point[name]);
-  const ifCalled = (name) => (point) => (point.calls_per_s ? point[name] : null);
   return html`<div class="columns">
-    <${Chart} ...${chart} title="Requests" format=${rate} series=${[['', field('calls_per_s')]]} />
-    <${Chart} ...${chart} title="Latency" format=${latency} least=${1000} series=${[['median', ifCalled('p50_us')], ['p99', ifCalled('p99_us')]]} />
-    <${Chart} ...${chart} title="Errors" kind=${history.some(field('failures_per_s')) ? 'bad' : ''} format=${rate} series=${[['', field('failures_per_s')]]} />
+    <${CallCharts} chart=${chart} />
     <${Chart} ...${chart} title="Data on disk, without logs" format=${size} least=${1000} series=${[['', field('disk_used_bytes')]]} />
   </div>`;
 }

@@ -108,6 +108,7 @@ const PATHS: &[(&str, &str)] = &[
     ("range/move", proto::method::keyspaces::RANGE_MOVE),
     ("range/split", proto::method::keyspaces::RANGE_SPLIT),
     ("range/merge", proto::method::keyspaces::RANGE_MERGE),
+    ("backup/targets", proto::method::backups::TARGET_LIST),
     ("node/list", proto::method::nodes::LIST),
     ("node/drain", proto::method::nodes::DRAIN),
     ("node/token", proto::method::nodes::TOKEN),

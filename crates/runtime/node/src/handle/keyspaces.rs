@@ -12,7 +12,7 @@ use multiraft::RangeId;
 use mvcc::View;
 use node_core::Input;
 
-use super::Handle;
+use super::{Handle, NodeResources};
 use crate::runtime::Reply;
 
 /// The longest time between two checks whether a new keyspace has a leader.
@@ -20,6 +20,16 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// The number of election timeouts between two changes of a leader that the clients of a keyspace cause at one node.
 const LEADER_PAUSE_TIMEOUTS: u32 = 3;
+
+impl NodeResources {
+    /// The name of the keyspace of a range, for the log. `None` if the catalog of this node does not have the range.
+    pub(crate) fn keyspace_name(&self, range: RangeId) -> Option<String> {
+        if range == self.catalog.range {
+            return Some(catalog::SYSTEM_KEYSPACE.to_owned());
+        }
+        Some(self.catalog.view().placed(range).ok()??.keyspace.name)
+    }
+}
 
 impl Handle {
     /// The name of the keyspace that this handle uses.

@@ -238,6 +238,7 @@ impl CoreThread {
             self.shared.metrics.snapshots_sent.inc();
             self.services.snapshots.send(
                 &self.inbox,
+                self.shared.keyspace_name(out.range),
                 out,
                 view,
                 Arc::clone(&self.services.transport),
@@ -324,7 +325,13 @@ impl CoreThread {
             self.services.transport.set_peers(peers);
         }
         for (peer, range) in output.rolled_back.drain(..) {
-            self.services.transport.lacks_entries(peer, range);
+            tracing::error!(
+                peer = format_args!("{:x}", peer.0),
+                keyspace = self.shared.keyspace_name(range),
+                range = range.0,
+                "a member has lost entries that it had acknowledged"
+            );
+            self.services.transport.lacks_entries(peer);
         }
         for frame in output.send.drain(..) {
             self.services.transport.send(frame);

@@ -92,10 +92,11 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Sends `view` to a peer on a new thread, which reports the result to the core.
+    /// Sends `view` to a peer on a new thread, which reports the result to the core. The name of the `keyspace` is for the log.
     pub(super) fn send(
         &self,
         shard: &Inbox,
+        keyspace: Option<String>,
         out: SnapshotOut,
         view: mvcc::View,
         transport: Arc<Transport>,
@@ -114,11 +115,17 @@ impl Snapshots {
             let range = out.range.0;
             let outcome = match sent.map_err(SendError::Panic).flatten() {
                 Ok(position) => {
-                    tracing::info!(peer, range, index = position.index.0, "sent a snapshot");
+                    tracing::info!(
+                        peer,
+                        keyspace,
+                        range,
+                        index = position.index.0,
+                        "sent a snapshot"
+                    );
                     SnapshotOutcome::Delivered(position.index)
                 }
                 Err(error) => {
-                    tracing::warn!(peer, range, %error, "could not send a snapshot");
+                    tracing::warn!(peer, keyspace, range, %error, "could not send a snapshot");
                     SnapshotOutcome::Failed
                 }
             };
@@ -224,7 +231,12 @@ impl Receiving {
         let state = state.map_err(ReceiveError::Panic).flatten();
         let state = state.inspect_err(|_| inbox.input(Input::ImportFailed(range)))?;
         self.shared.metrics.snapshots_received.inc();
-        tracing::info!(peer = format_args!("{:x}", from.0), range = range.0, "received a snapshot");
+        tracing::info!(
+            peer = format_args!("{:x}", from.0),
+            keyspace = self.shared.keyspace_name(range),
+            range = range.0,
+            "received a snapshot"
+        );
         inbox.input(Input::SnapshotStaged(from, envelope, state));
         Ok(())
     }

@@ -52,7 +52,7 @@ pub(crate) use self::incarnations::FILE as INCARNATIONS_FILE;
 pub(crate) use self::member::Member;
 pub(crate) use self::verifier::{ROLLED_BACK_FILE, Verifier};
 use crate::metrics::Sent;
-use crate::{NodeId, RangeId, StartError};
+use crate::{NodeId, StartError};
 
 /// The maximum number of frames in one queue of a peer.
 pub(crate) const OUTBOUND_FRAMES_MAX: usize = 4096;
@@ -275,12 +275,7 @@ impl Transport {
     }
 
     /// Refuses a peer that has lost acknowledged entries.
-    pub(crate) fn lacks_entries(&self, peer: NodeId, range: RangeId) {
-        tracing::error!(
-            peer = format_args!("{:x}", peer.0),
-            range = range.0,
-            "a member has lost entries that it had acknowledged"
-        );
+    pub(crate) fn lacks_entries(&self, peer: NodeId) {
         self.own.verifier.revoke(|all| all.lacks_entries(peer));
     }
 

@@ -51,7 +51,7 @@ fn a_release_has_all_alerts_for_its_own_pods() -> Result<()> {
     let source = std::fs::read_to_string(format!("{CHART}/../../monitoring/alerts.yaml"))?;
     ensure!(rules.len() == source.matches("- alert:").count());
     for rule in rules {
-        let expression = text(&rule["expr"]);
+        let expression = text(&rule["expr"]).replace("quorate-keyspaces", "quorate");
         let own = expression
             .matches(r#"{job="quorate",namespace="store",service="quorate-peers""#)
             .count();
@@ -60,6 +60,7 @@ fn a_release_has_all_alerts_for_its_own_pods() -> Result<()> {
     let labels = &objects.get("Service", "quorate-peers")?["metadata"]["labels"];
     let monitor = &objects.get("ServiceMonitor", "quorate")?["spec"];
     ensure!(labels[text(&monitor["jobLabel"])] == "quorate");
+    ensure!(monitor["endpoints"][1]["relabelings"][0]["replacement"] == "quorate-keyspaces");
     ensure!(
         monitor["selector"]["matchLabels"]
             .as_object()

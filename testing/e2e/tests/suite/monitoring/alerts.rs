@@ -39,7 +39,7 @@ const DASHBOARD: &str = include_str!("../../../../../packaging/monitoring/dashbo
 
 /// The rules by name.
 const RULES: &[(&str, &str)] = &[
-    ("member down", "up == 0"),
+    ("member down", "up{job=\"quorate\"} == 0"),
     ("peer unreachable", "rate(etcd_network_peer_sent_failures_total[20s]) > 0.01"),
     ("no majority", "sum(up) < (count(up) + 1) / 2"),
     ("no leader", "etcd_server_has_leader == 0"),
@@ -132,7 +132,14 @@ impl Prometheus {
         let config = json!({
             "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
             "rule_files": ["rules.json", "own.yaml"],
-            "scrape_configs": [{ "job_name": "quorate", "static_configs": [{ "targets": targets }] }],
+            "scrape_configs": [
+                { "job_name": "quorate", "static_configs": [{ "targets": targets }] },
+                {
+                    "job_name": "quorate-keyspaces",
+                    "metrics_path": "/metrics/keyspaces",
+                    "static_configs": [{ "targets": targets }],
+                },
+            ],
         });
         // JSON is also valid YAML.
         std::fs::write(cluster.file("rules.json"), rules.to_string())?;
@@ -273,7 +280,7 @@ fn own_rules_and_dashboard() -> Result<()> {
             prometheus.query(query).ok().filter(|found| !found.is_empty())
         })
     };
-    has_data("count(up == 1) == 3 and min(count_over_time(up[1m])) > 1")?;
+    has_data("count(up == 1) == 6 and min(count_over_time(up[1m])) > 1")?;
     block_on(async { put(&Client::new(&cluster.servers[0].settings.endpoint())?, 0, 10).await })?;
     ensure!(metrics_in(OWN_RULES).count() > 10);
     // A healthy keyspace has no such series.
@@ -284,7 +291,8 @@ fn own_rules_and_dashboard() -> Result<()> {
     for panel in dashboard["panels"].as_array().context("no panels")? {
         for target in panel["targets"].as_array().context("no queries")? {
             let query = target["expr"].as_str().context("no query")?;
-            has_data(&query.replace("$job", "quorate").replace("$__rate_interval", "5m"))?;
+            let query = query.replace("$job", "quorate").replace("$keyspace", "default");
+            has_data(&query.replace("$__rate_interval", "5m"))?;
         }
     }
     // An alert is pending as soon as its condition holds.
@@ -294,6 +302,14 @@ fn own_rules_and_dashboard() -> Result<()> {
     ensure!(unexpected.is_empty(), "{unexpected:?}");
     block_on(fill(&cluster.servers[0].settings.endpoint()))?;
     has_data("ALERTS{alertname=\"QuorateOverQuota\", keyspace=\"default\"}")?;
+    // A keyspace at its quota is no failure of the nodes.
+    let first = cluster.servers[0].settings.endpoint();
+    for number in 0..100 {
+        ensure!(block_on(async { put(&Client::new(&first)?, number, 10).await }).is_err());
+    }
+    has_data("min_over_time(quorate_server_call_errors_total{cause=\"no_space\"}[5s]) > 100")?;
+    let unexpected = prometheus.query(&alert(".*CallsFail"))?;
+    ensure!(unexpected.is_empty(), "{unexpected:?}");
     cluster.servers[1].kill()?;
     cluster.servers[2].kill()?;
     ["MemberDown", "NodeDown", "NoQuorum", "NoLeader"]
@@ -390,7 +406,7 @@ fn cause_problems_of_nodes() -> Result<()> {
     run(&first, "keyspace update b --constraint node!=m1")?;
     converged(&first, |_| true)?;
     ensure!(
-        run(&first, "events")?
+        run(&first, "events --last 1000")?
             .contains("keyspace b: a replica moves from m3 to m2 (move without progress)")
     );
     drop(cut);
@@ -483,6 +499,14 @@ fn each_loss_of_margin_fires_its_alert() -> Result<()> {
     alerts.fire(&["too_few_voters"])?;
     run(&first, "cluster update --expected-nodes 4")?;
     alerts.fire(&[])
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn the_alerts_for_calls_fire_for_the_right_causes() {
+    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/monitoring/alerts.test.yaml");
+    let output = e2e::shell::output(Command::new("promtool").args(["test", "rules", tests]));
+    e2e::shell::check(output.map(drop));
 }
 
 #[test]

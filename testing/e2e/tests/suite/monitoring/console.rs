@@ -2,6 +2,8 @@
 //!
 //! With `QUORATE_SCREENSHOTS=DIR`, the tests save a picture of every page.
 
+mod keyspaces;
+
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ use e2e::shell::{Running, TIMEOUT, check, command, json, output, refused, run};
 use e2e::tools::quorate;
 use serde_json::{Value, json};
 
-const PAGES: [&str; 9] = [
+const PAGES: [&str; 10] = [
     "overview",
     "cluster",
     "keyspaces",
@@ -25,6 +27,7 @@ const PAGES: [&str; 9] = [
     "keys",
     "leases",
     "services",
+    "backups",
     "events",
 ];
 const SCRIPT: &str = "<img/src/onerror=window.isHacked=1><script>window.isHacked=1</script>";
@@ -530,7 +533,7 @@ fn a_tenant_reaches_only_what_it_may_read() {
         refused(post(&url("kv/range"), &["quorate-keyspace: shop"], &planted), "name is empty")?;
         let paths = "monitor/activity monitor/prefixes kv/range client/list client/slow client/renewals client/close \
                      monitor/overview monitor/ranges monitor/bundle monitor/preview \
-                     event/list job/list node/list keyspace/get range/list";
+                     event/list job/list node/list backup/targets keyspace/get range/list";
         for (server, (name, password)) in
             site.cluster.servers.iter().zip([("root", "shop"), ("ann", "pw")].repeat(2))
         {

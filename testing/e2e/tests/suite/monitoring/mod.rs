@@ -7,4 +7,5 @@ mod console;
 mod health;
 mod margin;
 mod remedies;
+mod service;
 mod status;

@@ -139,7 +139,7 @@ fn members_snapshots_administrators_and_a_forced_cluster_work_after_splits() {
         run(&all, &format!("{ROOT} keyspace rule set default x --replicas 3"))?;
         ensure!(ranges(&all)?.len() == 5, "a sequencer, and the boundaries g, x and y");
         ensure!(
-            run(&all, &format!("{ROOT} events"))?
+            run(&all, &format!("{ROOT} events --last 1000"))?
                 .contains("is no longer replicated on all members")
         );
 

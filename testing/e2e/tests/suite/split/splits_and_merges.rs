@@ -94,7 +94,8 @@ fn clients_notice_neither_splits_nor_merges() {
         ensure!(big(&cluster, "get ~/old")?.ends_with('v'));
         traffic.advance(50)?;
         traffic.check("after splits and merges")?;
-        let (failed, events) = (traffic.take_failed_calls(), run(&cluster.endpoints(), "events")?);
+        let (failed, events) =
+            (traffic.take_failed_calls(), run(&cluster.endpoints(), "events --last 1000")?);
         ensure!(
             failed.is_empty() && events.contains("(rule for a prefix)"),
             "{failed:?}\n{events}"
@@ -149,7 +150,7 @@ fn a_queue_keeps_few_ranges_and_the_boundary_of_its_operator() {
             big(&cluster, &format!("del q{round}/ --prefix; put head {round}"))?;
             wait_for_ranges(&cluster, |all| all.len() == 2)?;
         }
-        let events = run(&cluster.endpoints(), "events")?;
+        let events = run(&cluster.endpoints(), "events --last 1000")?;
         ensure!(events.contains("(size)") && events.contains("(small and idle)"), "{events}");
         ensure!(big(&cluster, "range locate \\x71")?.contains("\"p\".."));
         let port = cluster.servers[0].settings.client_port;
