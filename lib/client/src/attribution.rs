@@ -44,7 +44,19 @@ impl Client {
     /// # Errors
     /// The errors of a read.
     pub async fn renewals(&self, leases: Vec<i64>) -> crate::Result<pb::RenewalListResponse> {
-        let request = pb::RenewalListRequest { keyspace: String::new(), leases };
+        self.renewals_in("", leases).await
+    }
+
+    /// Like [`Client::renewals`], for the leases of any keyspace. Only a cluster administrator may name another one.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn renewals_in(
+        &self,
+        keyspace: &str,
+        leases: Vec<i64>,
+    ) -> crate::Result<pb::RenewalListResponse> {
+        let request = pb::RenewalListRequest { keyspace: keyspace.to_owned(), leases };
         self.survey(method::RENEWALS, &request).await
     }
 

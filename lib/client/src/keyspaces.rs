@@ -204,6 +204,57 @@ impl Client {
         self.call(Safety::Write, method::DEFAULTS, request).await
     }
 
+    /// Discards the history of a keyspace before `revision`, or with 0 before its newest one. This needs no user in that keyspace.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the keyspace follows a source.
+    pub async fn keyspace_compact(
+        &self,
+        name: &str,
+        revision: i64,
+    ) -> crate::Result<pb::KeyspaceCompactResponse> {
+        let request = pb::KeyspaceCompactRequest { name: name.to_owned(), revision };
+        self.call(Safety::Write, method::COMPACT, &request).await
+    }
+
+    /// Clears the alarms of a keyspace, but `CORRUPT` only on request. This needs no user in that keyspace.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the keyspace follows a source.
+    pub async fn keyspace_disarm(
+        &self,
+        name: &str,
+        corrupt: bool,
+    ) -> crate::Result<pb::KeyspaceDisarmResponse> {
+        let request = pb::KeyspaceDisarmRequest { name: name.to_owned(), corrupt };
+        self.call(Safety::Write, method::DISARM, &request).await
+    }
+
+    /// Lists the locks and elections of a keyspace, or only `lock` unless that is empty. This needs no user in that keyspace.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn keyspace_locks(
+        &self,
+        name: &str,
+        lock: Bytes,
+    ) -> crate::Result<pb::KeyspaceLocksResponse> {
+        let request = pb::KeyspaceLocksRequest { name: name.to_owned(), lock };
+        // A search may take longer than one attempt of a read.
+        self.call(Safety::Write, method::LOCKS, &request).await
+    }
+
+    /// Gives the user `root` of a keyspace a new password. The cluster records an event.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the keyspace has no authentication, or its root has no password.
+    pub async fn keyspace_reset_root(&self, name: &str, password: String) -> crate::Result<()> {
+        let request = pb::KeyspaceResetRootRequest { name: name.to_owned(), password };
+        let pb::KeyspaceResetRootResponse {} =
+            self.call(Safety::Write, method::RESET_ROOT, &request).await?;
+        Ok(())
+    }
+
     /// Queues a split at `key`. It is complete when [`Client::keyspace`] no longer lists the key as queued.
     ///
     /// # Errors

@@ -68,6 +68,8 @@ methods! {
         RETRY = "KeyspaceRetry", SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList",
         RANGE_MOVE = "RangeMove", RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
         RANGE_REFILL = "RangeRefill", DEFAULTS = "KeyspaceDefaults",
+        COMPACT = "KeyspaceCompact", DISARM = "KeyspaceDisarm", LOCKS = "KeyspaceLocks",
+        RESET_ROOT = "KeyspaceResetRoot",
     }
     /// Continuous backups. Only Quorate has this service.
     backups = "quoratepb.Backups" {
@@ -89,7 +91,7 @@ methods! {
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
-        DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait", FINALIZE = "PeerFinalize",
+        DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait", ROOT_LOGIN = "PeerRootLogin", FINALIZE = "PeerFinalize",
     }
     /// Commit times. Only Quorate has this service.
     times = "quoratepb.Times" {

@@ -106,7 +106,7 @@ impl From<client::Error> for Exit {
 const NO_USER_ADVICE: &str = ". If authentication is enabled, pass --user NAME";
 const NO_SPACE_ADVICE: &str = ". The write was refused, because a disk is full or the quota is exceeded. \
                                `quorate status` says which, and what to do. After the quota was exceeded, writes \
-                               continue only after `quorate alarm disarm`";
+                               continue only after `quorate alarm disarm`, or an administrator's `quorate keyspace disarm NAME`";
 
 /// Formats an error of the client, and what the user can do about it.
 fn with_advice(error: &client::Error) -> String {

@@ -2,7 +2,7 @@
 //!
 //! | | copy | restore | standby |
 //! |---|---|---|---|
-//! | behaviour: splits, commit-wait | yes | yes | yes |
+//! | behaviour: splits, commit-wait, automatic compaction | yes | yes | yes |
 //! | rate limit | no | yes | is reported |
 //! | quota, networks for checks | no | with consent | is reported |
 //! | port, published DNS | no | with consent, under the same name | is reported |
@@ -50,8 +50,10 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
         publish_dns,
         check_networks,
         commit_wait,
+        auto_compaction,
     } = settings;
     let mode = |mode: SplitMode| mode.as_str_name().to_lowercase().replace('_', "-");
+    let printable = |text: &String| text.replace(|c: char| !c.is_ascii_graphic(), "");
     let all = [
         (
             "quota",
@@ -62,11 +64,9 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
         ("split", split.map(|_| mode(settings.split()))),
         ("range-bytes", range_bytes.map(|bytes| bytes.to_string())),
         ("publish-dns", publish_dns.map(|is_on| is_on.to_string())),
-        (
-            "check-networks",
-            check_networks.as_ref().map(|list| list.replace(|c: char| !c.is_ascii_graphic(), "")),
-        ),
+        ("check-networks", check_networks.as_ref().map(printable)),
         ("commit-wait", commit_wait.map(|is_on| is_on.to_string())),
+        ("auto-compaction", auto_compaction.as_ref().map(printable)),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
@@ -87,7 +87,7 @@ fn missing(
     let own = options(own);
     let mut found = options(&KeyspaceSettings { quota_bytes, ..wanted.clone() });
     found.retain(|option| {
-        !["", "0", "false", "on-demand"].contains(&&*option.1)
+        !["", "0", "false", "on-demand", "default"].contains(&&*option.1)
             && !own.contains(option)
             && counts(option.0)
     });
@@ -110,9 +110,16 @@ impl Inheritance {
             publish_dns,
             check_networks,
             commit_wait,
+            auto_compaction,
         } = original;
         Self {
-            behaviour: KeyspaceSettings { split, range_bytes, commit_wait, ..Default::default() },
+            behaviour: KeyspaceSettings {
+                split,
+                range_bytes,
+                commit_wait,
+                auto_compaction,
+                ..Default::default()
+            },
             privileges: KeyspaceSettings {
                 quota_bytes,
                 rate_limit,
@@ -196,6 +203,7 @@ mod tests {
             publish_dns: Some(true),
             check_networks: Some("10.0.0.0/8".to_owned()),
             commit_wait: Some(true),
+            auto_compaction: Some("1h".to_owned()),
             ..KeyspaceSettings::default()
         }
     }
@@ -212,8 +220,12 @@ mod tests {
         assert!(question.contains("for --check-networks"), "{question}");
         assert_eq!(all().restored(None, Some(original()), 100), Ok(original()));
         assert_eq!(all().restored(Some(true), None, 100), Ok(original()));
-        let plain =
-            KeyspaceSettings { rate_limit: Some(9), commit_wait: Some(true), ..Default::default() };
+        let plain = KeyspaceSettings {
+            rate_limit: Some(9),
+            commit_wait: Some(true),
+            auto_compaction: Some("1h".to_owned()),
+            ..Default::default()
+        };
         assert_eq!(all().restored(Some(false), None, 100), Ok(plain));
         assert_eq!(all().restored(Some(false), None, 900).unwrap().quota_bytes, Some(500));
     }

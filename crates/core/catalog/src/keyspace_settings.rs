@@ -13,8 +13,8 @@ use prost::Message as _;
 use crate::change::Editor;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, Keyspace, KeyspaceSettings, Networks, NetworksError, RangeDescriptor, Refusal,
-    keys, ranges,
+    AutoCompaction, Catalog as _, InvalidAutoCompaction, Keyspace, KeyspaceSettings, Networks,
+    NetworksError, RangeDescriptor, Refusal, auto_compaction, keys, ranges,
 };
 
 /// The size from which a range splits, unless its keyspace has another one.
@@ -48,10 +48,19 @@ impl Keyspace {
         }
     }
 
-    /// The settings that apply on a node with these limits.
+    /// Its own automatic compaction. `None` if it follows the default of the cluster.
+    #[must_use]
+    pub fn auto_compaction(&self) -> Option<AutoCompaction> {
+        AutoCompaction::parse(self.settings.auto_compaction.as_deref()?).ok()?
+    }
+
+    /// The settings that apply on a node with these limits. The automatic compaction stays `default`, so that a restored keyspace follows
+    /// the default of its cluster, too.
     #[must_use]
     pub fn effective_settings(&self, limits: &keyspace::Limits) -> KeyspaceSettings {
+        let compaction = self.settings.auto_compaction.as_deref();
         KeyspaceSettings {
+            auto_compaction: Some(compaction.unwrap_or(auto_compaction::DEFAULT).to_owned()),
             quota_bytes: Some(self.effective_quota(limits)),
             rate_limit: Some(self.settings.rate_limit()),
             port: Some(self.settings.port()),
@@ -91,6 +100,9 @@ pub enum SettingsError {
     /// The networks for health checks are invalid.
     #[error(transparent)]
     Networks(#[from] NetworksError),
+    /// The automatic compaction is invalid.
+    #[error(transparent)]
+    AutoCompaction(#[from] InvalidAutoCompaction),
 }
 
 /// Checks the bounds of the settings that a client has sent.
@@ -105,6 +117,9 @@ pub fn check_keyspace_settings(settings: &KeyspaceSettings) -> Result<(), Settin
         return Err(SettingsError::RangeBytes);
     }
     settings.check_networks().parse::<Networks>()?;
+    if let Some(text) = &settings.auto_compaction {
+        AutoCompaction::parse(text)?;
+    }
     Ok(())
 }
 
@@ -192,8 +207,7 @@ pub(crate) fn set_port(
     if port == 0 { Ok(()) } else { store(txn, &key(port), &keyspace.name) }
 }
 
-/// Asks the leader to end the alarm `NOSPACE` if the new quota may leave free space. A cluster administrator cannot disarm the alarm
-/// directly, because that needs a user of the keyspace.
+/// Asks the leader to end the alarm `NOSPACE` if the new quota may leave free space.
 fn end_space_alarm(
     txn: &mut Transaction<'_>,
     keyspace: &Keyspace,

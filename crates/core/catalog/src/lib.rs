@@ -37,6 +37,7 @@
 
 mod administrators;
 mod all_members;
+mod auto_compaction;
 mod backups;
 mod bootstrap;
 mod bumps;
@@ -67,6 +68,7 @@ mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
 pub use all_members::rules_like_members;
+pub use auto_compaction::{AutoCompaction, DefaultCompaction, InvalidAutoCompaction};
 pub use backups::{
     BackupAction, BackupChange, BackupSettings, BackupSource, BackupTarget, Backups, Coverage,
     KeyspaceBackup, shown_rules,

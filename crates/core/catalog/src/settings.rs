@@ -7,7 +7,7 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::store;
-use crate::{Catalog as _, events, keys};
+use crate::{Catalog as _, DefaultCompaction, events, keys};
 
 /// The record of the settings. All times are in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -27,6 +27,9 @@ pub struct Settings {
     /// The quota of a new keyspace, in bytes. 0 is none, and an absent value is half of the smallest disk.
     #[prost(uint64, optional, tag = "5")]
     pub default_quota_bytes: Option<u64>,
+    /// The automatic compaction of all keyspaces without one of their own.
+    #[prost(message, required, tag = "10")]
+    pub default_compaction: DefaultCompaction,
 }
 
 /// A new value of [`Settings::default_quota_bytes`].
@@ -86,8 +89,11 @@ pub struct SettingsChange {
     /// The new default quota, if it changes.
     #[prost(message, optional, tag = "5")]
     pub default_quota: Option<DefaultQuota>,
+    /// The new [`Settings::default_compaction`], if it changes.
+    #[prost(message, optional, tag = "10")]
+    pub default_compaction: Option<DefaultCompaction>,
     /// The new [`Counts::expected_nodes`](crate::Counts::expected_nodes), if it changes. 0 is the present number of nodes.
-    #[prost(uint32, optional, tag = "20")]
+    #[prost(uint32, optional, tag = "11")]
     pub expected_nodes: Option<u32>,
 }
 
@@ -120,6 +126,13 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Res
             None => "the default quota is half of the smallest disk".to_owned(),
             Some(0) => "new keyspaces have no quota".to_owned(),
             Some(bytes) => format!("the default quota is {bytes} bytes"),
+        });
+    }
+    if let Some(new) = change.default_compaction.filter(|&new| new != settings.default_compaction) {
+        settings.default_compaction = new;
+        changes.push(match new.mode() {
+            None => "the default for automatic compaction is that of each node".to_owned(),
+            Some(mode) => format!("the default for automatic compaction is {mode}"),
         });
     }
     if changes.is_empty() {

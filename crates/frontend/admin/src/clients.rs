@@ -23,6 +23,9 @@ use crate::peer::{self, REPORT_TIMEOUT};
 const ENTRIES_MAX: u32 = 1000;
 const ENTRIES_DEFAULT: u32 = 100;
 
+/// The maximum length of the filter for issuers. Each node compares it with all its connections.
+const ISSUER_BYTES_MAX: usize = 256;
+
 fn limit_of(requested: u32) -> u32 {
     if requested == 0 { ENTRIES_DEFAULT } else { requested.min(ENTRIES_MAX) }
 }
@@ -103,6 +106,10 @@ pub(crate) async fn list(
 ) -> Result<pb::ClientListResponse, Failure> {
     let mut survey = Survey::new(&context)?;
     let keyspace = survey.admit(&context, &request.keyspace).await?.to_wire();
+    if request.issuer.len() > ISSUER_BYTES_MAX {
+        let text = format!("quorate: name at most {ISSUER_BYTES_MAX} bytes of an issuer");
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
     let reports: BTreeMap<_, pb::PeerLagsResponse> =
         survey.ask(Call::PeerLags, pb::PeerLagsRequest { keyspace }).await;
     let mut lags: Vec<_> = reports.into_values().flat_map(|report| report.lags).collect();

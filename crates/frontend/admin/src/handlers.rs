@@ -8,8 +8,8 @@ use crate::archives::Inspection;
 use crate::follow::sources;
 use crate::state::Admin;
 use crate::{
-    activity, backups, bundle, clients, clocks, commit_wait, import, jobs, keyspaces, maintenance,
-    nodes, overview, peer, ports, preview, ranges, recovery, status,
+    activity, backups, bundle, clients, clocks, commit_wait, import, jobs, keyspaces, locks,
+    maintenance, nodes, overview, peer, ports, preview, ranges, recovery, status, tenants,
 };
 
 impl Administration for Admin {
@@ -34,6 +34,10 @@ impl Administration for Admin {
             AdminCall::RangeMerge => Handler::unary(ranges::split_or_merge::<true>),
             AdminCall::RangeRefill => Handler::unary(ranges::refill),
             AdminCall::KeyspaceDefaults => Handler::unary(keyspaces::defaults),
+            AdminCall::KeyspaceCompact => Handler::unary(tenants::compact),
+            AdminCall::KeyspaceDisarm => Handler::unary(tenants::disarm),
+            AdminCall::KeyspaceLocks => Handler::unary(locks::list),
+            AdminCall::KeyspaceResetRoot => Handler::unary(tenants::reset_root),
             AdminCall::BackupConfigure => Handler::unary(backups::configure),
             AdminCall::BackupTargetList => Handler::unary(backups::targets),
             AdminCall::BackupList => backups::inspection(Inspection::List),
@@ -88,6 +92,7 @@ impl Administration for Admin {
             }),
             AdminCall::PeerClock => Handler::unary(clocks::report),
             AdminCall::PeerCommitWait => Handler::unary(commit_wait::store_commit_wait),
+            AdminCall::PeerRootLogin => Handler::unary(tenants::check_root_login),
             AdminCall::PeerFinalize => Handler::unary(peer::finalize),
             AdminCall::Activity => {
                 Handler::unary(|context, request| activity::activity(self, context, request))

@@ -11,8 +11,8 @@ use api::forward::{Outgoing, Route, Target};
 use api::{Api, Call, Context, Failure, ResponseStream, linearizable_view, with_name};
 use bytes::Bytes;
 use catalog::{
-    Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase, Placed,
-    PrefixRules, SYSTEM_KEYSPACE,
+    AutoCompaction, Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase,
+    Placed, PrefixRules, SYSTEM_KEYSPACE,
 };
 use keyspace::{Caller, Code, Error, Need};
 use node::{Access, Handle, LoadError};
@@ -110,6 +110,7 @@ fn with_settings(mut arguments: Value, mut settings: pb::KeyspaceSettings) -> Va
     if settings.check_networks().parse::<catalog::Networks>().is_err() {
         settings.check_networks = Some(short(settings.check_networks()));
     }
+    settings.auto_compaction = settings.auto_compaction.as_deref().map(short);
     if let Value::Object(settings) = json!(settings) {
         for (name, value) in settings {
             arguments[name] = value;
@@ -271,6 +272,9 @@ pub(crate) async fn get(
     }
     let mut keyspace =
         crate::ranges::describe_boundaries(&context.api, &handle, &request.name).await?;
+    let own = find(&handle, &request.name)?.keyspace.auto_compaction();
+    let chosen = own.or(handle.view().settings()?.default_compaction.mode());
+    keyspace.effective_auto_compaction = chosen.unwrap_or(handle.auto_compaction()).to_string();
     // The timelines are optional, because an operator needs the rest of the description most when no replica answers.
     let would_wait = outdated.is_some() && keyspace.leader == 0;
     if keyspace.is_ready && keyspace.revision > 0 && !would_wait {
@@ -374,16 +378,30 @@ pub(crate) async fn defaults(
         Quota::QuotaBytes(bytes) => catalog::DefaultQuota { bytes: Some(bytes) },
         Quota::DeriveQuota(_) => catalog::DefaultQuota { bytes: None },
     });
-    let arguments = new.map(|new| json!({ "quota_bytes": new.bytes }));
+    let mut arguments = new.map(|new| json!({ "quota_bytes": new.bytes }));
+    if let Some(text) = &request.auto_compaction {
+        arguments.get_or_insert_default()["auto_compaction"] = short(text).into();
+    }
+    let is_change = arguments.is_some();
     let (handle, caller) = administer(&context, arguments).await?;
-    if new.is_some() {
-        let change = catalog::SettingsChange { default_quota: new, ..Default::default() };
+    let mode = request.auto_compaction.as_deref().map(AutoCompaction::parse).transpose();
+    let mode =
+        mode.map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))?;
+    if is_change {
+        let change = catalog::SettingsChange {
+            default_quota: new,
+            default_compaction: mode.map(catalog::DefaultCompaction::new),
+            ..Default::default()
+        };
         handle.execute_as(keyspace::Command::new(caller, change.into())).await?;
     }
     let settings = handle.view().settings()?;
+    let of_cluster = settings.default_compaction.mode();
     Ok(pb::KeyspaceDefaultsResponse {
         quota_bytes: settings.default_quota(handle.status().smallest_disk_bytes),
         is_quota_derived: settings.default_quota_bytes.is_none(),
+        auto_compaction: of_cluster.unwrap_or(handle.auto_compaction()).to_string(),
+        is_auto_compaction_of_node: of_cluster.is_none(),
     })
 }
 

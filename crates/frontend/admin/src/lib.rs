@@ -6,6 +6,7 @@
 //! | modules | subject |
 //! |---|---|
 //! | `keyspaces`, `import`, `ports`, `clocks`, `commit_wait` | create, change and delete keyspaces |
+//! | `tenants`, `locks` | what an administrator does inside a tenant's keyspace, without a user there |
 //! | `ranges`, `nodes`, `jobs`, `recovery` | placement and membership |
 //! | `backups`, [`archives`] | configure, inspect and restore backups. The command line uses `archives` without a cluster |
 //! | `follow` | copies a running etcd into a keyspace |
@@ -19,6 +20,7 @@
 //!
 //! - Each handler checks its caller before it does anything else. `docs/reference/access.md` says who may make which call.
 //! - The catalog decides on each change. A handler only checks its arguments, proposes the change, and waits for the result.
+//!   Only `tenants` changes the state of a keyspace instead.
 
 #![warn(clippy::match_bool)]
 
@@ -36,6 +38,7 @@ mod heat;
 mod import;
 mod jobs;
 mod keyspaces;
+mod locks;
 mod maintenance;
 pub mod metrics;
 mod nodes;
@@ -48,6 +51,7 @@ mod recovery;
 pub mod setup;
 mod state;
 mod status;
+mod tenants;
 
 pub use ports::{PortStates, Ports};
 pub use state::Admin;

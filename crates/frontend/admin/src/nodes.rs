@@ -267,7 +267,7 @@ pub(crate) async fn placement(
             endangered_after_ms,
             stalled_after_ms,
             expected_nodes,
-            default_quota: None,
+            ..SettingsChange::default()
         };
         handle.execute_as(Command::new(caller, change.into())).await?;
     }

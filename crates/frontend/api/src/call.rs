@@ -252,6 +252,10 @@ calls! {
         RangeMerge = keyspaces::RANGE_MERGE, Unary;
         RangeRefill = keyspaces::RANGE_REFILL, Unary;
         KeyspaceDefaults = keyspaces::DEFAULTS, Unary;
+        KeyspaceCompact = keyspaces::COMPACT, Unary;
+        KeyspaceDisarm = keyspaces::DISARM, Unary;
+        KeyspaceLocks = keyspaces::LOCKS, Unary;
+        KeyspaceResetRoot = keyspaces::RESET_ROOT, Unary;
         BackupConfigure = backups::CONFIGURE, Unary;
         BackupTargetList = backups::TARGET_LIST, Unary;
         BackupList = backups::LIST, ServerStream;
@@ -294,6 +298,7 @@ calls! {
         PeerPort = peer::PORT, Unary;
         PeerClock = peer::CLOCK, Unary;
         PeerCommitWait = peer::COMMIT_WAIT, Unary;
+        PeerRootLogin = peer::ROOT_LOGIN, Unary;
         PeerFinalize = peer::FINALIZE, Unary;
     }
 }

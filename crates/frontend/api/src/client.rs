@@ -94,6 +94,7 @@ impl Client {
         *fixed = fixed.take().or_else(|| Some(of_host()?.into()));
         let Some(certificate) = certificate else { return };
         *allowed = certificate.keyspaces().into();
+        self.tracker.set_certificate(certificate);
         if config.auth.trusts_common_names {
             let name = certificate.common_name();
             self.certificate = Some(Arc::new(Identity { name, proof: Proof::Certificate }));

@@ -32,7 +32,8 @@ class CallError extends Error {
   constructor({ code, message }) {
     super(message.replace(/^(etcdserver|quorate): /, '').replace(/^request timed out$/, '$&, probably for lack of a quorum'));
     this.isWrongPassword = this.message.startsWith('authentication failed');
-    this.needsLogin = code === UNAUTHENTICATED || /^(user name is empty|revision of auth store is old)$/.test(this.message);
+    // The console asks only about the visitor's own user. It is not found if a certificate, such as that of a proxy, names no user.
+    this.needsLogin = code === UNAUTHENTICATED || /^(user name is empty|user name not found|revision of auth store is old)$/.test(this.message);
     this.isDenied = this.needsLogin || code === PERMISSION_DENIED;
   }
 }

@@ -76,6 +76,8 @@ pub(crate) struct NodeResources {
     pub(crate) problems: ArcSwap<Vec<node_core::Problem>>,
     /// See [`control::Settings::dead_after`].
     pub(crate) dead_after: Duration,
+    /// The automatic compaction that the options of this node ask for.
+    pub(crate) auto_compaction: catalog::AutoCompaction,
     /// What a frontend needs to connect to another one, and where such connections arrive.
     pub(crate) member: Arc<Member>,
     pub(crate) forwarded: Mutex<Option<mpsc::Sender<net::Stream>>>,

@@ -464,6 +464,9 @@ pub struct Keyspace {
     /// Its timeline, and then the ancestors of that. Only KeyspaceGet returns them, and only if a replica answers.
     #[prost(message, repeated, tag = "34")]
     pub timelines: ::prost::alloc::vec::Vec<Timeline>,
+    /// The automatic compaction that applies: its own, that of the cluster, or that of the responding node. Only KeyspaceGet returns it.
+    #[prost(string, tag = "40")]
+    pub effective_auto_compaction: ::prost::alloc::string::String,
     /// Present if the node that has answered has no leader of the catalog. Only a request with allow_outdated gets such an answer.
     #[prost(message, optional, tag = "50")]
     pub outdated: ::core::option::Option<Outdated>,
@@ -550,6 +553,10 @@ pub struct KeyspaceSettings {
     /// Whether a write becomes visible only after its commit time. This orders the writes of all keyspaces with this setting.
     #[prost(bool, optional, tag = "9")]
     pub commit_wait: ::core::option::Option<bool>,
+    /// The history that automatic compaction keeps: a time of at least a second ("1h"), a number of revisions ("1000rev"), or all of it
+    /// ("off"). With "default", the keyspace follows KeyspaceDefaults.
+    #[prost(string, optional, tag = "10")]
+    pub auto_compaction: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -561,9 +568,13 @@ pub struct RangeRefillRequest {
     #[prost(uint64, tag = "2")]
     pub range: u64,
 }
-/// Changes the settings that new keyspaces get. A request without changes only reads them.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+/// Changes the defaults for keyspaces. A request without changes only reads them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceDefaultsRequest {
+    /// The automatic compaction of all keyspaces without one of their own, if it changes: see KeyspaceSettings. With "default", each
+    /// leader follows the options of its node.
+    #[prost(string, optional, tag = "3")]
+    pub auto_compaction: ::core::option::Option<::prost::alloc::string::String>,
     /// The new default quota, if it changes.
     #[prost(oneof = "keyspace_defaults_request::Quota", tags = "1, 2")]
     pub quota: ::core::option::Option<keyspace_defaults_request::Quota>,
@@ -581,8 +592,8 @@ pub mod keyspace_defaults_request {
         DeriveQuota(bool),
     }
 }
-/// The settings that new keyspaces get.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+/// The defaults for keyspaces.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceDefaultsResponse {
     /// The quota that a keyspace would get now. 0: none.
     #[prost(uint64, tag = "1")]
@@ -590,7 +601,109 @@ pub struct KeyspaceDefaultsResponse {
     /// Whether that is half of the smallest disk.
     #[prost(bool, tag = "2")]
     pub is_quota_derived: bool,
+    /// The automatic compaction of all keyspaces without one of their own.
+    #[prost(string, tag = "3")]
+    pub auto_compaction: ::prost::alloc::string::String,
+    /// Whether the cluster has no such default, so that this is the option of the responding node.
+    #[prost(bool, tag = "4")]
+    pub is_auto_compaction_of_node: bool,
 }
+/// Discards the history of a keyspace before a revision.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceCompactRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The oldest revision that remains readable. 0: the newest one.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+/// The history before the revision is gone.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceCompactResponse {
+    /// The revision.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// Whether an earlier compaction had reached it.
+    #[prost(bool, tag = "2")]
+    pub was_compacted: bool,
+}
+/// Clears the alarms NOSPACE of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceDisarmRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Also clears the alarms CORRUPT. A standby that has taken over from the keyspace has raised one, to stop its writes.
+    #[prost(bool, tag = "2")]
+    pub corrupt: bool,
+}
+/// The result.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyspaceDisarmResponse {
+    /// The alarms that the call has cleared.
+    #[prost(message, repeated, tag = "1")]
+    pub cleared: ::prost::alloc::vec::Vec<super::etcdserverpb::AlarmMember>,
+    /// The alarms that remain. Those of a full disk or a corrupt replica end only with their cause.
+    #[prost(message, repeated, tag = "2")]
+    pub remaining: ::prost::alloc::vec::Vec<super::etcdserverpb::AlarmMember>,
+}
+/// Lists the locks and elections of a keyspace, without any values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceLocksRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Only the lock or election with this name, of at most 1 KiB. Empty: those that the keys of the leases belong to.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub lock: ::prost::bytes::Bytes,
+}
+/// The locks and elections that are not free, in the order of their names.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyspaceLocksResponse {
+    /// At most 100.
+    #[prost(message, repeated, tag = "1")]
+    pub locks: ::prost::alloc::vec::Vec<LockQueue>,
+    /// Whether a limit has ended the search: it reads 2,000 leases, and skips names above 1 KiB.
+    #[prost(bool, tag = "2")]
+    pub is_incomplete: bool,
+}
+/// A lock or an election, at one revision.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LockQueue {
+    /// Its name.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// The holder or leader, and then those that wait. At most 10, or 1,000 if the request has named the lock.
+    #[prost(message, repeated, tag = "2")]
+    pub entries: ::prost::alloc::vec::Vec<LockEntry>,
+    /// The number of all entries.
+    #[prost(uint64, tag = "3")]
+    pub total: u64,
+}
+/// A client in the queue of a lock or an election.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockEntry {
+    /// The lease that the key of the entry names. 0: none.
+    #[prost(int64, tag = "1")]
+    pub lease: i64,
+    /// The create revision of that key.
+    #[prost(int64, tag = "2")]
+    pub fencing_token: i64,
+}
+/// Gives the user root of a keyspace a new password. The cluster records an event first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceResetRootRequest {
+    /// The name of the keyspace. It must have authentication.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The new password. Not empty.
+    #[prost(string, tag = "2")]
+    pub password: ::prost::alloc::string::String,
+}
+/// The old password is invalid, and so are the simple tokens that were issued for it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceResetRootResponse {}
 /// Queues a split or a merge. It has ended when KeyspaceGet no longer lists the key as queued, and split_at then shows the result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BoundaryRequest {
@@ -1642,6 +1755,9 @@ pub struct ClientListRequest {
     /// Only the connections to this node. 0: all.
     #[prost(uint64, tag = "5")]
     pub node: u64,
+    /// Only the connections with a certificate whose issuer contains this text. Empty: all.
+    #[prost(string, tag = "6")]
+    pub issuer: ::prost::alloc::string::String,
 }
 /// The beginnings of both lists.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1683,6 +1799,19 @@ pub struct Connection {
     /// By how many revisions its slowest watch is behind. Events in the buffers of sockets count as received.
     #[prost(uint64, tag = "7")]
     pub lag_revisions: u64,
+    /// The certificate of the client, if it has presented one.
+    #[prost(message, optional, tag = "8")]
+    pub certificate: ::core::option::Option<ClientCertificate>,
+}
+/// The certificate with which a client has connected.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientCertificate {
+    /// The first 100 characters of the name of its issuer, such as "CN=Quorate CA". Control characters are escaped.
+    #[prost(string, tag = "1")]
+    pub issuer: ::prost::alloc::string::String,
+    /// The last second in which it is valid, since 1970.
+    #[prost(uint64, tag = "2")]
+    pub expires_s: u64,
 }
 /// A client in a ranking.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1888,6 +2017,8 @@ pub enum ClientOrder {
     ByLag = 4,
     /// By age.
     ByAge = 5,
+    /// By the expiry of certificates, the earliest first.
+    ByExpiry = 6,
 }
 impl ClientOrder {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1902,6 +2033,7 @@ impl ClientOrder {
             Self::ByWatches => "BY_WATCHES",
             Self::ByLag => "BY_LAG",
             Self::ByAge => "BY_AGE",
+            Self::ByExpiry => "BY_EXPIRY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1913,6 +2045,7 @@ impl ClientOrder {
             "BY_WATCHES" => Some(Self::ByWatches),
             "BY_LAG" => Some(Self::ByLag),
             "BY_AGE" => Some(Self::ByAge),
+            "BY_EXPIRY" => Some(Self::ByExpiry),
             _ => None,
         }
     }

@@ -95,7 +95,9 @@ impl CertArgs {
             .map_err(|error| Exit::io(format!("{}: {error}", self.dir.display())))?;
         let (name, issued) = match &self.what {
             What::Ca => {
-                let created = Authority::create("Quorate CA", valid_for(3650));
+                // During a rotation, `client list` tells the old authority from the new one by its name.
+                let name = format!("Quorate CA {}", chrono::Utc::now().format("%Y%m%d-%H%M%S"));
+                let created = Authority::create(&name, valid_for(3650));
                 ("ca", created.map_err(Exit::failed)?.1)
             }
             What::Node { name, hosts } => {

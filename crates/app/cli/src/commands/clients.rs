@@ -22,6 +22,7 @@ adds that option, too. The commands need no quorum. A node forgets its part when
 Examples:
   quorate client list                          who is connected?
   quorate client list --keyspace shop --by lag whose watches in shop are behind?
+  quorate client list --by expiry              whose certificates expire first?
   quorate client top --by written --since 1h   who has filled the disks?
   quorate client slow                          which calls were slow, and why?
   quorate client close 5f1c0e22a9b4")]
@@ -30,13 +31,17 @@ pub(crate) enum ClientCommand {
     #[command(after_help = "\
 A connection has one line for each keyspace that it uses. WRITTEN is the size of its successful puts,
 deletions and transactions, and READ that of its responses and events. LAG is the number of
-revisions by which its slowest watch is behind.")]
+revisions by which its slowest watch is behind. ISSUER and EXPIRES describe its certificate, and
+appear if a listed client has one.")]
     List {
         #[command(flatten)]
         selection: Selection,
-        /// The column to sort by, the largest first
-        #[arg(long, value_name = "COLUMN", default_value = "calls", value_parser = ["calls", "written", "read", "watches", "lag", "age"])]
+        /// The column to sort by: the largest, or the earliest expiry, first
+        #[arg(long, value_name = "COLUMN", default_value = "calls", value_parser = ["calls", "written", "read", "watches", "lag", "age", "expiry"])]
         by: String,
+        /// Only the connections with a certificate whose issuer contains this text
+        #[arg(long, value_name = "TEXT")]
+        issuer: Option<String>,
     },
     /// Rank the clients of the recent past, including those that have disconnected
     #[command(after_help = "\
@@ -113,8 +118,9 @@ impl ClientCommand {
             as_either(cluster, call).await
         };
         match self {
-            Self::List { selection, by } => {
-                let list = list(selection.request(&by)).await?;
+            Self::List { selection, by, issuer } => {
+                let issuer = issuer.unwrap_or_default();
+                let list = list(pb::ClientListRequest { issuer, ..selection.request(&by) }).await?;
                 print(&clients::connections(&list), style)?;
                 if list.total > list.connections.len() as u64 {
                     let shown = list.connections.len();
@@ -173,7 +179,7 @@ async fn as_either<T>(
     }
 }
 
-fn warn_of_missing(coverage: Option<&pb::Coverage>) {
+pub(super) fn warn_of_missing(coverage: Option<&pb::Coverage>) {
     if let Some(names) = coverage.and_then(clients::missing_nodes) {
         eprintln!("Warning: this lacks the part of {names}, which did not answer.");
     }

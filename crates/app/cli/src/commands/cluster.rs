@@ -6,7 +6,8 @@ use client::Client;
 use proto::quoratepb::{self as pb, keyspace_defaults_request::Quota};
 
 use super::Cluster;
-use super::keyspace::parse_quota;
+use super::confirm::Confirmation;
+use super::keyspace::{confirm_compaction, parse_auto_compaction, parse_quota};
 use super::recover::RecoverArgs;
 use crate::exit::{Exit, Result};
 use crate::print::{print, settings, text};
@@ -19,6 +20,7 @@ The settings apply to the whole cluster at once, and no node needs a restart.
 Examples:
   quorate cluster show
   quorate cluster update --default-quota 2GiB
+  quorate cluster update --default-auto-compaction 24h
   quorate cluster update --dead-after 30m        before long maintenance
   quorate cluster update --dead-after 0s         back to the default
   quorate cluster update --expected-nodes 3      lost nodes will not be replaced
@@ -28,7 +30,12 @@ pub(crate) enum ClusterCommand {
     /// Show the settings
     Show,
     /// Change settings. The others remain
-    Update(UpdateArgs),
+    Update {
+        #[command(flatten)]
+        change: UpdateArgs,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
     Recover(RecoverArgs),
 }
 
@@ -37,6 +44,10 @@ pub(crate) struct UpdateArgs {
     /// The quota that new keyspaces get: a size such as 2GiB; none; or auto, which is half of the smallest disk. Existing keyspaces keep theirs
     #[arg(long, value_name = "SIZE", value_parser = parse_default_quota)]
     default_quota: Option<Quota>,
+    /// The history that all keyspaces without a setting of their own keep: a time such as 1h; a number of revisions such as 1000rev;
+    /// off, which keeps all; or default, which leaves it to --auto-compaction-retention of the nodes
+    #[arg(long, value_name = "KEEP", value_parser = parse_auto_compaction)]
+    default_auto_compaction: Option<String>,
     /// Whether the cluster moves replicas
     #[arg(long, value_name = "STATE")]
     placement: Option<Placement>,
@@ -80,12 +91,19 @@ impl ClusterCommand {
         let change = match self {
             Self::Recover(args) => return args.run(cluster).await,
             Self::Show => UpdateArgs::default(),
-            Self::Update(args) if args == UpdateArgs::default() => {
+            Self::Update { change, .. } if change == UpdateArgs::default() => {
                 return Err(Exit::bad_args(
                     "nothing to change: see `quorate cluster update --help`",
                 ));
             }
-            Self::Update(args) => args,
+            Self::Update { change, confirmation } => {
+                if let Some(new) = &change.default_auto_compaction {
+                    let present = cluster.client.keyspace_defaults(&Default::default()).await?;
+                    let whose = "each keyspace without a setting of its own";
+                    confirm_compaction(confirmation, whose, &present.auto_compaction, new)?;
+                }
+                change
+            }
         };
         print(&change.apply(&cluster.client).await?, cluster.style)
     }
@@ -105,7 +123,7 @@ impl UpdateArgs {
         };
         // The cluster may refuse a time, but accepts each default. In this order, a refused command changes nothing.
         let placement = client.placement(&placement).await?;
-        let defaults = pb::KeyspaceDefaultsRequest { quota: self.default_quota };
+        let defaults = pb::KeyspaceDefaultsRequest { quota: self.default_quota, auto_compaction: self.default_auto_compaction };
         let defaults = client.keyspace_defaults(&defaults).await?;
         let nodes = super::node::list(client).await?.nodes;
         let reported = nodes.iter().filter(|node| !node.version.is_empty());

@@ -75,6 +75,8 @@ pub(crate) enum KeyspaceCommand {
         settings: SettingArgs,
         #[command(flatten)]
         rules: RuleArgs,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     #[command(subcommand)]
     Rule(RuleCommand),
@@ -89,6 +91,8 @@ pub(crate) enum KeyspaceCommand {
     },
     #[command(flatten)]
     Follow(super::follow::FollowCommand),
+    #[command(flatten)]
+    Tenant(super::tenant::TenantCommand),
     /// Start again what the cluster has paused: quarantined replicas, a job, or service discovery
     ///
     /// They have crashed or stalled nodes twice, or a restore has exceeded its quota. Remove the cause first, for example with more memory,
@@ -182,6 +186,10 @@ pub(crate) struct SettingArgs {
     /// the clock error in `quorate status --all` [default for a new keyspace: false, or as in the original of a copy or a backup]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     commit_wait: Option<bool>,
+    /// The history that it keeps: a time such as 1h; a number of revisions such as 1000rev; off, which keeps all; or default, which
+    /// follows the cluster [default for a new keyspace: default, or as in the original of a copy or a backup]
+    #[arg(long, value_name = "KEEP", value_parser = parse_auto_compaction)]
+    auto_compaction: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -207,6 +215,7 @@ impl SettingArgs {
             publish_dns: self.publish_dns,
             check_networks: self.check_networks.clone(),
             commit_wait: self.commit_wait,
+            auto_compaction: self.auto_compaction.clone(),
         }
     }
 }
@@ -249,6 +258,7 @@ impl KeyspaceCommand {
         let Cluster { client, style } = cluster;
         let (verb, keyspaces) = match self {
             Self::Follow(command) => return command.run(cluster).await,
+            Self::Tenant(command) => return command.run(cluster).await,
             Self::List => return print(&KeyspaceList(known(client, *style).await?), *style),
             Self::Show { name } => {
                 let keyspace = client.keyspace_with(&name, Freshness::MayBeOutdated).await?;
@@ -277,7 +287,15 @@ impl KeyspaceCommand {
                     "nothing to change: see `quorate keyspace update --help`",
                 ));
             }
-            Self::Update { name, settings, rules } => {
+            Self::Update { name, settings, rules, confirmation } => {
+                if let Some(new) = &settings.auto_compaction {
+                    let present = client.keyspace(&name).await?.effective_auto_compaction;
+                    let new = match new.as_str() {
+                        "default" => client.keyspace_defaults(&Default::default()).await?.auto_compaction,
+                        _ => new.clone(),
+                    };
+                    confirm_compaction(confirmation, &format!("keyspace {name}"), &present, &new)?;
+                }
                 let rules = rules.apply(client, Some(&name)).await?;
                 let settings = Some(settings.message());
                 let request =
@@ -607,6 +625,23 @@ pub(super) fn parse_quota(text: &str) -> std::result::Result<u64, String> {
     } else {
         parse_size(text).map_err(|error| format!("{error}, or none"))
     }
+}
+
+/// Asks before a change of the automatic compaction, unless the `new` one is sure to keep all that the `present` one keeps.
+pub(super) fn confirm_compaction(confirmation: Confirmation, whose: &str, present: &str, new: &str) -> Result<()> {
+    let mode = |text| catalog::AutoCompaction::parse(text).ok().flatten();
+    if mode(new).zip(mode(present)).is_some_and(|(new, present)| new.keeps_all_of(present)) {
+        return Ok(());
+    }
+    confirmation.ask(&format!(
+        "The automatic compaction of {whose} changes from {present} to {new}, which discards any older history"
+    ))
+}
+
+pub(super) fn parse_auto_compaction(
+    text: &str,
+) -> std::result::Result<String, catalog::InvalidAutoCompaction> {
+    catalog::AutoCompaction::parse(text).map(|_| text.to_owned())
 }
 
 #[cfg(test)]

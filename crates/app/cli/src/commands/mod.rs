@@ -33,6 +33,7 @@ pub(crate) mod service;
 pub(crate) mod signals;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod tenant;
 pub(crate) mod time;
 pub(crate) mod top;
 pub(crate) mod txn;

@@ -83,15 +83,17 @@ pub(crate) fn missing_nodes(coverage: &pb::Coverage) -> Option<String> {
 pub(crate) fn connections(response: &pb::ClientListResponse) -> Listing {
     const HEADINGS: &[&str] = &[
         "ID", "NODE", "KEYSPACE", "USER", "ADDRESS", "AGE", "CALLS", "WRITTEN", "READ", "WATCHES",
-        "LAG",
+        "LAG", "ISSUER", "EXPIRES",
     ];
-    let mut listing = Listing::new("connections", HEADINGS);
+    let has_certificates = response.connections.iter().any(|entry| entry.certificate.is_some());
+    let unused = if has_certificates { 0 } else { 2 };
+    let mut listing = Listing::new("connections", &HEADINGS[..HEADINGS.len() - unused]);
     for entry in &response.connections {
         let id = format!("{:x}", entry.id);
         let node = node_name(response.coverage.as_ref(), entry.node);
         let (requester_cells, requester) = requester(entry.requester.as_ref());
         let (traffic_cells, traffic) = traffic(entry.traffic);
-        let object = Object::default()
+        let mut object = Object::default()
             .with("id", id.as_str())
             .with("node", node.as_str())
             .and(&requester)
@@ -101,7 +103,15 @@ pub(crate) fn connections(response: &pb::ClientListResponse) -> Listing {
             .with("lag_revisions", entry.lag_revisions);
         let watches = [entry.watches.to_string(), entry.lag_revisions.to_string()];
         let age = [seconds(entry.age_s)];
-        listing.push(&[&[id, node], &requester_cells, &age, &traffic_cells, &watches], object);
+        let mut certificate = vec![String::new(); 2 - unused];
+        if let Some(pb::ClientCertificate { issuer, expires_s }) = &entry.certificate {
+            certificate = vec![issuer.clone(), date(*expires_s)];
+            object = object.with("issuer", issuer.as_str()).with("expires_s", *expires_s);
+        }
+        listing.push(
+            &[&[id, node], &requester_cells, &age, &traffic_cells, &watches, &certificate],
+            object,
+        );
     }
     listing
 }
@@ -167,21 +177,27 @@ pub(crate) struct Holder {
     pub(crate) state: String,
 }
 
+/// The user and the address that have last renewed a lease, and when.
+pub(super) fn renewer(response: &pb::RenewalListResponse, lease: i64) -> ([String; 3], Object) {
+    let Some(renewal) = response.renewals.iter().find(|renewal| renewal.lease == lease) else {
+        return ([String::new(), String::new(), "no node remembers".to_owned()], Object::default());
+    };
+    let ([_, user, address], object) = requester(renewal.requester.as_ref());
+    let verb = if renewal.is_grant { "granted" } else { "renewed" };
+    let seen = format!("{verb} {} ago", seconds(renewal.age_ms / 1000));
+    (
+        [user, address, seen],
+        object.with("age_ms", renewal.age_ms).with("is_grant", renewal.is_grant),
+    )
+}
+
 pub(crate) fn holders(holders: &[Holder], response: &pb::RenewalListResponse) -> Listing {
     let mut listing = Listing::new("leases", &["LEASE", "STATE", "USER", "ADDRESS", "LAST SEEN"]);
     for Holder { lease, state } in holders {
         let id = format!("{lease:016x}");
-        let renewal = response.renewals.iter().find(|renewal| renewal.lease == *lease);
-        let mut object = Object::default().with("lease", id.as_str()).with("state", state.as_str());
-        let ([_, user, address], requester) =
-            requester(renewal.and_then(|one| one.requester.as_ref()));
-        let mut seen = "no node remembers".to_owned();
-        if let Some(&pb::Renewal { age_ms, is_grant, .. }) = renewal {
-            let verb = if is_grant { "granted" } else { "renewed" };
-            seen = format!("{verb} {} ago", seconds(age_ms / 1000));
-            object = object.and(&requester).with("age_ms", age_ms).with("is_grant", is_grant);
-        }
-        listing.push(&[&[id, state.clone(), user, address, seen]], object);
+        let (cells, renewer) = renewer(response, *lease);
+        let object = Object::default().with("lease", id.as_str()).with("state", state.as_str());
+        listing.push(&[&[id, state.clone()], &cells], object.and(&renewer));
     }
     listing
 }

@@ -157,6 +157,8 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("rate_limit", u64::from(keyspace.settings().rate_limit()))
         .with("port", u64::from(keyspace.settings().port()))
         .with("commit_wait", keyspace.settings().commit_wait())
+        .with("auto_compaction", keyspace.settings().auto_compaction())
+        .with_nonzero("effective_auto_compaction", keyspace.effective_auto_compaction.as_str())
         .with("publish_dns", keyspace.settings().publish_dns())
         .with("check_networks", keyspace.settings().check_networks())
         .with("leader", json::id(keyspace.leader))
@@ -253,6 +255,7 @@ impl Show for KeyspaceDetails {
                 "times",
                 if keyspace.settings().commit_wait() { "commit-wait" } else { "" }.to_owned(),
             ),
+            ("history", history(keyspace)),
             ("dns", if keyspace.settings().publish_dns() { "published" } else { "" }.to_owned()),
             ("checks", keyspace.settings().check_networks().to_owned()),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a sequencer on the nodes below")),
@@ -304,6 +307,16 @@ impl Show for KeyspaceDetails {
 
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
         Some((HEADINGS, vec![row(&self.keyspace)]))
+    }
+}
+
+/// The automatic compaction of a keyspace. Empty if neither the keyspace nor anything else has chosen one.
+fn history(keyspace: &Keyspace) -> String {
+    match (keyspace.settings().auto_compaction(), keyspace.effective_auto_compaction.as_str()) {
+        ("" | "default", "" | "off") => String::new(),
+        ("default", kept) => format!("keeps {kept}, by default"),
+        ("off", _) => "keeps all".to_owned(),
+        (kept, _) => format!("keeps {kept}"),
     }
 }
 

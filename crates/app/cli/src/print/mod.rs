@@ -21,6 +21,7 @@ pub(crate) mod settings;
 mod shards;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod tenant;
 pub(crate) mod text;
 
 use crate::exit::{Exit, Result};

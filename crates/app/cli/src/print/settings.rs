@@ -34,6 +34,17 @@ impl ClusterSettings {
         placement_object(&self.placement)
             .with("default_quota_bytes", self.defaults.quota_bytes)
             .with("is_default_quota_derived", self.defaults.is_quota_derived)
+            .with("default_auto_compaction", self.defaults.auto_compaction.as_str())
+            .with("is_default_auto_compaction_of_node", self.defaults.is_auto_compaction_of_node)
+    }
+
+    fn default_auto_compaction(&self) -> String {
+        let kept = &self.defaults.auto_compaction;
+        if self.defaults.is_auto_compaction_of_node {
+            format!("default: {kept}, the option of this node")
+        } else {
+            kept.clone()
+        }
     }
 
     fn default_quota(&self) -> String {
@@ -54,6 +65,7 @@ impl Show for ClusterSettings {
         let placement = &self.placement;
         let lines = [
             ("default-quota", self.default_quota()),
+            ("default-auto-compaction", self.default_auto_compaction()),
             ("placement", placement_state(placement).to_owned()),
             ("dead-after", time(placement.dead_after_ms())),
             ("endangered-after", time(placement.endangered_after_ms())),

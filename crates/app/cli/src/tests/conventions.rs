@@ -23,15 +23,19 @@ const AVOIDED_OPTIONS: [(&str, &str); 8] = [
 ];
 
 /// The commands that can do something that cannot be undone. Those of etcdctl are missing, because scripts must run unchanged.
-const IRREVERSIBLE: [&str; 11] = [
+const IRREVERSIBLE: [&str; 15] = [
     "backup delete",
     "backup enable",
     "backup restore",
     "cluster recover",
+    "cluster update",
+    "keyspace compact",
     "keyspace delete",
     "keyspace promote",
+    "keyspace reset-root",
     "keyspace rule set",
     "keyspace unfollow",
+    "keyspace update",
     "range discard-lost",
     "range split",
     "upgrade finalize",

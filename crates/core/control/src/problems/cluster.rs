@@ -194,8 +194,8 @@ impl Findings {
 
         let short = Vec::from_iter(self.short_nodes).join(", ");
         let what = format!("the disks of {short} have no free space, so puts fail in");
-        let free = "enlarge these disks or add nodes; or delete keys and compact. `quorate client top --by written` shows who writes. \
-                    See \"The disk is full\" in docs/guides/runbooks.md";
+        let free = "enlarge these disks or add nodes; or let tenants delete keys, and run `quorate keyspace compact NAME`. \
+                    `quorate client top --by written` shows who writes. See \"The disk is full\" in docs/guides/runbooks.md";
         all.extend(self.without_space.problem(NoSpace, "", &what, free));
         all.extend(self.refusals);
         all.extend(
@@ -320,8 +320,8 @@ fn paused_work(name: &str, owner: &str, reason: &str) -> Problem {
 fn over_quota(name: &str) -> Problem {
     let text = format!("keyspace {name} has exceeded its quota, and refuses writes");
     let remedy = format!(
-        "raise the quota with `quorate keyspace update {name} --quota SIZE`. Or let its user root delete keys, compact, and run \
-         `quorate --keyspace {name} alarm disarm`"
+        "raise the quota with `quorate keyspace update {name} --quota SIZE`. Or discard its history with \
+         `quorate keyspace compact {name}`, and run `quorate keyspace disarm {name}`. Only its own users can delete keys"
     );
     Problem::new(ProblemKind::OverQuota, name, text, remedy).of([name])
 }

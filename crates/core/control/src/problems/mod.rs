@@ -206,8 +206,7 @@ fn full_disk_problem(context: Context<'_>, own: &Node) -> Option<Problem> {
         Disk::Ample | Disk::Scarce => return None,
     };
     let text = format!("the disk of node {} is {what}", own.label());
-    let remedy =
-        "enlarge the disk or add a node; or free space with `quorate compact` and `quorate defrag`";
+    let remedy = "enlarge the disk or add a node; or free space with `quorate keyspace compact NAME` and `quorate defrag`";
     Some(Problem::new(ProblemKind::FullDisk, &own.label(), text, remedy))
 }
 

@@ -194,6 +194,7 @@ impl<E: Engine> Group<E> {
         self.keyspace_id = placed.keyspace.id();
         self.refusal = placed.range.refusal();
         self.ends_space_alarm = placed.range.ends_space_alarm;
+        self.auto_compaction = placed.keyspace.auto_compaction();
         self.origin = placed.keyspace.origin;
         self.rate_limit = placed.keyspace.settings.rate_limit();
         self.commit_wait = placed.commit_wait(revision);
@@ -287,6 +288,7 @@ impl<E: Engine> Shard<E> {
         let range = placed.range.id();
         let placement = &placed.range.placement;
         self.moves.placement_changed(range);
+        self.jobs.compactor.set_own(now, range, placed.keyspace.auto_compaction());
         let serves = self.serves(placement);
         let revision = self.catalog().revision();
         if let Some(turn) = self.turn(range) {

@@ -33,9 +33,9 @@ use mvcc::View;
 use mvcc::engine::Engine;
 use proto::etcdserverpb::CompactionRequest;
 
+pub use catalog::AutoCompaction;
 pub use checks::CheckSchedule;
 pub(super) use checks::Checks;
-pub use compactor::AutoCompaction;
 pub(super) use copies::RangeCopy;
 pub use loader::Loader;
 
@@ -46,7 +46,7 @@ use crate::disk::backlog::RANGES_AT_ONCE;
 use crate::range::long::Busy;
 use crate::range::table::state_error;
 use crate::shards::{Body, slots::Slot};
-use compactor::Compactor;
+use compactor::{Compactor, Due};
 
 /// The tokens from this one on belong to loads. The rest of a token is the job for a read index, and the new range for a query.
 const FIRST_LOAD_TOKEN: u64 = 1 << 63;
@@ -359,6 +359,8 @@ impl<E: Engine> Shard<E> {
     /// The work that is not urgent. It visits only ranges that are awake.
     pub(super) fn visit_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
         let super::CoreSettings { auto_compaction, checks, .. } = self.shared.config.settings;
+        let of_cluster = self.catalog().settings().map_err(state_error)?.default_compaction;
+        self.jobs.compactor.set_default(now, of_cluster.mode().unwrap_or(auto_compaction));
         self.shared.holds.expire(now);
         let unix_time_s = self.shared.node.unix_time_s;
         let mut visited = Vec::new();
@@ -368,14 +370,15 @@ impl<E: Engine> Shard<E> {
             let state = group.machine.state();
             if range != SYSTEM_RANGE && !group.is_data_range() {
                 self.jobs.compactor.observe(
-                    auto_compaction,
+                    now,
                     range,
+                    group.auto_compaction,
                     state.revision().0,
                     state.compacted().0,
                 );
                 // Before it hears of a leader, this node may not have compared its clock with any other.
                 if group.leader.is_some() {
-                    self.jobs.compactor.recall(now, auto_compaction, range, |age| {
+                    self.jobs.compactor.recall(now, range, |age| {
                         let age_ms = age.as_millis().try_into().ok()?;
                         let time_ms = self.shared.node.unix_time_ms(now).checked_sub(age_ms)?;
                         Some(keyspace::times::revision_at(&state.view(), time_ms).ok()?.0)
@@ -413,21 +416,25 @@ impl<E: Engine> Shard<E> {
         for range in due.into_iter().take(self.shared.checks.free_places(now)) {
             self.ask(now, range, Request::BeginCheck(unix_time_s));
         }
-        for (range, revision) in self.jobs.compactor.due(now, auto_compaction) {
-            if self.ranges.led.contains(&range) {
-                let keyspace = self.placed(range)?.map(|placed| placed.keyspace);
-                // A copy repeats the compactions of its source.
-                if keyspace.as_ref().is_some_and(|keyspace| keyspace.follow_job != 0) {
-                    continue;
-                }
+        self.compact_due_ranges(now)
+    }
+
+    fn compact_due_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
+        for (range, due) in self.jobs.compactor.due(now) {
+            if !self.ranges.led.contains(&range) {
+                continue;
+            }
+            let keyspace = self.placed(range)?.map(|placed| placed.keyspace);
+            // A copy repeats the compactions of its source.
+            if keyspace.as_ref().is_some_and(|keyspace| keyspace.follow_job != 0) {
+                continue;
+            }
+            self.wake(now, range)?;
+            if let Due::Compact(revision) = due {
                 let keyspace = keyspace.map(|keyspace| keyspace.name);
                 tracing::info!(keyspace, revision, "compacting");
-                self.wake(now, range)?;
-                self.ask(
-                    now,
-                    range,
-                    Request::Compact(CompactionRequest { revision, physical: false }),
-                );
+                let request = CompactionRequest { revision, physical: false };
+                self.ask(now, range, Request::Compact(request));
             }
         }
         Ok(())

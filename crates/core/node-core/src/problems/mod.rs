@@ -89,7 +89,10 @@ impl<E: Engine> Shard<E> {
             let text = format!(
                 "the disks have no free space for a large deletion in keyspace {name}. If a lease causes it, that lease expires late"
             );
-            let remedy = "compact the keyspace, and delete its keys in parts; or enlarge the disks. See \"The disk is full\" in docs/guides/runbooks.md";
+            let remedy = format!(
+                "run `quorate keyspace compact {name}`, and let its users delete keys in parts; or enlarge the disks. See \"The disk is \
+                 full\" in docs/guides/runbooks.md"
+            );
             Problem::new(ProblemKind::RefusedDeletion, name, text, remedy).of([name])
         };
         names.into_iter().take(PROBLEMS_OF_KIND_MAX).map(problem).collect()

@@ -85,8 +85,13 @@ impl Sizes {
                 let name = &keyspace.name;
                 let text = format!("keyspace {name} uses more than {QUOTA_PERCENT} % of its quota");
                 // The deletions of a keyspace that follows a source would go there.
-                let free =
-                    if keyspace.follow_job == 0 { "delete keys and compact, or " } else { "" };
+                let free = if keyspace.follow_job == 0 {
+                    format!(
+                        "discard its history with `quorate keyspace compact {name}`, let its users delete keys, or "
+                    )
+                } else {
+                    String::new()
+                };
                 let remedy = format!(
                     "{free}raise the quota with `quorate keyspace update {name} --quota SIZE`"
                 );
@@ -120,7 +125,8 @@ impl Sizes {
                 (format!("the cluster has {CLUSTER_RANGES_MAX} data ranges"), enlarge)
             } else if large.is_indivisible {
                 let compact = format!(
-                    "discard old versions with `quorate --keyspace {name} compaction REVISION`, or set --auto-compaction-retention"
+                    "discard old versions with `quorate keyspace compact {name}`, and from now on with \
+                     `quorate keyspace update {name} --auto-compaction 1h`"
                 );
                 ("one key and its history fill it".to_owned(), compact)
             } else {

@@ -93,6 +93,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) refusal: Refusal,
     /// See [`catalog::RangeDescriptor::ends_space_alarm`].
     pub(super) ends_space_alarm: bool,
+    /// See [`catalog::Keyspace::auto_compaction`].
+    pub(super) auto_compaction: Option<catalog::AutoCompaction>,
     /// See [`catalog::Keyspace::origin`].
     pub(super) origin: u64,
     /// See [`catalog::RangeDescriptor::generation`].
@@ -159,6 +161,7 @@ impl<E: Engine> Group<E> {
             keyspace_id: KeyspaceId::SYSTEM,
             refusal: Refusal::None,
             ends_space_alarm: false,
+            auto_compaction: None,
             origin: 0,
             generation: 0,
             planned_span: PlannedSpan::default(),

@@ -564,7 +564,7 @@ fn about_role(name: &str, role: Role) -> Option<String> {
             "{name} follows its source again. If that is lost, too, run `quorate keyspace promote {name} --force`"
         )),
         Role::Frozen => Some(format!(
-            "{name} is frozen again. Only if no other keyspace has taken over from it, run `quorate alarm disarm --keyspace {name}`"
+            "{name} is frozen again. Only if no other keyspace has taken over from it, run `quorate keyspace disarm {name} --corrupt`"
         )),
     }
 }

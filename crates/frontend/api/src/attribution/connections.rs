@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use catalog::KeyspaceId;
+use net::tls::Certificate;
 use proto::quoratepb as pb;
 
 use super::ledger::{self, Ledger};
@@ -42,6 +43,7 @@ struct Connection {
     account: Arc<Account>,
     began: Instant,
     is_forwarded: bool,
+    certificate: OnceLock<pb::ClientCertificate>,
     keyspaces: Mutex<BTreeMap<Arc<str>, Arc<Usage>>>,
 }
 
@@ -119,6 +121,7 @@ impl Connections {
             account: Arc::clone(account),
             began: Instant::now(),
             is_forwarded: forwarded.is_some(),
+            certificate: OnceLock::new(),
             keyspaces: Mutex::default(),
         });
         lock(&self.open).insert((Scope::All, account.id), Arc::downgrade(&connection));
@@ -186,9 +189,10 @@ impl Connections {
         }
         // Names and addresses are formatted only after sorting and truncating, because a node can have very many connections.
         let mut entries = Vec::new();
-        for connection in
-            self.within(scope).into_iter().filter(|connection| !connection.is_forwarded)
-        {
+        for connection in self.within(scope) {
+            if connection.is_forwarded || !connection.has_issuer(&request.issuer) {
+                continue;
+            }
             let usages = connection.usages(scope);
             if usages.is_empty() && scope == Scope::All {
                 entries.push((connection.entry(), Arc::clone(&connection), None));
@@ -218,7 +222,8 @@ impl Connections {
                     ..Default::default()
                 },
             };
-            connections.push(pb::Connection { requester: Some(requester), ..entry });
+            let certificate = connection.certificate.get().cloned();
+            connections.push(pb::Connection { requester: Some(requester), certificate, ..entry });
         }
         pb::ClientListResponse {
             connections,
@@ -245,6 +250,9 @@ pub fn rank(entry: &pb::Connection, order: pb::ClientOrder) -> impl Ord + use<> 
         pb::ClientOrder::ByWatches => entry.watches,
         pb::ClientOrder::ByLag => entry.lag_revisions,
         pb::ClientOrder::ByAge => entry.age_s,
+        pb::ClientOrder::ByExpiry => {
+            entry.certificate.as_ref().map_or(0, |certificate| u64::MAX - certificate.expires_s)
+        }
         _ => ledger::amount(traffic, order),
     };
     (Reverse((amount, entry.watches, traffic.calls)), entry.id)
@@ -257,8 +265,23 @@ impl Connection {
         usages
     }
 
+    /// Whether the issuer of its certificate contains this text. Every connection has the empty one.
+    fn has_issuer(&self, text: &str) -> bool {
+        text.is_empty() || self.certificate.get().is_some_and(|own| own.issuer.contains(text))
+    }
+
+    /// What the sorting needs to know about the connection itself.
     fn entry(&self) -> pb::Connection {
-        pb::Connection { id: self.id, age_s: self.began.elapsed().as_secs(), ..Default::default() }
+        let expiry = |own: &pb::ClientCertificate| pb::ClientCertificate {
+            issuer: String::new(),
+            expires_s: own.expires_s,
+        };
+        pb::Connection {
+            id: self.id,
+            age_s: self.began.elapsed().as_secs(),
+            certificate: self.certificate.get().map(expiry),
+            ..Default::default()
+        }
     }
 }
 
@@ -266,6 +289,15 @@ impl Tracker {
     /// Identifies the connection in the whole cluster.
     pub(crate) fn id(&self) -> u64 {
         self.connection.id
+    }
+
+    /// Remembers the certificate that the client has presented. A connection has one handshake.
+    pub(crate) fn set_certificate(&self, certificate: &Certificate) {
+        let expires = certificate.not_after().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.connection.certificate.get_or_init(|| pb::ClientCertificate {
+            issuer: certificate.issuer(),
+            expires_s: expires.as_secs(),
+        });
     }
 
     /// The usage of a keyspace, if the connection has one.

@@ -148,6 +148,24 @@ impl Dispatcher {
         self.unary(Call::Compact, request).await
     }
 
+    /// Lists, raises or clears alarms.
+    pub async fn alarm(&self, request: &pb::AlarmRequest) -> Result<pb::AlarmResponse, Failure> {
+        self.unary(Call::Alarm, request).await
+    }
+
+    /// Changes the password of a user.
+    pub async fn change_password(
+        &self,
+        request: &pb::AuthUserChangePasswordRequest,
+    ) -> Result<pb::AuthUserChangePasswordResponse, Failure> {
+        self.unary(Call::UserChangePassword, request).await
+    }
+
+    /// Lists all leases.
+    pub async fn leases(&self) -> Result<pb::LeaseLeasesResponse, Failure> {
+        self.unary(Call::LeaseLeases, &pb::LeaseLeasesRequest {}).await
+    }
+
     /// Creates a lease.
     pub async fn lease_grant(
         &self,

@@ -74,6 +74,7 @@ export function Connections({ scope, act }) {
   const nameOf = namer(coverage?.nodes ?? []);
   const options = [...MEASURE_OPTIONS, ['BY_WATCHES', 'Watches'], ['BY_LAG', 'Lag'], ['BY_AGE', 'Age']];
   const lag = ({ watches, lag_revisions: revisions }) => (revisions ? html`<${Badge} kind="warn">${count(revisions)}<//>` : watches ? '0' : '–');
+  const showCertificate = ({ certificate }) => certificate && html`${certificate.issuer} <small>until ${time(certificate.expires_s)}</small>`;
   const closer = (one) => html`<button class="small" onClick=${() => act(closeConnection(one))}>Close…</button>`;
   return html`<${Card} title="Connections" tools=${html`<${Choice} label="Order" options=${options} value=${order} onChange=${setOrder} />`}>
     <${Pending} poll=${poll} />
@@ -81,6 +82,7 @@ export function Connections({ scope, act }) {
       ...keyspaceColumn(scope),
       ['Client', ({ requester }) => showRequester(requester), 'wide'],
       ...(scope.node ? [] : [['Node', ({ node }) => (scope.cluster ? html`<a href=${link('node', { id: node })}>${nameOf(node)}</a>` : nameOf(node))]]),
+      ...(connections.some((one) => one.certificate) ? [['Certificate', showCertificate, 'optional']] : []),
       ['Age', (one) => duration(number(one.age_s)), 'number optional'],
       ...Object.values(MEASURES).map(([name, field, format]) => [name, ({ traffic = {} }) => format(traffic[field]), 'number']),
       ['Watches', (one) => count(one.watches), 'number'],

@@ -64,6 +64,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
       ...(first.prefix_rules ?? []).map(({ prefix, rules }) => [`Keys under ${showKey(fromWire(prefix))}`, describeRules(rules)]),
       ['Splits', settings.split === 'NEVER' || first.rules?.replicated_on_all_members ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
       ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
+      ['Automatic compaction', settings.auto_compaction ?? 'default'],
       ...(settings.commit_wait ? [['Commit-wait', 'on']] : []),
       ...(hosts.length > 0 ? [['Core thread', hosts.map((node) => `${coreThreadOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>

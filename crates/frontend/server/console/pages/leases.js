@@ -3,7 +3,7 @@
 // In etcd, each contender for a lock or an election has the key NAME/LEASE, and the oldest of these keys wins. In an election,
 // its value names the candidate.
 
-import { call } from '../api.js';
+import { call, userOf } from '../api.js';
 import { fromWire, parentOf, parseKey, prefixEnd, showKey, spanRequest } from '../bytes.js';
 import { count, cut, duration, hexId, number } from '../format.js';
 import { Badge, Bar, Card, Heading, Pager, Pending, Search, Table, html, link, usePoll, useState } from '../ui.js';
@@ -55,6 +55,8 @@ async function withRenewals(keyspace, found, signal) {
 
 async function readLeases(keyspace, { text, skip }, signal) {
   const listed = await call(keyspace, 'lease/leases', {}, signal).catch(unlessDenied);
+  // This call fails if the visitor is no user at all, and the page then offers the login.
+  if (!listed) await call(keyspace, 'auth/user/get', { name: userOf(keyspace) }, signal).catch(unlessDenied);
   const named = /^[0-9a-f]{1,16}$/.test(text) ? [{ ID: BigInt.asIntN(64, BigInt(`0x${text}`)).toString() }] : [];
   const ids = (listed ? listed.leases ?? [] : named).map(({ ID }) => ID).filter((id) => hexId(id).includes(text)).sort();
   const [leases, prefixes, queues] = [[], new Set(), []];

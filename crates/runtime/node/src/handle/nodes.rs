@@ -57,6 +57,12 @@ impl Handle {
         self.shared.dead_after
     }
 
+    /// The automatic compaction of the keyspaces that this node leads, unless they or the cluster have a setting.
+    #[must_use]
+    pub fn auto_compaction(&self) -> catalog::AutoCompaction {
+        self.shared.auto_compaction
+    }
+
     /// The limits with which this node would change the catalog.
     #[must_use]
     pub fn catalog_limits(&self) -> catalog::Limits {

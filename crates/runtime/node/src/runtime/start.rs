@@ -552,6 +552,7 @@ fn shared(
         nodes: ArcSwap::default(),
         problems: ArcSwap::default(),
         dead_after: config.core.control.dead_after,
+        auto_compaction: config.core.auto_compaction,
         member: Arc::clone(member),
         attached: Default::default(),
         forwarded: Mutex::default(),

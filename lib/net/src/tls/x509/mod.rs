@@ -135,6 +135,13 @@ impl Certificate {
         self.subject.values(COMMON_NAME).last().unwrap_or_default().to_owned()
     }
 
+    /// The name of the issuer, such as `CN=Example CA/O=Example`. It is shortened and escaped, as in the log.
+    #[must_use]
+    pub fn issuer(&self) -> String {
+        let quoted = self.issuer.to_string();
+        quoted[1..quoted.len() - 1].to_owned()
+    }
+
     /// The keyspaces that the organizational units of the subject name, as in `OU=keyspace:events,leases`. Empty if the
     /// certificate is not restricted.
     #[must_use]

@@ -632,8 +632,7 @@ fn deleting_long_keys_leaves_free_space_for_other_tenants() -> Result<()> {
     let get = |name| {
         e2e::shell::json(run(&format!("get k --prefix --count-only --keyspace {name} -w json")))
     };
-    let compact =
-        |name| run(&format!("compaction {} --keyspace {name}", get(name)?["header"]["revision"]));
+    let compact = |name| run(&format!("keyspace compact {name} --yes"));
     let other_put = || run("put other value").map(drop).context("the other tenant");
     for (name, options) in [("whole", ""), ("split", " --split-at k300")] {
         run(&format!("keyspace create {name} --quota 1GB{options}"))?;
@@ -661,6 +660,8 @@ fn deleting_long_keys_leaves_free_space_for_other_tenants() -> Result<()> {
         let overdue = leases.lines().nth(1).context("no lease")?;
         let shown = run(&format!("lease timetolive --keys {overdue} --keyspace {name}"))?;
         ensure!(shown.contains("k599"), "the keys of the overdue lease: {shown:.200}");
+        // The remedy of this problem works on the full disk.
+        compact(name)?;
         std::fs::remove_file(ballast)?;
         e2e::follow::eventually("free space", other_put)?;
         beside(other_put, || {

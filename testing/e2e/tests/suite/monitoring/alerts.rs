@@ -502,7 +502,7 @@ fn each_loss_of_margin_fires_its_alert() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs promtool"]
+#[ignore = "night: needs Prometheus"]
 fn the_alerts_for_calls_fire_for_the_right_causes() {
     let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/monitoring/alerts.test.yaml");
     let output = e2e::shell::output(Command::new("promtool").args(["test", "rules", tests]));

@@ -40,13 +40,18 @@ struct Site {
 
 impl Site {
     fn start(nodes: usize) -> Result<Self> {
+        Self::start_with(nodes, "")
+    }
+
+    /// The commands present the certificate of `alice`, so `extra` may require certificates.
+    fn start_with(nodes: usize, extra: &str) -> Result<Self> {
         let files = Files::new()?;
         let cluster = Cluster::spawn_with(&quorate()?, nodes, |settings| {
             settings.tls = true;
             let flags =
                 "--cert-file=@server.crt --key-file=@server.key --peer-auto-tls --bcrypt-cost=4";
             settings.program.extra.extend(files.flags(&format!(
-                "{flags} --cert-expiry-warning=1h --audit-log=@{0}.audit --locality=node={0}",
+                "{flags} {extra} --cert-expiry-warning=1h --audit-log=@{0}.audit --locality=node={0}",
                 settings.name
             )));
         })?;
@@ -72,7 +77,7 @@ impl Site {
         let mut command = command(&self.url(), line)?;
         command.args(
             self.files
-                .flags(&format!("--cacert=@ca.crt --keyspace={keyspace} --user=root:{keyspace}")),
+                .flags(&format!("--cacert=@ca.crt --cert=@alice.crt --key=@alice.key --keyspace={keyspace} --user=root:{keyspace}")),
         );
         Ok(command)
     }
@@ -696,6 +701,7 @@ fn start_nginx(site: &Site, directory: &std::path::Path) -> Result<(Running, Str
         .context("the guide has no configuration")?
         .replace("https://10.0.0.1:2379", &site.url())
         .replace("/etc/quorate/ca.crt", &site.files.path("ca.crt").display().to_string())
+        .replace("/etc/quorate/proxy", &site.files.path("bob").display().to_string())
         .replace("node-1.example", "localhost")
         .replace("/etc/nginx/operators", "operators");
     let port = e2e::ports::free()?;
@@ -743,6 +749,38 @@ fn the_console_works_behind_nginx() {
         };
         refused(call("https://127.0.0.1:1"), "another site")?;
         visitor.has_no_errors()
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser and nginx"]
+fn a_tenant_is_offered_the_login_if_the_certificate_of_nginx_names_no_user() {
+    check((|| {
+        let site = Site::start_with(1, "--trusted-ca-file=@ca.crt --client-cert-auth")?;
+        site.run("shop", "put /live v")?;
+        let lease = json(site.run("shop", "lease grant 600 -w json"))?;
+        site.run(
+            "shop",
+            &format!("put /leased v --lease {:x}", lease["ID"].as_i64().context("no id")?),
+        )?;
+        let directory = tempfile::tempdir()?;
+        let (_nginx, address) = start_nginx(&site, directory.path())?;
+        let visitor = Visitor(Browser::start(1280, 900)?);
+        let login = format!("Basic {}", BASE64_STANDARD.encode("operator:secret"));
+        visitor.0.send_header("authorization", &login)?;
+        visitor.0.open(&format!("https://{address}console/"))?;
+        visitor.waits("document.activeElement.name === 'user'")?;
+        visitor.0.keys(&format!("{TAB}{TAB}shop{ENTER}"))?;
+        visitor.sees("nav", "Keys")?;
+        for page in ["leases", "services", "keyspace", "clients", "keys"] {
+            visitor.goes_to(page)?;
+            visitor.sees(&format!("main[data-page={page}] h1"), "Log in to shop")?;
+        }
+        visitor.waits("document.activeElement.name === 'user'")?;
+        visitor.0.keys(&format!("root{TAB}shop{ENTER}"))?;
+        visitor.sees("main", "live")?;
+        visitor.goes_to("clients")?;
+        visitor.sees("td", "CN=ca")
     })());
 }
 

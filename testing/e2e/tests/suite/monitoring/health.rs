@@ -120,6 +120,9 @@ fn a_flood_is_refused_before_the_disks_are_full_and_full_disks_are_critical() {
             json(run(&first, "cluster show -w json"))?["default_quota_bytes"] == quota,
             "it does not follow the free space"
         );
+        // The remedy of the problem works on full disks.
+        shows(&first, "status", "`quorate keyspace compact NAME`")?;
+        run(&first, "--keyspace flood del k --prefix; keyspace compact flood --yes")?;
         disks.iter().try_for_each(SmallDisk::free)?;
         run(&first, "keyspace delete flood --yes")?;
         // A warning remains, because only one of the nodes on this machine can have the port of a keyspace.
@@ -171,7 +174,9 @@ fn a_range_that_cannot_split_is_a_problem() {
         shows(&first, "status", "because one key and its history fill it")?;
         shows(&first, "events", "because one key and its history fill it")?;
         ensure!(run(&first, "top --once --largest-keys --keyspace a")?.contains(" k"));
-        Advice::wait(&first, "large_range", "keyspace a")?.follow("compact", &["REVISION=9"])?;
+        let advice = Advice::wait(&first, "large_range", "keyspace a")?;
+        advice.run("--auto-compaction", &["--yes"])?;
+        advice.follow("keyspace compact", &["--yes"])?;
         shows(&first, "status", "No problems").map(drop)
     })());
 }

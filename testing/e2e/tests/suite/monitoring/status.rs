@@ -201,7 +201,11 @@ fn an_exceeded_quota_is_shown_on_every_node_until_the_alarm_ends() {
         refused(run(&first, &large), "space exceeded")?;
         wait_for_page(port, "/health", "ALARM NOSPACE")?;
         let second = cluster.servers[1].settings.endpoint();
-        wait_for_text(&second, "status", &["keyspace a has exceeded its quota", "alarm disarm"])?;
+        wait_for_text(
+            &second,
+            "status",
+            &["keyspace a has exceeded its quota", "keyspace disarm a"],
+        )?;
         // The administrator does not need the password of the tenant.
         run(&first, "keyspace update a --quota 0")?;
         run(&first, &large)?;

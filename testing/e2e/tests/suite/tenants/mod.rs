@@ -1,5 +1,6 @@
 //! Many keyspaces in one cluster, and how a node keeps them apart.
 
+mod administration;
 mod catalog;
 mod keyspaces;
 pub(crate) mod paused_jobs;
