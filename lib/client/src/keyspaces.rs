@@ -255,6 +255,17 @@ impl Client {
         Ok(())
     }
 
+    /// Replaces the key with which a keyspace signs simple tokens, and ends all of them. Returns false if it has no authentication.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the nodes issue JSON Web Tokens.
+    pub async fn keyspace_rotate_token_key(&self, name: &str) -> crate::Result<bool> {
+        let request = pb::KeyspaceRequest { name: name.to_owned() };
+        let response: pb::KeyspaceRotateTokenKeyResponse =
+            self.call(Safety::Write, method::ROTATE_TOKEN_KEY, &request).await?;
+        Ok(response.had_key)
+    }
+
     /// Queues a split at `key`. It is complete when [`Client::keyspace`] no longer lists the key as queued.
     ///
     /// # Errors

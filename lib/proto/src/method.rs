@@ -69,7 +69,7 @@ methods! {
         RANGE_MOVE = "RangeMove", RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
         RANGE_REFILL = "RangeRefill", DEFAULTS = "KeyspaceDefaults",
         COMPACT = "KeyspaceCompact", DISARM = "KeyspaceDisarm", LOCKS = "KeyspaceLocks",
-        RESET_ROOT = "KeyspaceResetRoot",
+        RESET_ROOT = "KeyspaceResetRoot", ROTATE_TOKEN_KEY = "KeyspaceRotateTokenKey",
     }
     /// Continuous backups. Only Quorate has this service.
     backups = "quoratepb.Backups" {
@@ -91,7 +91,8 @@ methods! {
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
-        DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait", ROOT_LOGIN = "PeerRootLogin", FINALIZE = "PeerFinalize",
+        DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait",
+        ROOT_LOGIN = "PeerRootLogin", ROTATE_TOKEN_KEY = "PeerRotateTokenKey", FINALIZE = "PeerFinalize",
     }
     /// Commit times. Only Quorate has this service.
     times = "quoratepb.Times" {

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::TempDir;
 
@@ -123,6 +123,23 @@ impl Seaweed {
         result.flatten().with_context(|| {
             fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
         })
+    }
+
+    /// Adds a user with an access key, or deletes that user. The name of the key is that of the user.
+    pub fn set_access_key(&self, name: &str, secret: Option<&str>) -> Result<()> {
+        let change = secret.map_or("-delete".to_owned(), |secret| {
+            format!("-access_key={name} -secret_key={secret} -actions=Admin")
+        });
+        let script = self.directory.path().join("script");
+        fs::write(&script, format!("s3.configure -user={name} {change} -apply\n"))?;
+        // The first two flags have the ports of the master.
+        let [http, grpc] =
+            [0, 1].map(|at| self.port_flags[at].rsplit('=').next().unwrap_or_default());
+        let mut shell = Command::new(tools::seaweed()?);
+        shell.args(["shell", &format!("-master=127.0.0.1:{http}.{grpc}")]);
+        let ended = shell.current_dir(&self.directory).stdin(File::open(script)?).output()?;
+        ensure!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+        Ok(())
     }
 
     /// Sends SIGKILL, and waits until the process has ended.

@@ -21,6 +21,7 @@ pub(crate) struct JwtFiles {
     method: String,
     private: Option<PathBuf>,
     public: Option<PathBuf>,
+    accepted: Option<PathBuf>,
     ttl: Option<Duration>,
 }
 
@@ -60,6 +61,19 @@ impl JwtFiles {
         self.keys().map_err(|problem| DaemonError::failed(format!("--auth-token: {problem}")))
     }
 
+    /// Reads the key whose tokens the node accepts besides its own. The file may have a private or a public key.
+    pub(crate) fn load_accepted(&self) -> Result<Option<Arc<Jwt>>> {
+        let Some(path) = &self.accepted else { return Ok(None) };
+        let failed = |problem: String| {
+            DaemonError::failed(format!("--auth-token: accept-key={}: {problem}", path.display()))
+        };
+        let key = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+        let jwt = Jwt::new(&self.method, Some(&key), None)
+            .or_else(|_| Jwt::new(&self.method, None, Some(&key)))
+            .map_err(|_| failed(format!("this is no key for {}", self.method)))?;
+        Ok(Some(Arc::new(jwt)))
+    }
+
     fn keys(&self) -> std::result::Result<Arc<Jwt>, String> {
         let read = |path: &PathBuf| {
             std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
@@ -89,6 +103,7 @@ fn jwt(text: &str, warnings: &mut Vec<String>) -> std::result::Result<Option<Jwt
             ("sign-method", method) => method.clone_into(&mut jwt.method),
             ("priv-key", path) => jwt.private = Some(path.into()),
             ("pub-key", path) => jwt.public = Some(path.into()),
+            ("accept-key", path) => jwt.accepted = Some(path.into()),
             ("ttl", time) => jwt.ttl = Some(parse_duration(time).map_err(|e| format!("ttl: {e}"))?),
             (other, _) => warnings.push(format!("--auth-token: {other} is unknown, and ignored")),
         }

@@ -238,7 +238,7 @@ flags! {
             /// File that receives a line of JSON for each login and each administrative call [default: none]
             audit_log: "audit-log" "QUORATE_AUDIT_LOG" "FILE";
             /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE, optionally with ,pub-key=FILE and ,ttl=5m.
-            /// All members need the same setting [default: simple]
+            /// With ,accept-key=FILE the tokens of a second key are valid, too. All members need the same setting [default: simple]
             auth_token: "auth-token" "ETCD_AUTH_TOKEN" "KIND";
             /// Certificate that this member presents to clients (PEM)
             cert_file: "cert-file" "ETCD_CERT_FILE" "FILE";

@@ -367,6 +367,7 @@ fn server_config(config: &StartConfig) -> Result<ServerConfig> {
     }
     if let Some(files) = &config.jwt {
         server.api.auth.jwt = Some(files.load()?);
+        server.api.auth.accepted_jwt = files.load_accepted()?;
     }
     server.api.shown_settings = config.shown();
     server.api.dialer = Some(std::sync::Arc::new(crate::dialer::RealDialer));

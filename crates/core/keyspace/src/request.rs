@@ -122,6 +122,8 @@ pub enum Request {
     ClearLock(Bytes),
     /// Stores a random key for signing simple tokens, unless there is one.
     SetTokenKey(Bytes),
+    /// Replaces that key, and ends all simple tokens.
+    ReplaceTokenKey(Bytes),
     /// Begins a corruption [`Check`](crate::Check) at this time, in seconds since 1970.
     BeginCheck(u64),
     /// Counts the hash of a replica for that check.
@@ -201,6 +203,7 @@ impl Request {
             | Request::RoleDelete(_)
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
+            | Request::ReplaceTokenKey(_)
             | Request::SetTokenKey(_) => Part::Auth,
             Request::MemberAdd(_)
             | Request::MemberRemove(_)
@@ -249,6 +252,7 @@ impl Request {
             | Request::GuardList(_)
             | Request::ClearLock(_)
             | Request::SetTokenKey(_)
+            | Request::ReplaceTokenKey(_)
             | Request::BeginCheck(_)
             | Request::CloseTime(_)
             | Request::SetCommitWait(_)

@@ -38,6 +38,7 @@ impl Administration for Admin {
             AdminCall::KeyspaceDisarm => Handler::unary(tenants::disarm),
             AdminCall::KeyspaceLocks => Handler::unary(locks::list),
             AdminCall::KeyspaceResetRoot => Handler::unary(tenants::reset_root),
+            AdminCall::KeyspaceRotateTokenKey => Handler::unary(tenants::rotate_token_key),
             AdminCall::BackupConfigure => Handler::unary(backups::configure),
             AdminCall::BackupTargetList => Handler::unary(backups::targets),
             AdminCall::BackupList => backups::inspection(Inspection::List),
@@ -93,6 +94,7 @@ impl Administration for Admin {
             AdminCall::PeerClock => Handler::unary(clocks::report),
             AdminCall::PeerCommitWait => Handler::unary(commit_wait::store_commit_wait),
             AdminCall::PeerRootLogin => Handler::unary(tenants::check_root_login),
+            AdminCall::PeerRotateTokenKey => Handler::unary(tenants::replace_token_key),
             AdminCall::PeerFinalize => Handler::unary(peer::finalize),
             AdminCall::Activity => {
                 Handler::unary(|context, request| activity::activity(self, context, request))

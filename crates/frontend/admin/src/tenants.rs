@@ -1,5 +1,5 @@
-//! The changes that a cluster administrator makes inside a keyspace, without being one of its users: compactions, alarms, and the password
-//! of its root. The node makes the keyspace's ordinary calls in its own name, so they work wherever the replicas are.
+//! The changes that a cluster administrator makes inside a keyspace, without being one of its users: compactions, alarms, the password
+//! of its root, and the key for its tokens. The node makes the calls in its own name, so they work wherever the replicas are.
 //!
 //! INVARIANT: No response has a value of the keyspace. A new password gives access to all values, so it is never set without an event.
 //! The audit log is optional, and a crash can lose its last lines. See decision 0089.
@@ -10,7 +10,7 @@ use api::audit::short;
 use api::forward::{Outgoing, Target};
 use api::{Call, Context, Dispatcher, Failure, with_name};
 use catalog::KeyspacePhase;
-use keyspace::{Caller, Code, Command, Error};
+use keyspace::{Caller, Code, Command, Error, Request};
 use node::Handle;
 use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::{
@@ -90,7 +90,7 @@ pub(crate) async fn reset_root(
     let tenant = enter(&context, &catalog, &name)?;
 
     // 1. Like etcd, a keyspace reports success even if the user cannot have a password. So check that first.
-    require_root_login(&context, &catalog, &name).await?;
+    require_root_login(&context, &name).await?;
     let hashed_password = api::hash_password(&context, password).await?;
 
     // 2. The event precedes the change, so that no crash leaves a change without an event.
@@ -117,35 +117,43 @@ pub(crate) async fn reset_root(
     Ok(pb::KeyspaceResetRootResponse {})
 }
 
-/// Fails unless the user root of a keyspace logs in with a password. It asks the nodes of the keyspace in turn.
-async fn require_root_login(
+/// Makes a call at the nodes of a keyspace in turn, until one succeeds or returns one of the `verdicts` of the keyspace. Returns that verdict.
+async fn ask_replicas(
     context: &Context,
-    catalog: &Handle,
     name: &str,
-) -> Result<(), Failure> {
+    call: Call,
+    verdicts: &[Error],
+) -> Result<Option<Error>, Failure> {
     let api = &context.api;
     let client = api.own_client();
     let request = pb::KeyspaceRequest { name: name.to_owned() };
     let mut reason = Failure::from(Error::NoReplica);
-    for node in api.nodes_for(catalog, name)? {
-        let outgoing = Outgoing::new(&client, Target::Node(node), Call::PeerRootLogin);
-        let problem = match api.ask(&outgoing, &request).await {
-            Ok(pb::Done {}) => return Ok(()),
-            Err(failure) if failure.message == Error::AuthNotEnabled.to_string() => {
-                format!("keyspace {name} has no authentication, so it needs no password")
-            }
-            Err(failure) if failure.message == Error::NoPasswordUser.to_string() => format!(
-                "the user root of keyspace {name} logs in only with a certificate. Create one with \
-                 `quorate cert client root --only-keyspaces {name}`"
-            ),
-            Err(failure) => {
-                reason = failure;
-                continue;
-            }
-        };
-        return Err(Failure::new(Code::FailedPrecondition, format!("quorate: {problem}")));
+    for node in api.nodes_for(&context.keyspace.node, name)? {
+        match api.ask(&Outgoing::new(&client, Target::Node(node), call), &request).await {
+            Ok(pb::Done {}) => return Ok(None),
+            Err(failure) => reason = failure,
+        }
+        if let Some(verdict) = verdicts.iter().find(|one| reason.message == one.to_string()) {
+            return Ok(Some(verdict.clone()));
+        }
     }
     Err(reason)
+}
+
+/// Fails unless the user root of a keyspace logs in with a password.
+async fn require_root_login(context: &Context, name: &str) -> Result<(), Failure> {
+    let verdicts = [Error::AuthNotEnabled, Error::NoPasswordUser];
+    let text = match ask_replicas(context, name, Call::PeerRootLogin, &verdicts).await? {
+        None => return Ok(()),
+        Some(Error::AuthNotEnabled) => {
+            format!("quorate: keyspace {name} has no authentication, so it needs no password")
+        }
+        Some(_) => format!(
+            "quorate: the user root of keyspace {name} logs in only with a certificate. Create one with \
+             `quorate cert client root --only-keyspaces {name}`"
+        ),
+    };
+    Err(Failure::new(Code::FailedPrecondition, text))
 }
 
 /// The part of [`require_root_login`] that needs a replica.
@@ -155,5 +163,30 @@ pub(crate) async fn check_root_login(
 ) -> Result<pb::Done, Failure> {
     let tenant = crate::peer::node_of(&context)?.keyspace(&request.name).await?;
     keyspace::login(&tenant.read_index().await?, ROOT)?;
+    Ok(pb::Done {})
+}
+
+pub(crate) async fn rotate_token_key(
+    context: Rc<Context>,
+    pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
+) -> Result<pb::KeyspaceRotateTokenKeyResponse, Failure> {
+    let (catalog, _) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
+    if context.api.config.auth.jwt.is_some() {
+        let text = "quorate: this node signs tokens with the key in --auth-token: see docs/guides/rotation.md";
+        return Err(Failure::new(Code::FailedPrecondition, text));
+    }
+    enter(&context, &catalog, &name)?;
+    let refusal =
+        ask_replicas(&context, &name, Call::PeerRotateTokenKey, &[Error::AuthNotEnabled]).await?;
+    Ok(pb::KeyspaceRotateTokenKeyResponse { had_key: refusal.is_none() })
+}
+
+/// The part of [`rotate_token_key`] that needs a replica.
+pub(crate) async fn replace_token_key(
+    context: Rc<Context>,
+    request: pb::KeyspaceRequest,
+) -> Result<pb::Done, Failure> {
+    let tenant = crate::peer::node_of(&context)?.keyspace(&request.name).await?;
+    tenant.execute(Request::ReplaceTokenKey(api::random_token_key()?)).await?;
     Ok(pb::Done {})
 }

@@ -256,6 +256,7 @@ calls! {
         KeyspaceDisarm = keyspaces::DISARM, Unary;
         KeyspaceLocks = keyspaces::LOCKS, Unary;
         KeyspaceResetRoot = keyspaces::RESET_ROOT, Unary;
+        KeyspaceRotateTokenKey = keyspaces::ROTATE_TOKEN_KEY, Unary;
         BackupConfigure = backups::CONFIGURE, Unary;
         BackupTargetList = backups::TARGET_LIST, Unary;
         BackupList = backups::LIST, ServerStream;
@@ -299,6 +300,7 @@ calls! {
         PeerClock = peer::CLOCK, Unary;
         PeerCommitWait = peer::COMMIT_WAIT, Unary;
         PeerRootLogin = peer::ROOT_LOGIN, Unary;
+        PeerRotateTokenKey = peer::ROTATE_TOKEN_KEY, Unary;
         PeerFinalize = peer::FINALIZE, Unary;
     }
 }

@@ -85,7 +85,7 @@ pub use alarms::alarms;
 pub use api::{Api, ApiResources, Drain};
 pub use audit::{AuditLog, AuditRecord};
 pub use auth::config::AuthConfig;
-pub use auth::{Jwt, JwtError, Passwords, new_token_key};
+pub use auth::{Jwt, JwtError, Passwords, new_token_key, random_token_key};
 pub use call::{AdminCall, Call, CallHead, CallOptions, Kind, unknown as unknown_method};
 pub use client::Client;
 pub use config::{ApiConfig, OVERHEAD_BYTES};

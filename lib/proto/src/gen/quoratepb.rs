@@ -704,6 +704,13 @@ pub struct KeyspaceResetRootRequest {
 /// The old password is invalid, and so are the simple tokens that were issued for it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceResetRootResponse {}
+/// The keyspace has a new key for simple tokens. All earlier tokens are invalid, and their clients log in again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceRotateTokenKeyResponse {
+    /// False if the keyspace has no authentication, and so no key.
+    #[prost(bool, tag = "1")]
+    pub had_key: bool,
+}
 /// Queues a split or a merge. It has ended when KeyspaceGet no longer lists the key as queued, and split_at then shows the result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BoundaryRequest {

@@ -1,4 +1,5 @@
-//! `quorate keyspace compact`, `disarm`, `locks` and `reset-root`: an administrator looks after a keyspace, without a user in it.
+//! `quorate keyspace compact`, `disarm`, `locks`, `reset-root` and `rotate-token-key`: an administrator looks after a keyspace, without a
+//! user in it.
 
 use std::time::{Duration, Instant};
 
@@ -81,6 +82,17 @@ Examples:
         #[command(flatten)]
         confirmation: Confirmation,
     },
+    /// Replace the key with which a keyspace signs simple tokens. Its clients log in again by themselves
+    #[command(after_help = "\
+Each replica stores this key, so replace it after a disk was stolen. The key of default is on all
+nodes. docs/guides/rotation.md also describes the key for JSON Web Tokens.
+
+Example:
+  quorate keyspace rotate-token-key default")]
+    RotateTokenKey {
+        /// The name of the keyspace
+        name: String,
+    },
 }
 
 impl TenantCommand {
@@ -97,6 +109,10 @@ impl TenantCommand {
                 confirmation.ask(&format!("This discards the history of keyspace {name} before {end}"))?;
                 let response = client.keyspace_compact(&name, rev.unwrap_or(0)).await?;
                 print(&tenant::compacted(&name, response), *style)
+            }
+            Self::RotateTokenKey { name } => {
+                let had_key = client.keyspace_rotate_token_key(&name).await?;
+                print(&tenant::token_key_rotated(&name, had_key), *style)
             }
             Self::Disarm { name, corrupt } => disarm(cluster, &name, corrupt).await,
             Self::Locks { name, lock } => show_locks(cluster, &name, lock).await,

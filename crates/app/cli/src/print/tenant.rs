@@ -65,6 +65,14 @@ pub(crate) fn root_reset(name: &str) -> Outcome {
     }
 }
 
+pub(crate) fn token_key_rotated(name: &str, had_key: bool) -> Outcome {
+    let what = if had_key { "a new key for tokens" } else { "no authentication, and so no key" };
+    Outcome {
+        sentence: format!("Keyspace {name} has {what}"),
+        object: Object::default().with("keyspace", name).with("had_key", had_key),
+    }
+}
+
 pub(crate) fn locks(locks: &[pb::LockQueue], renewals: &pb::RenewalListResponse) -> Listing {
     const HEADINGS: &[&str] = &["LOCK", "STATE", "TOKEN", "LEASE", "USER", "ADDRESS", "LAST SEEN"];
     let mut listing = Listing::new("entries", HEADINGS);

@@ -17,6 +17,7 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => ($number, message.encode_to_vec().into()),)*
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
+                Request::ReplaceTokenKey(key) => (REPLACE_TOKEN_KEY, key.clone()),
                 Request::CloseTime(time) => (CLOSE_TIME, time.encode_to_vec().into()),
                 Request::SetCommitWait(setting) => (SET_COMMIT_WAIT, setting.encode_to_vec().into()),
                 Request::ClearLock(lock) => (CLEAR_LOCK, lock.clone()),
@@ -34,7 +35,7 @@ macro_rules! kinds {
         pub fn encoded_len(request: &Request) -> usize {
             match request {
                 $(Request::$name(message) => message.encoded_len(),)*
-                Request::SetTokenKey(key) => key.len(),
+                Request::SetTokenKey(key) | Request::ReplaceTokenKey(key) => key.len(),
                 Request::CloseTime(time) => time.encoded_len(),
                 Request::SetCommitWait(setting) => setting.encoded_len(),
                 Request::ClearLock(lock) => lock.len(),
@@ -53,6 +54,7 @@ macro_rules! kinds {
             Ok(match kind {
                 $($number => Request::$name(decode(bytes)?),)*
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
+                REPLACE_TOKEN_KEY => Request::ReplaceTokenKey(bytes),
                 CLOSE_TIME => Request::CloseTime(decode(bytes)?),
                 SET_COMMIT_WAIT => Request::SetCommitWait(decode(bytes)?),
                 CLEAR_LOCK => Request::ClearLock(bytes),
@@ -112,6 +114,7 @@ const REPLAY: u32 = 43;
 const CLOSE_TIME: u32 = 50;
 const SET_COMMIT_WAIT: u32 = 51;
 const FORK: u32 = 52;
+const REPLACE_TOKEN_KEY: u32 = 53;
 const CLEAR_LOCK: u32 = 47;
 
 kinds! {

@@ -11,6 +11,8 @@ use super::keys::Jwt;
 pub struct AuthConfig {
     /// The keys for JSON Web Tokens. Without them, the node issues simple tokens.
     pub jwt: Option<Arc<Jwt>>,
+    /// A further key whose JSON Web Tokens the node accepts. So the nodes can change their key one after the other.
+    pub accepted_jwt: Option<Arc<Jwt>>,
     /// A simple token expires if it is not used for this time. A JSON Web Token expires this long after it was issued.
     pub token_ttl: Duration,
     /// The memory for verified tokens. A node verifies the others again.
@@ -27,6 +29,7 @@ impl Default for AuthConfig {
     fn default() -> Self {
         Self {
             jwt: None,
+            accepted_jwt: None,
             token_ttl: Duration::from_secs(300),
             token_cache_bytes: 32 << 20,
             bcrypt_cost: 10,

@@ -204,7 +204,8 @@ async fn verify_jwt(
     token: &str,
 ) -> Result<Option<Claims>, Failure> {
     let turn = connection.verifying.lock().await;
-    let Some(claims) = tokens::verify(jwt, token) else {
+    let with_accepted = || tokens::verify(keyspace.config.auth.accepted_jwt.as_deref()?, token);
+    let Some(claims) = tokens::verify(jwt, token).or_else(with_accepted) else {
         tokio::time::sleep(FORGED_TOKEN_PAUSE).await;
         return Ok(None);
     };
@@ -231,9 +232,13 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     if is_behind {
         linearizable_view(keyspace).await?;
     }
-    let key = stored()?;
+    let view = keyspace.node.view();
+    let mut permissions = keyspace.permissions.borrow_mut();
+    let key = permissions.token_key(&view)?;
     let claims = key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed));
-    Ok(claims.filter(|claims| claims.has_index(suffix)))
+    // Whoever has stolen the key could claim a future auth revision. The cache would then keep that token valid after the key has changed.
+    let revision = permissions.revision(&view)?;
+    Ok(claims.filter(|claims| claims.has_index(suffix)).map(|claims| claims.not_after(revision)))
 }
 
 /// Whether this cluster issued a token to an administrator, even if it has expired. This must be fast enough for every call, so it
@@ -294,11 +299,16 @@ pub(crate) async fn prepare_logins(keyspace: &Keyspace) {
 
 /// The request that gives a keyspace a key for simple tokens, unless it has one.
 pub fn new_token_key() -> Result<Request, Error> {
+    random_token_key().map(Request::SetTokenKey)
+}
+
+/// Returns a new key for simple tokens.
+pub fn random_token_key() -> Result<Bytes, Error> {
     let mut key = vec![0; TOKEN_KEY_BYTES];
     SystemRandom::new()
         .fill(&mut key)
         .map_err(|_| Error::Storage("no random numbers".to_owned()))?;
-    Ok(Request::SetTokenKey(key.into()))
+    Ok(key.into())
 }
 
 /// Returns the key for simple tokens, and creates it if there is none.

@@ -26,6 +26,9 @@ pub(super) struct Claims {
     keyspace_id: Option<f64>,
     /// The text after the last dot of a simple token.
     quorate_index: Option<String>,
+    /// A limit for `revision` that the verifier has set.
+    #[serde(skip)]
+    revision_max: Option<u64>,
 }
 
 /// The keyspace for which a token is valid.
@@ -47,7 +50,12 @@ fn whole(number: f64) -> u64 {
 impl Claims {
     /// The auth revision at which the token was issued.
     pub(super) fn revision(&self) -> u64 {
-        whole(self.revision)
+        whole(self.revision).min(self.revision_max.unwrap_or(u64::MAX))
+    }
+
+    /// The same claims, as if the token was issued no later than at this auth revision.
+    pub(super) fn not_after(self, revision: u64) -> Self {
+        Self { revision_max: Some(revision), ..self }
     }
 
     pub(super) fn is_for(&self, keyspace: Audience<'_>) -> bool {

@@ -107,6 +107,7 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/disarm", proto::method::keyspaces::DISARM),
     ("keyspace/locks", proto::method::keyspaces::LOCKS),
     ("keyspace/reset-root", proto::method::keyspaces::RESET_ROOT),
+    ("keyspace/rotate-token-key", proto::method::keyspaces::ROTATE_TOKEN_KEY),
     ("range/refill", proto::method::keyspaces::RANGE_REFILL),
     ("range/list", proto::method::keyspaces::RANGE_LIST),
     ("range/move", proto::method::keyspaces::RANGE_MOVE),

@@ -2,5 +2,6 @@
 
 mod access;
 mod browsers;
+mod rotation;
 mod tls;
 mod users;

@@ -299,9 +299,10 @@ fn a_keyspace_compacts_by_its_own_setting_or_the_cluster_or_the_node() {
         service.cluster.servers[0].kill()?;
         service.cluster.servers[0].restart()?;
         let defaults = || json(service.administer("cluster show -w json")).ok();
-        ensure!(wait_for("the node", TIMEOUT, defaults)?["auto_compaction"] == "90m");
+        ensure!(wait_for("the node", TIMEOUT, defaults)?["default_auto_compaction"] == "90m");
         let of_split = wait_for("a write", TIMEOUT, || service.make_history("split").ok())?;
-        service.administer("keyspace update whole --auto-compaction=1s")?;
+        refused(service.administer("keyspace update whole --auto-compaction=1s"), "from off to 1s")?;
+        service.administer("keyspace update whole --auto-compaction=1s --yes")?;
         service.loses_history("whole", kept)?;
         service.loses_history("whole", service.make_history("whole")?)?;
         ensure!(service.has_history("split", of_split)?);
@@ -314,7 +315,7 @@ fn a_keyspace_compacts_by_its_own_setting_or_the_cluster_or_the_node() {
         let copy = json(service.administer("keyspace show copy -w json"))?;
         ensure!(copy["auto_compaction"] == "1s", "{copy}");
         let restored = service.administer("cluster update --yes --default-auto-compaction=default")?;
-        ensure!(restored.contains("1s (option of this node)"), "{restored}");
+        ensure!(restored.contains("default: 1s, the option of this node"), "{restored}");
         Ok(())
     })());
 }

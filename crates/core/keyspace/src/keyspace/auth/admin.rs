@@ -37,6 +37,7 @@ pub(crate) fn evaluate(
             Response::AuthDisable(pb::AuthDisableResponse { header })
         }
         Request::SetTokenKey(key) => auth.set_token_key(key).map(|()| Response::Stored)?,
+        Request::ReplaceTokenKey(key) => auth.replace_token_key(key).map(|()| Response::Stored)?,
         Request::UserAdd(add) => empty!(UserAdd(AuthUserAddResponse), auth.add_user(add)),
         Request::UserDelete(delete) => {
             empty!(UserDelete(AuthUserDeleteResponse), auth.delete_user(&delete.name))
@@ -236,6 +237,18 @@ impl Auth<'_, '_> {
         }
         if self.row.token_key.is_empty() {
             self.row.token_key = key.clone();
+        }
+        Ok(())
+    }
+
+    /// Nodes do not check the signature of a token that they remember. So the auth revision ends the tokens of the old key.
+    fn replace_token_key(&mut self, key: &Bytes) -> Result<(), Error> {
+        if !self.row.enabled {
+            return Err(Error::AuthNotEnabled);
+        }
+        if self.row.token_key != key {
+            self.row.token_key = key.clone();
+            self.row.tokens_from = self.next_revision();
         }
         Ok(())
     }
