@@ -37,6 +37,7 @@ pub mod backups;
 mod batched;
 pub mod cluster;
 pub mod config;
+pub mod debug;
 pub mod election;
 pub mod ephemeral;
 pub mod error;

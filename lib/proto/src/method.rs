@@ -118,6 +118,10 @@ methods! {
         LAGS = "PeerLags", CONNECTIONS = "PeerConnections", CLOSE = "PeerClose",
         SLOW_CALLS = "PeerSlowCalls", RENEWALS = "PeerRenewals",
     }
+    /// How an administrator examines a running node. Only Quorate has this service.
+    debug = "quoratepb.Debug" { LOG_LEVEL = "LogLevel", PROFILE = "Profile", }
+    /// The calls with which a node passes those on.
+    peer_debug = "quoratepb.PeerDebug" { LOG_LEVEL = "PeerLogLevel", PROFILE = "PeerProfile", }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }
 }

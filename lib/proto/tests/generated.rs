@@ -18,6 +18,7 @@ const FILES: &[&str] = &[
     "backups.proto",
     "clients.proto",
     "cluster.proto",
+    "debug.proto",
     "election.proto",
     "guards.proto",
     "header.proto",

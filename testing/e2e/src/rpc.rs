@@ -54,6 +54,7 @@ pub struct Client {
     requires_leader: bool,
     time_ms: Option<u64>,
     fencing_tokens: Option<AsciiMetadataValue>,
+    trace_parent: Option<AsciiMetadataValue>,
 }
 
 impl Client {
@@ -67,6 +68,7 @@ impl Client {
             requires_leader: false,
             time_ms: None,
             fencing_tokens: None,
+            trace_parent: None,
         })
     }
 
@@ -85,6 +87,7 @@ impl Client {
             requires_leader: false,
             time_ms: None,
             fencing_tokens: None,
+            trace_parent: None,
         })
     }
 
@@ -126,6 +129,15 @@ impl Client {
         Self { fencing_tokens: Some(tokens.parse().expect("tokens are printable")), ..self.clone() }
     }
 
+    /// The same connection, whose calls have this text in the header `traceparent`.
+    #[must_use]
+    pub fn with_trace_parent(&self, header: &str) -> Self {
+        Self {
+            trace_parent: Some(header.parse().expect("the header is printable")),
+            ..self.clone()
+        }
+    }
+
     /// The same connection, whose reads and watches name this time.
     #[must_use]
     pub fn at_time(&self, time_ms: u64) -> Self {
@@ -139,6 +151,9 @@ impl Client {
         }
         if let Some(tokens) = &self.fencing_tokens {
             request.metadata_mut().insert("quorate-fencing-token", tokens.clone());
+        }
+        if let Some(header) = &self.trace_parent {
+            request.metadata_mut().insert("traceparent", header.clone());
         }
         if let Some(time_ms) = self.time_ms {
             request.metadata_mut().insert("quorate-time", time_ms.into());

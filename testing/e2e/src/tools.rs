@@ -102,6 +102,12 @@ pub fn clients() -> Result<PathBuf> {
     installed("clients-").pop().context("the clients are missing: run .ci/install night")
 }
 
+/// Returns the program that receives traces and reads profiles.
+pub fn observer() -> Result<PathBuf> {
+    let found = installed("observer-").pop();
+    Ok(found.context("the observer is missing: run .ci/install night")?.join("observer"))
+}
+
 /// Returns the API server of Kubernetes.
 pub fn kube_apiserver() -> Result<PathBuf> {
     let found = installed("kubernetes-").pop();

@@ -27,6 +27,7 @@ use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
 use super::tls::Security;
+use super::traces::TraceOptions;
 use super::unattended::{self, BackupOptions};
 use super::units::parse_duration;
 use super::{advertise, console, feature_gates, ignored, log};
@@ -109,6 +110,8 @@ pub struct StartConfig {
     /// Whether the node compares its data with that of the others before it serves clients.
     pub(crate) checks_data_at_start: bool,
     pub(crate) logging: Logging,
+    /// `None` if tracing is off.
+    pub(crate) traces: Option<TraceOptions>,
     /// Warnings about ignored options, and about URLs that others cannot reach.
     pub(crate) warnings: Vec<String>,
 }
@@ -148,6 +151,7 @@ impl StartConfig {
         show!(self.server.api => keyspace_watches_max, keyspace_streams_max, memory_wait_max);
         show!(self.server.api.auth => bcrypt_threads);
         show!(self => locality, client_tls, peer_tls, checks_data_at_start, logging, audit_log, warnings);
+        show!(self => traces);
         shown
     }
 
@@ -218,6 +222,7 @@ impl StartConfig {
         warnings.extend(peer_tls.unused("peer-cert-file", &listen_peer_urls));
         warnings.extend(super::tls::ignored_suites(flags));
         let initial_cluster = initial_cluster(flags, &node.name, &advertise_peer_urls);
+        let traces = TraceOptions::read(flags, defaults, &node.name)?;
         Ok(Self {
             node,
             server,
@@ -236,6 +241,7 @@ impl StartConfig {
             audit_log: super::tls::file(&flags.audit_log),
             checks_data_at_start: checks.at_start,
             logging: logging(flags, tuning)?,
+            traces,
             warnings,
         })
     }

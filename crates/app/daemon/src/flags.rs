@@ -229,6 +229,12 @@ flags! {
             /// Settings for --enable-log-rotation: maxsize (MiB), maxage (days), maxbackups (number of old files) and
             /// compress; 0 for no limit [default: {"maxsize": 100}]
             log_rotation_config_json: "log-rotation-config-json" "ETCD_LOG_ROTATION_CONFIG_JSON" "JSON";
+            /// Collector that receives traces with OTLP over gRPC: HOST:PORT, or https://HOST:PORT [default: localhost:4317]
+            distributed_tracing_address: "distributed-tracing-address" "ETCD_DISTRIBUTED_TRACING_ADDRESS" "ADDRESS";
+            /// Name of the cluster in traces [default: quorate]
+            distributed_tracing_service_name: "distributed-tracing-service-name" "ETCD_DISTRIBUTED_TRACING_SERVICE_NAME" "NAME";
+            /// Name of this member in traces [default: the value of --name]
+            distributed_tracing_instance_id: "distributed-tracing-instance-id" "ETCD_DISTRIBUTED_TRACING_INSTANCE_ID" "NAME";
             /// Metrics to export: basic, or extensive with histograms [default: basic]
             metrics: "metrics" "ETCD_METRICS" "DETAIL";
             /// Time between two comparisons of the members' data; 0 for none [default: 1h]
@@ -280,6 +286,8 @@ flags! {
             tls_max_version: "tls-max-version" "ETCD_TLS_MAX_VERSION" "VERSION";
         }
         numbers {
+            /// Number of calls in a million that begin a trace, of those whose callers send no trace context [default: 0]
+            distributed_tracing_sampling_rate: "distributed-tracing-sampling-rate" "ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE" u32;
             /// Ignored: Quorate flushes its memtables after a number of bytes or seconds
             snapshot_count: "snapshot-count" "ETCD_SNAPSHOT_COUNT" u64;
             /// Years for which the certificates of --auto-tls and --peer-auto-tls are valid [default: 1]
@@ -366,6 +374,8 @@ flags! {
             console: "console" "QUORATE_CONSOLE";
             /// Rename the log file when it is full, and start a new one
             enable_log_rotation: "enable-log-rotation" "ETCD_ENABLE_LOG_ROTATION";
+            /// Send OpenTelemetry traces of calls to --distributed-tracing-address
+            enable_distributed_tracing: "enable-distributed-tracing" "ETCD_ENABLE_DISTRIBUTED_TRACING";
             /// Compare the data with other members before serving clients, and exit if it differs
             initial_corrupt_check: "initial-corrupt-check" "ETCD_INITIAL_CORRUPT_CHECK";
             /// Whether to connect to --discovery-endpoints without TLS, if no other option requires it [default: true]
@@ -397,11 +407,6 @@ flags! {
             backend_bbolt_freelist_type: "backend-bbolt-freelist-type" "ETCD_BACKEND_BBOLT_FREELIST_TYPE";
             bootstrap_defrag_threshold: "bootstrap-defrag-threshold-megabytes" "ETCD_BOOTSTRAP_DEFRAG_THRESHOLD_MEGABYTES";
             compaction_sleep_interval: "compaction-sleep-interval" "ETCD_COMPACTION_SLEEP_INTERVAL";
-            enable_distributed_tracing: "enable-distributed-tracing" "ETCD_ENABLE_DISTRIBUTED_TRACING";
-            distributed_tracing_address: "distributed-tracing-address" "ETCD_DISTRIBUTED_TRACING_ADDRESS";
-            distributed_tracing_instance_id: "distributed-tracing-instance-id" "ETCD_DISTRIBUTED_TRACING_INSTANCE_ID";
-            distributed_tracing_sampling_rate: "distributed-tracing-sampling-rate" "ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE";
-            distributed_tracing_service_name: "distributed-tracing-service-name" "ETCD_DISTRIBUTED_TRACING_SERVICE_NAME";
             downgrade_check_time: "downgrade-check-time" "ETCD_DOWNGRADE_CHECK_TIME";
             memory_mlock: "memory-mlock" "ETCD_MEMORY_MLOCK";
             raft_read_timeout: "raft-read-timeout" "ETCD_RAFT_READ_TIMEOUT";

@@ -27,6 +27,7 @@ mod settings;
 mod signals;
 mod systemd;
 mod tls;
+mod traces;
 mod unattended;
 pub mod units;
 mod variables;

@@ -1,4 +1,4 @@
-//! The log of a node: its outputs, and the limit for repeated messages.
+//! The log of a node: its level, its outputs, and the limit for repeated messages.
 //!
 //! Clients and other nodes can cause messages, for example with slow requests. Without a limit, they could fill the
 //! disk. So [`Repeats`] counts the messages of each log call. It writes the first [`REPEATS_MAX`] of them, and then one
@@ -7,6 +7,7 @@
 
 pub(crate) mod audit;
 mod json;
+mod recent;
 pub(crate) mod rotation;
 
 use std::collections::HashMap;
@@ -15,11 +16,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
+use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use tracing_subscriber::{Registry, reload};
 
 use self::json::Json;
+use self::recent::Recent;
 use self::rotation::Rotation;
 use super::config::{LogLevel, LogOutput, Logging};
 use crate::error::{DaemonError, Result};
@@ -34,7 +38,7 @@ const TEXT_CHARS_MAX: usize = 200;
 const SUPPRESSED: &str = "suppressed";
 
 /// Starts the log of this process.
-pub(crate) fn start(logging: &Logging) -> Result<Repeats> {
+pub(crate) fn start(logging: &Logging) -> Result<(Repeats, Log)> {
     for output in &logging.outputs {
         if let LogOutput::File(path) = output {
             rotation::open(path).map_err(|error| {
@@ -50,24 +54,25 @@ pub(crate) fn start(logging: &Logging) -> Result<Repeats> {
     let journal = journal.transpose().map_err(|error| {
         DaemonError::failed(format!("--log-outputs=systemd/journal: systemd's journal: {error}"))
     })?;
-    let subscriber = subscriber(logging, journal, repeats.clone());
+    let (subscriber, log) = subscriber(logging, journal, repeats.clone());
     tracing::subscriber::set_global_default(subscriber).map_err(DaemonError::failed)?;
-    Ok(repeats)
+    Ok((repeats, log))
 }
 
 fn subscriber(
     logging: &Logging,
     journal: Option<tracing_journald::Layer>,
     repeats: Repeats,
-) -> Box<dyn Subscriber + Send + Sync> {
+) -> (impl Subscriber + Send + Sync + use<>, Log) {
     let level = match logging.level {
         LogLevel::Debug => Level::DEBUG,
         LogLevel::Info => Level::INFO,
         LogLevel::Warn => Level::WARN,
         LogLevel::Error => Level::ERROR,
     };
-    let builder = tracing_subscriber::fmt()
-        .with_max_level(level)
+    let (filter, level) = reload::Layer::new(LevelFilter::from_level(level));
+    let recent = Recent::default();
+    let lines = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         // Otherwise a failed write would be reported to stderr, and panic if stderr is closed.
         .log_internal_errors(false)
@@ -75,9 +80,38 @@ fn subscriber(
             outputs: logging.outputs.clone(),
             rotation: logging.rotation.clone().map(Rotation::new),
         });
-    match logging.json {
-        true => Box::new(builder.event_format(Json).finish().with(journal).with(repeats)),
-        false => Box::new(builder.finish().with(journal).with(repeats)),
+    let lines = if logging.json { lines.event_format(Json).boxed() } else { lines.boxed() };
+    let outputs = Registry::default().with(filter).with(lines).with(journal).with(recent.clone());
+    (outputs.with(repeats), Log { level, recent })
+}
+
+/// The running log.
+#[derive(Debug)]
+pub(crate) struct Log {
+    level: reload::Handle<LevelFilter, Registry>,
+    recent: Recent,
+}
+
+impl server::ProcessLog for Log {
+    fn level(&self) -> Level {
+        self.level.clone_current().and_then(LevelFilter::into_level).unwrap_or(Level::ERROR)
+    }
+
+    fn set_level(&self, level: Level) {
+        let old = self.level();
+        let announce = || tracing::warn!(from = %old, to = %level, "the log level has changed");
+        // Write the message while the more verbose of both levels applies.
+        if level < old {
+            announce();
+        }
+        let _fails_only_without_a_log = self.level.reload(level);
+        if level > old {
+            announce();
+        }
+    }
+
+    fn recent_lines(&self) -> Vec<String> {
+        self.recent.lines()
     }
 }
 
@@ -232,21 +266,21 @@ mod tests {
     use super::*;
 
     /// Runs `write` with a log that writes to a file, and returns the lines.
-    fn lines(repeats_max: u32, write: impl FnOnce(&Repeats)) -> Vec<String> {
+    fn lines(repeats_max: u32, write: impl FnOnce(&Repeats, &Log)) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let outputs = vec![LogOutput::File(path.clone())];
         let logging =
             Logging { level: LogLevel::Info, outputs, json: true, repeats_max, rotation: None };
         let repeats = Repeats::new(repeats_max);
-        let subscriber = subscriber(&logging, None, repeats.clone());
-        tracing::subscriber::with_default(subscriber, || write(&repeats));
+        let (subscriber, log) = subscriber(&logging, None, repeats.clone());
+        tracing::subscriber::with_default(subscriber, || write(&repeats, &log));
         std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
     }
 
     #[test]
     fn repeated_messages_are_counted_instead_of_written() {
-        let flood = |repeats: &Repeats| {
+        let flood = |repeats: &Repeats, _: &Log| {
             for number in 0..10_000 {
                 tracing::warn!(number, "a client is slow");
             }
@@ -267,8 +301,29 @@ mod tests {
     }
 
     #[test]
+    fn the_level_changes_while_the_log_runs() {
+        use server::ProcessLog as _;
+        let written = lines(0, |_, log| {
+            for level in [Level::INFO, Level::DEBUG, Level::ERROR, Level::INFO] {
+                log.set_level(level);
+                assert_eq!(log.level(), level);
+                tracing::debug!("detail");
+                tracing::info!("news");
+            }
+            let recent = log.recent_lines().concat();
+            assert!(recent.contains("news") && !recent.contains("detail"), "{recent}");
+        });
+        let message = |line: &String| {
+            let line: serde_json::Value = serde_json::from_str(line).unwrap();
+            line["to"].as_str().or(line["msg"].as_str()).unwrap().to_owned()
+        };
+        let messages: Vec<_> = written.iter().map(message).collect();
+        assert_eq!(messages, ["news", "DEBUG", "detail", "news", "ERROR", "INFO", "news"]);
+    }
+
+    #[test]
     fn the_fields_have_the_names_of_etcd() {
-        let written = lines(0, |_| {
+        let written = lines(0, |_, _| {
             tracing::warn!(count = 3, took = ?Duration::from_millis(5), ok = true, "slow \"call\"");
         });
         let line: serde_json::Value = serde_json::from_str(&written[0]).unwrap();

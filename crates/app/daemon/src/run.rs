@@ -14,6 +14,7 @@ use super::console::{self, is_local};
 use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::signals::Signals;
+use super::traces::Export;
 use super::unattended::{self, Waiting};
 use super::{StartConfig, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
@@ -23,7 +24,7 @@ const REPUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a node until it receives a signal, fails, or is removed from the cluster.
 pub(crate) fn run(config: &StartConfig) -> Result<()> {
-    let repeats = log::start(&config.logging)?;
+    let (repeats, log) = log::start(&config.logging)?;
     tracing::info!(
         version = server::version(),
         etcd_api = server::API_VERSION,
@@ -64,6 +65,10 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     let audit = config.audit_log.as_deref().map(AuditFile::start).transpose()?;
     let mut server_config = server_config(config)?;
     server_config.api.audit = audit.clone().map(|audit| audit as _);
+    server_config.api.log = Some(std::sync::Arc::new(log));
+    let export =
+        config.traces.as_ref().map(|traces| Export::start(traces, &runtime)).transpose()?;
+    server_config.api.traces = export.as_ref().map(|export| export.traces.clone());
     let node_config = full_node_config(config)?;
     // Check this before the node starts, so that a directory that cannot be used does not leave a new cluster behind.
     let snapshot_dir = &server_config.api.snapshot_dir;
@@ -76,6 +81,9 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     let mut process = Process { config, runtime, signals, repeats };
     let result = process.run_node(&node_config, &server_config);
     audit.inspect(|audit| audit.finish());
+    if let Some(export) = export {
+        process.runtime.block_on(export.finish());
+    }
     process.repeats.report();
     // A lookup in DNS may still run.
     process.runtime.shutdown_background();

@@ -1,16 +1,23 @@
 //! Monitor.Bundle: the material for a bug report, without keys, values or secrets.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use api::monitor::{history, unix_time};
 use api::pool::run_blocking;
 use api::{Call, Context, Failure};
 use proto::quoratepb as pb;
+use serde_json::{Map, Value};
 
 use crate::keyspaces::administer_locally;
 use crate::peer::{REPORT_TIMEOUT, ask, node_of};
 use crate::state::Admin;
-use crate::{jobs, nodes, overview, status};
+use crate::{jobs, nodes, overview, status, system};
+
+/// The time that the charts cover, in seconds.
+const CHART_WINDOW_S: u64 = 3600;
 
 pub(crate) async fn bundle(
     admin: Arc<Admin>,
@@ -20,14 +27,14 @@ pub(crate) async fn bundle(
     let handle = administer_locally(&context, None).await?;
     let own = || Rc::clone(&context);
     let all = handle.nodes();
-    let requests = all
-        .iter()
-        .filter(|node| node.is_up())
-        .map(|node| (node.id, pb::NodeRequest { id: node.id }));
-    let (status, census, mut dumps) = tokio::join!(
+    let up = all.iter().filter(|node| node.is_up());
+    let requests = up.clone().map(|node| (node.id, pb::NodeRequest { id: node.id }));
+    let for_slow_calls = up.map(|node| (node.id, pb::PeerSlowCallsRequest { keyspace: None }));
+    let (status, census, mut dumps, slow_calls) = tokio::join!(
         nodes::list(own(), Default::default()),
         overview::census(admin, &context.api, &handle),
         ask(&context.api, (Call::PeerDump, REPORT_TIMEOUT), requests),
+        ask(&context.api, (Call::PeerSlowCalls, REPORT_TIMEOUT), for_slow_calls),
     );
     let mut status = status?;
     let census = census?;
@@ -38,6 +45,13 @@ pub(crate) async fn bundle(
         None => missing("the node is down"),
     };
     let mut dumps: Vec<_> = status.nodes.iter().map(dump).collect();
+    let chart = |node: &pb::Node| {
+        let own: Vec<_> =
+            census.reports.get(&node.id).map(|one| &one.history).into_iter().collect();
+        let end_s = own.first().map_or(unix_time().as_secs(), |history| history.last_s());
+        pb::NodeChart { points: history::chart(&own, end_s, CHART_WINDOW_S) }
+    };
+    let charts = status.nodes.iter().map(chart).collect();
     let mut events =
         status::events(own(), pb::EventListRequest { after: None, limit: u32::MAX }).await?.events;
     let describe = move || {
@@ -59,7 +73,37 @@ pub(crate) async fn bundle(
     }
     let placement = Some(nodes::placement(own(), Default::default()).await?);
     let jobs = jobs::list(own(), pb::JobListRequest { ended: true, id: 0 }).await?.jobs;
-    Ok(pb::BundleResponse { status: Some(status), events, placement, jobs, ranges, dumps })
+    let slow_calls = without_keys_and_users(slow_calls);
+    let status = Some(status);
+    Ok(pb::BundleResponse { status, events, placement, jobs, ranges, dumps, slow_calls, charts })
+}
+
+/// Merges the slow calls of the nodes that have responded.
+fn without_keys_and_users(
+    parts: BTreeMap<u64, Result<pb::SlowCallListResponse, Failure>>,
+) -> Vec<pb::SlowCall> {
+    let mut calls = Vec::new();
+    for (node, part) in parts {
+        for mut call in part.unwrap_or_default().calls {
+            if let Some(requester) = &mut call.requester {
+                requester.user.clear();
+            }
+            calls.push(pb::SlowCall { node, keys: Vec::new(), more_keys: 0, ..call });
+        }
+    }
+    calls.sort_by_key(|call| Reverse(call.time_ms));
+    calls
+}
+
+/// Hides the keys in each field of a line of the log.
+fn log_line_without_keys(line: &str) -> Option<String> {
+    let mut fields: Map<String, Value> = serde_json::from_str(line).ok()?;
+    for value in fields.values_mut() {
+        if let Value::String(text) = value {
+            hide_keys(text);
+        }
+    }
+    Some(Value::Object(fields).to_string())
 }
 
 /// Removes all text between double quotes, which is how messages show keys. Even the boundary of a range can be a client's key, if the
@@ -83,5 +127,25 @@ pub(crate) async fn dump(
     let default = context.api.keyspaces.get(catalog::DEFAULT_KEYSPACE);
     let metrics = api::metrics_page(default.as_ref().unwrap_or(&context.keyspace));
     let settings = context.api.config.shown_settings.clone();
-    Ok(pb::NodeDumpResponse { metrics, settings, problems, error: String::new() })
+    let process_log = context.api.config.log.clone();
+    let (log, system) = run_blocking(move || {
+        let lines = process_log.map(|log| log.recent_lines()).unwrap_or_default();
+        (lines.iter().filter_map(|line| log_line_without_keys(line)).collect(), system::describe())
+    })
+    .await?;
+    Ok(pb::NodeDumpResponse { metrics, settings, problems, log, system, error: String::new() })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_stray_quote_in_one_field_does_not_reveal_the_key_in_the_next() {
+        let line = json!({ "error": "a\" b", "lock": mvcc::shown_key(b"se\"cret"), "range": 7 });
+        let hidden = json!({ "error": "a\"", "lock": "\"\"", "range": 7 });
+        assert_eq!(log_line_without_keys(&line.to_string()), Some(hidden.to_string()));
+    }
 }

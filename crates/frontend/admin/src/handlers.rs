@@ -74,6 +74,10 @@ impl Administration for Admin {
             AdminCall::Bundle => {
                 Handler::unary(|context, request| bundle::bundle(self, context, request))
             }
+            AdminCall::LogLevel => Handler::unary(crate::debug::log_level),
+            AdminCall::Profile => Handler::unary(crate::debug::profile),
+            AdminCall::PeerLogLevel => Handler::unary(crate::debug::own_log_level),
+            AdminCall::PeerProfile => Handler::unary(crate::debug::own_profile),
             AdminCall::PeerCensus => {
                 Handler::unary(|context, request| overview::report(self, context, request))
             }

@@ -12,6 +12,7 @@
 //! | `follow` | copies a running etcd into a keyspace |
 //! | `maintenance` | etcd's snapshots, defragmentation and transfer of the leadership |
 //! | `status`, `overview`, `activity`, `preview`, `clients`, `bundle` | what `quorate status` and the console show |
+//! | `debug`, `profile`, `system` | the log level, the CPU profile and the machine of a node |
 //! | `peer`, `census`, `heat` | how a node collects that from the others |
 //! | [`metrics`] | the metrics of each keyspace |
 //! | [`setup`] | what a node sets up because its options ask for it |
@@ -32,6 +33,7 @@ mod census;
 mod clients;
 mod clocks;
 mod commit_wait;
+mod debug;
 mod follow;
 mod handlers;
 mod heat;
@@ -46,11 +48,14 @@ mod overview;
 mod peer;
 mod ports;
 mod preview;
+#[cfg(target_os = "linux")]
+mod profile;
 mod ranges;
 mod recovery;
 pub mod setup;
 mod state;
 mod status;
+mod system;
 mod tenants;
 
 pub use ports::{PortStates, Ports};

@@ -26,6 +26,7 @@ use crate::metrics::{ClientCounters, Metrics};
 use crate::monitor::Monitor;
 use crate::pool::{Pools, TenantId};
 use crate::reuse::Age;
+use crate::traces::Tracer;
 
 /// Becomes true when the node stops serving clients.
 pub type Drain = watch::Receiver<bool>;
@@ -56,6 +57,8 @@ impl ApiResources {
     ) -> Self {
         Metrics::describe(&mut registry, node.member_id(), &config.feature_gates);
         node.register_metrics(&mut registry);
+        let trace_counters = config.traces.as_ref().map(|traces| traces.counters.clone());
+        trace_counters.unwrap_or_default().register(&mut registry);
         let budget = Budget::new(config.client_memory_bytes, &mut registry);
         let pinned_bytes_max = config.client_memory_bytes / 2;
         let pools = Arc::new(Pools::new(config.pools, threads, pinned_bytes_max, &mut registry));
@@ -107,6 +110,8 @@ pub struct Api {
     pub config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
     pub(crate) gates: Gates,
+    /// `None` if tracing is off.
+    pub(crate) tracer: Option<Tracer>,
     pub(crate) client_counters: RefCell<ClientCounters>,
     /// What the console shows about the calls of this node.
     pub monitor: Arc<Monitor>,
@@ -131,6 +136,7 @@ impl Api {
         let forwarder = Forwarder::default();
         let api = Rc::new_cyclic(|api| Self {
             keyspaces: Keyspaces::new(api.clone(), node, resources, seed),
+            tracer: config.traces.clone().map(Tracer::new),
             metrics,
             config,
             forwarder,

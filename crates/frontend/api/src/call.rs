@@ -5,12 +5,13 @@ use std::time::Duration;
 use keyspace::guards::FencingTokens;
 use node::Lane;
 use proto::method::{
-    auth, backups, clients, cluster, election, guards, health, keyspaces, kv, lease, lock,
-    maintenance, monitor, nodes, peer, peer_clients, peer_monitor, peer_sources, sources, times,
-    watch,
+    auth, backups, clients, cluster, debug, election, guards, health, keyspaces, kv, lease, lock,
+    maintenance, monitor, nodes, peer, peer_clients, peer_debug, peer_monitor, peer_sources,
+    sources, times, watch,
 };
 
 use crate::failure::Failure;
+use crate::traces::TraceParent;
 
 /// What a client sends before the request of a call.
 pub struct CallHead<'a> {
@@ -43,6 +44,8 @@ pub struct CallOptions {
     pub time_ms: Option<u64>,
     /// The fencing tokens that allow the call to write guarded keys.
     pub fencing_tokens: FencingTokens,
+    /// The span of the caller. In a call that has a span of its own, it is that one.
+    pub trace_parent: Option<TraceParent>,
 }
 
 /// The type of a method: whether each side sends one message or a stream.
@@ -284,6 +287,10 @@ calls! {
         RangeSearch = monitor::RANGE_SEARCH, Unary;
         Preview = monitor::PREVIEW, Unary;
         Bundle = monitor::BUNDLE, Unary;
+        LogLevel = debug::LOG_LEVEL, Unary;
+        Profile = debug::PROFILE, Unary;
+        PeerLogLevel = peer_debug::LOG_LEVEL, Unary;
+        PeerProfile = peer_debug::PROFILE, Unary;
         PeerCensus = peer_monitor::CENSUS, Unary;
         PeerSamples = peer_monitor::SAMPLES, Unary;
         ClientClose = clients::CLOSE, Unary;
@@ -415,9 +422,10 @@ impl Call {
             && !matches!(self, Compact | Downgrade | KeyspaceSnapshot | BackupList | BackupVerify)
     }
 
-    /// Whether this call may wait for other clients without a time limit.
+    /// Whether this call may wait for other clients without a time limit, or for as long as its client asks.
     pub(crate) fn may_wait(self) -> bool {
-        matches!(self, Call::Lock | Call::Campaign) || self.kind() != Kind::Unary
+        matches!(self, Call::Lock | Call::Campaign | Call::Profile | Call::PeerProfile)
+            || self.kind() != Kind::Unary
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use crate::audit::AuditLog;
 use crate::auth::config::AuthConfig;
+use crate::log::ProcessLog;
+use crate::traces::Traces;
 
 /// How much larger than `limits.max_request_bytes` an encoded request may be, in bytes. This allows for the encoding.
 pub const OVERHEAD_BYTES: usize = 512 * 1024;
@@ -19,6 +21,10 @@ pub struct ApiConfig {
     pub auth: AuthConfig,
     /// Receives a record of each administrative call.
     pub audit: Option<Arc<dyn AuditLog>>,
+    /// The log of the process. Without it, its level cannot be changed, and a bug report lacks it.
+    pub log: Option<Arc<dyn ProcessLog>>,
+    /// Receives the calls that have a span. Without it, tracing is off.
+    pub traces: Option<Arc<Traces>>,
     /// Connects to the sources of keyspaces. Without it, no keyspace can follow one.
     pub dialer: Option<Arc<dyn migration::source::Dialer>>,
     /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
@@ -73,6 +79,8 @@ impl Default for ApiConfig {
             keyspace_domain: None,
             auth: AuthConfig::default(),
             audit: None,
+            log: None,
+            traces: None,
             dialer: None,
             client_memory_bytes: 1 << 30,
             imports: node::ImportMemory::default(),

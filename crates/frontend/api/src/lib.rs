@@ -33,7 +33,7 @@
 //! 4. [`Api`] is the state of a frontend thread, and [`Keyspace`] its part for one keyspace. `auth` finds out who has sent a call.
 //!    [`forward`] sends a call to another node if this one cannot serve it. [`node::Handle`] is the interface to this node.
 //! 5. [`budget`] limits the memory that clients hold, and [`pool`] shares the threads for long work between keyspaces. [`metrics`],
-//!    [`monitor`], [`attribution`] and [`audit`] record who does what. `call` lists the methods, and [`message`] decodes their messages.
+//!    [`monitor`], [`attribution`], [`traces`] and [`audit`] record who does what. `call` lists the methods, and [`message`] decodes their messages.
 //!
 //! # Architecture invariants
 //!
@@ -64,6 +64,7 @@ mod follow;
 pub mod forward;
 mod handler;
 mod keyspace;
+mod log;
 pub mod message;
 pub mod metrics;
 pub mod monitor;
@@ -78,6 +79,7 @@ mod select;
 mod server;
 mod service;
 mod status;
+pub mod traces;
 mod version;
 mod watch;
 
@@ -95,6 +97,7 @@ pub use dispatcher::{Dispatcher, Watch};
 pub use failure::Failure;
 pub use handler::{Administration, Handler};
 pub use keyspace::{Keyspace, Keyspaces, with_name};
+pub use log::ProcessLog;
 pub use metrics::FeatureGate;
 pub use metrics::page::metrics_page;
 pub use pool::PoolLimits;

@@ -75,7 +75,7 @@ pub struct Config {
 }
 
 /// The maximum length of [`Config::known_headers`].
-pub const KNOWN_HEADERS_MAX: usize = 18;
+pub const KNOWN_HEADERS_MAX: usize = 19;
 
 impl Default for Config {
     fn default() -> Config {

@@ -45,7 +45,7 @@ mod waiting;
 pub use access::{ANY, Access};
 pub use api::{
     API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, Failure, FeatureGate, Jwt,
-    PoolLimits, VERSION, version,
+    PoolLimits, ProcessLog, VERSION, traces, version,
 };
 pub use config::ServerConfig;
 pub use console::CONSOLE_PATH;

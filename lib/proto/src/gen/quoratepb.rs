@@ -1348,6 +1348,12 @@ pub struct NodeDumpResponse {
     /// Why the node has not responded. The other fields are empty then.
     #[prost(string, tag = "4")]
     pub error: ::prost::alloc::string::String,
+    /// The last lines of its log as JSON, the oldest first, without those of the level "debug".
+    #[prost(string, repeated, tag = "5")]
+    pub log: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its build, its machine and the limits of its process, each as "name: value".
+    #[prost(string, repeated, tag = "6")]
+    pub system: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Begins to move all replicas away from a node. The cluster removes the node when it is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2057,6 +2063,59 @@ impl ClientOrder {
         }
     }
 }
+/// Shows or changes the lowest level of the messages that nodes log. A change lasts until the node restarts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogLevelRequest {
+    /// The id of the only node. 0: all nodes.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// "debug", "info", "warn" or "error". Empty: no change.
+    #[prost(string, tag = "2")]
+    pub level: ::prost::alloc::string::String,
+}
+/// The levels after the call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogLevelResponse {
+    /// One for each node, in the order of their names.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeLogLevel>,
+}
+/// The log level of one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeLogLevel {
+    /// The id of the node.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Its level. Empty if it has not responded.
+    #[prost(string, tag = "3")]
+    pub level: ::prost::alloc::string::String,
+    /// Why it has not responded. It may still have changed its level.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+/// Measures where a node spends its processor time. The response arrives when the time is over.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProfileRequest {
+    /// The id of the node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// For how long to measure: from 1 to 300,000.
+    #[prost(uint64, tag = "2")]
+    pub duration_ms: u64,
+}
+/// A CPU profile. It contains names of functions and threads, but no data.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProfileResponse {
+    /// The profile in the format of pprof, compressed with gzip.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub profile: ::prost::bytes::Bytes,
+    /// The number of samples. Each stands for 10 ms of processor time.
+    #[prost(uint64, tag = "2")]
+    pub samples: u64,
+}
 /// A write to a key with the prefix needs the current fencing token of the lock. Adding the same guard again changes nothing.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Guard {
@@ -2322,6 +2381,19 @@ pub struct BundleResponse {
     /// One for each node of the status, in the same order.
     #[prost(message, repeated, tag = "6")]
     pub dumps: ::prost::alloc::vec::Vec<NodeDumpResponse>,
+    /// The last slow calls of all nodes, the newest first, without their keys and users.
+    #[prost(message, repeated, tag = "7")]
+    pub slow_calls: ::prost::alloc::vec::Vec<SlowCall>,
+    /// One for each node of the status, in the same order.
+    #[prost(message, repeated, tag = "8")]
+    pub charts: ::prost::alloc::vec::Vec<NodeChart>,
+}
+/// The calls of one node in the last hour.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeChart {
+    /// About 150 points at most, the oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub points: ::prost::alloc::vec::Vec<Point>,
 }
 /// Asks how clients use a keyspace. Needs the role root in the keyspace of the call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -8,6 +8,7 @@ pub(crate) mod clients;
 pub(crate) mod cluster;
 mod confirm;
 pub(crate) mod endpoint;
+mod examine;
 mod follow;
 mod forks;
 pub(crate) mod guard;

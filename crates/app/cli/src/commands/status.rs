@@ -6,12 +6,13 @@ use std::time::Duration;
 use proto::quoratepb as pb;
 
 use super::Cluster;
+use super::examine::{LogLevelArgs, ProfileArgs};
 use super::inspect::InspectArgs;
 use crate::exit::{Exit, Result};
 use crate::print::json::{self, Json, Object, list};
 use crate::print::settings::placement_object;
 use crate::print::status::{EventList, FullStatus, Status, event_object, outdated, problem_object};
-use crate::print::{Show as _, job::JobList, keyspace, print, print_outcome};
+use crate::print::{Show as _, clients, examine, job::JobList, keyspace, print, print_outcome};
 
 /// How often `events --follow` asks for new events.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,22 +97,26 @@ impl EventsArgs {
     }
 }
 
-/// Collect information for a bug report, or read the data of a stopped node
+/// Examine nodes, collect information for a bug report, or read the data of a stopped node
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 Examples:
   quorate debug bundle
   quorate debug inspect verify --data-dir /var/lib/quorate/data")]
 pub(crate) enum DebugCommand {
-    /// Save the status, events, jobs, ranges, metrics and settings of all reachable nodes in one JSON file
+    /// Save the status, events, jobs, ranges, slow calls, metrics, charts, logs and settings of all reachable nodes in one JSON file
     ///
-    /// The file contains names and addresses of nodes, names of keyspaces and paths of files. It contains no keys, values,
-    /// passwords or tokens. A node that does not respond has an error instead.
+    /// The file contains names of nodes and keyspaces, addresses of nodes and clients, paths of files, and the version and the machine of
+    /// each node. It contains no keys, values, passwords or tokens. A node that does not respond has an error instead.
     Bundle {
         /// The file to create
         #[arg(default_value = "quorate-bundle.json")]
         file: PathBuf,
     },
+    /// Show or change the log level of running nodes
+    LogLevel(LogLevelArgs),
+    /// Measure where a node spends its processor time, and save the profile for pprof
+    Profile(ProfileArgs),
     Inspect(InspectArgs),
 }
 
@@ -120,6 +125,8 @@ fn dump_object((node, dump): (&pb::Node, &pb::NodeDumpResponse)) -> Object {
         Object::default()
             .with("problems", list(dump.problems.iter().map(problem_object)))
             .with("settings", list(dump.settings.iter().map(String::as_str)))
+            .with("system", list(dump.system.iter().map(String::as_str)))
+            .with("log", examine::log(&dump.log))
             .with("metrics", list(dump.metrics.lines().filter(|line| !line.starts_with('#'))))
     } else {
         eprintln!("Missing: node {}: {}", node.name, dump.error);
@@ -136,18 +143,37 @@ impl DebugCommand {
     ///
     /// # Errors
     /// If no node responds, or the file cannot be written.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        let Self::Bundle { file } = self else { unreachable!("`inspect` runs without a client") };
-        let pb::BundleResponse { status, events, placement, jobs, ranges, dumps } =
-            client.bundle().await?;
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let Cluster { client, style } = cluster;
+        let file = match self {
+            Self::Bundle { file } => file,
+            Self::LogLevel(args) => return args.run(cluster).await,
+            Self::Profile(args) => return args.run(cluster).await,
+            Self::Inspect(_) => unreachable!("`inspect` runs without a client"),
+        };
+        let pb::BundleResponse {
+            status,
+            events,
+            placement,
+            jobs,
+            ranges,
+            dumps,
+            slow_calls,
+            charts,
+        } = client.bundle().await?;
         let status = Status(status.unwrap_or_default());
+        let coverage = pb::Coverage { nodes: status.0.nodes.clone(), ..Default::default() };
+        let slow_calls = pb::SlowCallListResponse { calls: slow_calls, coverage: Some(coverage) };
+        let nodes = status.0.nodes.iter().zip(&dumps).map(dump_object).zip(&charts);
+        let nodes = nodes.map(|(node, chart)| node.with("chart", examine::chart(chart)));
         let bundle = Object::default()
             .with("status", status.object())
             .with("events", list(events.iter().map(event_object)))
             .with("placement", placement_object(&placement.unwrap_or_default()))
             .with("jobs", JobList(jobs, status.0.nodes.clone()).json(*style))
             .with("ranges", list(ranges.iter().map(keyspace::object)))
-            .with("nodes", list(status.0.nodes.iter().zip(&dumps).map(dump_object)));
+            .with("slow_calls", clients::slow_calls(&slow_calls).json(*style))
+            .with("nodes", list(nodes));
         let failed = |error| Exit::failed(format!("{}: {error}", file.display()));
         std::fs::write(&file, Json::from(bundle).to_line().map_err(Exit::failed)?)
             .map_err(failed)?;

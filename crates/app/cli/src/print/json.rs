@@ -28,6 +28,8 @@ pub(crate) enum Json {
     Object(Object),
     /// An object whose names a user has chosen.
     Labels(BTreeMap<String, String>),
+    /// A value that is printed as it is, such as a fraction.
+    Any(serde_json::Value),
 }
 
 /// A JSON object, built field by field.
@@ -76,6 +78,7 @@ impl Json {
             Self::Text(text) => text.is_empty(),
             Self::List(list) => list.is_empty(),
             Self::Labels(labels) => labels.is_empty(),
+            Self::Any(value) => value.is_null(),
             // The Go field is a pointer, and Go prints an empty message if the pointer is set.
             Self::Object(_) => false,
         }

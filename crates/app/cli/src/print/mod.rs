@@ -8,6 +8,7 @@ pub(crate) mod backup;
 pub(crate) mod clients;
 mod clocks;
 pub(crate) mod cluster;
+pub(crate) mod examine;
 pub(crate) mod guard;
 pub(crate) mod inspect;
 pub(crate) mod job;

@@ -29,7 +29,7 @@ where
     }
 }
 
-fn line(event: &Event<'_>) -> serde_json::Result<String> {
+pub(super) fn line(event: &Event<'_>) -> serde_json::Result<String> {
     let mut line = Vec::new();
     let mut serializer = serde_json::Serializer::new(&mut line);
     let mut object = serializer.serialize_map(None)?;

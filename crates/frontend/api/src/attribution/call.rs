@@ -1,4 +1,4 @@
-//! Records one running call for the statistics of its client.
+//! Records one running call for the statistics of its client, and for its trace.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use super::phases::{Phase, Phases};
 use super::renewers::Renewer;
 use super::{Attribution, slow_calls, whole};
 use crate::budget::{Account, lock};
-use crate::call::{Call, Method};
+use crate::call::{Call, Kind, Method};
 use crate::failure::{Failure, code_name};
 use crate::message::decoder_of;
 use crate::monitor::keyspaces::Counters;
 use crate::monitor::unix_time;
+use crate::traces::{SpanIds, TracedCall, TracedPhase, Tracer};
 
 /// What is known about a running call.
 pub(crate) struct CallRecord {
@@ -27,11 +28,14 @@ pub(crate) struct CallRecord {
     pub(crate) phases: Phases,
     /// The encoded request, if it has keys. Only a slow call decodes it again.
     request: Cell<Option<Bytes>>,
+    span: Option<Box<SpanIds>>,
 }
 
 impl CallRecord {
-    pub(crate) fn new(call: Call, began: Instant) -> Self {
-        Self { call, usage: None, phases: Phases::new(began), request: Cell::new(None) }
+    pub(crate) fn new(call: Call, began: Instant, span: Option<Box<SpanIds>>) -> Self {
+        // A stream does not measure its phases.
+        let phases = Phases::new(began, span.is_some() && call.kind() == Kind::Unary);
+        Self { call, usage: None, phases, request: Cell::new(None), span }
     }
 
     /// Counts the call for a connection and a keyspace.
@@ -92,6 +96,32 @@ impl CallRecord {
             usage.count_written(request.as_ref().map_or(0, Bytes::len));
             self.request.set(request);
         }
+    }
+
+    /// Queues the call for the export, if it has a span.
+    #[inline(never)]
+    pub(crate) fn end_span(
+        &self,
+        tracer: &Tracer,
+        account: &Account,
+        now: Instant,
+        failed: Option<&Failure>,
+    ) {
+        let Some(ids) = self.span.as_deref().copied() else { return };
+        self.phases.mark(now);
+        let took = self.phases.elapsed(now);
+        let phase = |(name, time)| TracedPhase { id: tracer.new_id(), name, time };
+        let call = TracedCall {
+            ids,
+            call: self.call,
+            requester: self.usage.as_ref().map(|usage| usage.requester().describe()),
+            began: unix_time().saturating_sub(took),
+            took,
+            code: failed.map(|failure| failure.code),
+            is_error: failed.is_some_and(Failure::is_of_server),
+            phases: self.phases.in_order().into_iter().map(phase).collect(),
+        };
+        tracer.end(account.tenant().map(|tenant| tenant.id), call);
     }
 
     /// Adds the call to the list of slow calls, unless its client is not authenticated for the keyspace.

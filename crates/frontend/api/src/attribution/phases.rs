@@ -3,8 +3,9 @@
 //! A handler sets the [`Phase`] before it waits. The clock is only read when the call wakes up again, so a call that never waits costs
 //! nothing. The work between two waits is added to the phase of the second wait.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use proto::quoratepb as pb;
@@ -46,6 +47,28 @@ const NAMES: [&str; Phase::Other as usize + 1] = [
     "other",
 ];
 
+/// The maximum number of phases in a trace. Only a call with many retries has more, and its trace lacks the later ones.
+const ORDERED_PHASES_MAX: usize = 16;
+
+/// The phases of a call in their order, each with its beginning and its end in microseconds.
+#[derive(Default)]
+struct Order(RefCell<Vec<(Phase, Range<u32>)>>);
+
+impl Order {
+    #[cold]
+    fn add(&self, phase: Phase, time_us: Range<u32>) {
+        let mut all = self.0.borrow_mut();
+        if let Some((last, last_us)) = all.last_mut()
+            && *last == phase
+            && last_us.end == time_us.start
+        {
+            last_us.end = time_us.end;
+        } else if phase != Phase::Other && !time_us.is_empty() && all.len() < ORDERED_PHASES_MAX {
+            all.push((phase, time_us));
+        }
+    }
+}
+
 /// The phases of one call.
 pub(crate) struct Phases {
     began: Instant,
@@ -54,15 +77,18 @@ pub(crate) struct Phases {
     took_us: [Cell<u32>; NAMES.len()],
     /// The sum of `took_us`.
     marked_us: Cell<u32>,
+    /// Only a call with a span keeps this.
+    order: Option<Box<Order>>,
 }
 
 impl Phases {
-    pub(crate) fn new(began: Instant) -> Self {
+    pub(crate) fn new(began: Instant, keeps_order: bool) -> Self {
         Self {
             began,
             current: Cell::new(Phase::Other),
             took_us: Default::default(),
             marked_us: Cell::new(0),
+            order: keeps_order.then(Box::default),
         }
     }
 
@@ -82,6 +108,19 @@ impl Phases {
         self.marked_us.set(self.marked_us.get() + new_us);
         let took_us = &self.took_us[self.current.get() as usize];
         took_us.set(took_us.get() + new_us);
+        if let Some(order) = &self.order {
+            order.add(self.current.get(), self.marked_us.get() - new_us..self.marked_us.get());
+        }
+    }
+
+    /// The name and the time of each phase but `other`, since the beginning of the call. Empty unless the call keeps their order.
+    pub(crate) fn in_order(&self) -> Vec<(&'static str, Range<Duration>)> {
+        let Some(order) = &self.order else { return Vec::new() };
+        let time = |us: u32| Duration::from_micros(us.into());
+        let all = order.0.borrow();
+        all.iter()
+            .map(|(phase, us)| (NAMES[*phase as usize], time(us.start)..time(us.end)))
+            .collect()
     }
 
     /// The phases with at least a hundredth of the time, the longest first.
@@ -104,7 +143,7 @@ mod tests {
     #[test]
     fn each_wait_counts_for_the_phase_in_which_it_began() {
         let began = Instant::now();
-        let phases = Phases::new(began);
+        let phases = Phases::new(began, false);
         for (phase, woke_ms) in [
             (Phase::Request, 1),
             (Phase::Commit, 201),
@@ -117,5 +156,22 @@ mod tests {
         let found: Vec<_> =
             phases.describe().into_iter().map(|one| (one.name, one.took_us)).collect();
         assert_eq!(found, [("commit".into(), 600_000), ("election".into(), 300_000)]);
+    }
+
+    #[test]
+    fn a_traced_call_keeps_its_first_phases_in_order() {
+        let began = Instant::now();
+        let phases = Phases::new(began, true);
+        let ms = Duration::from_millis;
+        let first = [Phase::Commit, Phase::Commit, Phase::Other, Phase::Commit];
+        let retries = [Phase::Election, Phase::Commit].repeat(100);
+        for (phase, woke_ms) in first.into_iter().chain(retries).zip(1..) {
+            phases.enter(phase);
+            phases.mark(began + ms(woke_ms));
+        }
+        let found = phases.in_order();
+        let expected =
+            [("commit", ms(0)..ms(2)), ("commit", ms(3)..ms(4)), ("election", ms(4)..ms(5))];
+        assert_eq!((&found[..3], found.len()), (&expected[..], ORDERED_PHASES_MAX));
     }
 }

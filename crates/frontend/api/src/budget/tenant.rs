@@ -12,7 +12,7 @@ pub struct Tenant {
     /// The name of the keyspace.
     pub name: String,
     /// Never 0, which stands for unauthenticated clients.
-    pub(super) id: u64,
+    pub(crate) id: u64,
     /// The number of its watches.
     pub(crate) watches: AtomicUsize,
     streams: AtomicUsize,

@@ -136,6 +136,9 @@ impl Context {
         }
         let open = name.as_ref().ok().and_then(|name| api.keyspaces.get(name));
         let to_open = name.map(|name| open.is_none().then(|| name.into_owned()));
+        let span = api.tracer.as_ref().and_then(|tracer| {
+            tracer.begin(&mut options.trace_parent, !client.is_forwarded && !client.is_node)
+        });
         let began = Instant::now();
         let context = Rc::new(Context {
             api: Rc::clone(api),
@@ -150,7 +153,7 @@ impl Context {
             audit: RefCell::default(),
             admitted: RefCell::default(),
             charge: RefCell::new(client.account.charge(0)),
-            record: CallRecord::new(call, began),
+            record: CallRecord::new(call, began, span),
             began: Cell::new(began),
             failed_at: Cell::new(None),
             staleness: Cell::new(None),
@@ -532,6 +535,9 @@ impl Context {
         let took = now.saturating_duration_since(self.began.get());
         if failed.is_none() {
             self.record.count_written();
+        }
+        if let Some(tracer) = &self.api.tracer {
+            self.record.end_span(tracer, &self.client.account, now, failed);
         }
         // Unlike the log of slow requests, the list of slow calls includes the time spent waiting for a rate limit or another node.
         let elapsed = self.record.phases.elapsed(now);

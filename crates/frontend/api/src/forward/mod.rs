@@ -97,6 +97,7 @@ impl<'a> Outgoing<'a> {
             staleness_max,
             time_ms,
             fencing_tokens,
+            trace_parent,
         } = &self.options;
         Head {
             client: self.client.description(),
@@ -108,6 +109,7 @@ impl<'a> Outgoing<'a> {
             staleness_max_us: staleness_max.map(micros),
             time_ms: *time_ms,
             fencing_tokens: fencing_tokens.as_slice().to_vec(),
+            trace_parent: trace_parent.map(|parent| parent.to_string().into()).unwrap_or_default(),
             require_leader: *require_leader,
             wants_version: *wants_version,
             wants_tenant: self.client.account.tenant().is_none(),

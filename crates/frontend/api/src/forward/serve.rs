@@ -167,6 +167,7 @@ impl Served {
             ))?,
             require_leader: head.require_leader,
             wants_version: head.wants_version,
+            trace_parent: crate::traces::TraceParent::parse(&head.trace_parent),
             staleness_max: head.staleness_max_us.map(Duration::from_micros),
         });
         let host = head.host.as_deref().map(str::as_bytes);

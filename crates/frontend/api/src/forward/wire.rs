@@ -59,6 +59,9 @@ pub(super) struct Head {
     /// If not empty, this forwarded stream carries a batch of queries instead of a call, and its `End` contains [`DirectAnswers`].
     #[prost(message, repeated, tag = "14")]
     pub(super) queries: Vec<DirectQuery>,
+    /// The header `traceparent`. Empty if the call has none.
+    #[prost(bytes = "bytes", tag = "15")]
+    pub(super) trace_parent: Bytes,
 }
 
 /// See [`queries`](super::queries).

@@ -123,6 +123,8 @@ const PATHS: &[(&str, &str)] = &[
     ("monitor/ranges", proto::method::monitor::RANGE_SEARCH),
     ("monitor/preview", proto::method::monitor::PREVIEW),
     ("monitor/bundle", proto::method::monitor::BUNDLE),
+    ("debug/log-level", proto::method::debug::LOG_LEVEL),
+    ("debug/profile", proto::method::debug::PROFILE),
     ("monitor/activity", proto::method::monitor::ACTIVITY),
     ("monitor/prefixes", proto::method::monitor::PREFIX_LIST),
     ("client/list", proto::method::clients::LIST),
@@ -343,6 +345,7 @@ fn head(call: Call, headers: &HeaderMap) -> CallHead<'_> {
             "authorization" | "token" | KEYSPACE | metadata::FENCING_TOKEN | metadata::TIME => {
                 headers.get(name)
             }
+            metadata::TRACE_PARENT => headers.get(name),
             _ => None,
         };
         let has_name = |(other, _): &(&HeaderName, _)| {

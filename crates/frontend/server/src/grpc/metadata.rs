@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::traces::TraceParent;
 use api::{Call, CallHead, CallOptions, Failure};
 use bytes::Bytes;
 use http2::Head;
@@ -34,6 +35,9 @@ pub(crate) const TIME: &str = "quorate-time";
 
 /// The header with the fencing tokens of a write.
 pub(crate) const FENCING_TOKEN: &str = "quorate-fencing-token";
+
+/// The header with the span of the caller.
+pub(crate) const TRACE_PARENT: &str = "traceparent";
 
 /// The value of [`STALENESS`].
 pub(crate) fn staleness_value(staleness: Duration) -> Bytes {
@@ -73,6 +77,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     TIME,
     "grpcgateway-accept",
     FENCING_TOKEN,
+    TRACE_PARENT,
     // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
     consul::REQUEST_HEADER,
@@ -94,6 +99,7 @@ const USER_AGENT: usize = 12;
 const TIME_MS: usize = 13;
 const GATEWAY: usize = 14;
 const FENCING_TOKENS: usize = 15;
+const PARENT_SPAN: usize = 16;
 
 /// Whether a proxy sends the call for another client. As in etcd, its certificate then names no user.
 pub(crate) fn is_of_proxy(head: &Head) -> bool {
@@ -175,6 +181,7 @@ impl<'a> Metadata<'a> {
                 .map(FencingTokens::parse)
                 .transpose()?
                 .unwrap_or_default(),
+            trace_parent: header(PARENT_SPAN).and_then(TraceParent::parse),
         };
         Ok(Metadata { options, encoding, client_version })
     }

@@ -12,11 +12,11 @@ use proto::etcdserverpb as pb;
 use proto::method::kv;
 use serde_json::Value;
 
-const ADMINISTRATOR: &str = "--user=root:admin";
-const SHOP: &str = "--keyspace=shop --user=root:shop";
+pub(super) const ADMINISTRATOR: &str = "--user=root:admin";
+pub(super) const SHOP: &str = "--keyspace=shop --user=root:shop";
 
 /// The keyspace `shop` has its only replica on m1, so m2 forwards its calls. Returns the endpoints of both.
-fn start(flags: &[&str]) -> Result<(Cluster, [String; 2])> {
+pub(super) fn start(flags: &[&str]) -> Result<(Cluster, [String; 2])> {
     let program = quorate()?.with(&["--bcrypt-cost=4"]).with(flags);
     let mut cluster = Cluster::spawn_with(&program, 3, |node| {
         node.program.extra.push(format!("--locality=node={}", node.name));

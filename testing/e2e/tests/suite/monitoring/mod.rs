@@ -4,6 +4,7 @@ mod alert_rules;
 mod alerts;
 mod attribution;
 mod console;
+mod examine;
 mod health;
 mod margin;
 mod remedies;
