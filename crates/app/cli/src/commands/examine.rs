@@ -1,6 +1,5 @@
 //! `quorate debug log-level` and `quorate debug profile`: how to examine a running node.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -69,13 +68,12 @@ impl ProfileArgs {
             (None, [only]) => only,
             (None, _) => return Err(Exit::bad_args("select a node with --node")),
         };
-        // Find out before the measurement whether the directory can be written. An existing file stays if the measurement fails.
         let failed = |error| Exit::failed(format!("{}: {error}", self.file.display()));
-        let directory = self.file.parent().unwrap_or(Path::new(""));
-        let mut file = tempfile::NamedTempFile::new_in(directory).map_err(failed)?;
+        // Find out before the measurement whether the directory can be written. This file has no name, so an interruption leaves nothing.
+        let directory = self.file.parent().filter(|parent| !parent.as_os_str().is_empty());
+        tempfile::tempfile_in(directory.unwrap_or(Path::new("."))).map_err(failed)?;
         let response = client.profile(node.id, self.duration).await?;
-        file.write_all(&response.profile).map_err(failed)?;
-        file.persist(&self.file).map_err(|error| failed(error.error))?;
+        std::fs::write(&self.file, &response.profile).map_err(failed)?;
         print(&examine::SavedProfile { file: &self.file, node, samples: response.samples }, *style)
     }
 }

@@ -3,7 +3,7 @@
 //! The kernel sends `SIGPROF` to that thread. The handler may interrupt any code, so it neither allocates memory nor waits for a lock.
 #![expect(unsafe_code, reason = "signal handlers and interval timers have no safe interface")]
 
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, c_int, c_void};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -23,6 +23,11 @@ static BUFFER: Mutex<Vec<Sample>> = Mutex::new(Vec::new());
 static LOST_SAMPLES: AtomicU64 = AtomicU64::new(0);
 /// A process has only one timer for its processor time.
 static HAS_SAMPLER: AtomicBool = AtomicBool::new(false);
+
+unsafe extern "C" {
+    /// Returns the beginning of the function that contains the byte before this address, or null. It only reads the unwind tables.
+    safe fn _Unwind_FindEnclosingFunction(address: *mut c_void) -> *mut c_void;
+}
 
 /// What one thread was doing.
 pub(super) struct Sample {
@@ -132,13 +137,14 @@ fn capture() -> Sample {
     // The interrupted code begins two frames after the handler. Between them is the code that returns from a signal.
     let mut frames_after_handler: Option<usize> = None;
     let visit = |frame: &backtrace::Frame| {
-        let function = frame.symbol_address().addr();
         frames_after_handler = match frames_after_handler {
             Some(count) => Some(count + 1),
-            None => (function == handler_address()).then_some(0),
+            None => (frame.symbol_address().addr() == handler_address()).then_some(0),
         };
         if frames_after_handler >= Some(2) && !frame.ip().is_null() {
-            sample.functions[sample.depth] = function;
+            // A caller's address is behind its call. But the interrupted function may be at its very first instruction.
+            let address = frame.ip().wrapping_byte_add(usize::from(sample.depth == 0));
+            sample.functions[sample.depth] = _Unwind_FindEnclosingFunction(address).addr();
             sample.depth += 1;
         }
         sample.depth < FRAMES_MAX
