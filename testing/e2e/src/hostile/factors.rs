@@ -206,7 +206,12 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "quota and rate",
-        limits: &["size of a keyspace", "[calls, rows and bytes]", "changes of its leader"],
+        limits: &[
+            "size of a keyspace",
+            "[calls, rows and bytes]",
+            "changes of its leader",
+            "calls whose [spans]",
+        ],
         raise: |plan, rng| {
             (plan.is_near_quota, plan.rate_limit) = (true, rng.choose(&[0, 1_000]));
             call(plan, rng, &[Call::PutLarge, Call::MoveLeader]);

@@ -9,7 +9,8 @@
 //! 4. all nodes start again after they were killed, and then serve writes of the second tenant. They serve the hostile tenant's keyspace,
 //!    too, at the latest when they have repeated its memtable flush.
 //!
-//! The tenant may also call without a password, run a source, or forge a backup (`imports`).
+//! The tenant may also call without a password, run a source, or forge a backup (`imports`). Its calls ask for spans, which no collector
+//! accepts.
 //!
 //! The tenant connects either to nodes with a replica, or only to nodes without one. The second tenant then shares their
 //! connections to the replica.
@@ -149,7 +150,8 @@ impl Testbed {
         let files = Files::new()?;
         let flags = files.flags(&format!(
             "--memory-bytes={MEMORY_BYTES} --bcrypt-cost=4 --cert-file=@server.crt --key-file=@server.key \
-             --peer-cert-file=@server.crt --peer-key-file=@server.key --peer-trusted-ca-file=@ca.crt"
+             --peer-cert-file=@server.crt --peer-key-file=@server.key --peer-trusted-ca-file=@ca.crt \
+             --enable-distributed-tracing --distributed-tracing-address=127.0.0.1:1"
         ));
         let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         let data = format!("--data={DATA_BYTES_MAX}");

@@ -95,7 +95,8 @@ impl Tenant {
 
     fn connect_to(&self, node: usize, is_root: bool) -> Result<Client> {
         let token = Some(if is_root { &self.root[..] } else { &self.user });
-        Ok(self.nodes.connect(node, &self.name)?.with_token(token))
+        let sampled = format!("00-{:032x}-{:016x}-01", 1, 1);
+        Ok(self.nodes.connect(node, &self.name)?.with_token(token).with_trace_parent(&sampled))
     }
 
     /// Creates the watches, and executes the actions. Returns how often each outcome has occurred.
