@@ -2,7 +2,7 @@
 //! A client of another keyspace needs its role `root`, and learns about that one. No call needs a quorum.
 
 use proto::method::clients as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::pool::{Client, Safety};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proto::method::backups as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::grpc::Responses;
 use crate::pool::{Client, Safety, call_error};
@@ -59,8 +59,8 @@ impl Client {
     ///
     /// # Errors
     /// If no member accepts the call.
-    pub async fn backup_forget(&self, keyspace: &str) -> crate::Result<BackupEvents> {
-        self.backup_events(Safety::Write, method::FORGET, &request_for(Some(keyspace))).await
+    pub async fn backup_delete(&self, keyspace: &str) -> crate::Result<BackupEvents> {
+        self.backup_events(Safety::Write, method::DELETE, &request_for(Some(keyspace))).await
     }
 
     /// Begins to create keyspaces from a backup.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proto::method::debug as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::pool::{Client, Safety};
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use proto::method::guards as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::pool::{Client, Safety};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto::method::keyspaces as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::error::{Error, Failure};
 use crate::grpc::{Requests, Responses};

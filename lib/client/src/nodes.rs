@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use proto::method::nodes as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::pool::{Client, Safety};
 

@@ -289,12 +289,12 @@ impl Client {
     ) -> Result<Option<HeaderValue>, Failure> {
         let config = &self.pool.config;
         // A tenant makes these calls in its own keyspace.
-        let is_of_tenant = path.starts_with("/quoratepb.Clients/")
+        let is_of_tenant = path.starts_with("/quorate.v1.Clients/")
             && self.keyspace.as_ref().is_some_and(|name| name != "default");
         let is_in_keyspace = is_of_tenant
-            || path.starts_with("/quoratepb.Times/")
-            || path.starts_with("/quoratepb.Guards/");
-        if config.user.is_some() && path.starts_with("/quoratepb.") && !is_in_keyspace {
+            || path.starts_with("/quorate.v1.Times/")
+            || path.starts_with("/quorate.v1.Guards/");
+        if config.user.is_some() && path.starts_with("/quorate.") && !is_in_keyspace {
             let catalog = self.in_keyspace(CATALOG);
             match catalog.token.get(config, catalog.keyspace.as_ref(), connection).await {
                 // The catalog knows no other users. With their own tokens, they learn what they lack.

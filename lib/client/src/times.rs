@@ -1,7 +1,7 @@
 //! Converts between revisions and their commit times, in milliseconds since 1970. Only Quorate has these calls.
 
 use proto::method::times as method;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::pool::{Client, Safety};
 

@@ -41,8 +41,15 @@ mod generated {
         clippy::disallowed_types,
         reason = "prost generates hash maps for the maps of status messages"
     )]
-    pub mod quoratepb {
-        include!("gen/quoratepb.rs");
+    pub mod quorate {
+        /// The calls of clients and administrators.
+        pub mod v1 {
+            include!("gen/quorate.v1.rs");
+        }
+        /// The calls between nodes, which may change in any release.
+        pub mod peer {
+            include!("gen/quorate.peer.rs");
+        }
     }
     /// Requests and responses of gRPC's health service.
     pub mod health {
@@ -57,4 +64,4 @@ pub mod method;
 mod settings;
 pub mod wire;
 
-pub use generated::{authpb, etcdserverpb, health, mvccpb, quoratepb, v3electionpb, v3lockpb};
+pub use generated::{authpb, etcdserverpb, health, mvccpb, quorate, v3electionpb, v3lockpb};

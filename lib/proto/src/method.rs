@@ -62,7 +62,7 @@ methods! {
         RESIGN = "Resign",
     }
     /// Keyspaces. Only Quorate has this service.
-    keyspaces = "quoratepb.Keyspaces" {
+    keyspaces = "quorate.v1.Keyspaces" {
         CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
         RETRY = "KeyspaceRetry", SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList",
@@ -72,56 +72,56 @@ methods! {
         RESET_ROOT = "KeyspaceResetRoot", ROTATE_TOKEN_KEY = "KeyspaceRotateTokenKey",
     }
     /// Continuous backups. Only Quorate has this service.
-    backups = "quoratepb.Backups" {
+    backups = "quorate.v1.Backups" {
         CONFIGURE = "BackupConfigure", TARGET_LIST = "BackupTargetList", LIST = "BackupList",
-        VERIFY = "BackupVerify", FORGET = "BackupForget", RESTORE = "BackupRestore",
+        VERIFY = "BackupVerify", DELETE = "BackupDelete", RESTORE = "BackupRestore",
         WRITE_BACK = "BackupWriteBack",
     }
     /// Keyspaces that follow another store. Only Quorate has this service.
-    sources = "quoratepb.Sources" { FOLLOW = "Follow", PROMOTE = "Promote", UNFOLLOW = "Unfollow", }
+    sources = "quorate.v1.Sources" { FOLLOW = "Follow", PROMOTE = "Promote", UNFOLLOW = "Unfollow", }
     /// The call with which a node asks another one whether it can use such a store.
-    peer_sources = "quoratepb.PeerSources" { PROBE = "PeerProbe", }
+    peer_sources = "quorate.peer.PeerSources" { PROBE = "PeerProbe", }
     /// Nodes. Only Quorate has this service.
-    nodes = "quoratepb.Nodes" {
+    nodes = "quorate.v1.Nodes" {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",
         UPGRADE_FINALIZE = "UpgradeFinalize", JOB_LIST = "JobList", JOB_CANCEL = "JobCancel",
         REPLACE = "Replace", DECOMMISSION = "NodeDecommission", CAN_STOP = "NodeCanStop",
         EVENT_LIST = "EventList", PLACEMENT = "Placement",
     }
     /// The calls of one node of Quorate to another.
-    peer = "quoratepb.Peer" {
+    peer = "quorate.peer.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
         DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait",
         ROOT_LOGIN = "PeerRootLogin", ROTATE_TOKEN_KEY = "PeerRotateTokenKey", FINALIZE = "PeerFinalize",
     }
     /// Commit times. Only Quorate has this service.
-    times = "quoratepb.Times" {
+    times = "quorate.v1.Times" {
         REVISION_AT = "RevisionAt", COMMIT_TIMES = "CommitTimes", TIMELINES = "Timelines",
     }
     /// Guarded prefixes. Only Quorate has this service.
-    guards = "quoratepb.Guards" {
+    guards = "quorate.v1.Guards" {
         ADD = "GuardAdd", REMOVE = "GuardRemove", LIST = "GuardList", CHECK = "FencingTokenCheck",
     }
     /// What the console shows. Only Quorate has this service.
-    monitor = "quoratepb.Monitor" {
+    monitor = "quorate.v1.Monitor" {
         OVERVIEW = "Overview", RANGE_SEARCH = "RangeSearch", PREVIEW = "Preview",
         BUNDLE = "Bundle", ACTIVITY = "Activity", PREFIX_LIST = "PrefixList",
     }
     /// The calls with which a node collects that from the others.
-    peer_monitor = "quoratepb.PeerMonitor" { CENSUS = "PeerCensus", SAMPLES = "PeerSamples", }
+    peer_monitor = "quorate.peer.PeerMonitor" { CENSUS = "PeerCensus", SAMPLES = "PeerSamples", }
     /// Who uses a cluster. Only Quorate has this service.
-    clients = "quoratepb.Clients" {
+    clients = "quorate.v1.Clients" {
         LIST = "ClientList", CLOSE = "ClientClose", SLOW_CALLS = "SlowCallList", RENEWALS = "RenewalList",
     }
     /// The calls with which a node collects that from the others.
-    peer_clients = "quoratepb.PeerClients" {
+    peer_clients = "quorate.peer.PeerClients" {
         LAGS = "PeerLags", CONNECTIONS = "PeerConnections", CLOSE = "PeerClose",
         SLOW_CALLS = "PeerSlowCalls", RENEWALS = "PeerRenewals",
     }
     /// How an administrator examines a running node. Only Quorate has this service.
-    debug = "quoratepb.Debug" { LOG_LEVEL = "LogLevel", PROFILE = "Profile", }
+    debug = "quorate.v1.Debug" { LOG_LEVEL = "LogLevel", PROFILE = "Profile", }
     /// The calls with which a node passes those on.
-    peer_debug = "quoratepb.PeerDebug" { LOG_LEVEL = "PeerLogLevel", PROFILE = "PeerProfile", }
+    peer_debug = "quorate.peer.PeerDebug" { LOG_LEVEL = "PeerLogLevel", PROFILE = "PeerProfile", }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }
 }

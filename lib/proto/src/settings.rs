@@ -1,6 +1,8 @@
 //! Access to the settings of a keyspace. An absent message means that each setting is absent.
 
-use crate::quoratepb::{Keyspace, KeyspaceCreateRequest, KeyspaceSettings, KeyspaceUpdateRequest};
+use crate::quorate::v1::{
+    Keyspace, KeyspaceCreateRequest, KeyspaceSettings, KeyspaceUpdateRequest,
+};
 
 impl Keyspace {
     /// The settings that apply to it.
@@ -31,7 +33,7 @@ pub(crate) mod split_mode {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    use crate::quoratepb::SplitMode;
+    use crate::quorate::v1::SplitMode;
 
     pub(crate) fn serialize<S: Serializer>(number: &Option<i32>, to: S) -> Result<S::Ok, S::Error> {
         let mode = number.map(|number| SplitMode::try_from(number).unwrap_or_default());

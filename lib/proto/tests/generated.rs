@@ -31,6 +31,7 @@ const FILES: &[&str] = &[
     "monitor.proto",
     "mvcc.proto",
     "nodes.proto",
+    "peer.proto",
     "sources.proto",
     "times.proto",
     "watch.proto",
@@ -54,7 +55,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
     let mut config = prost_build::Config::new();
     config.bytes(["."]);
     // Backups and the audit log have the settings of a keyspace as JSON, without the one that no request can set.
-    let settings = ".quoratepb.KeyspaceSettings";
+    let settings = ".quorate.v1.KeyspaceSettings";
     config.message_attribute(settings, "#[derive(serde::Serialize, serde::Deserialize)]");
     config.field_attribute(
         format!("{settings}.split"),

@@ -13,7 +13,7 @@ use migration::source::{
     CallError, Connection, Credentials, Dialer, Head, LocalBoxFuture, Requests, Responses,
 };
 use net::tls::{Connector, Identity, Settings};
-use proto::quoratepb::Source;
+use proto::quorate::v1::Source;
 
 /// A member that hangs is given up after this interval plus `PING_TIMEOUT`. etcd allows one ping in 5 s.
 const PING_INTERVAL: Duration = Duration::from_secs(6);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use admin::setup;
 use node::retry::{self, Backoff};
 use node::{Handle, NodeSet, Problem, ProblemKind};
-use proto::quoratepb::{BackupLocation, BackupPolicy};
+use proto::quorate::v1::{BackupLocation, BackupPolicy};
 use server::{Sockets, WaitingServer};
 
 use crate::error::{DaemonError, Result};

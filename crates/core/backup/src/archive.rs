@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use proto::quoratepb::KeyspaceCreateRequest;
+use proto::quorate::v1::KeyspaceCreateRequest;
 
 use crate::format::{Changes, Description, Head, Position, Role};
 use crate::index::Index;

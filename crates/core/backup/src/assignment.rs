@@ -19,8 +19,8 @@ pub struct Target {
     pub interval: Duration,
     /// For how long a moment can be restored.
     pub retention: Duration,
-    /// See [`ProtectedRevision::wait_bytes_max`](keyspace::protected_revision::ProtectedRevision::wait_bytes_max).
-    pub wait_bytes: u64,
+    /// See [`ProtectedRevision::backlog_bytes_max`](keyspace::protected_revision::ProtectedRevision::backlog_bytes_max).
+    pub max_backlog_bytes: u64,
 }
 
 /// The configuration of a stream, from the catalog.

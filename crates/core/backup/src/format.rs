@@ -115,7 +115,7 @@ impl Role {
 pub struct Description {
     /// The settings, rules and boundaries.
     #[prost(message, required, tag = "1")]
-    pub keyspace: proto::quoratepb::KeyspaceCreateRequest,
+    pub keyspace: proto::quorate::v1::KeyspaceCreateRequest,
     /// If the keyspace follows a source: the encoded record of that job, reduced to the source and its identity.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub follow: Option<Bytes>,

@@ -9,7 +9,7 @@ use keyspace::{Expected, Origin};
 use mvcc::engine::mem::MemEngine;
 use prost::Message;
 use proto::mvccpb::KeyValue;
-use proto::quoratepb::KeyspaceCreateRequest;
+use proto::quorate::v1::KeyspaceCreateRequest;
 
 use crate::format::{Change, Head, Part, Position, hash, pack, unpack};
 use crate::index::{Entry, Index, Tip};

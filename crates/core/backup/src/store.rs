@@ -6,7 +6,7 @@
 //! A name is relative to the URL of its location. It consists of lowercase letters, digits and `-`, with `/` between directories.
 
 use bytes::Bytes;
-pub use proto::quoratepb::BackupLocation as Location;
+pub use proto::quorate::v1::BackupLocation as Location;
 
 /// The maximum size of an object before its compression. The largest key and value fit into it.
 pub const OBJECT_BYTES_MAX: usize = 96 << 20;

@@ -368,7 +368,7 @@ impl Stream {
                 uploaded.revision
             },
             journal_after: uploaded.index,
-            wait_bytes_max: visit.wanted.target.wait_bytes,
+            backlog_bytes_max: visit.wanted.target.max_backlog_bytes,
             progress: self.progress.encode_to_vec().into(),
             has_gap: false,
         });
@@ -512,7 +512,7 @@ impl Stream {
         if self
             .stored
             .as_ref()
-            .is_some_and(|row| row.wait_bytes_max != visit.wanted.target.wait_bytes)
+            .is_some_and(|row| row.backlog_bytes_max != visit.wanted.target.max_backlog_bytes)
         {
             self.store_progress(visit);
         }

@@ -14,7 +14,7 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
-use proto::quoratepb::BackupWrittenBack;
+use proto::quorate::v1::BackupWrittenBack;
 
 /// The number of current keys in a round. Each may have the largest value.
 const ROUND_KEYS: u8 = 64;

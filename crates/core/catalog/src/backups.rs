@@ -12,7 +12,7 @@ use backup::{ArchiveId, Assignment, RestorePoint, Roster, Target};
 use keyspace::{Error, Transaction};
 use placement::Rules;
 use prost::Message;
-use proto::quoratepb::{self as pb, BackupPolicy};
+use proto::quorate::v1::{self as pb, BackupPolicy};
 use sha1::{Digest as _, Sha1};
 
 use crate::change::Editor;
@@ -34,7 +34,7 @@ const RETENTION_S_MAX: u64 = 100 * 366 * 24 * 3600;
 const DEFAULT_POLICY: BackupPolicy = BackupPolicy {
     interval_ms: 3000,
     retention_s: 7 * 24 * 3600,
-    wait_bytes: 1 << 30,
+    max_backlog_bytes: 1 << 30,
     allows_constrained: None,
 };
 
@@ -137,7 +137,7 @@ pub enum BackupAction {
     /// Ends the backup. With a location, it only removes the targets with this URL whose keyspaces were deleted.
     Disable = 1,
     /// Begins new chains, for example after objects were lost.
-    Restart = 2,
+    Full = 2,
     /// Switches to new archives, because a clone of the cluster writes to the given archive. Only nodes ask for this.
     Leave = 3,
 }
@@ -165,7 +165,7 @@ pub struct Backups {
 impl KeyspaceBackup {
     /// Applies an action to the keyspace's settings. `version` is the version of the cluster's settings after the action.
     fn handle_action(&mut self, action: BackupAction, version: u64) {
-        if action != BackupAction::Restart {
+        if action != BackupAction::Full {
             self.is_disabled = action == BackupAction::Disable;
         }
         // Begin a new chain. While the backup is disabled, an operator may erase the old one, and a leader that has missed that period must
@@ -235,7 +235,7 @@ impl Backups {
                 policy.interval_ms.clamp(*INTERVALS_MS.start(), *INTERVALS_MS.end()),
             ),
             retention: Duration::from_secs(policy.retention_s.min(RETENTION_S_MAX)),
-            wait_bytes: policy.wait_bytes,
+            max_backlog_bytes: policy.max_backlog_bytes,
         })
     }
 
@@ -381,7 +381,7 @@ impl Backups {
         target.policy = BackupPolicy {
             interval_ms: or(wanted.interval_ms, target.policy.interval_ms),
             retention_s: or(wanted.retention_s, target.policy.retention_s),
-            wait_bytes: or(wanted.wait_bytes, target.policy.wait_bytes),
+            max_backlog_bytes: or(wanted.max_backlog_bytes, target.policy.max_backlog_bytes),
             allows_constrained: wanted.allows_constrained.or(target.policy.allows_constrained),
         };
         let problem = if [&location.url, &location.key_file, &location.credentials_file]
@@ -515,7 +515,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
                 ArchiveId(archive)
             )
         }
-        (BackupAction::Restart, _) => {
+        (BackupAction::Full, _) => {
             if keyspace.is_none() {
                 for target in backups.targets.values_mut() {
                     target.epoch = version;

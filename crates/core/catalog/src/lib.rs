@@ -94,7 +94,7 @@ pub use manual::RangeMove;
 pub use members::{cluster_id, member_id};
 pub use networks::{Networks, NetworksError};
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
-pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
+pub use proto::quorate::v1::{KeyspaceSettings, SplitMode};
 pub use ranges::{
     Converged, FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor,
     RangeRecovery, RangeRef, RangeStep, SYSTEM_RANGE,

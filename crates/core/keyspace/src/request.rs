@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use proto::{etcdserverpb as pb, quoratepb, wire};
+use proto::{etcdserverpb as pb, quorate::v1, wire};
 
 use crate::error::Error;
 use crate::guards::FencingTokens;
@@ -113,11 +113,11 @@ pub enum Request {
     /// Auth.RoleRevokePermission
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
     /// Guards.GuardAdd
-    GuardAdd(quoratepb::Guard),
+    GuardAdd(v1::Guard),
     /// Guards.GuardRemove
-    GuardRemove(quoratepb::GuardRemoveRequest),
+    GuardRemove(v1::GuardRemoveRequest),
     /// Guards.GuardList
-    GuardList(quoratepb::GuardListRequest),
+    GuardList(v1::GuardListRequest),
     /// Deletes the keys of the lock with this name, if one precedes the [token floor](crate::guards::token_floor).
     ClearLock(Bytes),
     /// Stores a random key for signing simple tokens, unless there is one.
@@ -432,11 +432,11 @@ pub enum Response {
     /// To [`Request::RoleRevokePermission`]
     RoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
     /// To [`Request::GuardAdd`]
-    GuardAdd(quoratepb::GuardsResponse),
+    GuardAdd(v1::GuardsResponse),
     /// To [`Request::GuardRemove`]
-    GuardRemove(quoratepb::GuardsResponse),
+    GuardRemove(v1::GuardsResponse),
     /// To [`Request::GuardList`]
-    GuardList(quoratepb::GuardsResponse),
+    GuardList(v1::GuardsResponse),
     /// To [`Request::Catalog`], and to the requests that only nodes send
     Stored,
     /// To a [`Request::Catalog`] that has created a record with this id

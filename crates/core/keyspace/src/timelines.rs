@@ -29,7 +29,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use mvcc::{Revision, View};
 use prost::Message;
-pub use proto::quoratepb::{Timeline, TimelineCause};
+pub use proto::quorate::v1::{Timeline, TimelineCause};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;

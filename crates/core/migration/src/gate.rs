@@ -13,7 +13,7 @@ use bytes::Bytes;
 use keyspace::Error;
 use proto::etcdserverpb::RangeRequest;
 use proto::method::{auth, kv};
-use proto::quoratepb::Source;
+use proto::quorate::v1::Source;
 
 use crate::link::{AnyResponse, Link};
 use crate::record::{Follow, Position, Stage};

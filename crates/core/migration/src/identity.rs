@@ -2,7 +2,7 @@
 
 use keyspace::timelines::Lineage;
 use prost::Message;
-use proto::quoratepb::{KeyspaceSettings, TimelinesResponse};
+use proto::quorate::v1::{KeyspaceSettings, TimelinesResponse};
 
 /// The maximum size of encoded settings. Valid settings are never longer.
 const SETTINGS_BYTES_MAX: usize = 4096;

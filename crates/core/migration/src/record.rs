@@ -9,7 +9,7 @@
 
 use keyspace::Error;
 use prost::Message;
-use proto::quoratepb::{KeyspaceSettings, Source};
+use proto::quorate::v1::{KeyspaceSettings, Source};
 
 use crate::Identity;
 

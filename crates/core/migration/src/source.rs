@@ -12,7 +12,7 @@ use keyspace::{Code, Effect, Error};
 use prost::{Message, encoding};
 use proto::etcdserverpb as pb;
 use proto::mvccpb::{Event, KeyValue};
-use proto::quoratepb::Source;
+use proto::quorate::v1::Source;
 
 use crate::link::AnyResponse;
 

@@ -9,7 +9,8 @@ use api::{Call, Context, Failure};
 use catalog::{KeyspaceId, Placed};
 use keyspace::{Error, Need};
 use node::Handle;
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 
 use crate::census::Census;
 use crate::heat;
@@ -54,11 +55,11 @@ pub(crate) async fn activity(
     let step_s = history::keyspace_chart_step_s(window_s);
     let end_s = now.as_secs().saturating_sub(HISTORY_DELAY_S);
     let history_after_s = end_s.saturating_sub(window_s + step_s);
-    let question = pb::PeerSamplesRequest { keyspace, start_s, limit, history_after_s };
+    let question = peer_pb::PeerSamplesRequest { keyspace, start_s, limit, history_after_s };
     let asked = asked.map(|node| (node.id, question));
     let (census, responses) = tokio::join!(
         overview::census(admin, api, &handle),
-        peer::ask::<_, pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
+        peer::ask::<_, peer_pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
     );
     let census = census?;
     let compute = move || {
@@ -104,12 +105,12 @@ fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb
 
 pub(crate) async fn own_samples(
     context: Rc<Context>,
-    pb::PeerSamplesRequest { keyspace, start_s, limit, history_after_s }: pb::PeerSamplesRequest,
-) -> Result<pb::PeerSamplesResponse, Failure> {
+    peer_pb::PeerSamplesRequest { keyspace, start_s, limit, history_after_s }: peer_pb::PeerSamplesRequest,
+) -> Result<peer_pb::PeerSamplesResponse, Failure> {
     peer::node_of(&context)?;
     let samples = context.api.monitor.samples().of(keyspace, start_s, limit as usize);
     let calls = Arc::clone(&context.api.monitor.keyspaces);
     let history =
         run_blocking(move || calls.history(KeyspaceId(keyspace), history_after_s)).await?;
-    Ok(pb::PeerSamplesResponse { samples, history })
+    Ok(peer_pb::PeerSamplesResponse { samples, history })
 }

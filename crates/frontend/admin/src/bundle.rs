@@ -8,7 +8,8 @@ use std::sync::Arc;
 use api::monitor::{history, unix_time};
 use api::pool::run_blocking;
 use api::{Call, Context, Failure};
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 use serde_json::{Map, Value};
 
 use crate::keyspaces::administer_locally;
@@ -29,7 +30,7 @@ pub(crate) async fn bundle(
     let all = handle.nodes();
     let up = all.iter().filter(|node| node.is_up());
     let requests = up.clone().map(|node| (node.id, pb::NodeRequest { id: node.id }));
-    let for_slow_calls = up.map(|node| (node.id, pb::PeerSlowCallsRequest { keyspace: None }));
+    let for_slow_calls = up.map(|node| (node.id, peer_pb::PeerSlowCallsRequest { keyspace: None }));
     let (status, census, mut dumps, slow_calls) = tokio::join!(
         nodes::list(own(), Default::default()),
         overview::census(admin, &context.api, &handle),

@@ -1,4 +1,4 @@
-//! quoratepb.Clients: collects the [attribution](api::attribution) of all nodes. Tenants may ask about their own keyspace.
+//! quorate.v1.Clients: collects the [attribution](api::attribution) of all nodes. Tenants may ask about their own keyspace.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,8 @@ use catalog::{DEFAULT_KEYSPACE, KeyspaceId};
 use keyspace::{Code, Need};
 use node::Handle;
 use prost::Message;
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 
 use crate::keyspaces::{administer_locally, find};
 use crate::peer::{self, REPORT_TIMEOUT};
@@ -110,8 +111,8 @@ pub(crate) async fn list(
         let text = format!("quorate: name at most {ISSUER_BYTES_MAX} bytes of an issuer");
         return Err(Failure::new(Code::InvalidArgument, text));
     }
-    let reports: BTreeMap<_, pb::PeerLagsResponse> =
-        survey.ask(Call::PeerLags, pb::PeerLagsRequest { keyspace }).await;
+    let reports: BTreeMap<_, peer_pb::PeerLagsResponse> =
+        survey.ask(Call::PeerLags, peer_pb::PeerLagsRequest { keyspace }).await;
     let mut lags: Vec<_> = reports.into_values().flat_map(|report| report.lags).collect();
     peer::keep_top(&mut lags, ENTRIES_MAX as usize, |lag| lag.revisions);
 
@@ -120,7 +121,7 @@ pub(crate) async fn list(
     let limit = limit_of(request.limit);
     let list = Some(pb::ClientListRequest { limit, ..request });
     let parts: BTreeMap<_, pb::ClientListResponse> = survey
-        .ask(Call::PeerConnections, pb::PeerConnectionsRequest { keyspace, list, lags })
+        .ask(Call::PeerConnections, peer_pb::PeerConnectionsRequest { keyspace, list, lags })
         .await;
     let merge = move || {
         let mut all = pb::ClientListResponse::default();
@@ -172,7 +173,7 @@ pub(crate) async fn slow_calls(
     let mut survey = Survey::new(&context)?;
     let keyspace = survey.admit(&context, &request.keyspace).await?.to_wire();
     let parts: BTreeMap<_, pb::SlowCallListResponse> =
-        survey.ask(Call::PeerSlowCalls, pb::PeerSlowCallsRequest { keyspace }).await;
+        survey.ask(Call::PeerSlowCalls, peer_pb::PeerSlowCallsRequest { keyspace }).await;
     let mut calls = Vec::new();
     for (node, part) in parts {
         calls.extend(part.calls.into_iter().map(|call| pb::SlowCall { node, ..call }));
@@ -197,7 +198,7 @@ pub(crate) async fn renewals(
         let text = format!("quorate: ask for at most {ENTRIES_MAX} leases at once");
         return Err(Failure::new(Code::InvalidArgument, text));
     }
-    let question = pb::PeerRenewalsRequest { keyspace: keyspace.0, leases: request.leases };
+    let question = peer_pb::PeerRenewalsRequest { keyspace: keyspace.0, leases: request.leases };
     let parts: BTreeMap<_, pb::RenewalListResponse> =
         survey.ask(Call::PeerRenewals, question).await;
     let mut renewals: Vec<_> = parts.into_values().flat_map(|part| part.renewals).collect();
@@ -209,18 +210,18 @@ pub(crate) async fn renewals(
 
 pub(crate) async fn own_lags(
     context: Rc<Context>,
-    request: pb::PeerLagsRequest,
-) -> Result<pb::PeerLagsResponse, Failure> {
+    request: peer_pb::PeerLagsRequest,
+) -> Result<peer_pb::PeerLagsResponse, Failure> {
     peer::node_of(&context)?;
     let all = Arc::clone(&context.api.attribution.connections);
     let scope = Scope::of_wire(request.keyspace);
     let lags = run_blocking(move || all.forwarded_lags(scope, ENTRIES_MAX as usize)).await?;
-    Ok(pb::PeerLagsResponse { lags })
+    Ok(peer_pb::PeerLagsResponse { lags })
 }
 
 pub(crate) async fn own_connections(
     context: Rc<Context>,
-    request: pb::PeerConnectionsRequest,
+    request: peer_pb::PeerConnectionsRequest,
 ) -> Result<pb::ClientListResponse, Failure> {
     peer::node_of(&context)?;
     let all = Arc::clone(&context.api.attribution.connections);
@@ -242,7 +243,7 @@ pub(crate) async fn close_own(
 
 pub(crate) async fn own_slow_calls(
     context: Rc<Context>,
-    request: pb::PeerSlowCallsRequest,
+    request: peer_pb::PeerSlowCallsRequest,
 ) -> Result<pb::SlowCallListResponse, Failure> {
     peer::node_of(&context)?;
     let calls = lock(&context.api.attribution.slow_calls).of(Scope::of_wire(request.keyspace));
@@ -251,7 +252,7 @@ pub(crate) async fn own_slow_calls(
 
 pub(crate) async fn own_renewals(
     context: Rc<Context>,
-    request: pb::PeerRenewalsRequest,
+    request: peer_pb::PeerRenewalsRequest,
 ) -> Result<pb::RenewalListResponse, Failure> {
     peer::node_of(&context)?;
     let renewers = lock(&context.api.attribution.renewers);

@@ -9,7 +9,7 @@ use api::{Call, Context, Failure};
 use keyspace::Code;
 use node::CLOCK_ERROR_MAX;
 use placement::Duty;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::peer::{self, REPORT_TIMEOUT};
 

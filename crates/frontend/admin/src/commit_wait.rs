@@ -6,7 +6,7 @@ use api::forward::{Outgoing, Target};
 use api::{Api, Call, Context, Failure, commit_wait_of};
 use keyspace::{Caller, Code, Command, Error, Request};
 use node::Handle;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 /// Returns once the current leader of a keyspace, and all later ones, apply the catalog's setting for commit-wait. It asks the nodes of the
 /// keyspace in turn to write the setting to the keyspace's log.

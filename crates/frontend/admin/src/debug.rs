@@ -1,4 +1,4 @@
-//! quoratepb.Debug: the log level and the CPU profile of a running node. Neither needs a quorum.
+//! quorate.v1.Debug: the log level and the CPU profile of a running node. Neither needs a quorum.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use api::audit::{member, short};
 use api::{Call, Context, Failure};
 use keyspace::{Code, Error};
 use node::Handle;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 use tracing::Level;
 

@@ -43,7 +43,7 @@ impl Administration for Admin {
             AdminCall::BackupTargetList => Handler::unary(backups::targets),
             AdminCall::BackupList => backups::inspection(Inspection::List),
             AdminCall::BackupVerify => backups::inspection(Inspection::Verify),
-            AdminCall::BackupForget => backups::inspection(Inspection::Forget),
+            AdminCall::BackupDelete => backups::inspection(Inspection::Delete),
             AdminCall::BackupRestore => backups::restore(),
             AdminCall::BackupWriteBack => backups::write_back(),
             AdminCall::Follow => Handler::unary(sources::follow),

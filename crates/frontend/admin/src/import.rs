@@ -12,7 +12,7 @@ use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspacePhase};
 use keyspace::{Caller, Code, Error};
 use node::Handle;
 use prost::Message as _;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use tokio::sync::mpsc;
 
 use crate::keyspaces::{

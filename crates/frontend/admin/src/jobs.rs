@@ -1,4 +1,4 @@
-//! The calls of quoratepb.Nodes that show, cancel and begin jobs. The core runs the jobs.
+//! The calls of quorate.v1.Nodes that show, cancel and begin jobs. The core runs the jobs.
 
 use std::rc::Rc;
 
@@ -6,7 +6,7 @@ use api::pool::run_blocking;
 use api::{Context, Failure, audit};
 use catalog::{Catalog as _, FollowJob, Job, JobAction, JobChange, JobState, Replacement, Work};
 use keyspace::Command;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 
 use crate::keyspaces::{administer, administer_locally};

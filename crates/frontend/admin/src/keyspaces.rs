@@ -1,4 +1,4 @@
-//! quoratepb.Keyspaces: creates, lists, changes, saves and deletes keyspaces. All calls need a *cluster administrator*: a user of
+//! quorate.v1.Keyspaces: creates, lists, changes, saves and deletes keyspaces. All calls need a *cluster administrator*: a user of
 //! the keyspace `default` with the role `root`. They run in the catalog, which has a copy of these users.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use catalog::{
 use keyspace::{Caller, Code, Error, Need};
 use node::{Access, Handle, LoadError};
 use placement::Rules;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde_json::{Value, json};
 
 use crate::peer::{RANGES_AT_ONCE, REPORT_TIMEOUT};

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use keyspace::Code;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 use tokio::task::JoinSet;
 

@@ -1,4 +1,4 @@
-//! quoratepb.Nodes: shows and manages the nodes. All calls need a cluster administrator.
+//! quorate.v1.Nodes: shows and manages the nodes. All calls need a cluster administrator.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,7 +11,8 @@ use keyspace::{Code, Command, Error};
 use mvcc::View;
 use node::{Handle, RangeId};
 use placement::{Disk, Duty, Health, Node, ReplicaState};
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
 
@@ -128,7 +129,7 @@ pub(crate) async fn list(
         has_timed_out && node.health == Health::Steady
     };
     let mute: Vec<_> = handle.nodes().iter().filter(is_mute).map(status::mute_node).collect();
-    let reports: BTreeMap<u64, pb::PeerReportResponse> =
+    let reports: BTreeMap<u64, peer_pb::PeerReportResponse> =
         responses.into_iter().filter_map(|(node, report)| Some((node, report.ok()?))).collect();
     let view = handle.view();
     let all = handle.nodes();
@@ -318,7 +319,7 @@ pub(crate) async fn finalize(
             Err(Failure::new(Code::FailedPrecondition, text))
         })
     };
-    let probes = started.iter().map(|node| (node.id, pb::PeerReplicasRequest::default()));
+    let probes = started.iter().map(|node| (node.id, peer_pb::PeerReplicasRequest::default()));
     check(peer::ask(&context.api, (Call::PeerReplicas, REPORT_TIMEOUT), probes).await)?;
     let requests = started.iter().map(|node| (node.id, request));
     check(peer::ask(&context.api, (Call::PeerFinalize, PUBLISH_TIMEOUT), requests).await)?;

@@ -1,4 +1,4 @@
-//! The calls of quoratepb.Monitor that describe the whole cluster. They wait only briefly for other nodes, and wake no range.
+//! The calls of quorate.v1.Monitor that describe the whole cluster. They wait only briefly for other nodes, and wake no range.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +13,8 @@ use catalog::{Catalog as _, Placed};
 use keyspace::Error;
 use node::{Handle, NodeId, RangeId, RangeReport};
 use placement::{Node, ReplicaState};
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 
 use crate::census::{Census, RangeFigures};
 use crate::keyspaces::administer_locally;
@@ -87,8 +88,8 @@ async fn renew(admin: &Arc<Admin>, api: &Rc<Api>, handle: &Handle) -> Result<(),
 pub(crate) async fn report(
     admin: Arc<Admin>,
     context: Rc<Context>,
-    request: pb::PeerCensusRequest,
-) -> Result<pb::PeerCensusResponse, Failure> {
+    request: peer_pb::PeerCensusRequest,
+) -> Result<peer_pb::PeerCensusResponse, Failure> {
     let handle = peer::node_of(&context)?;
     let own = handle.member_id();
     let nodes = handle.nodes();
@@ -98,7 +99,7 @@ pub(crate) async fn report(
         } = report;
         let led_term = last?.term.0 * u64::from(leader == Some(NodeId(own)));
         let lag_entries = lags.iter().map(|&(_, lag)| lag).max().unwrap_or(0);
-        let found = pb::ReplicaFigures {
+        let found = peer_pb::ReplicaFigures {
             range: range.0,
             led_term,
             revision,
@@ -121,7 +122,7 @@ pub(crate) async fn report(
         is_broken: !other.is_up()
             || nodes.iter().any(|node| node.id == own && node.unheard.contains(&other.id)),
     };
-    Ok(pb::PeerCensusResponse {
+    Ok(peer_pb::PeerCensusResponse {
         node: Some(peer::own_node(handle)),
         problems: status::own_problems(handle),
         links: nodes.iter().filter(|node| node.id != own).map(link).collect(),
@@ -266,7 +267,7 @@ pub(crate) fn describe(
     &(placed, figures): &(&Placed, RangeFigures),
 ) -> pb::Keyspace {
     let RangeFigures { leader, calls_per_s, newest, leaderless_ranges } = figures;
-    let pb::ReplicaFigures { revision, size_bytes, keys, lag_entries, .. } = newest;
+    let peer_pb::ReplicaFigures { revision, size_bytes, keys, lag_entries, .. } = newest;
     let mut state = pb::Keyspace {
         leader,
         calls_per_s,

@@ -1,4 +1,4 @@
-//! quoratepb.Peer: what a node tells others about itself, and how it asks them.
+//! quorate.peer.Peer: what a node tells others about itself, and how it asks them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -15,7 +15,8 @@ use keyspace::{Code, Error};
 use mvcc::{KeySpan, View};
 use node::{Handle, NodeId, RangeId, RangeReport, ShardId};
 use prost::Message;
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 
 use crate::heat;
 
@@ -63,15 +64,16 @@ pub(crate) async fn ask_for_replicas(
     api: &Rc<Api>,
     handle: &Handle,
     ranges_on: &dyn Fn(&placement::Node) -> Vec<u64>,
-) -> (BTreeMap<u64, Vec<(u64, pb::ReplicaReport)>>, Option<Failure>) {
+) -> (BTreeMap<u64, Vec<(u64, peer_pb::ReplicaReport)>>, Option<Failure>) {
     let nodes = handle.nodes();
-    let requests =
-        nodes.iter().map(|node| (node.id, pb::PeerReplicasRequest { ranges: ranges_on(node) }));
+    let requests = nodes
+        .iter()
+        .map(|node| (node.id, peer_pb::PeerReplicasRequest { ranges: ranges_on(node) }));
     let requests = requests.filter(|(_, request)| !request.ranges.is_empty());
     let mut reports = BTreeMap::<_, Vec<_>>::new();
     let mut failure = None;
     for (node, response) in ask(api, (Call::PeerReplicas, REPORT_TIMEOUT), requests).await {
-        let response: pb::PeerReplicasResponse =
+        let response: peer_pb::PeerReplicasResponse =
             response.map_err(|status| failure = Some(status)).unwrap_or_default();
         for report in response.replicas.into_iter().filter(|report| report.last_term > 0) {
             let range = report.keyspace.as_ref().map_or(0, |keyspace| keyspace.range);
@@ -118,8 +120,8 @@ fn rate_limited_ranges(handle: &Handle) -> Vec<RangeId> {
 
 pub(crate) async fn replicas(
     context: Rc<Context>,
-    request: pb::PeerReplicasRequest,
-) -> Result<pb::PeerReplicasResponse, Failure> {
+    request: peer_pb::PeerReplicasRequest,
+) -> Result<peer_pb::PeerReplicasResponse, Failure> {
     let ranges: Vec<RangeId> = request.ranges.into_iter().map(RangeId).collect();
     let ids = |nodes: Vec<NodeId>| {
         let mut ids: Vec<u64> = nodes.into_iter().map(|node| node.0).collect();
@@ -155,7 +157,7 @@ pub(crate) async fn replicas(
             ..pb::Keyspace::default()
         };
         let (last_term, last_index) = last.map_or((0, 0), |last| (last.term.0, last.index.0));
-        pb::ReplicaReport { keyspace: Some(keyspace), last_term, last_index, has_quorum }
+        peer_pb::ReplicaReport { keyspace: Some(keyspace), last_term, last_index, has_quorum }
     };
     // A stalled shard makes this call fail, instead of giving an empty report. From that, a recovery would conclude that this node has no
     // data.
@@ -165,7 +167,7 @@ pub(crate) async fn replicas(
         let reports = handle.describe(some.to_vec()).await?;
         replicas.extend(some.iter().copied().zip(reports).map(convert));
     }
-    Ok(pb::PeerReplicasResponse { replicas })
+    Ok(peer_pb::PeerReplicasResponse { replicas })
 }
 
 /// Keeps the `count` items with the highest amounts, in order.
@@ -177,7 +179,7 @@ pub(crate) fn keep_top<T>(items: &mut Vec<T>, count: usize, amount: impl Fn(&T) 
 pub(crate) async fn report(
     context: Rc<Context>,
     request: pb::NodeListRequest,
-) -> Result<pb::PeerReportResponse, Failure> {
+) -> Result<peer_pb::PeerReportResponse, Failure> {
     let handle = node_of(&context)?;
     let top = request.top as usize;
     let mut led = describe(handle, &handle.ranges_led().await?).await?;
@@ -207,7 +209,7 @@ pub(crate) async fn report(
         let status = report.backup.as_ref().filter(|status| status.revision.is_some())?;
         Some((range.0, status.age_ms))
     };
-    Ok(pb::PeerReportResponse {
+    Ok(peer_pb::PeerReportResponse {
         backup_ages_ms: led.iter().filter_map(backup_age).collect(),
         node: Some(pb::Node { leaders, ..own_node(handle) }),
         problems: crate::status::own_problems(handle),
@@ -328,7 +330,7 @@ fn rank_keys(
 
 pub(crate) async fn recover(
     context: Rc<Context>,
-    request: pb::PeerRecoverRequest,
+    request: peer_pb::PeerRecoverRequest,
 ) -> Result<pb::Done, Failure> {
     node_of(&context)?.recover_catalog(request.lost.into_iter().map(NodeId).collect()).await?;
     Ok(pb::Done {})

@@ -10,7 +10,8 @@ use std::time::Duration;
 use api::{Api, Call, Context, Failure};
 use keyspace::{Code, Error};
 use node::Handle;
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 use tokio::sync::{Notify, watch};
 
 use crate::peer;
@@ -58,7 +59,7 @@ impl Ports {
 pub(crate) async fn report(
     ports: &Ports,
     context: Rc<Context>,
-    pb::PeerPortRequest { keyspace, port }: pb::PeerPortRequest,
+    peer_pb::PeerPortRequest { keyspace, port }: peer_pb::PeerPortRequest,
 ) -> Result<pb::Done, Failure> {
     peer::node_of(&context)?;
     let key = (u16::try_from(port).unwrap_or(0), keyspace);
@@ -82,7 +83,7 @@ pub(crate) async fn wait_until_open(
     if port == 0 {
         return Ok(());
     }
-    let request = pb::PeerPortRequest { keyspace: keyspace.to_owned(), port };
+    let request = peer_pb::PeerPortRequest { keyspace: keyspace.to_owned(), port };
     let nodes = handle.nodes();
     let running = nodes.iter().filter(|node| node.is_up() || node.id == handle.member_id());
     let requests = running.map(|node| (node.id, request.clone()));

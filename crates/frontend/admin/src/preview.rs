@@ -11,7 +11,7 @@ use catalog::{Catalog as _, Dependents, Facts, Placed, RangeMove, SplitMergeRequ
 use keyspace::{Code, Error, Request, Transaction};
 use node::{Access, Handle, RangeId};
 use placement::{Node, Reason};
-use proto::quoratepb::{self as pb, preview_request::Change};
+use proto::quorate::v1::{self as pb, preview_request::Change};
 
 use crate::census::{Census, RangeFigures};
 use crate::keyspaces::{self, administer, find};

@@ -13,7 +13,8 @@ use keyspace::{Command, Error};
 use mvcc::View;
 use node::{Handle, RangeId};
 use placement::{Node, ReplicaState};
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 
 use crate::keyspaces::{administer, administer_reading, find, marked};
@@ -221,7 +222,7 @@ pub(crate) async fn describe_catalog(api: &Rc<Api>, handle: &Handle) -> pb::Keys
 }
 
 /// The state of the most recent replica of a range, with the load of all. Each report comes with its node.
-fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
+fn most_recent(reports: Vec<(u64, peer_pb::ReplicaReport)>) -> pb::Keyspace {
     let states: Vec<_> = reports
         .into_iter()
         .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))

@@ -17,7 +17,8 @@ use keyspace::{Caller, Code};
 use node::Handle;
 use node::retry::{self, Backoff};
 use placement::Node;
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 
 use crate::keyspaces::administer_locally;
@@ -56,7 +57,8 @@ pub(crate) async fn recover(
         ranges.extend(without_quorum(&context, &handle, &names, &on).await?);
     }
     if !dry_run {
-        let requests = forcing.map(|node| (node, pb::PeerRecoverRequest { lost: lost.clone() }));
+        let requests =
+            forcing.map(|node| (node, peer_pb::PeerRecoverRequest { lost: lost.clone() }));
         let responses = peer::ask(&context.api, (Call::PeerRecover, STEP_TIMEOUT), requests).await;
         responses.into_values().try_for_each(|response| response.map(|pb::Done {}| ()))?;
         handle.job_end(begin(&handle, lost).await?).await?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::{ApiConfig, LocalFuture};
 use node::Handle;
-use proto::quoratepb::CertificateFile;
+use proto::quorate::v1::CertificateFile;
 
 use crate::census::Census;
 use crate::ports::Ports;

@@ -9,7 +9,7 @@ use catalog::{Catalog as _, Dependents, Placed};
 use keyspace::Error;
 use node::{Handle, ProblemKind};
 use placement::{Duty, Health, Node};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::keyspaces::administer_locally;
 

@@ -16,7 +16,7 @@ use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, AuthUserChangePasswordRequest, CompactionRequest,
 };
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 
 use crate::keyspaces::{administer, find};

@@ -264,7 +264,7 @@ calls! {
         BackupTargetList = backups::TARGET_LIST, Unary;
         BackupList = backups::LIST, ServerStream;
         BackupVerify = backups::VERIFY, ServerStream;
-        BackupForget = backups::FORGET, ServerStream;
+        BackupDelete = backups::DELETE, ServerStream;
         BackupRestore = backups::RESTORE, ServerStream;
         BackupWriteBack = backups::WRITE_BACK, ServerStream;
         Follow = sources::FOLLOW, Unary;
@@ -460,7 +460,7 @@ mod tests {
         assert_eq!(count, Call::ALL.len());
         for (index, call) in Call::ALL.iter().enumerate() {
             assert_eq!(*call as usize, index);
-            assert_eq!(call.is_extension(), call.path().starts_with("/quoratepb."));
+            assert_eq!(call.is_extension(), call.path().starts_with("/quorate."));
         }
     }
 

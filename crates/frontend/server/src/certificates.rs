@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use proto::quoratepb::CertificateFile;
+use proto::quorate::v1::CertificateFile;
 
 /// How often the node looks at its files, so that the metric follows a replacement without a new connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

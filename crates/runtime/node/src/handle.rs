@@ -67,7 +67,7 @@ pub(crate) struct NodeResources {
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
     pub(crate) shard_loads: ArcSwap<Vec<crate::ShardLoad>>,
-    pub(crate) wall_clock: ArcSwap<proto::quoratepb::NodeClock>,
+    pub(crate) wall_clock: ArcSwap<proto::quorate::v1::NodeClock>,
     pub(crate) in_flight: Arc<Limit>,
     /// A pending request counts as one more request for each multiple of this size.
     pub(crate) request_unit_bytes: usize,
@@ -242,7 +242,7 @@ impl Handle {
 
     /// What this node knows about the error of its wall clock.
     #[must_use]
-    pub fn wall_clock(&self) -> proto::quoratepb::NodeClock {
+    pub fn wall_clock(&self) -> proto::quorate::v1::NodeClock {
         **self.shared.wall_clock.load()
     }
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use history::record::{Call, Compact, Revision};
 use prost::Message;
 use proto::etcdserverpb as pb;
-use proto::{method, quoratepb};
+use proto::{method, quorate::v1};
 use tokio::time::{Instant, sleep};
 
 use super::net::{self, Slot};
@@ -118,8 +118,8 @@ impl Testbed {
 
     /// Starts a new node in the slot of the removed member `old`. Replicas move to it during the next steps.
     async fn join_with_token(&mut self, slot: Slot, old: u64) -> Result<()> {
-        let request = quoratepb::NodeTokenRequest { ttl_s: RECOVERY.as_secs(), revoke: false };
-        let created: quoratepb::NodeTokenResponse =
+        let request = v1::NodeTokenRequest { ttl_s: RECOVERY.as_secs(), revoke: false };
+        let created: v1::NodeTokenResponse =
             self.call_any("token", Some(slot), method::nodes::TOKEN, &request, &[]).await?;
         let slots = self.slots();
         self.member(slot).join_with_token(&slots, &created.token);

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use proto::{etcdserverpb as pb, method, quoratepb};
+use proto::{etcdserverpb as pb, method, quorate::v1};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::net::Slot;
@@ -48,12 +48,9 @@ pub async fn run(program: &Program) -> Result<()> {
 
 async fn measure(testbed: &mut Testbed) -> Result<()> {
     let in_eu = vec!["region=eu".to_owned()];
-    let pinned = quoratepb::Rules { constraints: in_eu.clone(), ..Default::default() };
-    let global = quoratepb::Rules {
-        leader_preferences: in_eu,
-        survive: "region".to_owned(),
-        ..Default::default()
-    };
+    let pinned = v1::Rules { constraints: in_eu.clone(), ..Default::default() };
+    let global =
+        v1::Rules { leader_preferences: in_eu, survive: "region".to_owned(), ..Default::default() };
     for (name, rules, round_trip) in
         [("pinned", pinned, ROUND_TRIP_MS[0][0]), ("global", global, ROUND_TRIP_MS[0][1])]
     {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
-use proto::{method, quoratepb};
+use proto::{method, quorate::v1};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::host::Helpers;
@@ -113,7 +113,7 @@ impl Testbed {
             member.start()?;
         }
         if has_keyspace {
-            let rules = quoratepb::Rules::default();
+            let rules = v1::Rules::default();
             testbed.create_keyspace(net::KEYSPACE, Some(port), rules, ranges).await?;
         }
         testbed.wait_serving(Instant::now() + RECOVERY).await?;
@@ -125,7 +125,7 @@ impl Testbed {
         &self,
         name: &str,
         port: Option<u16>,
-        rules: quoratepb::Rules,
+        rules: v1::Rules,
         ranges: usize,
     ) -> Result<()> {
         let end = Instant::now() + RECOVERY;
@@ -133,9 +133,8 @@ impl Testbed {
             ensure!(Instant::now() < end, "a member has not started");
             sleep(POLL).await;
         }
-        let settings =
-            quoratepb::KeyspaceSettings { port: port.map(u32::from), ..Default::default() };
-        let request = quoratepb::KeyspaceCreateRequest {
+        let settings = v1::KeyspaceSettings { port: port.map(u32::from), ..Default::default() };
+        let request = v1::KeyspaceCreateRequest {
             name: name.to_owned(),
             settings: Some(settings),
             rules: Some(rules),

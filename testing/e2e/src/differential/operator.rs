@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use proto::method::keyspaces;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::users::PASSWORDS;
 use crate::random::Rng;

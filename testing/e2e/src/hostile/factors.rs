@@ -58,7 +58,7 @@ pub const FACTORS: &[Factor] = &[
             "memory for the changes in a restore",
         ],
         raise: |plan, rng| {
-            plan.backup_wait_bytes = Some(rng.choose(&[1 << 20, 1 << 30]));
+            plan.backup_backlog_bytes = Some(rng.choose(&[1 << 20, 1 << 30]));
             call(plan, rng, &[Call::Leases, Call::Roles, Call::DeleteAll { prev_kv: false }]);
             call(plan, rng, &[Call::Compact]);
         },

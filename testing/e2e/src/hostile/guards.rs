@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::{etcdserverpb as pb, method, quoratepb, v3electionpb, v3lockpb};
+use proto::{etcdserverpb as pb, method, quorate::v1, v3electionpb, v3lockpb};
 
 use super::plan::Action;
 use super::requests::{FIRST, LEASE, put, txn};
@@ -29,7 +29,7 @@ pub(super) async fn attack(
     let which = number % GUARDS;
     let lock = format!("{FIRST}{which:04}.{:-<250}", "lock");
     let prefix = format!("{GUARDED}{which:04}{}", "-".repeat(251 + usize::from(which == 7)));
-    let guard = quoratepb::Guard { prefix: prefix.clone().into(), lock: lock.clone().into() };
+    let guard = v1::Guard { prefix: prefix.clone().into(), lock: lock.clone().into() };
     root.call::<_, ()>(method::guards::ADD, &guard).await?;
 
     // The holder never leaves, so all later keys are those of waiters.

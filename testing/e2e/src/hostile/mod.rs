@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use net::tls::Connector;
-use proto::{etcdserverpb as pb, method, quoratepb};
+use proto::{etcdserverpb as pb, method, quorate::v1};
 use tokio::runtime::Runtime;
 
 use crate::certificates::Files;
@@ -272,7 +272,7 @@ impl Testbed {
             "backup enable file://{} --keyspace={name} --interval=200ms",
             backups.display()
         );
-        if let Some(bytes) = plan.backup_wait_bytes {
+        if let Some(bytes) = plan.backup_backlog_bytes {
             std::fs::create_dir(&backups)?;
             self.administer(&format!("{enable} --max-backlog={bytes}"), true)?;
         }
@@ -295,7 +295,7 @@ impl Testbed {
             let bytes_max = quota_bytes + quota_bytes / 4 + (4 << 20);
             ensure!(size_bytes <= bytes_max, "{size_bytes} bytes in a quota of {quota_bytes}");
         }
-        if plan.backup_wait_bytes.is_some() {
+        if plan.backup_backlog_bytes.is_some() {
             // This waits for a new base if the attack has caused a gap.
             self.administer(&enable, true)?;
             self.administer(&format!("backup restore {name} --as=from-{name}"), true)?;
@@ -322,17 +322,14 @@ impl Testbed {
     async fn queue_splits_and_merges(&self, name: &str, plan: &Plan) -> Result<()> {
         let token = self.nodes.login("default", "root").await?;
         let client = self.nodes.connect(0, "default")?.with_token(Some(&token));
-        let with_rules = |number| quoratepb::PrefixRules {
+        let with_rules = |number| v1::PrefixRules {
             prefix: format!("p{number:0510}").into(),
-            rules: Some(quoratepb::Rules::default()),
+            rules: Some(v1::Rules::default()),
         };
         if plan.prefixes > 0 {
             let prefix_rules = (0..plan.prefixes).map(with_rules).collect();
-            let update = quoratepb::KeyspaceUpdateRequest {
-                name: name.into(),
-                prefix_rules,
-                ..Default::default()
-            };
+            let update =
+                v1::KeyspaceUpdateRequest { name: name.into(), prefix_rules, ..Default::default() };
             client.call::<_, ()>(method::keyspaces::UPDATE, &update).await?;
         }
         let split_at = (0..plan.splits_and_merges)
@@ -340,7 +337,7 @@ impl Testbed {
         let splits = split_at.map(|key| (method::keyspaces::RANGE_SPLIT, key));
         let merges = plan.data.boundaries().into_iter().take(plan.splits_and_merges);
         for (method, key) in splits.chain(merges.map(|key| (method::keyspaces::RANGE_MERGE, key))) {
-            let request = quoratepb::BoundaryRequest { name: name.into(), key: key.into() };
+            let request = v1::BoundaryRequest { name: name.into(), key: key.into() };
             let _may_be_refused = client.call::<_, ()>(method, &request).await;
         }
         Ok(())

@@ -36,7 +36,7 @@ pub struct Plan {
     /// Whether it restores a snapshot of the keyspace after the attack.
     pub is_restored: bool,
     /// If the keyspace has a continuous backup: the limit of what waits for it. The backup is restored after the attack.
-    pub backup_wait_bytes: Option<u64>,
+    pub backup_backlog_bytes: Option<u64>,
     /// The watches that the tenant creates next.
     pub watches: Watches,
     /// What it does then, in this order.

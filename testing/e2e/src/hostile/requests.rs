@@ -107,7 +107,7 @@ pub(super) fn unary(action: &Action, data: &Data, number: usize) -> Option<(&'st
         Call::ListClients => {
             let (limit, window_s) = (u32::MAX, u32::MAX);
             let request =
-                proto::quoratepb::ClientListRequest { limit, window_s, ..Default::default() };
+                proto::quorate::v1::ClientListRequest { limit, window_s, ..Default::default() };
             (method::clients::LIST, request.encode_to_vec())
         }
         Call::Locks => {

@@ -73,7 +73,7 @@ pub(super) fn forge(url: &str, forgery: Forgery) -> Result<()> {
             field(9, part(row("auth/role/a".into(), field(2, Vec::new()).repeat(7 << 20)))?)
         }
         Forgery::Description => {
-            let rules = proto::quoratepb::KeyspaceCreateRequest {
+            let rules = proto::quorate::v1::KeyspaceCreateRequest {
                 prefix_rules: vec![Default::default()],
                 ..Default::default()
             };

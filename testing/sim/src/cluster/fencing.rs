@@ -10,7 +10,7 @@ use keyspace::{Error, Request, Response};
 use multiraft::{NodeId, RangeId};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::quoratepb::Guard;
+use proto::quorate::v1::Guard;
 use raft::LogIndex;
 
 use super::catalog::Keyspace;

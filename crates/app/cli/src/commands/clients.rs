@@ -1,7 +1,7 @@
 //! `quorate client`: who uses the cluster. Also the option `--who` of leases, locks and elections.
 
 use client::{Client, Code, Get};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::time::parse_time;
 use super::{Cluster, hex_id};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use client::Client;
-use proto::quoratepb::{self as pb, keyspace_defaults_request::Quota};
+use proto::quorate::v1::{self as pb, keyspace_defaults_request::Quota};
 
 use super::Cluster;
 use super::confirm::Confirmation;
@@ -123,7 +123,10 @@ impl UpdateArgs {
         };
         // The cluster may refuse a time, but accepts each default. In this order, a refused command changes nothing.
         let placement = client.placement(&placement).await?;
-        let defaults = pb::KeyspaceDefaultsRequest { quota: self.default_quota, auto_compaction: self.default_auto_compaction };
+        let defaults = pb::KeyspaceDefaultsRequest {
+            quota: self.default_quota,
+            auto_compaction: self.default_auto_compaction,
+        };
         let defaults = client.keyspace_defaults(&defaults).await?;
         let nodes = super::node::list(client).await?.nodes;
         let reported = nodes.iter().filter(|node| !node.version.is_empty());

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use client::{Client, User};
 use migration::{SUPERSEDED, Stage};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::confirm::Confirmation;
 use super::keyspace::CreateArgs;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client::Client;
-use proto::quoratepb::{self as pb, backup_event::Kind};
+use proto::quorate::v1::{self as pb, backup_event::Kind};
 
 /// The warning after writes were lost. No remaining node knows of a lost write, so only the operator can make it again.
 pub(super) const LOST_PROTECTION: &str = "The lost writes may include new guards, and changes of users and roles. A prefix whose guard is lost \

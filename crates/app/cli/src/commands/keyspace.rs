@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use client::Client;
 use client::keyspaces::Freshness;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use tokio::task::JoinSet;
 
 use super::confirm::Confirmation;
@@ -291,7 +291,9 @@ impl KeyspaceCommand {
                 if let Some(new) = &settings.auto_compaction {
                     let present = client.keyspace(&name).await?.effective_auto_compaction;
                     let new = match new.as_str() {
-                        "default" => client.keyspace_defaults(&Default::default()).await?.auto_compaction,
+                        "default" => {
+                            client.keyspace_defaults(&Default::default()).await?.auto_compaction
+                        }
                         _ => new.clone(),
                     };
                     confirm_compaction(confirmation, &format!("keyspace {name}"), &present, &new)?;
@@ -628,7 +630,12 @@ pub(super) fn parse_quota(text: &str) -> std::result::Result<u64, String> {
 }
 
 /// Asks before a change of the automatic compaction, unless the `new` one is sure to keep all that the `present` one keeps.
-pub(super) fn confirm_compaction(confirmation: Confirmation, whose: &str, present: &str, new: &str) -> Result<()> {
+pub(super) fn confirm_compaction(
+    confirmation: Confirmation,
+    whose: &str,
+    present: &str,
+    new: &str,
+) -> Result<()> {
     let mode = |text| catalog::AutoCompaction::parse(text).ok().flatten();
     if mode(new).zip(mode(present)).is_some_and(|(new, present)| new.keeps_all_of(present)) {
         return Ok(());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use client::Client;
 use keyspace::split::DataSpan;
-use proto::quoratepb::{self as pb, KeyspaceState};
+use proto::quorate::v1::{self as pb, KeyspaceState};
 
 use super::confirm::Confirmation;
 use super::keyspace::{allowed_endpoints, send};
@@ -161,7 +161,11 @@ async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> R
         ..Default::default()
     };
     send(&client, first, &view).await?;
-    eprintln!("The keys {} are those of the snapshot now: {}.", span(range), crate::print::text::counted(view.live_keys(), "key"));
+    eprintln!(
+        "The keys {} are those of the snapshot now: {}.",
+        span(range),
+        crate::print::text::counted(view.live_keys(), "key")
+    );
     if leased > 0 {
         eprintln!("Left out {leased} keys with a lease, which may have ended since.");
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use client::Client;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::Cluster;
 use super::relocate::RelocateArgs;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use clap::builder::TypedValueParser as _;
 use client::Client;
 use client::keyspaces::Freshness::MayBeOutdated;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::confirm::Confirmation;
 use super::keyspace::parse_boundary;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::confirm::Confirmation;
 use super::forks::{self, LOST_PROTECTION};

@@ -19,7 +19,7 @@ use client::{Client, Endpoint};
 use daemon::{Defaults, Settings, StartConfig, full_node_config};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::MemberRemoveResponse;
-use proto::quoratepb as quorate;
+use proto::quorate::v1 as quorate;
 
 use super::member::{initial_cluster, start_hint};
 use super::{Cluster, Global, job, node};

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client::Client;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::confirm::Confirmation;
 use super::keyspace::parse_boundary;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use client::{Client, Get, Safety};
 use discovery::registry::{self, Action, Change};
 use discovery::{Host as _, layout};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use tokio::time::Instant;
 
 use self::host::RemoteHost;

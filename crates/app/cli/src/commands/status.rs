@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::Cluster;
 use super::examine::{LogLevelArgs, ProfileArgs};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use client::Client;
 use proto::etcdserverpb::AlarmType;
-use proto::quoratepb::{self as pb, KeyspaceState};
+use proto::quorate::v1::{self as pb, KeyspaceState};
 
 use super::confirm::Confirmation;
 use super::{Cluster, clients, password, waiting};
@@ -106,7 +106,8 @@ impl TenantCommand {
             Self::Compact { name, rev, confirmation } => {
                 let end =
                     rev.map_or("its newest revision".to_owned(), |rev| format!("revision {rev}"));
-                confirmation.ask(&format!("This discards the history of keyspace {name} before {end}"))?;
+                confirmation
+                    .ask(&format!("This discards the history of keyspace {name} before {end}"))?;
                 let response = client.keyspace_compact(&name, rev.unwrap_or(0)).await?;
                 print(&tenant::compacted(&name, response), *style)
             }
@@ -117,7 +118,9 @@ impl TenantCommand {
             Self::Disarm { name, corrupt } => disarm(cluster, &name, corrupt).await,
             Self::Locks { name, lock } => show_locks(cluster, &name, lock).await,
             Self::ResetRoot { name, confirmation } => {
-                confirmation.ask(&format!("This locks out all who use the password of root in keyspace {name}"))?;
+                confirmation.ask(&format!(
+                    "This locks out all who use the password of root in keyspace {name}"
+                ))?;
                 let password = password::read_new(&format!("root in keyspace {name}"))?;
                 client.keyspace_reset_root(&name, password).await?;
                 print(&tenant::root_reset(&name), *style)

@@ -3,7 +3,7 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::Cluster;
 use crate::exit::Result;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Config, Put};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use tokio::sync::watch;
 
 /// The name of the keyspace.

@@ -4,7 +4,7 @@ use std::io::Result;
 use std::time::Duration;
 
 use client::Client;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use tokio::net::TcpListener;
 
 use super::console::{read_head, respond};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use backup::ArchiveId;
-use proto::quoratepb::{self as pb, BackupCoverage, backup_event::Kind};
+use proto::quorate::v1::{self as pb, BackupCoverage, backup_event::Kind};
 
 use super::json::{Json, Object, list};
 use super::node::or_dash;
@@ -62,7 +62,7 @@ pub(crate) fn targets_text(targets: &[pb::BackupTarget]) -> String {
 
 fn target_text(target: &pb::BackupTarget) -> String {
     let pb::BackupLocation { url, key_file, .. } = target.location.clone().unwrap_or_default();
-    let pb::BackupPolicy { interval_ms, retention_s, wait_bytes, allows_constrained } =
+    let pb::BackupPolicy { interval_ms, retention_s, max_backlog_bytes, allows_constrained } =
         target.policy.unwrap_or_default();
     let whose = match target.keyspaces {
         _ if target.is_of_cluster && allows_constrained == Some(true) => {
@@ -83,7 +83,7 @@ fn target_text(target: &pb::BackupTarget) -> String {
         "Target of {whose}: {url}\n  archive {}, {encryption}\n  interval {}, retention {retention}, max-backlog {}\n",
         ArchiveId(target.archive),
         text::exact_duration(Duration::from_millis(interval_ms)),
-        text::exact_size(wait_bytes),
+        text::exact_size(max_backlog_bytes),
     )
 }
 
@@ -99,7 +99,7 @@ fn target_object(target: &pb::BackupTarget) -> Object {
         .with("keyspaces", target.keyspaces)
         .with("interval_ms", policy.interval_ms)
         .with("retention_s", policy.retention_s)
-        .with("max_backlog_bytes", policy.wait_bytes)
+        .with("max_backlog_bytes", policy.max_backlog_bytes)
         .with("allows_constrained", policy.allows_constrained())
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, or_dash, write_all};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto::quoratepb::{Node, NodeClock};
+use proto::quorate::v1::{Node, NodeClock};
 
 use super::json::{Json, Object};
 use super::text;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::clients::Listing;
 use super::json::{Json, Object, list};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::clients::Listing;
 use super::json::{Json, Object};

@@ -1,6 +1,6 @@
 //! Formats jobs.
 
-use proto::quoratepb::{FollowStatus, Job, Node};
+use proto::quorate::v1::{FollowStatus, Job, Node};
 
 use super::json::{self, Json, Object, list};
 use super::node::{name_of, or_dash, write_all};

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use proto::quoratepb::{
+use proto::quorate::v1::{
     BackupCoverage, BackupStatus, Keyspace, Node, PrefixRules, Rules, Span, Timeline,
 };
-use proto::quoratepb::{KeyspaceState, SplitMode};
+use proto::quorate::v1::{KeyspaceState, SplitMode};
 
 use super::json::{self, Json, Object, list};
 use super::node::{name_of, running_move};
@@ -362,7 +362,7 @@ mod tests {
         let node = Node {
             id: 1,
             name: "a".to_owned(),
-            core_threads: vec![proto::quoratepb::CoreThreadLoad::default()],
+            core_threads: vec![proto::quorate::v1::CoreThreadLoad::default()],
             ..Node::default()
         };
         let keyspace = Keyspace { voters: vec![1], leader: 1, ..Keyspace::default() };

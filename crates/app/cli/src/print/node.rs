@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use proto::quoratepb::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
+use proto::quorate::v1::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
 
 use super::json::{self, Json, Object, list};
 use super::{Show, Style, clocks, keyspace, shards, status, text};

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use proto::quoratepb::{KeyspaceDefaultsResponse, PlacementSettings};
+use proto::quorate::v1::{KeyspaceDefaultsResponse, PlacementSettings};
 
 use super::json::{Json, Object};
 use super::{Show, Style, text};

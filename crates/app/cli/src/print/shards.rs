@@ -2,7 +2,7 @@
 
 use catalog::KeyspaceId;
 use node::ShardCount;
-use proto::quoratepb::{CoreThreadLoad, Keyspace, Node};
+use proto::quorate::v1::{CoreThreadLoad, Keyspace, Node};
 
 use super::json::{Json, Object, list};
 use super::text;

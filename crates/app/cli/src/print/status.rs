@@ -3,9 +3,7 @@
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
-use proto::quoratepb::{
-    Event, Keyspace, Margin, NodeListResponse, Observer, Outdated, Problem,
-};
+use proto::quorate::v1::{Event, Keyspace, Margin, NodeListResponse, Observer, Outdated, Problem};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, node_object, write_all};
@@ -253,7 +251,7 @@ mod tests {
 
     #[test]
     fn clocks_and_threads_appear_only_if_they_matter() {
-        use proto::quoratepb::{CoreThreadLoad, Node};
+        use proto::quorate::v1::{CoreThreadLoad, Node};
         let text = |has_commit_wait, busy_percent, shows_all| {
             let core_threads = vec![CoreThreadLoad { busy_percent, ..CoreThreadLoad::default() }];
             let node =

@@ -1,7 +1,7 @@
 //! Formats the results of what an administrator does inside a keyspace.
 
 use proto::etcdserverpb::AlarmMember;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::clients::{Listing, renewer};
 use super::json::{Json, Object, list};

@@ -161,7 +161,7 @@ impl World {
             location: Location::default(),
             interval: TICKS * TICK,
             retention: self.retention,
-            wait_bytes: 1 << 30,
+            max_backlog_bytes: 1 << 30,
         };
         let assignment = Assignment {
             target: target.into(),

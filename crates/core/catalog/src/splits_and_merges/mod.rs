@@ -25,7 +25,7 @@ use multiraft::RangeId;
 use mvcc::shown_key;
 use placement::{Disk, Duty, Node, Placement};
 use prost::Message;
-use proto::quoratepb::RefusedMerge;
+use proto::quorate::v1::RefusedMerge;
 
 pub use self::requests::{PIECES_MAX, SplitMergeReason, SplitMergeRequest};
 pub(crate) use self::requests::{enqueue, request};

@@ -17,7 +17,7 @@ use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::quoratepb::Guard;
+use proto::quorate::v1::Guard;
 
 use super::floor::TokenFloor;
 use super::{FENCING_TOKENS_MAX, Guards, is_below_lock, lock_keys};

@@ -30,7 +30,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use mvcc::{KeySpan, Revision, View, shown_key};
 use prost::Message;
-use proto::quoratepb::{Guard, GuardsResponse};
+use proto::quorate::v1::{Guard, GuardsResponse};
 
 pub(crate) use fence::{Claim, ClaimResults, Fence, FenceRules};
 pub use floor::token_floor;

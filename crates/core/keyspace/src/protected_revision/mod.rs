@@ -49,7 +49,7 @@ pub struct ProtectedRevision {
     pub journal_after: u64,
     /// The leader begins a gap if the protected history and the journal exceed this size.
     #[prost(uint64, tag = "4")]
-    pub wait_bytes_max: u64,
+    pub backlog_bytes_max: u64,
     /// Belongs to the backup. At most [`PROGRESS_BYTES_MAX`] long.
     #[prost(bytes = "bytes", tag = "5")]
     pub progress: Bytes,
@@ -182,7 +182,7 @@ pub fn due_request(view: &View, is_disk_full: bool) -> Result<Option<Request>, E
         let bytes = waiting_bytes(view)?;
         // A full disk may not take the memtable flush after which the history would be counted.
         let frees_space = view.protected_from() < view.compacted() || bytes > SMALL_JOURNAL_BYTES;
-        if bytes > row.wait_bytes_max || (is_disk_full && frees_space) {
+        if bytes > row.backlog_bytes_max || (is_disk_full && frees_space) {
             return Ok(Some(Request::Protect(ProtectRequest {
                 expected_version: row.version,
                 protected_revision: Some(row.with_gap()),

@@ -14,7 +14,7 @@ use keyspace::guards::Guards;
 use prost::Message;
 use proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use proto::method::{auth, guards, kv, maintenance, times, watch};
-use proto::quoratepb::{GuardsResponse, Source};
+use proto::quorate::v1::{GuardsResponse, Source};
 
 use crate::History;
 use crate::source::{

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use proto::etcdserverpb as pb;
 use proto::method::auth;
-use proto::quoratepb::Source;
+use proto::quorate::v1::Source;
 
 use super::member::{Member, Share};
 use super::{Refusal, Stop};

@@ -14,7 +14,7 @@ use prost::Message;
 use proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use proto::method::{auth, guards, kv, lease, maintenance, times};
 use proto::mvccpb::{Event, KeyValue};
-use proto::quoratepb::{Source, Timeline, TimelinesResponse};
+use proto::quorate::v1::{Source, Timeline, TimelinesResponse};
 
 use crate::store::Store;
 use crate::world::world;

@@ -56,12 +56,12 @@ fn a_keyspace_with_an_alarm_frees_space_early_however_small_it_is() {
 struct Protected(Cluster);
 
 impl Protected {
-    fn new(wait_bytes_max: u64) -> Self {
+    fn new(backlog_bytes_max: u64) -> Self {
         let limits = keyspace::Limits { quota_bytes: Some(100_000), ..keyspace::Limits::default() };
         let mut new = Self(Cluster::with_limits(&limits, 1 << 20));
         new.0.elect(1, &NODES);
         let protected_revision =
-            Some(ProtectedRevision { wait_bytes_max, ..ProtectedRevision::default() });
+            Some(ProtectedRevision { backlog_bytes_max, ..ProtectedRevision::default() });
         new.request(Request::Protect(ProtectRequest { expected_version: 0, protected_revision }))
             .unwrap();
         new

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use api::Failure;
 use api::budget::lock;
-use proto::quoratepb::BackupFailure;
-use proto::quoratepb::backup_event::Kind;
+use proto::quorate::v1::BackupFailure;
+use proto::quorate::v1::backup_event::Kind;
 use tokio::sync::mpsc;
 
 const QUEUE_LEN: usize = 16;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use api::Failure;
 use backup::{BackupError, ChainInfo, Io, Moment};
-use proto::quoratepb as pb;
-use proto::quoratepb::backup_event::Kind;
+use proto::quorate::v1 as pb;
+use proto::quorate::v1::backup_event::Kind;
 use tokio::task::JoinSet;
 
 use super::{Candidate, Events, OpenArchive, no_backup, read_state};
@@ -19,7 +19,7 @@ pub enum Inspection {
     /// Reads all objects, and the newest state.
     Verify,
     /// Erases its chains. The caller has checked that no cluster writes them.
-    Forget,
+    Delete,
 }
 
 impl Inspection {
@@ -112,7 +112,7 @@ impl Visit {
         let result = match inspection {
             Inspection::List => self.list(&io).await,
             Inspection::Verify => self.verify(&io).await,
-            Inspection::Forget => self.forget(&io).await,
+            Inspection::Delete => self.forget(&io).await,
         };
         match result {
             Err(error) if error.is_temporary() => return Err(error),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use api::Failure;
 use backup::{Archive, ArchiveId, BackupError, ChainId, Moment, Resolved};
-use proto::quoratepb::{self as pb, backup_selection};
+use proto::quorate::v1::{self as pb, backup_selection};
 
 pub use self::events::Events;
 pub use self::inspect::{Expected, Inspection, inspect};

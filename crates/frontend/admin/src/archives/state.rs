@@ -10,7 +10,7 @@ use keyspace::guards::Guards;
 use keyspace::split::history::{Builder, HistoryPage, HistoryVersion};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Record, View};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::{Events, OpenArchive, Store, refusal, restored};
 

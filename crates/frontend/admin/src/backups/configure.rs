@@ -7,7 +7,7 @@ use api::audit::short;
 use api::{Context, Failure, linearizable_view, with_name};
 use backup::store::Location;
 use catalog::{BackupAction, BackupChange, Backups};
-use proto::quoratepb::{self as pb, backup_configure_request::Action};
+use proto::quorate::v1::{self as pb, backup_configure_request::Action};
 use serde_json::json;
 
 use super::{audited_location, plain_url, store_at, targets_for};
@@ -25,7 +25,7 @@ pub(crate) async fn configure(
         "location": request.location.as_ref().map(audited_location),
         "interval_ms": policy.interval_ms,
         "retention_s": policy.retention_s,
-        "wait_bytes": policy.wait_bytes,
+        "max_backlog_bytes": policy.max_backlog_bytes,
         "allows_constrained": policy.allows_constrained,
     });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
@@ -36,7 +36,7 @@ pub(crate) async fn configure(
             (BackupAction::Enable, location_to_enable(&context, &request, keyspace).await?)
         }
         Action::Disable => (BackupAction::Disable, request.location.clone()),
-        Action::Restart => (BackupAction::Restart, None),
+        Action::Full => (BackupAction::Full, None),
     };
     let change = BackupChange {
         action: action.into(),

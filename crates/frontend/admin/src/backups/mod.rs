@@ -1,4 +1,4 @@
-//! quoratepb.Backups. All calls need a cluster administrator, because they make a node read files and send requests (B7).
+//! quorate.v1.Backups. All calls need a cluster administrator, because they make a node read files and send requests (B7).
 //!
 //! The node of the client reads the store itself, with [`crate::archives`]. Only a few calls do so at a time, and the others wait.
 
@@ -18,7 +18,7 @@ use catalog::{BackupTarget, Backups, Catalog as _, Coverage};
 use keyspace::Code;
 use node::Handle;
 use prost::Message;
-use proto::quoratepb::{self as pb, backup_selection::Moment};
+use proto::quorate::v1::{self as pb, backup_selection::Moment};
 use serde_json::{Value, json};
 
 pub(crate) use self::configure::configure;
@@ -35,7 +35,7 @@ fn with_events<Q: Message + Default + 'static>(
     })
 }
 
-/// `BackupList`, `BackupVerify` and `BackupForget`.
+/// `BackupList`, `BackupVerify` and `BackupDelete`.
 pub(crate) fn inspection(kind: Inspection) -> Handler {
     with_events(async move |context, request, events| inspect(context, kind, request, events).await)
 }
@@ -222,7 +222,7 @@ async fn inspect(
     let arguments = Some(json!({ "keyspace": keyspace.map(short) }));
     let handle = match inspection {
         Inspection::List => read_as_administrator(context, arguments).await?,
-        Inspection::Verify | Inspection::Forget => administer(context, arguments).await?.0,
+        Inspection::Verify | Inspection::Delete => administer(context, arguments).await?.0,
     };
     let mut candidates = own_archives(context, keyspace).await?;
     if inspection == Inspection::List {
@@ -243,7 +243,7 @@ async fn inspect(
         let catalog = handle.view();
         expected = run_blocking(move || expected_keyspaces(&catalog)).await??;
     }
-    if inspection == Inspection::Forget {
+    if inspection == Inspection::Delete {
         let name = keyspace.ok_or_else(|| refusal("name the keyspace whose backups to erase"))?;
         if current_target(&handle, name)?.is_some() {
             return Err(refusal(format!(

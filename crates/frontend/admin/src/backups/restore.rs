@@ -21,7 +21,7 @@ use catalog::{
 use keyspace::timelines::Fork;
 use keyspace::{Caller, Error};
 use node::{Handle, LoadError};
-use proto::quoratepb::{self as pb, backup_event::Kind, backup_selection::Moment};
+use proto::quorate::v1::{self as pb, backup_event::Kind, backup_selection::Moment};
 use tokio::task::JoinSet;
 
 use super::{audited_selection, current_target, open};

@@ -4,7 +4,7 @@ use api::{CallOptions, Context, Dispatcher, Failure, with_name};
 use backup::{StateReader, WriteBack, WriteBackStep};
 use keyspace::Error;
 use mvcc::{KeySpan, Record};
-use proto::quoratepb::{self as pb, backup_event::Kind};
+use proto::quorate::v1::{self as pb, backup_event::Kind};
 use tokio::sync::mpsc;
 
 use super::{audited_selection, open};

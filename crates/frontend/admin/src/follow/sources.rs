@@ -1,4 +1,4 @@
-//! quoratepb.Sources: begins, promotes and gives up the job that follows a source.
+//! quorate.v1.Sources: begins, promotes and gives up the job that follows a source.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use migration::{Action, Follow, History, Identity, Stage};
 use node::Handle;
 use prost::Message as _;
 use proto::etcdserverpb::RangeRequest;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde_json::json;
 
 use crate::keyspaces::{self, administer};

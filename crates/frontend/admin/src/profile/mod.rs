@@ -16,7 +16,7 @@ use api::pool::run_blocking;
 use flate2::write::GzEncoder;
 use keyspace::Code;
 use prost::Message as _;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use self::format::{Function, Label, Line, Location, Mapping, Profile, Sample, ValueType};
 use self::sampler::{PERIOD, Sampler};

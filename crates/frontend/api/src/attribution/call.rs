@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::Response;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::connections::Usage;
 use super::phases::{Phase, Phases};

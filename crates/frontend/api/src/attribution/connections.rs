@@ -14,7 +14,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use catalog::KeyspaceId;
 use net::tls::Certificate;
-use proto::quoratepb as pb;
+use proto::quorate::peer as peer_pb;
+use proto::quorate::v1 as pb;
 
 use super::ledger::{self, Ledger};
 use super::{Requester, Scope, TEXT_BYTES_MAX, whole};
@@ -158,14 +159,14 @@ impl Connections {
     }
 
     /// Returns the `limit` largest watch lags of forwarded connections. This visits every connection in the scope.
-    pub fn forwarded_lags(&self, scope: Scope, limit: usize) -> Vec<pb::WatchLag> {
+    pub fn forwarded_lags(&self, scope: Scope, limit: usize) -> Vec<peer_pb::WatchLag> {
         let mut lags = Vec::new();
         for connection in self.within(scope).iter().filter(|connection| connection.is_forwarded) {
             for usage in connection.usages(scope) {
                 let revisions = usage.lag_revisions.get();
                 if revisions > 0 {
                     let keyspace = usage.keyspace.0;
-                    lags.push(pb::WatchLag { connection: connection.id, keyspace, revisions });
+                    lags.push(peer_pb::WatchLag { connection: connection.id, keyspace, revisions });
                 }
             }
         }
@@ -180,7 +181,7 @@ impl Connections {
         &self,
         scope: Scope,
         request: &pb::ClientListRequest,
-        lags: &[pb::WatchLag],
+        lags: &[peer_pb::WatchLag],
     ) -> pb::ClientListResponse {
         let mut elsewhere = BTreeMap::new();
         for lag in lags {

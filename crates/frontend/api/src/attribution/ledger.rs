@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use catalog::KeyspaceId;
 use net::Remote;
-use proto::quoratepb::{self as pb, ClientOrder, Traffic};
+use proto::quorate::v1::{self as pb, ClientOrder, Traffic};
 
 use super::{Requester, Scope};
 

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use catalog::KeyspaceId;
 use net::Remote;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 pub(crate) use self::call::CallRecord;
 use self::connections::Connections;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use catalog::KeyspaceId;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::{Requester, whole};
 

@@ -7,7 +7,7 @@ use catalog::KeyspaceId;
 use keyspace::Request;
 use proto::etcdserverpb::TxnRequest;
 use proto::etcdserverpb::request_op::Request as Operation;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::{Scope, TEXT_BYTES_MAX};
 

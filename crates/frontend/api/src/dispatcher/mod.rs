@@ -99,8 +99,8 @@ impl Dispatcher {
     }
 
     /// Returns the timeline of the keyspace and its ancestors, as one replica knows them.
-    pub async fn timelines(&self) -> Result<proto::quoratepb::TimelinesResponse, Failure> {
-        self.unary(Call::Timelines, &proto::quoratepb::TimelinesRequest { serializable: true })
+    pub async fn timelines(&self) -> Result<proto::quorate::v1::TimelinesResponse, Failure> {
+        self.unary(Call::Timelines, &proto::quorate::v1::TimelinesRequest { serializable: true })
             .await
     }
 

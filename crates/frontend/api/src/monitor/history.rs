@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use proto::quoratepb::Point;
+use proto::quorate::v1::Point;
 
 use super::cause::Cause;
 use super::keyspaces;

@@ -10,7 +10,7 @@ use catalog::Catalog as _;
 use keyspace::Request;
 use mvcc::KeySpan;
 use proto::etcdserverpb::RangeRequest;
-use proto::quoratepb::UnavailableSpan;
+use proto::quorate::v1::UnavailableSpan;
 use tokio::task::JoinSet;
 
 use super::requests;

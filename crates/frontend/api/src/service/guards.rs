@@ -7,7 +7,7 @@ use catalog::Catalog as _;
 use keyspace::{Error, Request, Response};
 use mvcc::Record;
 use proto::etcdserverpb::RangeRequest;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::requests::{self, wrong_response_type};
 use super::session;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use keyspace::{Need, Request, Response};
 use mvcc::{KeySpan, Record};
 use proto::etcdserverpb::RangeRequest;
-use proto::{quoratepb as pb, wire};
+use proto::{quorate::v1 as pb, wire};
 use tokio::sync::oneshot;
 
 use super::gaps::{Gaps, read};

@@ -14,7 +14,7 @@ use keyspace::{Caller, Code, Command, Error, Need, Request, times};
 use mvcc::{Revision, View};
 use node::{Cost, Handle};
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use crate::call::Call;
 use crate::context::Context;

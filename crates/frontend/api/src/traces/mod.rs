@@ -16,7 +16,7 @@ use std::time::Duration;
 use keyspace::Code;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use random::SplitMix64;
 use ring::rand::SystemRandom;
 

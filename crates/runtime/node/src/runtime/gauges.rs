@@ -8,7 +8,7 @@ use mvcc::engine::Engine as _;
 use node_core::{
     DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FirstShard, FullDisk, MemberStatus, NodeInput, Shard,
 };
-use proto::quoratepb::NodeClock;
+use proto::quorate::v1::NodeClock;
 use vfs::{Disk as _, RealDisk};
 
 use super::Inbox;

@@ -162,7 +162,7 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     let copier = nodes.pop().unwrap();
     let (handle, original) = (copier.handle(), run(open(&copier, "a")));
     let protected_revision =
-        Some(ProtectedRevision { wait_bytes_max: u64::MAX, ..ProtectedRevision::default() });
+        Some(ProtectedRevision { backlog_bytes_max: u64::MAX, ..ProtectedRevision::default() });
     run(original
         .execute(Request::Protect(ProtectRequest { expected_version: 0, protected_revision })))
     .unwrap();

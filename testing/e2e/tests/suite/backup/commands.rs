@@ -334,7 +334,7 @@ fn only_administrators_decide_where_data_goes() {
         refused(secure.run("backup enable file://@store/"), "add --encryption-key")?;
         secure.prints("backup status", "interval 100ms, retention 2d")?;
         for method in
-            ["Configure", "TargetList", "List", "Verify", "Forget", "Restore", "WriteBack"]
+            ["Configure", "TargetList", "List", "Verify", "Delete", "Restore", "WriteBack"]
         {
             ensure!(
                 call_anonymously(&secure, &files, method)?.contains("user name is empty"),
@@ -389,7 +389,7 @@ fn call_anonymously(secure: &Secure<'_>, files: &Files, method: &str) -> Result<
         files.flags("--header content-type:application/grpc --request POST --upload-file @request"),
     );
     e2e::shell::output(curl.arg(format!(
-        "{}/quoratepb.Backups/Backup{method}",
+        "{}/quorate.v1.Backups/Backup{method}",
         secure.cluster.servers[0].settings.client_url()
     )))
 }

@@ -58,7 +58,10 @@ fn a_file_or_a_backup_above_the_quota_needs_a_higher_one() -> Result<()> {
 
     fails(run("backup restore shop --as unwanted"), "keyspace retry unwanted")?;
     let paused = Advice::wait(&endpoint, "job_paused", "keyspace unwanted")?;
-    run(&format!("job cancel {}", json(run("job list --keyspace unwanted -w json"))?["jobs"][0]["id"]))?;
+    run(&format!(
+        "job cancel {}",
+        json(run("job list --keyspace unwanted -w json"))?["jobs"][0]["id"]
+    ))?;
     paused.wait_for_end()?;
 
     let saved = cluster.file("saved").display().to_string();

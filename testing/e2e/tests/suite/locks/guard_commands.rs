@@ -207,11 +207,15 @@ fn a_lost_lock_stops_its_command() {
         ensure!(deleted.line()?.contains("the lock /locks/jobs is lost"));
 
         // A holder hangs, but keeps its lease alive.
-        let mut hung = shop.spawn("$ANN lock /locks/jobs --ttl=600 -- sh -c 'echo runs; read _'")?;
+        let mut hung =
+            shop.spawn("$ANN lock /locks/jobs --ttl=600 -- sh -c 'echo runs; read _'")?;
         ensure!(hung.line()? == "runs");
         let mut next = shop.spawn("$ANN lock /locks/jobs -- $Q put /jobs/a next")?;
         let guard = shop.wait_for_waiter()?;
-        shop.run(&format!("$ROOT lease revoke {}", guard["lease"].as_str().context(guard.to_string())?))?;
+        shop.run(&format!(
+            "$ROOT lease revoke {}",
+            guard["lease"].as_str().context(guard.to_string())?
+        ))?;
         ensure!(next.exit_code()? == 0 && hung.exit_code()? == 5);
 
         // This command outlives its lease, and ignores SIGTERM.

@@ -176,7 +176,10 @@ fn the_remedies_for_a_frozen_source_and_for_a_thawed_one_work() -> Result<()> {
         let (source, endpoint) = (both.source.urls(), both.target.urls());
         both.follow("")?;
         // A second keyspace takes over, and is then given up.
-        run(&endpoint, &format!("keyspace follow other --source {source}; keyspace promote other"))?;
+        run(
+            &endpoint,
+            &format!("keyspace follow other --source {source}; keyspace promote other"),
+        )?;
         let frozen = Advice::wait(&endpoint, "source", "keyspace prod")?;
         let retiring = Advice::wait(&endpoint, "source", "keyspace other has taken over")?;
         ensure!(run(&endpoint, "job list")?.contains("m1"), "the node that copies");
@@ -190,8 +193,7 @@ fn the_remedies_for_a_frozen_source_and_for_a_thawed_one_work() -> Result<()> {
 
         Advice::wait(&endpoint, "source", "not frozen")?;
         let path = both.target.cluster.file("events");
-        let mut watch =
-            std::process::Command::new(e2e::tools::etcd_tool(Version::V37, "etcdctl")?);
+        let mut watch = std::process::Command::new(e2e::tools::etcd_tool(Version::V37, "etcdctl")?);
         watch.args(["--endpoints", &source, "watch", "--prefix", "", "--rev"]);
         watch.arg(revision.to_string()).stdin(Stdio::null());
         let _watch = Running(watch.stdout(std::fs::File::create(&path)?).spawn()?);

@@ -242,7 +242,9 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         refused(world.administer(refill), "passes the constraints region=eu")?;
         world.administer("keyspace rule remove big eu/")?;
         let backup = format!("--from={}", world.files.path("backup").display());
-        world.advice("lost_range", &lost)?.follow("--lost-ranges", &["KEYSPACE=big", &backup, "--yes"])?;
+        world
+            .advice("lost_range", &lost)?
+            .follow("--lost-ranges", &["KEYSPACE=big", &backup, "--yes"])?;
         world.has_values(1, "1 2 6 4")?;
         refused(world.run(0, OWNER, "get eu/leased --rev 5"), "compacted")?;
         refused(world.administer(refill), "has no lost range")?;
@@ -291,7 +293,9 @@ fn a_lost_range_continues_empty() {
             "backup restore big --lost-ranges",
         )?;
         world.administer("keyspace rule remove big eu/")?;
-        world.advice("lost_range", "keyspace big")?.follow("discard-lost", &["KEYSPACE=big", "--yes"])?;
+        world
+            .advice("lost_range", "keyspace big")?
+            .follow("discard-lost", &["KEYSPACE=big", "--yes"])?;
         world.has_values(1, "1 3 4")?;
         world.run(2, OWNER, "put eu/k 5")?;
         world.has_values(0, "1 5 3 4")

@@ -301,7 +301,10 @@ fn a_keyspace_compacts_by_its_own_setting_or_the_cluster_or_the_node() {
         let defaults = || json(service.administer("cluster show -w json")).ok();
         ensure!(wait_for("the node", TIMEOUT, defaults)?["default_auto_compaction"] == "90m");
         let of_split = wait_for("a write", TIMEOUT, || service.make_history("split").ok())?;
-        refused(service.administer("keyspace update whole --auto-compaction=1s"), "from off to 1s")?;
+        refused(
+            service.administer("keyspace update whole --auto-compaction=1s"),
+            "from off to 1s",
+        )?;
         service.administer("keyspace update whole --auto-compaction=1s --yes")?;
         service.loses_history("whole", kept)?;
         service.loses_history("whole", service.make_history("whole")?)?;
@@ -314,7 +317,8 @@ fn a_keyspace_compacts_by_its_own_setting_or_the_cluster_or_the_node() {
         service.administer("keyspace copy whole copy")?;
         let copy = json(service.administer("keyspace show copy -w json"))?;
         ensure!(copy["auto_compaction"] == "1s", "{copy}");
-        let restored = service.administer("cluster update --yes --default-auto-compaction=default")?;
+        let restored =
+            service.administer("cluster update --yes --default-auto-compaction=default")?;
         ensure!(restored.contains("default: 1s, the option of this node"), "{restored}");
         Ok(())
     })());

@@ -79,7 +79,7 @@ fn a_long_deletion_delays_no_other_range() {
         config.request_timeout = DELETION_MAX;
         let client = Client::new(config);
         for name in [SLOW, OTHER].map(str::to_owned) {
-            let request = proto::quoratepb::KeyspaceCreateRequest { name, ..Default::default() };
+            let request = proto::quorate::v1::KeyspaceCreateRequest { name, ..Default::default() };
             client.keyspace_create(&request).await?;
         }
         let (slow, other) = (client.in_keyspace(SLOW), client.in_keyspace(OTHER));

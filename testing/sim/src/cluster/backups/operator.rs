@@ -12,7 +12,7 @@ use catalog::{
 };
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
-use proto::quoratepb::BackupPolicy;
+use proto::quorate::v1::BackupPolicy;
 
 use super::oracle::{Contents, Keys};
 use super::{CLUSTER_URL, OWN_URL};
@@ -64,8 +64,8 @@ impl Cluster {
             match self.backups.rng.below(8) {
                 0 => self.change_backups(id, BackupAction::Disable, None, None),
                 1 => self.change_backups(id, BackupAction::Disable, name, None),
-                2 => self.change_backups(id, BackupAction::Restart, None, None),
-                3 => self.change_backups(id, BackupAction::Restart, name, None),
+                2 => self.change_backups(id, BackupAction::Full, None, None),
+                3 => self.change_backups(id, BackupAction::Full, name, None),
                 4 | 5 => self.change_backups(id, BackupAction::Enable, name, Some(OWN_URL)),
                 _ => self.change_backups(id, BackupAction::Enable, name, None),
             }
@@ -93,7 +93,7 @@ impl Cluster {
             policy: BackupPolicy {
                 interval_ms: profile.interval_ms,
                 retention_s: profile.retention_s,
-                wait_bytes: profile.wait_bytes.unwrap_or(0),
+                max_backlog_bytes: profile.wait_bytes.unwrap_or(0),
                 allows_constrained: Some(profile.allows_constrained),
             },
             nonce: self.backups.rng.next_u64(),

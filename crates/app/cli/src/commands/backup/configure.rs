@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use client::Client;
-use proto::quoratepb::{self as pb, BackupCoverage, backup_configure_request::Action};
+use proto::quorate::v1::{self as pb, BackupCoverage, backup_configure_request::Action};
 
 use super::options::{SecretArgs, parse_url};
 use crate::commands::confirm::Confirmation;
@@ -91,7 +91,7 @@ impl EnableArgs {
                     self.interval.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
                 ),
                 retention_s: encode(self.retention.map(|time| time.as_secs())),
-                wait_bytes: encode(self.max_backlog),
+                max_backlog_bytes: encode(self.max_backlog),
                 allows_constrained: self.allow_constrained,
             }),
         };
@@ -133,7 +133,7 @@ pub(super) async fn upload_full(
     no_wait: bool,
 ) -> Result<()> {
     let request = pb::BackupConfigureRequest {
-        action: Action::Restart.into(),
+        action: Action::Full.into(),
         keyspace: only.clone(),
         ..Default::default()
     };

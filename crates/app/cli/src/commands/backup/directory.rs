@@ -12,7 +12,7 @@ use std::path::Path;
 
 use client::{Client, Code};
 use keyspace::guards::Guards;
-use proto::quoratepb::{self as pb, backup_event::Kind};
+use proto::quorate::v1::{self as pb, backup_event::Kind};
 
 #[cfg(test)]
 pub(super) use self::manifest::FILE as MANIFEST_FILE;

@@ -7,7 +7,7 @@ use admin::archives::{self, Candidate, Events, Inspection, OpenArchive, Store};
 use backup::ArchiveId;
 use backup_store::RealStores;
 use client::Client;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 
 use super::options::{MomentArgs, Source, SourceArgs};
 use super::{directory, receive};
@@ -91,7 +91,7 @@ impl DeleteArgs {
         let name = self.name.as_str();
         self.confirmation.ask(&format!("This deletes all backups of keyspace {name}"))?;
         let report = if matches!(self.source.source()?, Source::Targets) {
-            receive(client.backup_forget(name).await?).await?
+            receive(client.backup_delete(name).await?).await?
         } else {
             let open = choose(&self.source, Some(name)).await?;
             if open.is_written(name) && !self.force {
@@ -99,7 +99,7 @@ impl DeleteArgs {
                     "keyspace {name} is still backed up, as far as the archive knows. If no cluster writes it any more, add --force"
                 )));
             }
-            inspect_here(Inspection::Forget, vec![open.candidate()], Some(name)).await?
+            inspect_here(Inspection::Delete, vec![open.candidate()], Some(name)).await?
         };
         print(&report.forgotten(), *style)?;
         report.check("could not delete", "Remove the cause, and retry this command")

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use backup::{ArchiveId, ChainId};
-use proto::quoratepb::{self as pb, backup_selection::Moment};
+use proto::quorate::v1::{self as pb, backup_selection::Moment};
 
 use super::directory;
 use crate::commands::time::parse_time;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use proto::quoratepb::{self as pb, backup_event::Kind};
+use proto::quorate::v1::{self as pb, backup_event::Kind};
 
 use super::directory::restore::DirectoryRestore;
 use super::options::{MomentArgs, Source, SourceArgs};

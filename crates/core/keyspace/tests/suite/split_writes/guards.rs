@@ -5,7 +5,7 @@ use std::time::Duration;
 use keyspace::guards::FencingTokens;
 use keyspace::{Caller, Command, Error, Evaluated, Limits, Request, Response};
 use proto::etcdserverpb as pb;
-use proto::quoratepb::{Guard, GuardRemoveRequest};
+use proto::quorate::v1::{Guard, GuardRemoveRequest};
 
 use super::harness::{A, B, Keyspace, SEQUENCER};
 use super::traps::{grant, leased, put};

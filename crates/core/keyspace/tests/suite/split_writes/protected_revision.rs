@@ -86,7 +86,7 @@ fn row(keyspace: &Keyspace) -> ProtectedRevision {
 }
 
 fn keeping(keep_from: i64) -> ProtectedRevision {
-    ProtectedRevision { keep_from, wait_bytes_max: 5000, ..ProtectedRevision::default() }
+    ProtectedRevision { keep_from, backlog_bytes_max: 5000, ..ProtectedRevision::default() }
 }
 
 fn send(

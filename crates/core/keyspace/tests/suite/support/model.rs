@@ -10,7 +10,7 @@ use proto::etcdserverpb::compare::TargetUnion;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::response_op::Response as Answer;
 use proto::mvccpb::KeyValue;
-use proto::quoratepb::{Guard, GuardsResponse};
+use proto::quorate::v1::{Guard, GuardsResponse};
 
 use super::transcode;
 

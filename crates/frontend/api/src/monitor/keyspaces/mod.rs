@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId};
 use node::{Handle, Problem, ProblemKind};
-use proto::quoratepb::Point;
+use proto::quorate::v1::Point;
 
 pub(crate) use self::counters::Counters;
 use self::counters::Totals;

@@ -13,7 +13,7 @@ use e2e::tools::quorate;
 use net::tls::Connector;
 use prost::Message as _;
 use proto::etcdserverpb::watch_request::RequestUnion;
-use proto::quoratepb::{CommitTimesRequest, CommitTimesResponse};
+use proto::quorate::v1::{CommitTimesRequest, CommitTimesResponse};
 use proto::{etcdserverpb as pb, method};
 
 use super::SOON;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use catalog::restore::History;
 use keyspace::guards::Guards;
-use proto::quoratepb as pb;
+use proto::quorate::v1 as pb;
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Result};

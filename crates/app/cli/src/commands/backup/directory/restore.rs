@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use catalog::DEFAULT_KEYSPACE;
 use catalog::restore::{Action, Condition, Existing, Obstacle, Request, Source, decide};
 use client::Client;
-use proto::quoratepb::{self as pb, KeyspaceState, backup_event::Kind};
+use proto::quorate::v1::{self as pb, KeyspaceState, backup_event::Kind};
 
 use super::manifest::{Content, Entry, snapshot_file};
 use super::{ATTEMPTS, check_revision, entries, failure, is_not_found};

@@ -26,7 +26,7 @@ pub struct BackupPolicy {
     pub retention_s: u64,
     /// The size of the compacted history that a keyspace keeps on disk while it waits for the store. The default is 1 GiB.
     #[prost(uint64, tag = "3")]
-    pub wait_bytes: u64,
+    pub max_backlog_bytes: u64,
     /// Whether the target of the cluster may receive keyspaces whose rules have constraints. Absent in a request: unchanged.
     #[prost(bool, optional, tag = "4")]
     pub allows_constrained: ::core::option::Option<bool>,
@@ -67,8 +67,8 @@ pub mod backup_configure_request {
         Enable = 0,
         /// Ends the backup. With a URL, it removes a target whose keyspaces were all deleted.
         Disable = 1,
-        /// Begins new chains.
-        Restart = 2,
+        /// Takes a full backup, which begins a new chain.
+        Full = 2,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -79,7 +79,7 @@ pub mod backup_configure_request {
             match self {
                 Self::Enable => "ENABLE",
                 Self::Disable => "DISABLE",
-                Self::Restart => "RESTART",
+                Self::Full => "FULL",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -87,7 +87,7 @@ pub mod backup_configure_request {
             match value {
                 "ENABLE" => Some(Self::Enable),
                 "DISABLE" => Some(Self::Disable),
-                "RESTART" => Some(Self::Restart),
+                "FULL" => Some(Self::Full),
                 _ => None,
             }
         }
@@ -465,13 +465,13 @@ pub struct Keyspace {
     #[prost(message, repeated, tag = "34")]
     pub timelines: ::prost::alloc::vec::Vec<Timeline>,
     /// The automatic compaction that applies: its own, that of the cluster, or that of the responding node. Only KeyspaceGet returns it.
-    #[prost(string, tag = "40")]
+    #[prost(string, tag = "35")]
     pub effective_auto_compaction: ::prost::alloc::string::String,
     /// Present if the node that has answered has no leader of the catalog. Only a request with allow_outdated gets such an answer.
-    #[prost(message, optional, tag = "50")]
+    #[prost(message, optional, tag = "36")]
     pub outdated: ::core::option::Option<Outdated>,
     /// Its last merge that an operator has asked for, if that was refused. Only KeyspaceGet returns it.
-    #[prost(message, optional, tag = "51")]
+    #[prost(message, optional, tag = "37")]
     pub refused_merge: ::core::option::Option<RefusedMerge>,
 }
 /// An answer comes from an old copy of the catalog.
@@ -643,10 +643,10 @@ pub struct KeyspaceDisarmRequest {
 pub struct KeyspaceDisarmResponse {
     /// The alarms that the call has cleared.
     #[prost(message, repeated, tag = "1")]
-    pub cleared: ::prost::alloc::vec::Vec<super::etcdserverpb::AlarmMember>,
+    pub cleared: ::prost::alloc::vec::Vec<super::super::etcdserverpb::AlarmMember>,
     /// The alarms that remain. Those of a full disk or a corrupt replica end only with their cause.
     #[prost(message, repeated, tag = "2")]
-    pub remaining: ::prost::alloc::vec::Vec<super::etcdserverpb::AlarmMember>,
+    pub remaining: ::prost::alloc::vec::Vec<super::super::etcdserverpb::AlarmMember>,
 }
 /// Lists the locks and elections of a keyspace, without any values.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1177,22 +1177,22 @@ pub struct NodeListResponse {
     #[prost(message, optional, tag = "12")]
     pub observer: ::core::option::Option<Observer>,
     /// The number of keyspaces whose leaders report a backup that can be restored.
-    #[prost(uint64, tag = "20")]
+    #[prost(uint64, tag = "13")]
     pub backed_up: u64,
     /// The ten of them with the oldest backups, in order.
-    #[prost(message, repeated, tag = "21")]
+    #[prost(message, repeated, tag = "14")]
     pub oldest_backups: ::prost::alloc::vec::Vec<BackupAge>,
     /// The id of the cluster. The one in etcd's headers also depends on the timeline of the keyspace.
-    #[prost(fixed64, tag = "22")]
+    #[prost(fixed64, tag = "15")]
     pub cluster_id: u64,
     /// What the cluster survives now. Absent if the catalog or a keyspace has no quorum.
-    #[prost(message, optional, tag = "30")]
+    #[prost(message, optional, tag = "16")]
     pub margin: ::core::option::Option<Margin>,
     /// Whether any keyspace has commit-wait, so that the errors of the clocks matter.
-    #[prost(bool, tag = "31")]
+    #[prost(bool, tag = "17")]
     pub has_commit_wait: bool,
     /// Whether any target for backups is configured.
-    #[prost(bool, tag = "32")]
+    #[prost(bool, tag = "18")]
     pub has_backup_target: bool,
 }
 /// The further failures after which the catalog and all keyspaces still have a quorum.
@@ -1313,7 +1313,7 @@ pub struct PlacementSettings {
     pub stalled_after_ms: ::core::option::Option<u64>,
     /// The number of nodes that the cluster was set up with. It is a problem if fewer nodes survive fewer failures. The number grows
     /// when nodes join, and shrinks when a running node is removed. Its default is the present number of nodes.
-    #[prost(uint32, optional, tag = "10")]
+    #[prost(uint32, optional, tag = "5")]
     pub expected_nodes: ::core::option::Option<u32>,
 }
 /// Names a node.
@@ -1639,81 +1639,6 @@ pub struct ReplaceRequest {
     #[prost(bool, tag = "3")]
     pub stays_learner: bool,
 }
-/// Waits until a node has tried to listen on the port of a keyspace. The call fails if it cannot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerPortRequest {
-    /// The name of the keyspace.
-    #[prost(string, tag = "1")]
-    pub keyspace: ::prost::alloc::string::String,
-    /// Its port.
-    #[prost(uint32, tag = "2")]
-    pub port: u32,
-}
-/// Asks a node about its replicas.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerReplicasRequest {
-    /// The ids of their ranges.
-    #[prost(uint64, repeated, tag = "1")]
-    pub ranges: ::prost::alloc::vec::Vec<u64>,
-}
-/// The replicas, in the order of the request.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PeerReplicasResponse {
-    /// The replicas.
-    #[prost(message, repeated, tag = "1")]
-    pub replicas: ::prost::alloc::vec::Vec<ReplicaReport>,
-}
-/// A replica, as its node sees it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReplicaReport {
-    /// The fields of the keyspace that do not come from its record.
-    #[prost(message, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<Keyspace>,
-    /// The term of the last entry of its log. 0: the node has no data of the range.
-    #[prost(uint64, tag = "2")]
-    pub last_term: u64,
-    /// The index of this entry.
-    #[prost(uint64, tag = "3")]
-    pub last_index: u64,
-    /// Whether the node reaches a quorum of the range's voters.
-    #[prost(bool, tag = "4")]
-    pub has_quorum: bool,
-}
-/// What a node reports about itself.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PeerReportResponse {
-    /// The fields of the node that only it knows.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<Node>,
-    /// By node, the entries that its replicas lack in the ranges that this node leads.
-    #[prost(map = "uint64, uint64", tag = "2")]
-    pub lag_entries: ::std::collections::HashMap<u64, u64>,
-    /// By range, the sizes of the largest ones that it leads.
-    #[prost(map = "uint64, uint64", tag = "3")]
-    pub size_bytes: ::std::collections::HashMap<u64, u64>,
-    /// By range, the calls per second of the busiest ones that it serves.
-    #[prost(map = "uint64, uint64", tag = "4")]
-    pub calls_per_s: ::std::collections::HashMap<u64, u64>,
-    /// Its busiest keys.
-    #[prost(message, repeated, tag = "5")]
-    pub busiest_keys: ::prost::alloc::vec::Vec<RankedKey>,
-    /// The largest keys in the ranges that it leads.
-    #[prost(message, repeated, tag = "6")]
-    pub largest_keys: ::prost::alloc::vec::Vec<RankedKey>,
-    /// The problems that it knows.
-    #[prost(message, repeated, tag = "7")]
-    pub problems: ::prost::alloc::vec::Vec<Problem>,
-    /// By range, the ages of the backups that it writes, if they can be restored.
-    #[prost(map = "uint64, uint64", tag = "20")]
-    pub backup_ages_ms: ::std::collections::HashMap<u64, u64>,
-}
-/// Lets a node remove the lost replicas of the catalog by force.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerRecoverRequest {
-    /// The lost nodes.
-    #[prost(uint64, repeated, tag = "1")]
-    pub lost: ::prost::alloc::vec::Vec<u64>,
-}
 /// Who has made a call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Requester {
@@ -1957,63 +1882,6 @@ pub struct Renewal {
     #[prost(bool, tag = "4")]
     pub is_grant: bool,
 }
-/// Asks a node for the watches that it serves for the clients of other nodes, and that are behind.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerLagsRequest {
-    /// The id of the only keyspace.
-    #[prost(uint64, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<u64>,
-}
-/// The largest lags.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PeerLagsResponse {
-    /// Up to 1,000 of them.
-    #[prost(message, repeated, tag = "1")]
-    pub lags: ::prost::alloc::vec::Vec<WatchLag>,
-}
-/// The lag of a connection to another node.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatchLag {
-    /// The id of the connection.
-    #[prost(uint64, tag = "1")]
-    pub connection: u64,
-    /// The id of the keyspace.
-    #[prost(uint64, tag = "2")]
-    pub keyspace: u64,
-    /// The lag.
-    #[prost(uint64, tag = "3")]
-    pub revisions: u64,
-}
-/// Asks a node for its part of a list of clients.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PeerConnectionsRequest {
-    /// The id of the only keyspace.
-    #[prost(uint64, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<u64>,
-    /// The order, the length and the window.
-    #[prost(message, optional, tag = "2")]
-    pub list: ::core::option::Option<ClientListRequest>,
-    /// What all nodes have reported.
-    #[prost(message, repeated, tag = "3")]
-    pub lags: ::prost::alloc::vec::Vec<WatchLag>,
-}
-/// Asks a node for its slow calls.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerSlowCallsRequest {
-    /// The id of the only keyspace.
-    #[prost(uint64, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<u64>,
-}
-/// Asks a node for the renewals that it has served.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerRenewalsRequest {
-    /// The id of the keyspace.
-    #[prost(uint64, tag = "1")]
-    pub keyspace: u64,
-    /// The ids of the leases.
-    #[prost(int64, repeated, tag = "2")]
-    pub leases: ::prost::alloc::vec::Vec<i64>,
-}
 /// The largest first. A ranking has only the first three measures, and uses the calls in place of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2141,7 +2009,7 @@ pub struct GuardListRequest {}
 pub struct GuardsResponse {
     /// The usual header.
     #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
     /// All of them, in the order of their prefixes.
     #[prost(message, repeated, tag = "2")]
     pub guards: ::prost::alloc::vec::Vec<Guard>,
@@ -2161,7 +2029,7 @@ pub struct FencingTokenCheckRequest {
 pub struct FencingTokenCheckResponse {
     /// The usual header.
     #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
     /// Whether the token is that of the holder.
     #[prost(bool, tag = "2")]
     pub is_current: bool,
@@ -2213,7 +2081,7 @@ pub struct OverviewResponse {
     #[prost(uint32, tag = "8")]
     pub step_s: u32,
     /// What the cluster survives now. Absent if the catalog or a keyspace has no quorum.
-    #[prost(message, optional, tag = "30")]
+    #[prost(message, optional, tag = "9")]
     pub margin: ::core::option::Option<Margin>,
 }
 /// A node, and the age of its numbers.
@@ -2427,19 +2295,19 @@ pub struct ActivityResponse {
     #[prost(message, repeated, tag = "5")]
     pub busiest_keys: ::prost::alloc::vec::Vec<Rate>,
     /// Up to 24 spans of keys, in order.
-    #[prost(message, repeated, tag = "7")]
+    #[prost(message, repeated, tag = "6")]
     pub heat: ::prost::alloc::vec::Vec<HeatRow>,
     /// The beginning of their first interval, in seconds since 1970.
-    #[prost(uint64, tag = "8")]
+    #[prost(uint64, tag = "7")]
     pub start_s: u64,
     /// The length of an interval.
-    #[prost(uint32, tag = "9")]
+    #[prost(uint32, tag = "8")]
     pub step_s: u32,
     /// The calls of the keyspace in the last hour at most, the oldest first. They are counted exactly, and have no disk_used_bytes.
-    #[prost(message, repeated, tag = "10")]
+    #[prost(message, repeated, tag = "9")]
     pub history: ::prost::alloc::vec::Vec<Point>,
     /// The time between two of these points.
-    #[prost(uint32, tag = "11")]
+    #[prost(uint32, tag = "10")]
     pub history_step_s: u32,
 }
 /// A key in a ranking.
@@ -2522,108 +2390,6 @@ pub struct PrefixEntry {
     /// Whether the size is projected from the first keys.
     #[prost(bool, tag = "5")]
     pub is_estimate: bool,
-}
-/// Asks a node for its report.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerCensusRequest {
-    /// The time of the last point that the caller has.
-    #[prost(uint64, tag = "1")]
-    pub after_s: u64,
-    /// The ranges of which the node should have a replica.
-    #[prost(uint64, repeated, tag = "2")]
-    pub ranges: ::prost::alloc::vec::Vec<u64>,
-}
-/// The report of a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PeerCensusResponse {
-    /// The fields of the node that only it knows.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<Node>,
-    /// The problems that it knows.
-    #[prost(message, repeated, tag = "2")]
-    pub problems: ::prost::alloc::vec::Vec<Problem>,
-    /// Its links.
-    #[prost(message, repeated, tag = "3")]
-    pub links: ::prost::alloc::vec::Vec<Link>,
-    /// The new points of its history.
-    #[prost(message, repeated, tag = "4")]
-    pub history: ::prost::alloc::vec::Vec<Point>,
-    /// Its replicas that lead, know no leader, or serve calls.
-    #[prost(message, repeated, tag = "5")]
-    pub replicas: ::prost::alloc::vec::Vec<ReplicaFigures>,
-    /// Its certificates.
-    #[prost(message, repeated, tag = "6")]
-    pub certificates: ::prost::alloc::vec::Vec<CertificateFile>,
-}
-/// The numbers of one replica.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplicaFigures {
-    /// The id of its range.
-    #[prost(uint64, tag = "1")]
-    pub range: u64,
-    /// The term of its last entry if it leads, otherwise 0.
-    #[prost(uint64, tag = "2")]
-    pub led_term: u64,
-    /// Its newest revision.
-    #[prost(int64, tag = "3")]
-    pub revision: i64,
-    /// The size that counts for the quota.
-    #[prost(uint64, tag = "4")]
-    pub size_bytes: u64,
-    /// The number of keys.
-    #[prost(uint64, tag = "5")]
-    pub keys: u64,
-    /// The calls that it serves.
-    #[prost(uint64, tag = "6")]
-    pub calls_per_s: u64,
-    /// The number of committed entries that its slowest follower lacks.
-    #[prost(uint64, tag = "7")]
-    pub lag_entries: u64,
-    /// See BackupStatus.age_ms.
-    #[prost(uint64, optional, tag = "8")]
-    pub backup_age_ms: ::core::option::Option<u64>,
-    /// See BackupStatus.revision.
-    #[prost(int64, tag = "9")]
-    pub backup_revision: i64,
-}
-/// Asks a node for the samples of a keyspace.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerSamplesRequest {
-    /// The id of the keyspace.
-    #[prost(uint64, tag = "1")]
-    pub keyspace: u64,
-    /// The time of the oldest sample, in seconds since 1970.
-    #[prost(uint64, tag = "2")]
-    pub start_s: u64,
-    /// About the maximum number of samples.
-    #[prost(uint32, tag = "3")]
-    pub limit: u32,
-    /// The time after which the history begins.
-    #[prost(uint64, tag = "4")]
-    pub history_after_s: u64,
-}
-/// The samples.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PeerSamplesResponse {
-    /// The samples, the oldest first.
-    #[prost(message, repeated, tag = "1")]
-    pub samples: ::prost::alloc::vec::Vec<Sample>,
-    /// The calls of this node's clients in the keyspace, the oldest first. An interval without calls has no point.
-    #[prost(message, repeated, tag = "2")]
-    pub history: ::prost::alloc::vec::Vec<Point>,
-}
-/// One call that stands for several.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Sample {
-    /// When it has begun, in seconds since 1970.
-    #[prost(uint64, tag = "1")]
-    pub time_s: u64,
-    /// The first 256 bytes of its first key.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
-    /// The number of calls.
-    #[prost(uint32, tag = "4")]
-    pub weight: u32,
 }
 /// An order of ranges. Ties are in the order of names and keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2769,7 +2535,7 @@ pub struct TimelinesRequest {
 pub struct TimelinesResponse {
     /// Its cluster id depends on the current timeline.
     #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
     /// The current timeline, its parent, and so on. At least one, and at most 32.
     #[prost(message, repeated, tag = "2")]
     pub timelines: ::prost::alloc::vec::Vec<Timeline>,
