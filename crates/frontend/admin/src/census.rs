@@ -10,7 +10,7 @@ use api::monitor::history::History;
 use catalog::Placed;
 use node::ProblemKind;
 use placement::Node;
-use proto::quorate::v1::{PeerCensusRequest, PeerCensusResponse, ReplicaFigures};
+use proto::quorate::peer::{PeerCensusRequest, PeerCensusResponse, ReplicaFigures};
 
 /// The minimum time between two rounds of reports is `INTERVAL_MIN` plus `INTERVAL_PER_RANGE` for each range, however many clients ask.
 const INTERVAL_MIN: Duration = Duration::from_millis(400);

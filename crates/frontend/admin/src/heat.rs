@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use api::monitor::samples::SLOT_S;
 use bytes::Bytes;
-use proto::quorate::v1::{HeatRow, Rate, Sample};
+use proto::quorate::peer::Sample;
+use proto::quorate::v1::{HeatRow, Rate};
 
 const ROWS_MAX: usize = 24;
 const COLUMNS_MAX: u64 = 60;

@@ -259,7 +259,15 @@ impl KeyspaceCommand {
         let (verb, keyspaces) = match self {
             Self::Follow(command) => return command.run(cluster).await,
             Self::Tenant(command) => return command.run(cluster).await,
-            Self::List => return print(&KeyspaceList(known(client, *style).await?), *style),
+            Self::List => {
+                let keyspaces = known(client, *style).await?;
+                // JSON has ids, so scripts do not wait for the nodes.
+                let nodes = match style.format {
+                    Format::Simple | Format::Table => super::node::list(client).await?.nodes,
+                    _ => Vec::new(),
+                };
+                return print(&KeyspaceList { keyspaces, nodes }, *style);
+            }
             Self::Show { name } => {
                 let keyspace = client.keyspace_with(&name, Freshness::MayBeOutdated).await?;
                 warn_if_outdated(std::slice::from_ref(&keyspace), *style);
@@ -336,7 +344,7 @@ fn print_changed(keyspaces: Vec<pb::Keyspace>, verb: &str, style: Style) -> Resu
     match (style.format, &keyspaces[..]) {
         (Format::Simple, [one]) => print_text(&format!("Keyspace {} {verb}\n", one.name)),
         (Format::Simple, many) => print_text(&format!("{} keyspaces {verb}\n", many.len())),
-        _ => print(&KeyspaceList(keyspaces), style),
+        _ => print(&KeyspaceList { keyspaces, nodes: Vec::new() }, style),
     }
 }
 

@@ -14,8 +14,11 @@ use super::{Show, Style, shards, text};
 const HEADINGS: &[&str] =
     &["NAME", "STATE", "KEYS", "REVISION", "SIZE", "QUOTA", "LEADER", "VOTERS"];
 
-/// Several keyspaces, one in each row.
-pub(crate) struct KeyspaceList(pub(crate) Vec<Keyspace>);
+/// Several keyspaces, one in each row. A leader that is not among the `nodes` is shown by its id.
+pub(crate) struct KeyspaceList {
+    pub(crate) keyspaces: Vec<Keyspace>,
+    pub(crate) nodes: Vec<Node>,
+}
 
 /// One keyspace, with the nodes that its replicas refer to.
 pub(crate) struct KeyspaceDetails {
@@ -69,7 +72,7 @@ pub(crate) fn effect(keyspace: &Keyspace) -> String {
 }
 
 /// The cells for [`HEADINGS`].
-fn row(keyspace: &Keyspace) -> Vec<String> {
+fn row(keyspace: &Keyspace, nodes: &[Node]) -> Vec<String> {
     let unless_zero = |number: u64, text: String| if number == 0 { "-".to_owned() } else { text };
     // Without a replica that responds, zeros would look like a loss of data.
     let reported = |text: String| if keyspace.revision == 0 { "-".to_owned() } else { text };
@@ -81,7 +84,7 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
         reported(keyspace.revision.to_string()),
         reported(text::size(keyspace.size_bytes)),
         unless_zero(quota_bytes, text::exact_size(quota_bytes)),
-        unless_zero(keyspace.leader, format!("{:x}", keyspace.leader)),
+        unless_zero(keyspace.leader, name_of(nodes, keyspace.leader)),
         reported(keyspace.voters.len().to_string()),
     ]
 }
@@ -215,31 +218,38 @@ fn backup_text(backup: &BackupStatus) -> String {
     format!("{progress}, at {url}{separator}{error}")
 }
 
+impl KeyspaceList {
+    fn rows(&self) -> Vec<Vec<String>> {
+        self.keyspaces.iter().map(|keyspace| row(keyspace, &self.nodes)).collect()
+    }
+}
+
 impl Show for KeyspaceList {
     fn simple(&self, _: Style, out: &mut String) {
-        *out += &text::columns(HEADINGS, self.0.iter().map(row).collect());
+        *out += &text::columns(HEADINGS, self.rows());
     }
 
     fn fields(&self, _: Style, out: &mut String) {
-        for keyspace in &self.0 {
+        for keyspace in &self.keyspaces {
             object(keyspace).write_fields(out);
             out.push('\n');
         }
     }
 
     fn json(&self, _: Style) -> Json {
-        Object::default().with("keyspaces", list(self.0.iter().map(object))).into()
+        Object::default().with("keyspaces", list(self.keyspaces.iter().map(object))).into()
     }
 
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
-        Some((HEADINGS, self.0.iter().map(row).collect()))
+        Some((HEADINGS, self.rows()))
     }
 }
 
 impl Show for KeyspaceDetails {
     fn simple(&self, _: Style, out: &mut String) {
         let Self { keyspace, nodes } = self;
-        let general = HEADINGS.iter().zip(row(keyspace)).take_while(|(name, _)| **name != "LEADER");
+        let general =
+            HEADINGS.iter().zip(row(keyspace, nodes)).take_while(|(name, _)| **name != "LEADER");
         for (heading, cell) in general {
             // Writing to a string cannot fail.
             let _ = writeln!(out, "{:10}{cell}", heading.to_lowercase());
@@ -306,7 +316,7 @@ impl Show for KeyspaceDetails {
     }
 
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
-        Some((HEADINGS, vec![row(&self.keyspace)]))
+        Some((HEADINGS, vec![row(&self.keyspace, &self.nodes)]))
     }
 }
 

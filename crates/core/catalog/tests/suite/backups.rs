@@ -2,7 +2,7 @@
 
 use backup::Assignment;
 use backup::store::Location;
-use catalog::BackupAction::{Disable, Enable, Restart};
+use catalog::BackupAction::{Disable, Enable, Full};
 use catalog::{BackupAction, BackupChange, Backups, Keyspace, PrefixRules};
 use placement::Rules;
 
@@ -85,9 +85,9 @@ fn only_a_restart_or_an_interruption_begins_a_new_chain() {
     let epoch = |leader: &Leader| assignment(leader, &record(leader, "shop")).unwrap().epoch;
     for (changes, is_new) in [
         (vec![change(Enable, None, Some(CLUSTER))], false),
-        (vec![change(Restart, Some("default"), None)], false),
-        (vec![change(Restart, Some("shop"), None)], true),
-        (vec![change(Restart, None, None)], true),
+        (vec![change(Full, Some("default"), None)], false),
+        (vec![change(Full, Some("shop"), None)], true),
+        (vec![change(Full, None, None)], true),
         (vec![change(Disable, Some("shop"), None), change(Enable, Some("shop"), None)], true),
         (vec![change(Disable, None, None), change(Enable, None, Some(CLUSTER))], true),
     ] {

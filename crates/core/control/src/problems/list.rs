@@ -8,11 +8,11 @@ use catalog::{Event, REPORTED_EVENTS_MAX};
 pub const PROBLEMS_OF_KIND_MAX: usize = 100;
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
+    ($(#[doc = $doc:literal] $kind:ident = $name:literal,)*) => {
         /// What is wrong. The kinds are ordered by their urgency.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ProblemKind {
-            $($(#[$doc])* $kind,)*
+            $(#[doc = $doc] $kind,)*
         }
 
         impl ProblemKind {
@@ -24,6 +24,14 @@ macro_rules! kinds {
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$kind => $name,)*
+                }
+            }
+
+            /// One sentence for the reference of problems.
+            #[must_use]
+            pub fn meaning(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $doc.trim_start(),)*
                 }
             }
         }

@@ -16,6 +16,7 @@ use crate::budget::{Account, lock};
 use crate::call::{Call, Kind, Method};
 use crate::failure::{Failure, code_name};
 use crate::message::decoder_of;
+use crate::monitor::cause::Cause;
 use crate::monitor::keyspaces::Counters;
 use crate::monitor::unix_time;
 use crate::traces::{SpanIds, TracedCall, TracedPhase, Tracer};
@@ -105,7 +106,7 @@ impl CallRecord {
         tracer: &Tracer,
         account: &Account,
         now: Instant,
-        failed: Option<&Failure>,
+        failed: Option<(&Failure, Cause)>,
     ) {
         let Some(ids) = self.span.as_deref().copied() else { return };
         self.phases.mark(now);
@@ -117,8 +118,8 @@ impl CallRecord {
             requester: self.usage.as_ref().map(|usage| usage.requester().describe()),
             began: unix_time().saturating_sub(took),
             took,
-            code: failed.map(|failure| failure.code),
-            is_error: failed.is_some_and(Failure::is_of_server),
+            code: failed.map(|(failure, _)| failure.code),
+            is_error: failed.is_some_and(|(_, cause)| cause.is_of_server()),
             phases: self.phases.in_order().into_iter().map(phase).collect(),
         };
         tracer.end(account.tenant().map(|tenant| tenant.id), call);

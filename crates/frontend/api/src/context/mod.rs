@@ -536,15 +536,18 @@ impl Context {
         if failed.is_none() {
             self.record.count_written();
         }
+        let is_slow = || took > self.api.config.slow_request && !self.call.may_wait();
+        let cause = failed.map(|failure| Cause::of(failure, is_slow()));
         if let Some(tracer) = &self.api.tracer {
-            self.record.end_span(tracer, &self.client.account, now, failed);
+            self.record.end_span(tracer, &self.client.account, now, failed.zip(cause));
         }
         // Unlike the log of slow requests, the list of slow calls includes the time spent waiting for a rate limit or another node.
         let elapsed = self.record.phases.elapsed(now);
         if elapsed > self.api.config.slow_request && !self.may_wait() && !self.call.is_extension() {
             self.record.note_slow(&self.api.attribution, &self.client.account, now, failed);
         }
-        self.count_end(failed, took, elapsed);
+        self.api.metrics.handled(self.call, failed, took);
+        self.count_end(cause, took, elapsed);
         if let Some(record) = self.audit.take() {
             self.record_administration(*record, failed);
         }
@@ -569,11 +572,8 @@ impl Context {
     }
 
     /// `elapsed` is the time for which the client has waited. `took` excludes the wait for a rate limit.
-    fn count_end(&self, failed: Option<&Failure>, took: Duration, elapsed: Duration) {
-        let Api { metrics, monitor, config, .. } = &*self.api;
-        metrics.handled(self.call, failed, took);
-        let cause = failed
-            .map(|failure| Cause::of(failure, took > config.slow_request && !self.call.may_wait()));
+    fn count_end(&self, cause: Option<Cause>, took: Duration, elapsed: Duration) {
+        let Api { metrics, monitor, .. } = &*self.api;
         if let Some(cause) = cause
             && self.call.kind() == Kind::Unary
         {

@@ -10,7 +10,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use bytes::Bytes;
-use proto::quorate::v1::Sample;
+use proto::quorate::peer::Sample;
 
 /// The length of a slot.
 pub const SLOT_S: u64 = 15;
