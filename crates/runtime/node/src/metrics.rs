@@ -485,7 +485,7 @@ impl Metrics {
         let help =
             "Committed entries that this member has held as a leader, until their time had passed";
         registry.register("quorate_commit_waits", help, self.commit_waits.clone());
-        let help = "The time for which it has held them";
+        let help = "The time for which this member has held committed entries for commit-wait";
         registry.register("quorate_commit_wait_seconds", help, self.commit_wait_seconds.clone());
     }
 

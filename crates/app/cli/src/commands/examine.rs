@@ -19,7 +19,7 @@ pub(crate) struct LogLevelArgs {
     #[arg(value_parser = ["debug", "info", "warn", "error"])]
     level: Option<String>,
     /// The name or id of the only node [default: all nodes]
-    #[arg(long)]
+    #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct ProfileArgs {
     #[arg(default_value = "quorate-cpu.pprof")]
     file: PathBuf,
     /// The name or id of the node; not needed if the cluster has only one
-    #[arg(long)]
+    #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// For how long to measure, at most 5m
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = text::parse_duration)]

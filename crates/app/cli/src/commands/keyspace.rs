@@ -184,7 +184,7 @@ pub(crate) struct SettingArgs {
     check_networks: Option<String>,
     /// Make reads and restores at one time consistent across all keyspaces with this option. Each write then takes at least twice
     /// the clock error in `quorate status --all` [default for a new keyspace: false, or as in the original of a copy or a backup]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_short_help = true)]
     commit_wait: Option<bool>,
     /// The history that it keeps: a time such as 1h; a number of revisions such as 1000rev; off, which keeps all; or default, which
     /// follows the cluster [default for a new keyspace: default, or as in the original of a copy or a backup]

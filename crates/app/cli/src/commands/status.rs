@@ -97,7 +97,7 @@ impl EventsArgs {
     }
 }
 
-/// Examine nodes, collect information for a bug report, or read the data of a stopped node
+/// Examine running or stopped nodes, and collect information for a bug report
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 Examples:

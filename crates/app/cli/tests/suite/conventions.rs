@@ -37,6 +37,7 @@ fn our_commands_print_json_that_jq_can_read() {
         "version; status; events; top; cluster show; cluster update --dead-after 30m; cluster recover; upgrade finalize --yes; \
          node list; node token; node token --revoke; node resume m; client list; client top; client slow; \
          keyspace create a; keyspace copy a b; keyspace update a --quota 1GiB; keyspace show a; keyspace list; \
+         keyspace locks a; keyspace disarm a; keyspace compact b --yes; debug log-level; \
          keyspace rule set a /x/ --replicas 1 --yes; keyspace rule remove a /x/; keyspace delete b --yes; job list --all; \
          range list; range locate k; range split m --keyspace a; guard add /g/ --lock l; guard list; guard remove /g/; \
          service register web --address ::1; service list; service show web; service deregister web; \
@@ -66,6 +67,10 @@ fn what_cannot_be_undone_names_the_loss_and_needs_yes() {
     json(&server, &format!("backup enable {}", dir.path().display()));
     for (line, loss) in [
         ("keyspace delete a", "This deletes keyspace a"),
+        ("keyspace compact a", "discards the history of keyspace a"),
+        ("keyspace reset-root a", "locks out"),
+        ("keyspace update a --auto-compaction 1h", "from off to 1h"),
+        ("cluster update --default-auto-compaction 9rev", "from off to 9rev"),
         ("range split m --keyspace a", "takes two commits"),
         ("keyspace rule set a m --replicas 1", "takes two commits"),
         (
@@ -86,6 +91,8 @@ fn what_cannot_be_undone_names_the_loss_and_needs_yes() {
     assert_eq!(json(&server, "backup status")["targets"][0]["retention_s"], 7 * 86_400);
 
     // These lose nothing.
+    json(&server, "keyspace update a --auto-compaction 1h --yes");
+    json(&server, "keyspace update a --auto-compaction 2h");
     json(&server, "backup enable --retention 30d");
     json(&server, "range split m --keyspace a --yes");
     json(&server, "range split t --keyspace a");

@@ -274,6 +274,7 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
         wait_for("the new chain", TIMEOUT, || {
             secure.run("backup export default @default.db").ok()
         })?;
+        secure.prints("backup list --keyspace=default", "default")?;
         fs::write(victim, intact)?;
         secure.prints("backup verify", "default is intact")?;
         refused(secure.run("backup restore default --rev=3"), "--replace")?;

@@ -218,6 +218,7 @@ fn no_check_leaves_the_allowed_networks() -> Result<()> {
     expect(client, "raw", "passing", ADVICE)?;
     wait_for("a problem", TIMEOUT, || shell::refused(site.run("status"), ADVICE).ok())?;
     assert_eq!(outside.connections(), 0);
+    assert!(site.run("keyspace show default")?.contains("127.0.0.1"));
 
     allow(&site, "127.0.0.0/8")?;
     expect(client, "raw", "passing", "Success")?;

@@ -155,6 +155,8 @@ fn a_node_that_has_moved_is_down_until_the_list_has_its_address() -> Result<()> 
     status(&side.endpoints[1], "claims to be node m1, but does not answer at its peer URL", true)?;
     ensure!(!side.cluster.servers[0].is_healthy(), "an announced address counts");
     let member = format!("{:x}", side.id_of(0));
+    let listed = run(&side.endpoints[1], "member list")?;
+    ensure!(listed.contains(&member) && !listed.contains(&url), "{listed}");
     Advice::wait(&side.endpoints[1], "wrong_address", "node m1")?
         .follow("member update", &[&member, "--peer-urls", &url])?;
     side.cluster.wait_ready()?;

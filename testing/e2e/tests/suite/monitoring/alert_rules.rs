@@ -44,11 +44,34 @@ const CAUSES: &[(&str, &[Series<'static>])] = &[
     (
         "QuorateCallsFail",
         &[
-            (r#"grpc_server_handled_total{grpc_type="unary",grpc_code="OK"}"#, "0+1000", "0+1000"),
+            (r#"grpc_server_handled_total{grpc_type="unary"}"#, "0+1000", "0+1000"),
+            (r#"quorate_server_call_errors_total{cause="unavailable"}"#, "0+5", "0+20"),
+            (r#"quorate_server_call_errors_total{cause="no_space"}"#, "0+400", "0+400"),
+            (r#"quorate_server_call_errors_total{cause="rate_limit"}"#, "0+400", "0+400"),
+        ],
+    ),
+    (
+        "QuorateKeyspaceCallsFail",
+        &[
             (
-                r#"grpc_server_handled_total{grpc_type="unary",grpc_code="Unavailable"}"#,
-                "0+5",
-                "0+20",
+                r#"quorate_keyspace_client_calls_total{job="quorate-keyspaces",keyspace="a"}"#,
+                "0+1000",
+                "0+1000",
+            ),
+            (
+                r#"quorate_keyspace_call_errors_total{job="quorate-keyspaces",keyspace="a",cause="timeout"}"#,
+                "0+40",
+                "0+60",
+            ),
+            (
+                r#"quorate_keyspace_call_errors_total{job="quorate-keyspaces",keyspace="a",cause="no_space"}"#,
+                "0+400",
+                "0+400",
+            ),
+            (
+                r#"quorate_keyspace_call_errors_total{job="quorate-keyspaces",keyspace="a",cause="rate_limit"}"#,
+                "0+400",
+                "0+400",
             ),
         ],
     ),
@@ -82,25 +105,44 @@ const CAUSES: &[(&str, &[Series<'static>])] = &[
     ),
 ];
 
-/// One rule, and the minute at which it must fire.
-struct Alert<'a> {
-    name: &'a str,
-    expression: &'a str,
+/// One rule.
+pub(super) struct Alert {
+    pub(super) name: String,
+    /// For how long its cause must last. Empty if it fires at once.
+    pub(super) wait: String,
+    pub(super) runbook: String,
+    expression: String,
+    /// The minute at which it must fire.
     minutes: u64,
 }
 
-impl<'a> Alert<'a> {
-    fn parse(rule: &'a Yaml) -> Result<Self> {
+impl Alert {
+    pub(super) fn all() -> Result<Vec<Self>> {
+        let file = YamlLoader::load_from_str(RULES)?.remove(0);
+        let groups = file["groups"].as_vec().context("no groups")?;
+        groups
+            .iter()
+            .flat_map(|group| group["rules"].clone())
+            .map(|rule| Self::parse(&rule))
+            .collect()
+    }
+
+    fn parse(rule: &Yaml) -> Result<Self> {
+        let text = |value: &Yaml| value.as_str().map(str::to_owned);
+        let name = text(&rule["alert"]).context("a rule is no alert")?;
         let wait = rule["for"].as_str().map_or(Ok(Duration::ZERO), humantime::parse_duration)?;
         Ok(Self {
-            name: rule["alert"].as_str().context("a rule is no alert")?,
-            expression: rule["expr"].as_str().context("a rule has no expression")?,
+            wait: text(&rule["for"]).unwrap_or_default(),
+            runbook: text(&rule["annotations"]["runbook"])
+                .context(format!("{name}: no runbook"))?,
+            expression: text(&rule["expr"]).context(format!("{name}: no expression"))?,
             minutes: WINDOW_MINUTES + wait.as_secs().div_ceil(60),
+            name,
         })
     }
 
     /// The kind of problem that this alert is for.
-    fn kind(&self) -> Option<&str> {
+    pub(super) fn kind(&self) -> Option<&str> {
         let (_, labels) = self.expression.split_once("quorate_problems{")?;
         labels.split_once("kind=\"")?.1.split('"').next()
     }
@@ -156,15 +198,11 @@ impl<'a> Alert<'a> {
 #[test]
 #[ignore = "night: needs Prometheus"]
 fn each_alert_fires_with_its_cause_and_only_then() -> Result<()> {
-    let file = YamlLoader::load_from_str(RULES)?.remove(0);
     let mut tests = Vec::new();
-    for group in file["groups"].as_vec().context("no groups")? {
-        for rule in group["rules"].as_vec().context("no rules")? {
-            let alert = Alert::parse(rule)?;
-            let own = alert.tests();
-            anyhow::ensure!(!own.is_empty(), "{} needs a row in CAUSES", alert.name);
-            tests.extend(own);
-        }
+    for alert in Alert::all()? {
+        let own = alert.tests();
+        anyhow::ensure!(!own.is_empty(), "{} needs a row in CAUSES", alert.name);
+        tests.extend(own);
     }
     let directory = tempfile::tempdir()?;
     let all = json!({ "rule_files": ["alerts.yaml"], "evaluation_interval": "1m", "tests": tests });

@@ -396,12 +396,17 @@ fn cause_problems_of_nodes() -> Result<()> {
 
     let cut = Cut::link(&nodes[0], &nodes[1]);
     alerts.fire(&["broken_link"])?;
+    ensure!(run(&first, "member list")?.contains(&nodes[1].peer_url()));
     drop(cut);
     alerts.fire(&[])?;
 
     let cut = Cut::new_connections(&nodes[0], &nodes[2]);
     run(&first, "cluster update --stalled-after 4s; keyspace update b --constraint node=m3")?;
     alerts.fire(&["stuck_move", "violated_rules"])?;
+    ensure!(
+        run(&first, "cluster show")?.contains(" 4s")
+            && run(&first, "keyspace show b")?.contains("m3")
+    );
     // The move is cancelled as soon as another node may take it.
     run(&first, "keyspace update b --constraint node!=m1")?;
     converged(&first, |_| true)?;
@@ -499,14 +504,6 @@ fn each_loss_of_margin_fires_its_alert() -> Result<()> {
     alerts.fire(&["too_few_voters"])?;
     run(&first, "cluster update --expected-nodes 4")?;
     alerts.fire(&[])
-}
-
-#[test]
-#[ignore = "night: needs Prometheus"]
-fn the_alerts_for_calls_fire_for_the_right_causes() {
-    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/monitoring/alerts.test.yaml");
-    let output = e2e::shell::output(Command::new("promtool").args(["test", "rules", tests]));
-    e2e::shell::check(output.map(drop));
 }
 
 #[test]

@@ -101,6 +101,7 @@ fn a_flood_is_refused_before_the_disks_are_full_and_full_disks_are_critical() {
         is_reported(&cluster, ("flood", flood_port), "no_space")?;
         let writers = Advice::wait(&first, "no_space", "flood")?.run("client top", &[])?;
         ensure!(writers.lines().nth(1).is_some_and(|line| line.contains("flood")), "{writers}");
+        run(&first, "keyspace update flood --auto-compaction 1h --yes")?;
         page_has(quiet_port, "/health", "200 OK")?;
         run(&first, "put k v")?;
 
@@ -277,6 +278,7 @@ fn a_recovery_ends_the_running_watches() {
         ensure!(down.run("cluster recover", &[])?.contains("--lost m2,m3"));
         advice.follow("cluster recover", &["--lost=m2,m3", "--yes"])?;
         down.wait_for_end()?;
+        shows(&first, "guard list -w json", "guards")?;
         for (name, watch) in names.into_iter().zip(watches) {
             watch?.ends_as_compacted().context(name)?;
             shows(&first, &format!("--keyspace {name} put k new"), "OK")?;
@@ -339,6 +341,7 @@ fn every_node_shows_a_keyspace_without_a_commit_time_until_its_clock_returns() -
     // The remedy also works while the clock stays wrong.
     clock.set_clock_ahead(Duration::from_secs(1))?;
     shows(&first, "--keyspace a put k v", "commit-wait")?;
+    shows(&first, "status --all", "OFFSET EXCEEDED")?;
     Advice::wait(&first, "no_commit_time", "keyspace a")?.follow("--commit-wait=false", &[])?;
     shows(&first, "--keyspace a put k v", "OK").map(drop)
 }

@@ -104,7 +104,7 @@ impl Site {
     }
 
     fn add_node(&mut self, name: &str) -> Result<()> {
-        let token = format!("--token={}", self.run("node token")?);
+        let token = format!("--join-token={}", self.run("node token")?);
         let mut node = self.cluster.joining_node(name, &[&token])?;
         secure(&self.certs, &mut node)?;
         self.cluster.join(node).map(drop)
@@ -155,7 +155,7 @@ fn lists_answer_without_a_quorum_and_a_recovered_cluster_warns_until_it_has_grow
     ensure!(!status.contains("survives"), "{status}");
     site.shows("recover", &["Keyspaces without a quorum: 2, and the catalog."])?;
 
-    site.run("recover --lost m3,m4,m5")?;
+    site.run("cluster recover --lost m3,m4,m5 --yes")?;
     let warning =
         "set up with 5 nodes and has 2, so the number of nodes that may fail is 0 instead of 2";
     site.shows(
@@ -175,7 +175,7 @@ fn an_operator_can_want_a_smaller_cluster() -> Result<()> {
     let mut site = Site::start("aaaaa")?;
     site.shows("status", &["No problems.", "nodes up: 5 of 5"])?;
     site.run("node decommission m5")?;
-    site.shows("placement show", &["expected-nodes    4"])?;
+    site.shows("cluster show -w json", &["\"expected_nodes\":4"])?;
     site.shows("status", &["No problems.", "nodes up: 4 of 4"])?;
 
     for at in [3, 2] {

@@ -7,6 +7,7 @@ mod console;
 mod examine;
 mod health;
 mod margin;
+mod reference;
 mod remedies;
 mod service;
 mod status;

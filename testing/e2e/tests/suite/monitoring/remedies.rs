@@ -3,6 +3,7 @@
 //! `docs/internals/advice.md` lists the test of each command.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::advice::Advice;
@@ -98,6 +99,10 @@ fn the_remedies_for_service_discovery_work() -> Result<()> {
     advice.wait_for_end()?;
 
     eventually("the services", || site.client(0).read("catalog/services"))?;
+    site.run("put /consul/nodes/a broken --keyspace shop")?;
+    let advice = Advice::wait(&endpoint, "discovery", "invalid records")?;
+    site.run("--keyspace shop del /consul/nodes/a")?;
+    advice.wait_for_end()?;
     for number in 0..10 {
         site.run(&format!("put /consul/nodes/{number}{} v --keyspace shop", "n".repeat(5_000)))?;
     }
@@ -270,9 +275,109 @@ fn a_rate_limit_ends_the_saturation_by_one_key() -> Result<()> {
     let mut load = Running(command(&endpoint, load)?.stdout(Stdio::null()).spawn()?);
     let advice = Advice::wait(&endpoint, "saturated", "most writes go to one key")?;
     ensure!(advice.run("top", &["--once"])?.contains("bench/"), "the key");
+    // The other advice for a saturated node does no harm, although it cannot help here.
+    run(&endpoint, "range split a --keyspace hot --yes --command-timeout 5m")?;
+    ensure!(run(&endpoint, "events")?.contains("keyspace hot"));
     let any = Advice::wait(&endpoint, "saturated", "")?;
     advice.run("--rate-limit", &["N=20"])?;
     any.wait_for_end()?;
     ensure!(load.0.try_wait()?.is_none(), "the load has ended");
     Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_drained_node_takes_the_missing_replica_after_it_has_resumed() -> Result<()> {
+    let mut cluster = Cluster::start(&quorate()?, 1)?;
+    let first = cluster.endpoints();
+    for name in ["m2", "m3", "m4"] {
+        add_node(&mut cluster, name, &[])?;
+    }
+    converged(&first, |_| true)?;
+    run(&first, "node drain m4; keyspace create a --replicas 4")?;
+    let advice = Advice::wait(&first, "too_few_replicas", "")?;
+    ensure!(advice.run("range list", &[])?.lines().count() > 1, "no range is listed");
+    run(&first, "node resume m4")?;
+    advice.wait_for_end()
+}
+
+#[test]
+#[ignore = "night: starts a thousand ranges"]
+fn a_keyspace_with_the_most_ranges_gets_larger_and_fewer_ones() -> Result<()> {
+    let cluster = Cluster::start(&quorate()?, 1)?;
+    let endpoint = cluster.endpoints();
+    let boundaries: Vec<String> = (1..1024).map(|number| format!("{number:04}")).collect();
+    let options = format!("--split always --range-bytes 64KiB --split-at {}", boundaries.join(","));
+    run(&endpoint, &format!("keyspace create a {options} --command-timeout 10m"))?;
+    for number in 0..8 {
+        let put = format!("put k{number} {} --keyspace a", "v".repeat(50_000));
+        eventually("a write", || run(&endpoint, &put))?;
+    }
+    let advice = Advice::wait(&endpoint, "large_range", "has 1024 data ranges")?;
+    advice.follow("--range-bytes", &["SIZE=1MiB"])?;
+    advice.run("range merge", &["0001", "--keyspace=a"])?;
+    ensure!(json(run(&endpoint, "keyspace show a -w json"))?["data_ranges"] == 1023);
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_standby_gets_the_settings_that_it_lacks() -> Result<()> {
+    let source = Cluster::start(&quorate()?, 1)?;
+    let target = Cluster::start(&quorate()?, 1)?;
+    let endpoint = target.endpoints();
+    run(&source.endpoints(), "keyspace update default --check-networks 10.0.0.0/8")?;
+    let url = source.servers[0].settings.client_url();
+    run(&endpoint, &format!("keyspace follow a --source {url}"))?;
+    let advice = Advice::wait(&endpoint, "source", "lacks settings of its source")?;
+    advice.follow("keyspace update", &["--check-networks", "10.1.0.0/16"])
+}
+
+#[test]
+#[ignore = "night: needs a C compiler"]
+fn a_snapshot_ends_the_times_in_the_future() -> Result<()> {
+    let mut clock = None;
+    let mut cluster =
+        Cluster::spawn_with(&quorate()?, 1, |node| clock = Some(SlowSyncs::prepare(node)))?;
+    cluster.wait_ready()?;
+    let (clock, endpoint) = (clock.context("no node")??, cluster.endpoints());
+    run(&endpoint, "keyspace create a")?;
+    clock.set_clock_ahead(Duration::from_secs(86_400))?;
+    let is_current = |name: &str, value: &str| {
+        run(&endpoint, &format!("put k {value} --keyspace {name}"))?;
+        let read = run(&endpoint, &format!("get k --at 0s --keyspace {name}"));
+        anyhow::Ok(read.is_ok_and(|printed| printed.ends_with(value)))
+    };
+    // The command line has the right time, so it lacks the writes with that of the node.
+    let mut number = 0;
+    eventually("a time in the future", || {
+        number += 1;
+        ensure!(!is_current("a", &format!("v{number}"))?);
+        Ok(())
+    })?;
+    clock.set_clock_ahead(Duration::ZERO)?;
+    ensure!(!is_current("a", "later")?, "commit times have gone back");
+    let file = cluster.file("a.db").display().to_string();
+    run(&endpoint, &format!("snapshot save {file} --keyspace a; backup restore b --from {file}"))?;
+    eventually("the right time", || {
+        ensure!(is_current("b", "restored")?);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_decommission_finishes_the_replacement_of_a_dead_node() -> Result<()> {
+    let mut cluster = Cluster::start(&quorate()?, 1)?;
+    let first = cluster.endpoints();
+    for name in ["m2", "m3"] {
+        add_node(&mut cluster, name, &[])?;
+    }
+    run(&first, "keyspace create a")?;
+    converged(&first, |_| true)?;
+    cluster.servers[2].kill()?;
+    let advice = Advice::wait(&first, "node_down", "m3")?;
+    add_node(&mut cluster, "m4", &[])?;
+    run(&first, "node decommission m3")?;
+    advice.wait_for_end()
 }

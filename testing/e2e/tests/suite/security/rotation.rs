@@ -305,7 +305,7 @@ fn a_revoked_join_token_admits_no_node_and_removes_none() {
         let mut cluster = Cluster::start(&quorate()?, 1)?;
         let first = cluster.endpoints();
         let joining = |cluster: &Cluster, name, token: &str| {
-            cluster.joining_node(name, &[&format!("--token={token}")])
+            cluster.joining_node(name, &[&format!("--join-token={token}")])
         };
         let old = wait_for("a token", TIMEOUT, || run(&first, "node token").ok())?;
         cluster.join(joining(&cluster, "m2", &old)?)?.wait_ready()?;
@@ -399,7 +399,7 @@ fn backups_continue_while_their_credentials_and_their_key_change() {
         site.run(0, "backup enable --encryption-key=@new.key")?;
         let after = site.put_and_back_up("after")?;
         for (name, revision) in [("before", before), ("after", after)] {
-            site.run(0, &format!("backup restore default --as={name} --revision={revision}"))?;
+            site.run(0, &format!("backup restore default --as={name} --rev={revision}"))?;
             let restored = site.run(0, &format!("get k --print-value-only --keyspace={name}"))?;
             ensure!(restored == name, "{restored}");
         }

@@ -167,6 +167,7 @@ fn the_advice_for_a_keyspace_at_its_quota_needs_no_user_of_the_tenant() {
             service.as_tenant(name, &put)?;
             service.has_audited("KeyspaceCompact", name)?;
             service.has_audited("KeyspaceDisarm", name)?;
+            service.administer(&format!("keyspace update {name} --auto-compaction 1h --yes"))?;
         }
 
         // No compaction helps against current values.
@@ -191,6 +192,7 @@ fn the_alarm_of_a_frozen_keyspace_is_cleared_only_on_request() {
         let body = r#"{"action":"ACTIVATE","alarm":"CORRUPT","memberID":7}"#;
         let flags = service.files.flags("-sf --cacert @ca.crt -H quorate-keyspace:open");
         output(Command::new("curl").args(flags).args(["-d", body, &url]))?;
+        ensure!(service.run("--keyspace=open alarm list")?.contains("memberID:7"));
         refused(service.administer("keyspace disarm open"), "the alarm CORRUPT remains")?;
         refused(service.run("--keyspace=open put k v"), "corrupt")?;
         let result = json(service.administer("keyspace disarm open --corrupt -w json"))?;

@@ -168,7 +168,7 @@ fn a_quota_stops_only_its_own_keyspace() {
         let advice = Advice::wait(&main, "over_quota", "keyspace a")?;
         let revision = &json(etcdctl(&a, "del k -w json"))?["header"]["revision"];
         etcdctl(&a, &format!("compaction {revision} --physical"))?;
-        let recovered = || advice.run("alarm disarm", &[]).and_then(|_| run(&a, &large)).ok();
+        let recovered = || run(&a, &format!("alarm disarm; {large}")).ok();
         wait_for("space", TIMEOUT, recovered)?;
         advice.wait_for_end()
     })());

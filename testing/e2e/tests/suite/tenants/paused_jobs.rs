@@ -105,5 +105,8 @@ fn a_stuck_thread_is_a_problem_at_all_nodes() -> Result<()> {
         drop(frozen);
         status(&second, problem, false)?;
     }
-    Ok(())
+    eventually("the event", || {
+        ensure!(e2e::shell::run(&second, "events")?.contains("discovery of node m1 is stuck"));
+        Ok(())
+    })
 }
