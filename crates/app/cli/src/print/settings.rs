@@ -76,7 +76,7 @@ impl Show for ClusterSettings {
         for (name, value) in lines {
             let _infallible = writeln!(out, "{name:width$}  {value}");
         }
-        // The derived quota ignores other programs on a disk, so that it does not change from one keyspace to the next.
+        // The derived quota does not shrink while a disk fills, so that it does not change from one keyspace to the next.
         if let Some(free) = self.free_bytes_min.filter(|&free| free < self.defaults.quota_bytes) {
             let _infallible = writeln!(
                 out,

@@ -3,6 +3,7 @@
 //! | part | decides |
 //! |---|---|
 //! | `space` | whether a disk is full |
+//! | `size` | which size the node reports for its disk |
 //! | `latency` | whether the disk of the log is slow |
 //! | `memtable_flushes` | when a round of flushes begins |
 //! | `budget` | how much of the time background work may take |
@@ -10,6 +11,7 @@
 mod budget;
 pub(crate) mod latency;
 pub(crate) mod memtable_flushes;
+mod size;
 pub(crate) mod space;
 
 use std::time::Duration;
@@ -19,6 +21,7 @@ use mvcc::engine::LsmCompactionMode;
 
 use self::budget::Budget;
 use self::memtable_flushes::{MemtableFlushFacts, MemtableFlushes, turn_after};
+use self::size::DiskSize;
 use crate::{Config, Context, DiskSpace, FullDisk, NodeView, Settings, Usage};
 
 /// The log counts as long if the free space is less than this multiple of the size of its entries.
@@ -55,6 +58,7 @@ pub(crate) struct Disks {
     facts: MemtableFlushFacts,
     memtable_flushes: MemtableFlushes,
     budget: Budget,
+    size: DiskSize,
 }
 
 impl Disks {
@@ -71,6 +75,7 @@ impl Disks {
             facts,
             memtable_flushes: MemtableFlushes::default(),
             budget: Budget::default(),
+            size: DiskSize::default(),
         }
     }
 
@@ -94,7 +99,7 @@ impl Disks {
         view.space.needed_bytes(disk, self.settings.disk_reserve_bytes, self.facts.memtable_bytes)
     }
 
-    pub(crate) fn measured(&self, found: DiskSpace, view: &mut NodeView) -> DiskUse {
+    pub(crate) fn measured(&mut self, found: DiskSpace, view: &mut NodeView) -> DiskUse {
         view.space.measured(found, self.settings.disk_reserve_bytes, self.facts.memtable_bytes);
         view.mark_space();
         view.marks.is_log_long = found.log_live_bytes > found.log_bytes / FREE_BYTES_PER_LOG_BYTE;
@@ -107,9 +112,10 @@ impl Disks {
         let used_bytes = self.memtable_flushes.state_bytes;
         view.disk_bytes = used_bytes.saturating_add(found.state_bytes);
         let percent = 100 * u128::from(used_bytes) / u128::from(view.disk_bytes.max(1));
+        let size = |capacity| self.size.measured(capacity, view.disk_bytes);
         DiskUse {
             percent: percent.try_into().unwrap_or(100),
-            size_mib: found.capacity_bytes.unwrap_or(view.disk_bytes) >> 20,
+            size_mib: found.capacity_bytes.map_or(view.disk_bytes, size) >> 20,
         }
     }
 
