@@ -76,7 +76,7 @@ Measurements:
   failover [--rounds N] [--server ours|etcd]
                                how long clients wait when the leader is killed (--help)
   lab-speed [OPTION VALUE]...  frames per second of the lab's page in a browser (--help)
-  e2e measure::NAME            consensus_costs, consul_targets, follow_targets, instructions or scale
+  e2e measure::NAME            consensus_costs, consul_targets, follow_targets, instructions, scale or sizing
 
 Environment:
   CARGO_TARGET_DIR      the build directory; default: target

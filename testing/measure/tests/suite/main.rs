@@ -8,3 +8,4 @@ mod failover;
 mod follow_targets;
 mod instructions;
 mod scale;
+mod sizing;
